@@ -21,8 +21,6 @@ def test_generated_modules_are_up_to_date(tmp_path: Path) -> None:
     stale = []
     for made in sorted((tmp_path / "nokv" / "pb").iterdir()):
         kept = ROOT / "nokv" / "pb" / made.name
-        if made.name == "meta_pb2_grpc.py":  # meta.proto has no service
-            continue
         if not kept.exists() or kept.read_bytes() != made.read_bytes():
             stale.append(made.name)
     assert not stale, f"run python scripts/dev/gen_proto.py: {stale}"

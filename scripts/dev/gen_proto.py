@@ -14,6 +14,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+WITHOUT_STUBS = ("meta", "etcd")  # meta.proto has no service, and etcd's method paths are not in our package
 
 
 def generate(out: Path) -> None:
@@ -33,6 +34,8 @@ def generate(out: Path) -> None:
     ]
     if protoc.main(arguments) != 0:
         raise SystemExit("protoc failed")
+    for name in WITHOUT_STUBS:
+        (out / "nokv" / "pb" / f"{name}_pb2_grpc.py").unlink()
 
 
 def main() -> int:

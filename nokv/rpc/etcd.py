@@ -1,0 +1,66 @@
+"""The methods of the etcd v3 API by their paths on the wire, for servers and for clients.
+
+Our copy of etcd's messages has a package of its own (proto/nokv/pb/etcd.proto). The paths have etcd's packages.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from nokv.pb import etcd_pb2
+
+__all__ = ["METHODS", "EtcdMethod", "EtcdStub", "package_of"]
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdMethod:
+    service: str
+    name: str
+    request: Any
+    response: Any
+    request_streaming: bool
+    response_streaming: bool
+
+    @property
+    def path(self) -> str:
+        return f"/{package_of(self.service)}.{self.service}/{self.name}"
+
+
+def package_of(service: str) -> str:
+    return {"Lock": "v3lockpb", "Election": "v3electionpb"}.get(service, "etcdserverpb")
+
+
+METHODS: dict[str, EtcdMethod] = {
+    method.name: EtcdMethod(
+        service.name,
+        method.name,
+        getattr(etcd_pb2, method.input_type.name),
+        getattr(etcd_pb2, method.output_type.name),
+        method.client_streaming,
+        method.server_streaming,
+    )
+    for service in etcd_pb2.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
+"""By name: no two services have a method of the same name."""
+
+
+class EtcdStub:
+    """All methods of all services on one channel, ours or the grpc package's: `EtcdStub(channel).Put(request)`."""
+
+    def __init__(self, channel: Any) -> None:
+        self._channel = channel
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in METHODS:
+            raise AttributeError(f"etcd has no method {name}")
+        method, kinds = METHODS[name], ("unary", "stream")
+        make = getattr(self._channel, f"{kinds[method.request_streaming]}_{kinds[method.response_streaming]}")
+        call = make(
+            method.path,
+            request_serializer=method.request.SerializeToString,
+            response_deserializer=method.response.FromString,
+        )
+        setattr(self, name, call)
+        return call
