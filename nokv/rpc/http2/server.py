@@ -38,6 +38,7 @@ PAUSE_S = 0.1
 _OPENING: Headers = [(":status", "200"), ("content-type", "application/grpc")]
 _ANSWER = encode_headers(_OPENING)
 _OK = encode_headers([("grpc-status", "0")])
+_SUBJECT = {"commonName": "x509_common_name", "organizationalUnitName": "x509_organizational_unit"}
 
 
 def _same(message: Any) -> Any:
@@ -466,10 +467,13 @@ class _Call:
         return self._wire.peer
 
     def auth_context(self) -> dict[str, list[bytes]]:
-        """The common name of the client's certificate, as gRPC tells it."""
-        subject = self._wire.peer_certificate.get("subject", ())
-        names = [value.encode() for part in subject for key, value in part if key == "commonName"]
-        return {"x509_common_name": names} if names else {}
+        """The common name of the client's certificate, as gRPC tells it, and its organizational units."""
+        found: dict[str, list[bytes]] = {}
+        for part in self._wire.peer_certificate.get("subject", ()):
+            for key, value in part:
+                if key in _SUBJECT:
+                    found.setdefault(_SUBJECT[key], []).append(value.encode())
+        return found
 
     def take_directly(self, take: Callable[[Any], bool]) -> None:
         """Requests go to `take` as they arrive, if the service waits for one. False: the service gets it."""
