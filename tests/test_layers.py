@@ -16,7 +16,7 @@ ROWS: tuple[frozenset[str], ...] = (
     frozenset({"_source", "errors", "region", "literal", "rows"}),
     frozenset({"_ext.threads", "pb", "control"}),
     frozenset({"_ext.engine"}),
-    frozenset({"env"}),  # the real files are compiled classes
+    frozenset({"env", "_ext.rpc"}),  # the real files are compiled classes
     frozenset({"engine", "raft", "rpc"}),
     frozenset({"_ext.cluster", "aio"}),
     frozenset({"multiraft", "mvcc"}),
@@ -90,9 +90,11 @@ NETWORK_FILES = frozenset(
         "nokv/raftstore/transport.py",
         "nokv/rpc/blocking.py",
         "nokv/rpc/host.py",
+        "nokv/rpc/http2/calls.py",
         "nokv/rpc/http2/channel.py",
         "nokv/rpc/http2/secure.py",
         "nokv/rpc/http2/server.py",
+        "nokv/rpc/http2/web.py",
         "nokv/rpc/http2/wire.py",
         "nokv/rpc/transport.py",
         "nokv/testing/sim/cluster/clients.py",

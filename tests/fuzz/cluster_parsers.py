@@ -548,5 +548,6 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # made when needed: a process fuzz
     "snapshot_stream": lambda: Target(streams(), parse_stream, (2, 150, 4800), reference_stream),
     "http2_calls": http2_parsers.calls,
     "http2_answers": http2_parsers.answers,
+    "http2_headers": http2_parsers.header_blocks,
     "local_records": lambda: Target(local_records(), parse_local, (3, 600, 19200), None, seal_tail),
 }  # fmt: skip

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import hpack
+
+from nokv._ext.rpc.headers import HeaderDecoder
 from nokv.errors import Corruption
 from nokv.rpc.http2.core import Core, ErrorCode, Headers, Stream, encode_headers
+from tests.fuzz.references import Refused
 from tests.fuzz.target import Target
 
 MESSAGE_BYTES_MAX = 100_000
@@ -127,3 +131,30 @@ def calls() -> Target:
 
 def answers() -> Target:
     return Target([dialogue()[1]], parse_answers, (2, 100, 3200))
+
+
+def parse_header_block(data: Any) -> list[Headers]:
+    """The block is read twice, so that the second time finds what the first put into the table."""
+    decoder = HeaderDecoder(16 << 10)
+    try:
+        return [decoder.decode(bytes(data)) for _ in range(2)]
+    except ValueError as error:
+        raise Corruption(str(error)) from None
+
+
+def reference_header_block(data: bytes) -> list[Any]:
+    decoder = hpack.Decoder(16 << 10)
+    try:
+        return [[tuple(field) for field in decoder.decode(data)] for _ in range(2)]
+    except hpack.HPACKError as error:
+        raise Refused(str(error)) from None
+
+
+def header_blocks() -> Target:
+    fields = [(":method", "POST"), (":path", "/a.B/C"), ("grpc-timeout", "4999871u"), ("token", "ü~" * 50), ("e", "")]
+    small = hpack.Encoder()
+    small.header_table_size = 120
+    blocks = [hpack.Encoder().encode(fields * 2, huffman=huffman) for huffman in (True, False)]
+    return Target(
+        [REQUEST, small.encode(fields * 2), *blocks], parse_header_block, (2, 100, 3200), reference_header_block
+    )

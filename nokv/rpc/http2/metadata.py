@@ -26,6 +26,7 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _BY_NUMBER = {code.value[0]: code for code in StatusCode}
 _OWN = frozenset({"content-type", "te", "user-agent", "grpc-timeout", "grpc-status", "grpc-message"})
+_OWN |= {":method", ":scheme", ":path", ":authority"}
 _SAID = "".join(map(chr, range(32, 127))).replace("%", "")  # what a status message holds as it is
 
 
@@ -57,7 +58,7 @@ def from_headers(headers: Headers) -> Metadata:
     """Without what belongs to gRPC itself. ValueError if a value is malformed."""
     found: list[tuple[str, str | bytes]] = []
     for key, value in headers:
-        if key.startswith(":") or key in _OWN:
+        if key in _OWN or key.startswith(":"):
             continue
         if key.endswith("-bin"):
             try:

@@ -6,9 +6,11 @@ import struct
 
 import pytest
 
-from nokv.rpc.http2 import core as http2
-from nokv.rpc.http2.core import Core, ErrorCode, encode_headers
+from nokv.rpc.http2.core import PREFACE, Core, ErrorCode, encode_headers
 from tests.fuzz.http2_parsers import MESSAGE_BYTES_MAX, REQUEST, client, server
+
+DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
+FRAME_BYTES = 64 << 10
 
 
 def frame(kind: int, flags: int, number: int, payload: bytes = b"") -> bytes:
@@ -17,7 +19,7 @@ def frame(kind: int, flags: int, number: int, payload: bytes = b"") -> bytes:
 
 def greeted() -> tuple[Core, list]:
     side, heard = server()
-    side.receive(http2.PREFACE + frame(http2.SETTINGS, 0, 0))
+    side.receive(PREFACE + frame(SETTINGS, 0, 0))
     side.take()
     return side, heard
 
@@ -32,27 +34,25 @@ def ends_with(side: Core) -> ErrorCode:
 @pytest.mark.parametrize(
     ("data", "code"),
     [
-        (frame(http2.DATA, 0, 1, b"x"), ErrorCode.PROTOCOL_ERROR),
-        (frame(http2.HEADERS, 4, 2, REQUEST), ErrorCode.PROTOCOL_ERROR),
-        (frame(http2.HEADERS, 4, 1, b"\xff\xff\xff"), ErrorCode.COMPRESSION_ERROR),
-        (frame(http2.HEADERS, 0, 1, REQUEST) + frame(http2.PING, 0, 0, b"x" * 8), ErrorCode.PROTOCOL_ERROR),
-        (frame(http2.HEADERS, 12, 1, b"\x09" + b"x" * 5), ErrorCode.PROTOCOL_ERROR),
-        (frame(http2.CONTINUATION, 4, 1, REQUEST), ErrorCode.PROTOCOL_ERROR),
-        (frame(http2.WINDOW, 0, 0, b"\0" * 4), ErrorCode.PROTOCOL_ERROR),
-        (frame(http2.WINDOW, 0, 0, b"\x7f\xff\xff\xff"), ErrorCode.FLOW_CONTROL_ERROR),
-        (frame(http2.SETTINGS, 0, 0, b"x"), ErrorCode.FRAME_SIZE_ERROR),
-        (frame(http2.SETTINGS, 0, 0, struct.pack(">HI", 5, 1)), ErrorCode.PROTOCOL_ERROR),
-        (frame(http2.PUSH, 4, 1), ErrorCode.PROTOCOL_ERROR),
-        (frame(http2.PING, 0, 0, b"x"), ErrorCode.FRAME_SIZE_ERROR),
-        (frame(http2.DATA, 0, 0, b"x" * (http2.FRAME_BYTES + 1)), ErrorCode.FRAME_SIZE_ERROR),
-        (frame(http2.PING, 0, 0, b"x" * 8) * 1001, ErrorCode.ENHANCE_YOUR_CALM),
-        (frame(http2.SETTINGS, 0, 0) * 1001, ErrorCode.ENHANCE_YOUR_CALM),
-        (frame(http2.HEADERS, 0, 1) + frame(http2.CONTINUATION, 0, 1) * 1001, ErrorCode.ENHANCE_YOUR_CALM),
-        (frame(http2.HEADERS, 0, 1, b"x" * 33_000), ErrorCode.ENHANCE_YOUR_CALM),
+        (frame(DATA, 0, 1, b"x"), ErrorCode.PROTOCOL_ERROR),
+        (frame(HEADERS, 4, 2, REQUEST), ErrorCode.PROTOCOL_ERROR),
+        (frame(HEADERS, 4, 1, b"\xff\xff\xff"), ErrorCode.COMPRESSION_ERROR),
+        (frame(HEADERS, 0, 1, REQUEST) + frame(PING, 0, 0, b"x" * 8), ErrorCode.PROTOCOL_ERROR),
+        (frame(HEADERS, 12, 1, b"\x09" + b"x" * 5), ErrorCode.PROTOCOL_ERROR),
+        (frame(CONTINUATION, 4, 1, REQUEST), ErrorCode.PROTOCOL_ERROR),
+        (frame(WINDOW, 0, 0, b"\0" * 4), ErrorCode.PROTOCOL_ERROR),
+        (frame(WINDOW, 0, 0, b"\x7f\xff\xff\xff"), ErrorCode.FLOW_CONTROL_ERROR),
+        (frame(SETTINGS, 0, 0, b"x"), ErrorCode.FRAME_SIZE_ERROR),
+        (frame(SETTINGS, 0, 0, struct.pack(">HI", 5, 1)), ErrorCode.PROTOCOL_ERROR),
+        (frame(PUSH, 4, 1), ErrorCode.PROTOCOL_ERROR),
+        (frame(PING, 0, 0, b"x"), ErrorCode.FRAME_SIZE_ERROR),
+        (frame(DATA, 0, 0, b"x" * (FRAME_BYTES + 1)), ErrorCode.FRAME_SIZE_ERROR),
+        (frame(PING, 0, 0, b"x" * 8) * 1001, ErrorCode.ENHANCE_YOUR_CALM),
+        (frame(SETTINGS, 0, 0) * 1001, ErrorCode.ENHANCE_YOUR_CALM),
+        (frame(HEADERS, 0, 1) + frame(CONTINUATION, 0, 1) * 1001, ErrorCode.ENHANCE_YOUR_CALM),
+        (frame(HEADERS, 0, 1, b"x" * 33_000), ErrorCode.ENHANCE_YOUR_CALM),
         (
-            b"".join(
-                frame(http2.HEADERS, 4, n, REQUEST) + frame(http2.RESET, 0, n, b"\0" * 4) for n in range(1, 2100, 2)
-            ),
+            b"".join(frame(HEADERS, 4, n, REQUEST) + frame(RESET, 0, n, b"\0" * 4) for n in range(1, 2100, 2)),
             ErrorCode.ENHANCE_YOUR_CALM,
         ),
     ],
@@ -63,7 +63,7 @@ def test_a_connection_ends(data: bytes, code: ErrorCode) -> None:
     assert side.broken and side.closing and not side.streams
     assert ends_with(side) is code
     count = len(heard)
-    side.receive(frame(http2.HEADERS, 4, 99, REQUEST))  # nothing is read after that
+    side.receive(frame(HEADERS, 4, 99, REQUEST))  # nothing is read after that
     assert len(heard) == count and not side.take()
 
 
@@ -76,16 +76,16 @@ def test_it_speaks_nothing_else() -> None:
 def test_headers_that_expand_beyond_the_limit() -> None:
     side, _ = greeted()
     many = b"\x40" + b"\x01a" + b"\x7f\x81\x1f" + b"v" * 4096 + b"\xbe" * 200  # one large header, named 200 times
-    side.receive(frame(http2.HEADERS, 4, 1, many))
+    side.receive(frame(HEADERS, 4, 1, many))
     assert ends_with(side) is ErrorCode.COMPRESSION_ERROR
 
 
 def test_calls_above_the_limit_are_turned_away() -> None:
     side, heard = greeted()
     for number in range(1, 25, 2):
-        side.receive(frame(http2.HEADERS, 4, number, REQUEST))
+        side.receive(frame(HEADERS, 4, number, REQUEST))
     assert [event[1] for event in heard if event[0] == "call"] == list(range(1, 21, 2))
-    assert frame(http2.RESET, 0, 21, struct.pack(">I", ErrorCode.REFUSED_STREAM)) in side.take()
+    assert frame(RESET, 0, 21, struct.pack(">I", ErrorCode.REFUSED_STREAM)) in side.take()
     assert not side.broken
 
 
@@ -95,7 +95,7 @@ def test_messages_that_are_too_long_or_compressed_end_their_call_only() -> None:
         (1, b"\0" + struct.pack(">I", MESSAGE_BYTES_MAX + 1)),
         (3, b"\1" + struct.pack(">I", 1) + b"x"),
     ):
-        side.receive(frame(http2.HEADERS, 4, number, REQUEST) + frame(http2.DATA, 0, number, head))
+        side.receive(frame(HEADERS, 4, number, REQUEST) + frame(DATA, 0, number, head))
     assert ("oversize", 1, MESSAGE_BYTES_MAX + 1) in heard and ("failure", 3, ErrorCode.PROTOCOL_ERROR) in heard
     assert not side.broken and not side.streams
 
@@ -142,7 +142,7 @@ def test_who_does_not_read_bounds_what_may_be_sent() -> None:
 
 def test_a_server_that_goes_away_says_which_calls_it_took() -> None:
     side, heard = client()
-    side.receive(frame(http2.GOAWAY, 0, 0, struct.pack(">II", 3, 0)))
+    side.receive(frame(GOAWAY, 0, 0, struct.pack(">II", 3, 0)))
     assert [event for event in heard if event[0] == "failure"] == [
         ("failure", 5, ErrorCode.REFUSED_STREAM),
         ("failure", 7, ErrorCode.REFUSED_STREAM),
@@ -154,3 +154,49 @@ def test_headers_are_ascii() -> None:
     assert encode_headers([("a", "b" * 300)]) == b"\0\x01a\x7f\xad\x01" + b"b" * 300
     with pytest.raises(UnicodeEncodeError):
         encode_headers([("a", "ü")])
+
+
+class Deaf:
+    def __getattr__(self, name: str) -> object:
+        return lambda *_: None
+
+
+def test_messages_that_were_never_read_do_not_use_up_the_connection() -> None:
+    receiving, sending = Core(lambda *_: Deaf(), message_bytes_max=1 << 20), Core(None, message_bytes_max=1)
+    for _ in range(40):
+        sending.receive(receiving.take())
+        stream = sending.begin(Deaf(), REQUEST)
+        assert sending.send_message(stream, bytes(1 << 20))
+        sending.reset(stream, ErrorCode.CANCEL)
+        receiving.receive(sending.take())
+
+
+def test_pings_that_answer_our_messages_are_no_flood() -> None:
+    """Go's client pings whenever data arrives, and a watcher sends nothing else."""
+    side, _ = greeted()
+    side.receive(frame(HEADERS, 4, 1, REQUEST))
+    for _ in range(3000):
+        side.send_message(side.streams[1], b"event")
+        side.receive(frame(PING, 0, 0, b"x" * 8))
+    assert not side.broken
+
+
+def test_nothing_is_sent_into_a_window_that_has_shrunk_below_zero() -> None:
+    side, _ = greeted()
+    side.receive(frame(HEADERS, 4, 1, REQUEST))
+    side.send_message(side.streams[1], b"x" * 95)
+    side.receive(frame(SETTINGS, 0, 0, struct.pack(">HI", 4, 10)))
+    side.take()
+    assert not side.send_message(side.streams[1], b"later") and not side.take()
+    side.receive(frame(WINDOW, 0, 1, struct.pack(">I", 100)))
+    assert side.take().endswith(b"later")
+
+
+def test_answers_keep_their_calls_open_while_the_socket_is_full() -> None:
+    side, _ = greeted()
+    side.hold(True)
+    for number in range(1, 41, 2):
+        side.receive(frame(HEADERS, 4, number, REQUEST) + frame(DATA, 1, number, b"\0\0\0\0\4echo"))
+    assert b"echo" not in side.take() and len(side.streams) == 10
+    side.hold(False)
+    assert side.take().count(b"echo") == 10 and not side.streams

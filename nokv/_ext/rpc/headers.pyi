@@ -1,0 +1,6 @@
+from typing import final
+
+@final
+class HeaderDecoder:
+    def __init__(self, bytes_max: int) -> None: ...
+    def decode(self, block: bytes) -> list[tuple[str, str]]: ...

@@ -1,0 +1,240 @@
+"""Ordinary HTTP requests on a gRPC port, over HTTP/1.1 (parsed by h11) and over HTTP/2.
+
+A server that has a `Site` tells the two versions apart by the first bytes of a connection. Each request is a task that
+runs `respond(request)`; the task is cancelled when the client goes away.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Any
+
+import h11
+
+from nokv.rpc.http2.core import ErrorCode, Headers, Stream, encode_headers
+from nokv.rpc.http2.wire import Wire
+
+__all__ = ["Request", "Response", "Site"]
+
+logger = logging.getLogger("nokv.rpc")
+
+HEAD_BYTES_MAX = 16 << 10
+REQUEST_S = 300.0
+"""An HTTP/1.1 connection is closed if its next request is not complete in this time."""
+DISCARD_S = 5.0
+"""After a refusal the client has so long to finish sending. Closing earlier could destroy the answer on its way."""
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    method: str
+    target: str
+    headers: dict[str, str]
+    """The names are in lower case."""
+    body: bytes
+    certificate: dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    status: int
+    body: bytes
+    content_type: str = "text/plain; charset=utf-8"
+    more: AsyncGenerator[bytes, None] | None = None
+    """Further pieces of a body whose length is not known."""
+
+    @classmethod
+    def of_status(cls, status: int) -> Response:
+        return cls(status, f"{HTTPStatus(status).phrase}\n".encode())
+
+    def headers(self) -> Headers:
+        length = [("content-length", str(len(self.body)))] if self.more is None else []
+        return [("content-type", self.content_type), ("x-content-type-options", "nosniff"), *length]
+
+    async def write_body(self, write: Callable[[bytes], Awaitable[None]]) -> None:
+        if self.more is None:
+            await write(self.body)
+            return
+        async with contextlib.aclosing(self.more):
+            await write(self.body)
+            async for piece in self.more:
+                await write(piece)
+
+
+class Site:
+    """What `Server.site` takes."""
+
+    def __init__(self, respond: Callable[[Request], Awaitable[Response]], *, body_bytes_max: int) -> None:
+        self.body_bytes_max = body_bytes_max
+        self._respond = respond
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def http1(self, wire: Wire) -> asyncio.Protocol:
+        return _Http1(self, wire)
+
+    def http2(self, wire: Wire, stream: Stream, headers: Headers) -> _Http2:
+        return _Http2(self, wire, stream, headers)
+
+    async def respond(self, request: Request) -> Response:
+        try:
+            return await self._respond(request)
+        except Exception:
+            logger.exception("%s %r failed", request.method, request.target)
+            return Response.of_status(500)
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def stopped(self) -> None:
+        """Wait for the tasks, after the connections have been closed."""
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+
+class _Http1(asyncio.Protocol):
+    """The requests of one connection, one after the other."""
+
+    def __init__(self, site: Site, wire: Wire) -> None:
+        self._site = site
+        self._wire = wire
+        self._parser = h11.Connection(h11.SERVER, HEAD_BYTES_MAX)
+        self._arrived = asyncio.Event()
+        self._unparsed = 0
+        self._refused = False
+        self._task = site.spawn(self._serve())
+
+    def data_received(self, data: bytes) -> None:
+        if self._refused or not data:
+            return
+        self._unparsed += len(data)
+        if self._unparsed > self._site.body_bytes_max + (1 << 20):  # it keeps sending while it is being answered
+            self._wire.abort()
+            return
+        self._parser.receive_data(data)
+        self._arrived.set()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._task.cancel()
+
+    async def _serve(self) -> None:
+        try:
+            while True:
+                async with asyncio.timeout(REQUEST_S):
+                    request = await self._request()
+                await self._send(await self._site.respond(request), with_body=request.method != "HEAD")
+                if self._parser.our_state is not h11.DONE or self._parser.their_state is not h11.DONE:
+                    return
+                self._parser.start_next_cycle()
+                await asyncio.sleep(0)  # pipelined requests take turns with other connections
+        except h11.RemoteProtocolError as error:
+            self._refused = True
+            await self._send(Response(error.error_status_hint, b""), with_body=False)
+            await asyncio.sleep(DISCARD_S)
+        except TimeoutError:
+            logger.debug("%s sent no request in time", self._wire.peer)
+        finally:
+            self._wire.hang_up()
+
+    async def _event(self) -> Any:
+        while (event := self._parser.next_event()) is h11.NEED_DATA:
+            self._unparsed = 0
+            self._arrived.clear()
+            await self._arrived.wait()
+        return event
+
+    async def _request(self) -> Request:
+        head = await self._event()
+        if len(head.target) + sum(len(name) + len(value) for name, value in head.headers) > HEAD_BYTES_MAX:
+            raise h11.RemoteProtocolError("the headers are too long", 431)
+        headers = {name.decode(): value.decode("latin-1") for name, value in head.headers}
+        self._check_size(float(headers.get("content-length", 0)))
+        if self._parser.they_are_waiting_for_100_continue:
+            self._wire.write(self._parser.send(h11.InformationalResponse(status_code=100, headers=[])))
+        body = bytearray()
+        while isinstance(event := await self._event(), h11.Data):
+            body += event.data
+            self._check_size(len(body))
+        return Request(head.method.decode(), head.target.decode(), headers, bytes(body), self._wire.peer_certificate)
+
+    def _check_size(self, size: float) -> None:
+        if size > self._site.body_bytes_max:
+            raise h11.RemoteProtocolError("the body is too long", 413)
+
+    async def _send(self, response: Response, *, with_body: bool) -> None:
+        headers = response.headers() + ([("connection", "close")] if self._refused else [])
+        reason = HTTPStatus(response.status).phrase
+        head = self._parser.send(h11.Response(status_code=response.status, headers=headers, reason=reason))
+
+        async def write(piece: bytes) -> None:
+            nonlocal head
+            self._wire.write(head + (self._parser.send(h11.Data(piece)) if with_body and piece else b""))
+            head = b""
+            await self._wire.room()
+
+        await response.write_body(write)
+        self._wire.write(self._parser.send(h11.EndOfMessage()))
+
+
+class _Http2:
+    """The handler of one stream."""
+
+    def __init__(self, site: Site, wire: Wire, stream: Stream, headers: Headers) -> None:
+        stream.plain = True
+        self._site = site
+        self._wire = wire
+        self._stream = stream
+        self._headers = dict(headers)
+        self._body = bytearray()
+        self._drained = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def on_headers(self, headers: Headers) -> None:
+        """Trailers of a request mean nothing here."""
+
+    def on_message(self, message: bytes) -> None:
+        self._wire.core.consumed(self._stream, len(message))
+        self._body += message
+        if len(self._body) > self._site.body_bytes_max:
+            self.on_oversize(len(self._body))
+
+    def on_oversize(self, size: int) -> None:
+        self._wire.core.send_headers(self._stream, encode_headers([(":status", "413")]), last=True)
+
+    def on_end(self) -> None:
+        self._task = self._site.spawn(self._serve())
+
+    def on_drained(self) -> None:
+        self._drained.set()
+
+    def on_failure(self, code: int, why: str) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _serve(self) -> None:
+        core, said = self._wire.core, self._headers
+        method, target = said.get(":method", ""), said.get(":path", "")
+        try:
+            request = Request(method, target, said, bytes(self._body), self._wire.peer_certificate)
+            response = await self._site.respond(request)
+            core.send_headers(self._stream, encode_headers([(":status", str(response.status)), *response.headers()]))
+            if method != "HEAD":
+                await response.write_body(self._write)
+            core.end(self._stream)
+        finally:
+            core.reset(self._stream, ErrorCode.INTERNAL_ERROR)  # does nothing if the answer is complete
+            self._wire.flush()
+
+    async def _write(self, piece: bytes) -> None:
+        self._drained.clear()
+        sent = self._wire.core.send_message(self._stream, piece)
+        self._wire.flush()
+        if not sent:
+            await self._drained.wait()
