@@ -29,6 +29,8 @@ if not SOURCES:
 
 compile_args = ["-O1" if SANITIZE else "-O2", "-Wall", "-Wno-unused-function", "-Wno-unused-variable"]
 link_args: list[str] = []
+if sys.platform == "linux":
+    compile_args.append("-fno-plt")  # one jump less in each call of the interpreter and of memcpy
 if SANITIZE:
     compile_args += ["-fsanitize=address,undefined", "-fno-omit-frame-pointer", "-fno-sanitize-recover=undefined"]
     link_args += ["-fsanitize=address,undefined"]

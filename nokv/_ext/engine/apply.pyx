@@ -43,8 +43,9 @@ from nokv._ext.engine.cursor cimport (
     compare_bytes,
     kind_expires,
 )
+from nokv._ext.engine.filter cimport filter_hash, key_hash
 from nokv._ext.engine.guard cimport check_read
-from nokv._ext.engine.hashindex cimport hash_prefix, prefetch_node, prefetch_slot
+from nokv._ext.engine.hashindex cimport prefetch_node, prefetch_slot
 from nokv._ext.engine.memtable cimport MemTable
 from nokv._ext.engine.view cimport STATE_OPEN, Store
 from nokv._ext.engine.wal cimport RECORD_BATCH, LiveSegmentReader, SegmentReader, SegmentWriter
@@ -132,7 +133,7 @@ cdef int _insert(Store core, MemTable mem, const uint8_t* data, size_t size, uin
             record = &ahead[read & (AHEAD - 1)]
             if not _read_record(&r, record):
                 return 0
-            record.hash = hash_prefix(record.prefix, record.prefix_size)
+            record.hash = filter_hash(record.prefix, record.prefix_size)
             prefetch_slot(&mem.t, record.hash)
             read += 1
         if i + AHEAD // 2 < read:
@@ -216,13 +217,14 @@ cdef class WritableStore(Store):
                 if writer.has_room(need):
                     break
             self._port.make_room(self, need)
+        hash = key_hash(family, <const uint8_t*>PyBytes_AS_STRING(key), key_size)
+        prefetch_slot(&mem.t, hash)
         payload = writer.reserve()
         put_fixed64(payload, self.sequence + 1)
         put_fixed32(payload + 8, 1)
         end = write_record(payload + BATCH_HEADER_SIZE, kind, family, <const uint8_t*>PyBytes_AS_STRING(key), key_size,
                            value_data, value_size, &prefix)
-        hash = hash_prefix(prefix, key_size + 1)
-        prefetch_slot(&mem.t, hash)         # on its way while the record is checksummed
+        prefetch_node(&mem.t, hash)         # on its way while the record is checksummed
         if writer.commit(RECORD_BATCH, <uint64_t>(end - payload)) < 0:
             return self.write_one(kind, family, key, value, sync)       # elsewhere, or raise what is the matter
         self.wal.appended += 1

@@ -9,23 +9,36 @@ cdef enum:
     LINE = 64                           # bytes of one filter line
     PROBES = 6
 
-cdef inline uint64_t filter_hash(const uint8_t* p, size_t n) noexcept nogil:
-    """Eight bytes at a time, little-endian, the rest padded with zeros; the length is mixed in first."""
-    cdef uint64_t h = <uint64_t>n * <uint64_t>0x9E3779B97F4A7C15
-    cdef uint64_t w
-    cdef size_t i
-    while n >= 8:
-        h = (h ^ get_fixed64(p)) * <uint64_t>0xD6E8FEB86659FD93
-        h ^= h >> 32
-        p += 8
-        n -= 8
-    w = 0
-    for i in range(n):
-        w |= <uint64_t>p[i] << (8 * i)
-    h = (h ^ w) * <uint64_t>0xD6E8FEB86659FD93
-    h ^= h >> 32
-    h *= <uint64_t>0x9E3779B97F4A7C15
+cdef inline uint64_t _mix(uint64_t h, uint64_t word) noexcept nogil:
+    h = (h ^ word) * <uint64_t>0xD6E8FEB86659FD93
+    return h ^ (h >> 32)
+
+cdef inline uint64_t _finish(uint64_t h, uint64_t last_word) noexcept nogil:
+    h = _mix(h, last_word) * <uint64_t>0x9E3779B97F4A7C15
     return h ^ (h >> 29)
+
+cdef inline uint64_t key_hash(uint8_t family, const uint8_t* key, size_t n) noexcept nogil:
+    """The hash of family || key, for filters and all hash indexes: eight bytes at a time, little-endian, the rest padded with zeros;
+    the length is mixed in first.
+
+    It takes the two parts, because a processor that loads a word from bytes it has just joined first waits for all earlier stores."""
+    cdef uint64_t h = <uint64_t>(n + 1) * <uint64_t>0x9E3779B97F4A7C15
+    cdef uint64_t word = family
+    cdef size_t at
+    if n < 8:
+        for at in range(n):
+            word |= <uint64_t>key[at] << (8 * at + 8)
+        return _finish(_mix(h, word), 0) if n == 7 else _finish(h, word)
+    h = _mix(h, word | get_fixed64(key) << 8)
+    at = 7
+    while n - at >= 8:
+        h = _mix(h, get_fixed64(key + at))
+        at += 8
+    return _finish(h, get_fixed64(key + (n - 8)) >> 8 >> (56 - 8 * (n - at)))       # two shifts: no byte may be left
+
+cdef inline uint64_t filter_hash(const uint8_t* p, size_t n) noexcept nogil:
+    """`key_hash` of a key that stands behind its family."""
+    return key_hash(p[0], p + 1, n - 1) if n else 0
 
 cdef inline uint64_t filter_lines(size_t keys, int bits) noexcept nogil:
     """So many for `bits` per key."""

@@ -5,30 +5,13 @@ into that of the active table holds the GIL, as its writer does. Everything is i
 """
 
 from libc.stdint cimport uint8_t, uint64_t
-from libc.string cimport memcmp, memcpy
+from libc.string cimport memcmp
 
 from nokv._ext.engine.skiplist cimport Node, Table, node_key, node_key_size, nokv_prefetch
 
 cdef extern from *:
     """#define NOKV_POINTER_MASK (((uint64_t)1 << 48) - 1)"""
     uint64_t POINTER_MASK "NOKV_POINTER_MASK"
-
-cdef inline uint64_t hash_prefix(const uint8_t* p, size_t n) noexcept nogil:
-    cdef uint64_t h = <uint64_t>n * <uint64_t>0x9E3779B97F4A7C15
-    cdef uint64_t word
-    while n >= 8:
-        memcpy(&word, p, 8)
-        h = (h ^ word) * <uint64_t>0xFF51AFD7ED558CCD
-        h ^= h >> 32
-        p += 8
-        n -= 8
-    if n:
-        word = 0
-        memcpy(&word, p, n)
-        h = (h ^ word) * <uint64_t>0xFF51AFD7ED558CCD
-        h ^= h >> 32
-    h *= <uint64_t>0xC4CEB9FE1A85EC53
-    return h ^ (h >> 29)
 
 cdef inline void prefetch_slot(Table* t, uint64_t hash) noexcept nogil:
     nokv_prefetch(&t.slots[hash & (t.slot_count - 1)])
@@ -39,6 +22,7 @@ cdef inline void prefetch_node(Table* t, uint64_t hash) noexcept nogil:
     if ((slot ^ hash) & ~POINTER_MASK) == 0:
         nokv_prefetch(<void*>(slot & POINTER_MASK))
         nokv_prefetch(<uint8_t*>(slot & POINTER_MASK) + 64)
+        nokv_prefetch(<uint8_t*>(slot & POINTER_MASK) + 128)
 
 cdef inline void slot_put(uint64_t* slots, uint64_t mask, Node* node, uint64_t hash) noexcept nogil:
     cdef uint64_t i = hash & mask
@@ -57,6 +41,8 @@ cdef inline Node* find_node(Table* t, const uint8_t* key, size_t size, uint64_t 
             return NULL
         if ((slot ^ hash) & ~POINTER_MASK) == 0:
             node = <Node*>(slot & POINTER_MASK)
+            nokv_prefetch(<uint8_t*>node + 64)      # the value
+            nokv_prefetch(<uint8_t*>node + 128)
             if node_key_size(node) == size and memcmp(node_key(node), key, size) == 0:
                 return node
         i = (i + 1) & mask

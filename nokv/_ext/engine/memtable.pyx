@@ -46,7 +46,8 @@ from nokv._ext.engine.cursor cimport (
     read_trailer,
 )
 from nokv._ext.engine.deadruns cimport runs_note, runs_put, runs_release
-from nokv._ext.engine.hashindex cimport POINTER_MASK, crowded, find_node, hash_prefix, slot_put
+from nokv._ext.engine.filter cimport filter_hash
+from nokv._ext.engine.hashindex cimport POINTER_MASK, crowded, find_node, slot_put
 from nokv._ext.engine.held cimport Held, held_between, held_release
 from nokv._ext.engine.ranges cimport RangeItem, RangeList, Ranges, ranges_build, ranges_cover, ranges_merge, ranges_release, ranges_retain
 from nokv._ext.engine.skiplist cimport (
@@ -243,7 +244,7 @@ cdef bint _grow(Table* t) noexcept nogil:
         slot = t.slots[i]
         if slot != 0:
             node = <Node*>(slot & POINTER_MASK)
-            slot_put(slots, count - 1, node, hash_prefix(node_key(node), node_key_size(node)))
+            slot_put(slots, count - 1, node, filter_hash(node_key(node), node_key_size(node)))
     zeros_give(t.pool, t.slots, t.slot_count * 8)
     t.used += (count - t.slot_count) * 8
     t.slots = slots
@@ -318,7 +319,7 @@ cdef class MemTable:
     cdef int add(self, uint64_t sequence, int kind, const uint8_t* prefix, size_t prefix_size, const uint8_t* value,
                  size_t value_size, uint64_t newest_snapshot) noexcept nogil:
         """CURSOR_OK, or CURSOR_NO_MEMORY and nothing has changed. Sequences rise from call to call."""
-        return self.add_hashed(sequence, kind, prefix, prefix_size, hash_prefix(prefix, prefix_size), value, value_size,
+        return self.add_hashed(sequence, kind, prefix, prefix_size, filter_hash(prefix, prefix_size), value, value_size,
                                newest_snapshot)
 
     cdef int add_hashed(self, uint64_t sequence, int kind, const uint8_t* prefix, size_t prefix_size, uint64_t hash,
@@ -392,7 +393,7 @@ cdef class MemTable:
     cdef int get(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, uint64_t sequence, Slice* value,
                  int* kind) noexcept nogil:
         """Newest entry with a sequence <= `sequence`: 1 and its value and kind (a delete, if a range delete is newer), or 0. `hash`
-        is hash_prefix(prefix)."""
+        is filter_hash(prefix)."""
         cdef Node* node = NULL
         cdef Entry* entry = NULL
         cdef uint64_t covered
@@ -573,7 +574,7 @@ cdef class MemTable:
         """(kind, value) or None."""
         cdef Slice value
         cdef int kind = 0
-        if not self.get(prefix, len(prefix), hash_prefix(prefix, len(prefix)), sequence, &value, &kind):
+        if not self.get(prefix, len(prefix), filter_hash(prefix, len(prefix)), sequence, &value, &kind):
             return None
         return kind, value.data[:value.size]
 

@@ -394,11 +394,10 @@ cdef class Scan:
         self.last_size = size
         return 0
 
-    cdef int _keep(self, object item) except -1:
+    cdef inline void _keep(self, object item) noexcept:
         Py_INCREF(item)
         self.items[self.count] = <PyObject*>item
         self.count += 1
-        return 0
 
     cdef object _item(self, const uint8_t* key, size_t size, int kind, const Slice* stored):
         """What the scan yields for a visible entry, or None if that is no value."""

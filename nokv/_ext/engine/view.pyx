@@ -26,10 +26,10 @@ from nokv._ext.engine.cursor cimport (
     read_trailer,
 )
 from nokv._ext.engine.deadruns cimport pass_free, runs_check, runs_new, runs_release, runs_retain
-from nokv._ext.engine.filter cimport filter_hash
+from nokv._ext.engine.filter cimport filter_hash, key_hash
 from nokv._ext.engine.guard cimport check_read
 from nokv._ext.engine.held cimport held_let_go, held_new, held_newest, held_oldest, held_release, held_retain, held_take
-from nokv._ext.engine.hashindex cimport hash_prefix, prefetch_node, prefetch_slot
+from nokv._ext.engine.hashindex cimport prefetch_node, prefetch_slot
 from nokv._ext.engine.hiding cimport hiding_cursor
 from nokv._ext.engine.memtable cimport MemTable
 from nokv._ext.engine.merge cimport OwnedCursor, merge_cursors
@@ -138,7 +138,7 @@ cdef inline bint hides(View view) noexcept:
 
 cdef inline bint _search_memory(View view, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence, Slice* value,
                                 int* kind):
-    """Found (maybe a delete)? `hash`: hash_prefix."""
+    """Found (maybe a delete)? `hash`: key_hash."""
     cdef MemTable table
     if view.mem.get(prefix, size, hash, sequence, value, kind):
         return True
@@ -157,7 +157,6 @@ cdef inline void note_held(Store core) noexcept:
 
 cdef struct Ask:                    # one of several point reads that are made together
     size_t size                     # of its prefix; 0: this one is read by itself
-    uint64_t memory_hash
     uint64_t hash
     Hint hint
     uint8_t[KEY_ON_STACK] prefix
@@ -179,17 +178,16 @@ cdef void _ask_ahead(View view, uint8_t family, list items, Py_ssize_t first, in
         ask.size = <size_t>PyBytes_GET_SIZE(key) + 1
         ask.prefix[0] = family
         memcpy(ask.prefix + 1, PyBytes_AS_STRING(key), ask.size - 1)
-        ask.memory_hash = hash_prefix(ask.prefix, ask.size)
-        ask.hash = filter_hash(ask.prefix, ask.size)
+        ask.hash = key_hash(family, <const uint8_t*>PyBytes_AS_STRING(key), ask.size - 1)
         if mem.t.nodes:
-            prefetch_slot(&mem.t, ask.memory_hash)
+            prefetch_slot(&mem.t, ask.hash)
         if not version.hint(ask.prefix, ask.size, ask.hash, &ask.hint):
             ask.hint.table = NULL
     for i in range(count):
         ask = &asks[i]
         if ask.size:
             if mem.t.nodes:
-                prefetch_node(&mem.t, ask.memory_hash)
+                prefetch_node(&mem.t, ask.hash)
             if ask.hint.table != NULL:
                 hint_entry(&ask.hint)
 
@@ -301,6 +299,7 @@ cdef class Store:
         cdef uint8_t small[KEY_ON_STACK]
         cdef uint8_t* prefix = small
         cdef size_t size
+        cdef uint64_t hash
         cdef Slice value
         cdef int kind = 0, found
         cdef CachedBlock* pin = NULL
@@ -317,11 +316,12 @@ cdef class Store:
                 raise MemoryError()
         prefix[0] = family
         memcpy(prefix + 1, PyBytes_AS_STRING(key), size - 1)
+        hash = key_hash(family, <const uint8_t*>PyBytes_AS_STRING(key), size - 1)
         self.gets += 1
         try:
-            found = _search_memory(view, prefix, size, hash_prefix(prefix, size), sequence, &value, &kind)
+            found = _search_memory(view, prefix, size, hash, sequence, &value, &kind)
             if not found:
-                found = view.version.get(prefix, size, filter_hash(prefix, size), sequence, &value, &kind, &pin)
+                found = view.version.get(prefix, size, hash, sequence, &value, &kind, &pin)
             return _result(self, view, found, kind, &value, pin, default, sequence, now_ms)
         finally:
             if prefix != small:
@@ -352,7 +352,7 @@ cdef class Store:
                         self.check_open()
                     self.gets += 1
                     pin = NULL
-                    found = _search_memory(view, asks[j].prefix, asks[j].size, asks[j].memory_hash, sequence, &value, &kind)
+                    found = _search_memory(view, asks[j].prefix, asks[j].size, asks[j].hash, sequence, &value, &kind)
                     if not found:
                         found = view.version.get(asks[j].prefix, asks[j].size, asks[j].hash, sequence, &value, &kind, &pin)
                     results[i + j] = _result(self, view, found, kind, &value, pin, None, sequence, now_ms)

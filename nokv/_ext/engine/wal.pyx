@@ -51,13 +51,18 @@ cdef extern from *:
         return done > 0 ? start + (uint64_t)done : end;
     }
 
+    /* A record is read back for its checksum as soon as it is stored, so its cache lines have to be there. A prefetch never faults. */
+    static inline void nokv_prefetch_lines(const uint8_t* p) { for (int i = 0; i < 3; i++) __builtin_prefetch(p + 64 * i, 1, 3); }
+
     static inline int nokv_load_int(const int* place) { return __atomic_load_n(place, __ATOMIC_RELAXED); }
     """
     uint64_t nokv_write_zeros(int fd, uint64_t start, uint64_t end) noexcept nogil
+    void nokv_prefetch_lines(const uint8_t* p) noexcept nogil
     int nokv_load_int(const int* place) noexcept nogil
 
 cdef enum:
     SECTOR = 512
+    PREFETCH_DISTANCE = 384
     PAGE_MAX = 65536                # a multiple of every page size there is
 
 
@@ -159,6 +164,7 @@ cdef class SegmentWriter:
             self.limit = 0
             return -1
         self.end = _align(offset + RECORD_HEADER_SIZE + payload_size)
+        nokv_prefetch_lines(self.base + self.end + PREFETCH_DISTANCE)
         if self.end > self.due:
             self.due = NEVER        # first: then a wake is never lost
             writer_is_here()

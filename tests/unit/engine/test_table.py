@@ -347,6 +347,23 @@ def test_the_filter_answers_most_misses() -> None:
     assert touched < 20000 * 0.03, "more than 3 % false positives at 10 bits a key"
 
 
+@pytest.mark.parametrize("size", [*range(1, 35), 300])
+def test_the_filter_has_the_bits_that_its_page_names(size: int) -> None:
+    """With any other hash, the tables of earlier releases would deny their keys."""
+    key = random.Random(size).randbytes(size)
+
+    def mixed(value: int, factor: int, shift: int) -> int:
+        value = value * factor % 2**64
+        return value ^ value >> shift
+
+    h = size * 0x9E3779B97F4A7C15
+    for at in range(0, size + 1, 8):
+        h = mixed(h ^ int.from_bytes(key[at : at + 8], "little"), 0xD6E8FEB86659FD93, 32)
+    bits = mixed(h, 0x9E3779B97F4A7C15, 29) * 0xC2B2AE3D27D4EB4F
+    line = sum({1 << (bits >> 10 + 9 * i & 511) for i in range(6)})
+    assert line.to_bytes(64, "little") in build([(key, 1, 1, b"")])
+
+
 def test_entries_must_rise() -> None:
     builder = TableBuilder(MemoryFile())
     builder.add(b"\0b", b"", 5)
