@@ -35,6 +35,7 @@ the process with status 70, before anything else can be written or promised.
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 import traceback
@@ -51,7 +52,7 @@ from nokv.raft.quorum import VoteResult
 from nokv.raft.rawnode import RaftStatus, RawNode
 from nokv.raft.types import Message, MessageType, NodeRole, Ready
 
-__all__ = ["MultiRaftHost", "Offload", "exit_process"]
+__all__ = ["MultiRaftHost", "Offload", "exit_process", "exit_saying"]
 
 Offload = Callable[[Callable[[], None], Callable[[BaseException | None], None]], None]
 """`offload(work, done)`: run `work` on another thread, then call `done(error or None)` on the scheduler's thread."""
@@ -61,9 +62,27 @@ EXIT_STATUS_FATAL = 70
 
 def exit_process(error: BaseException) -> None:
     """The default `on_fatal`: say why, and stop at once. The other replicas carry on."""
-    traceback.print_exception(error)
-    print(f"nokv: stopping, a Raft invariant or the log failed: {error}", file=sys.stderr, flush=True)
-    os._exit(EXIT_STATUS_FATAL)
+    exit_saying(last_words(error), EXIT_STATUS_FATAL)
+
+
+def exit_saying(words: str, status: int) -> None:
+    try:
+        print(words, file=sys.stderr, flush=True)
+    finally:  # standard error may be a file on the disk that has failed
+        os._exit(status)
+
+
+def last_words(error: BaseException) -> str:
+    """A full disk is for the operator to mend, so it gets a next step instead of a traceback."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT):
+            return (
+                f"nokv: error: stopping, because the disk is full: {cause}\n"
+                "  next: free some space, then start the same command again; no acknowledged write is lost"
+            )
+        cause = cause.__cause__
+    return f"{''.join(traceback.format_exception(error))}nokv: stopping, a Raft invariant or the log failed: {error}"
 
 
 class _Group:

@@ -14,9 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import random
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -38,7 +36,7 @@ from nokv.errors import (
     WrongCluster,
 )
 from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX, TransportOptions
-from nokv.multiraft.host import MultiRaftHost, exit_process
+from nokv.multiraft.host import MultiRaftHost, exit_process, exit_saying
 from nokv.multiraft.raftlog import RaftLog, WalPort
 from nokv.multiraft.transport import RaftTransport
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc
@@ -87,8 +85,7 @@ T = TypeVar("T")
 def end_process(error: BaseException) -> None:
     """The default `on_fatal`. A store that was refused says so in one line: its operator has to act."""
     if isinstance(error, (MemberRefused, WrongCluster)):
-        print(f"nokv: stopping: {error}; {error.hint}", file=sys.stderr, flush=True)
-        os._exit(error.exit_code)
+        exit_saying(f"nokv: stopping: {error}; {error.hint}", error.exit_code)
     exit_process(error)
 
 

@@ -1,0 +1,26 @@
+"""A process whose Raft log fails ends at once, and says why."""
+
+import errno
+import os
+import subprocess
+import sys
+
+import pytest
+
+from nokv.errors import InvariantError
+from nokv.multiraft.host import EXIT_STATUS_FATAL, last_words
+
+
+def test_a_full_disk_gets_a_next_step_and_a_bug_its_traceback():
+    error = InvariantError("the raft host failed")
+    assert "nokv.errors.InvariantError" in last_words(error)
+    error.__cause__ = OSError(errno.ENOSPC, "No space left on device", "wal/7.wal")
+    what, step = last_words(error).splitlines()
+    assert "wal/7.wal" in what and "free some space" in step
+
+
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
+def test_it_ends_although_its_own_log_cannot_be_written():
+    program = "from nokv.multiraft.host import exit_process; exit_process(OSError())"
+    with open("/dev/full", "wb") as full:
+        assert subprocess.run([sys.executable, "-c", program], stderr=full).returncode == EXIT_STATUS_FATAL
