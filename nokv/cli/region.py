@@ -17,13 +17,14 @@ from nokv.errors import NotFound, PreconditionFailed, UsageError
 if TYPE_CHECKING:
     from nokv.raftstore.recover import RegionLeft
 
-__all__ = ["check", "merge", "recover", "region", "show", "split"]
+__all__ = ["check", "merge", "move", "recover", "region", "show", "split"]
 
 COMMANDS = {
     "list": ("nokv.cli.regions:regions", "All regions; the same as `nokv regions`."),
     "show": ("nokv.cli.region:show", "One region, with its size and its replicas."),
     "split": ("nokv.cli.region:split", "Make two regions of one."),
     "merge": ("nokv.cli.region:merge", "Make one region of two neighbours."),
+    "move": ("nokv.cli.region:move", "Put the replicas of a region on other stores."),
     "check": ("nokv.cli.region:check", "Are all replicas equal?"),
     "recover": ("nokv.cli.region:recover", "Go on from the replica that is left."),
 }
@@ -32,7 +33,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 @click.group("region", cls=LazyGroup, lazy=COMMANDS)
 def region() -> None:
-    """Regions: list, show, split, merge and check them, or recover one from the replica that is left."""
+    """Regions: list, show, split, merge, move and check them, or recover one from the replica that is left."""
 
 
 def cluster_options(function: _F) -> _F:
@@ -93,7 +94,7 @@ def merge(
 ) -> None:
     """Make one region of two neighbours. REGION keeps its id and takes over the range of NEIGHBOUR, on either side.
 
-    No data moves, and clients go on. Both regions must have their replicas on the same stores, and all of these must
+    Clients go on. If NEIGHBOUR lives on other stores than REGION, it moves there first. All stores of REGION must
     answer."""
     from nokv.operator.leader import Waiter
     from nokv.operator.merge import merge_regions, regions_at
@@ -109,6 +110,26 @@ def merge(
 def _merge_text(payload: dict[str, Any]) -> str:
     one = payload["region"]
     return f"region {one['id']}  [{bound(one['start_key'])}, {bound(one['end_key'])})"
+
+
+@click.command()
+@click.argument("region_id", metavar="REGION", type=POSITIVE)
+@click.argument("store_ids", metavar="STORE...", type=POSITIVE, nargs=-1, required=True)
+@cluster_options
+@click.option("--wait", "wait_s", type=click.FloatRange(0), default=300.0, show_default=True, help="Seconds.")
+@output_option
+def move(coordinators: list[str], region_id: int, store_ids: tuple[int, ...], wait_s: float, output: str) -> None:
+    """Give REGION one replica on each STORE, and none elsewhere. An old replica goes only after a new one has the data.
+
+    Clients go on. After an interrupt, the same command continues. Coordinators with --replicas may move the region
+    again later, to keep the stores in balance."""
+    from nokv.operator.health import region_json
+    from nokv.operator.leader import Waiter
+    from nokv.operator.move import move_region
+
+    moved = move_region(coordinators, region_id, set(store_ids), Waiter(wait_s), current_tls())
+    text = f"region {region_id} lives on stores {', '.join(map(str, sorted(set(store_ids))))}"
+    emit("region-move", {"region": region_json(moved)}, output, lambda _: text)
 
 
 @click.command()

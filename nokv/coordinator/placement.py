@@ -8,12 +8,22 @@ promotion, the removal of the old replica. The region has never fewer voters tha
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass
 
 from nokv.region import Peer, PeerRole, Region
 
-__all__ = ["ADD_LEARNER", "PROMOTE", "REMOVE_PEER", "TRANSFER_LEADER", "Place", "Step", "balance_step", "replica_step"]
+__all__ = [
+    "ADD_LEARNER",
+    "PROMOTE",
+    "REMOVE_PEER",
+    "TRANSFER_LEADER",
+    "Place",
+    "Step",
+    "balance_step",
+    "replica_step",
+    "step_towards",
+]
 
 TRANSFER_LEADER = "transfer-leader"
 ADD_LEARNER = "add-learner"
@@ -113,6 +123,26 @@ def balance_step(region: Region, weight: int, places: Mapping[int, Place], slack
     _, giver, taker = best
     reason = f"store {giver} has {_megabytes(places[giver])} MB, store {taker} has {_megabytes(places[taker])} MB"
     return Step(ADD_LEARNER, taker, 0, reason), giver
+
+
+def step_towards(region: Region, leader_store: int, stores: Set[int]) -> Step | None:
+    """What brings the region nearer to one voter on each of `stores`, which a person has chosen."""
+    unwanted = [peer for peer in region.peers if peer.store_id not in stores]
+    missing = [store_id for store_id in stores if region.peer_on(store_id) is None]
+    for peer in region.peers:
+        if peer.role is PeerRole.LEARNER:
+            kind = REMOVE_PEER if peer in unwanted else PROMOTE
+            return Step(kind, peer.store_id, peer.peer_id, f"the replica on store {peer.store_id} does not vote yet")
+    if len(region.peers) > len(stores):
+        victim = min(unwanted, key=lambda peer: peer.store_id == leader_store)
+        reason = f"store {victim.store_id} gives its replica up"
+        if victim.store_id != leader_store:
+            return Step(REMOVE_PEER, victim.store_id, victim.peer_id, reason)
+        heir = next(peer for peer in region.peers if peer.store_id in stores)
+        return Step(TRANSFER_LEADER, heir.store_id, heir.peer_id, reason)
+    if missing:
+        return Step(ADD_LEARNER, min(missing), 0, f"store {min(missing)} gets a replica")
+    return None
 
 
 def _settle_learner(learner: Peer, voters: int, places: Mapping[int, Place], wanted: int) -> Step | None:

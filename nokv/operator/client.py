@@ -133,6 +133,10 @@ class CoordinatorAdmin(_Plane):
         """Durable in the rooted log on return, or true there before."""
         self._call(self._stub.PublishRootEvent, coordinator_pb2.PublishRootEventRequest(events=[event_to_pb(event)]))
 
+    def alloc_id(self) -> int:
+        """Only the holder of the lease answers."""
+        return int(self._call(self._stub.AllocId, coordinator_pb2.AllocIdRequest(count=1)).first)
+
     def route(self, key: bytes) -> tuple[Region, str]:
         """The region of the key, and the address of its leader, or of any of its stores if no leader is known."""
         answer = self._call(self._stub.GetRegionByKey, coordinator_pb2.GetRegionByKeyRequest(key=key)).route

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
-from nokv.errors import NotFound, PreconditionFailed, UsageError
+from nokv.errors import UsageError
 from nokv.operator.client import AdminClient, CoordinatorAdmin, RegionStatus, first_answer
-from nokv.operator.facts import Facts, gather
+from nokv.operator.facts import gather
 from nokv.operator.health import region_json
 from nokv.operator.leader import Waiter, leader_status, with_leader
+from nokv.operator.move import led_region, move_region
 from nokv.raftstore.merge import MergePlan
-from nokv.region import Region
+from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["merge_regions", "regions_at"]
@@ -19,11 +21,15 @@ __all__ = ["merge_regions", "regions_at"]
 def merge_regions(
     coordinators: list[str], target_id: int, source_id: int, waiter: Waiter, tls: Tls | None = None
 ) -> dict[str, Any]:
-    """The first region keeps its id and takes over the range of the second one. On return it has a leader, and the
-    coordinators give routes to it."""
+    """The first region keeps its id and takes over the range of the second one, which moves to its stores before. On
+    return it has a leader, and the coordinators give routes to it."""
     facts = gather(coordinators, tls=tls)
-    target, source = _known(facts, target_id), _known(facts, source_id)
-    MergePlan(target, source)  # raises if they are no neighbours, or live on different stores
+    target, source = led_region(facts, target_id), led_region(facts, source_id)
+    stores = {peer.store_id for peer in target.peers if peer.role is PeerRole.VOTER}
+    if stores != {peer.store_id for peer in source.peers}:
+        MergePlan(target, replace(source, peers=target.peers))  # raises if a move would not help
+        source = move_region(coordinators, source_id, stores, waiter, tls)
+    MergePlan(target, source)
     address = facts.leaders[target_id].address
     made: list[Region] = []
 
@@ -52,16 +58,6 @@ def regions_at(coordinators: list[str], border: bytes, tls: Tls | None = None) -
     if left is None or right is None:
         raise UsageError("no region begins at this key", hint="nokv region list shows where regions begin")
     return left.region_id, right.region_id
-
-
-def _known(facts: Facts, region_id: int) -> Region:
-    known = next((region for region in facts.regions if region.region_id == region_id), None)
-    if known is None:
-        raise NotFound(f"the cluster has no region {region_id}", hint="nokv region list")
-    leader = facts.leaders.get(region_id)
-    if leader is None or leader.region is None:
-        raise PreconditionFailed(f"no leader of region {region_id} answers", hint="nokv regions says what is wrong")
-    return leader.region
 
 
 def _route(address: str, key: bytes, tls: Tls | None) -> tuple[Region, str]:

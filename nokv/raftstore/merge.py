@@ -121,7 +121,7 @@ class MergePlan:
             raise PreconditionFailed(
                 f"region {target.region_id} lives on stores {_listed(ours)}, and region {source.region_id} on stores "
                 f"{_listed(theirs)}",
-                hint="move the replicas of one of them first",
+                hint="nokv region move brings one of them to the stores of the other",
             )
         for region in (target, source):
             if any(peer.role is PeerRole.LEARNER for peer in region.peers):  # it could not lead, should the others die

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import itertools
 import random
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
-from nokv.coordinator.client import CoordinatorClient
-from nokv.errors import NoKVError
+from nokv.errors import NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster, ProcessRecord
-from nokv.migrate.expand import expand
-from nokv.migrate.remove_peer import remove_peer
-from nokv.migrate.rollout import Target
 from nokv.operator.client import AdminClient, RegionStatus
 from nokv.operator.leader import Waiter
 from nokv.operator.merge import merge_regions, regions_at
+from nokv.operator.move import move_region
 from nokv.operator.split import split_region
 
 WAIT_S = 10.0
@@ -99,16 +96,18 @@ class RegionChanges:
 
     # -- the changes --------------------------------------------------------------------------------------------------
     def _split(self) -> None:
-        if len(self.leaders()) < REGIONS_MAX:
-            split_region(list(self.cluster.coordinator_addresses), self.dice.choice(self.borders), 0, self._waiter())
+        if len(self.leaders()) >= REGIONS_MAX:
+            raise PreconditionFailed("there are enough regions")
+        split_region(list(self.cluster.coordinator_addresses), self.dice.choice(self.borders), 0, self._waiter())
 
     def _merge(self) -> None:
-        """With the next one. They must live on the same stores."""
+        """With the next one."""
         _, status = self._some_region()
         assert status.region is not None
-        if status.region.end_key and len(self.leaders()) > REGIONS_MIN:
-            addresses = list(self.cluster.coordinator_addresses)
-            merge_regions(addresses, *regions_at(addresses, status.region.end_key), self._waiter())
+        if not status.region.end_key or len(self.leaders()) <= REGIONS_MIN:
+            raise PreconditionFailed("the region is the last one, or there are too few")
+        addresses = list(self.cluster.coordinator_addresses)
+        merge_regions(addresses, *regions_at(addresses, status.region.end_key), self._waiter())
 
     def _transfer(self) -> None:
         record, status = self._some_region()
@@ -118,23 +117,9 @@ class RegionChanges:
             store.transfer_leader(status.region.region_id, self.dice.choice(others), WAIT_S)
 
     def _move(self) -> None:
-        """One replica more on a store that has none, then one less elsewhere."""
-        record, status = self._some_region()
-        region = status.region
-        assert region is not None
-        free = [each for each in self.cluster.role("store") if region.peer_on(each.id) is None]
-        if free and len(region.peers) <= 3:
-            target = self.dice.choice(free)
-            peer_id = asyncio.run(self._new_id())
-            targets = [Target(target.id, peer_id, target.address)]
-            expand(record.address, region.region_id, targets, command="(by a test)", waiter=self._waiter())
-        else:
-            gone = self.dice.choice([peer for peer in region.peers if peer.peer_id != status.local_peer_id])
-            remove_peer(record.address, region.region_id, gone.peer_id, command="(by a test)", waiter=self._waiter())
-
-    async def _new_id(self) -> int:
-        client = CoordinatorClient(self.cluster.coordinator_addresses, timeout_s=WAIT_S)
-        try:
-            return await client.alloc_id()
-        finally:
-            await client.close()
+        _, status = self._some_region()
+        assert status.region is not None
+        present = {peer.store_id for peer in status.region.peers}
+        every = map(set, itertools.combinations([store.id for store in self.cluster.role("store")], 3))
+        stores = self.dice.choice([stores for stores in every if stores != present])
+        move_region(self.cluster.coordinator_addresses, status.region.region_id, stores, self._waiter())

@@ -87,6 +87,21 @@ def test_regions_are_merged_while_their_leaders_die(cluster: LocalCluster) -> No
     assert ended.count(TransitionPhase.COMPLETED) == len(BORDERS)
 
 
+def test_neighbours_on_different_stores_are_merged(cluster: LocalCluster) -> None:
+    where = ("--dir", cluster.directory)
+    cluster.start(cluster.add_store().name)
+    with nokv.connect(cluster.coordinator_addresses, timeout_s=30.0) as db:
+        db.put_many(dict.fromkeys(KEYS, b"value"))
+        ok("region", "split", *where, "--key", "d/")
+        assert "no store 9" in call("region", "move", "1", "2", "3", "9", *where).stderr
+        assert "would be left with 1" in call("region", "move", "1", "4", *where).stderr
+        assert "stores 2, 3, 4" in ok("region", "move", "1", "2", "3", "4", *where)
+        Waiter(60.0, 0.2).until(lambda: merge(cluster.coordinator_addresses, b"d/"))
+        assert dict(db.scan()) == dict.fromkeys(KEYS, b"value")
+    (region,) = json.loads(ok("region", "check", *where, "--output", "json"))["regions"]
+    assert sorted(replica["store_id"] for replica in region["replicas"]) == [2, 3, 4]
+
+
 def test_check_names_the_store_that_differs(cluster: LocalCluster) -> None:
     coordinators = cluster.coordinator_addresses
     with nokv.connect(coordinators, timeout_s=30.0) as db:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from nokv.control import OperationOutcome, StoreReport
-from nokv.coordinator.placement import Place, balance_step, replica_step
+from nokv.coordinator.placement import Place, balance_step, replica_step, step_towards
 from nokv.coordinator.scheduler import Operation, Scheduler
 from nokv.coordinator.view import ClusterView
 from nokv.metaroot.events import PeerAdded, PeerRemoved, RegionBootstrapped, RootEvent, StoreJoined, StoreLeft
@@ -351,3 +351,21 @@ def test_a_store_of_an_earlier_release_keeps_its_regions_as_they_are() -> None:
     for second in range(1, 60):
         later = world.scheduler.operations_for(1, world.view, now_ns + second * 1_000_000_000, 0)
         assert all(one.kind == "transfer-leader" for one in later)
+
+
+@pytest.mark.parametrize(
+    ("members", "stores", "step"),
+    [
+        ("1 2 3", {1, 2, 3}, None),
+        ("1 2 3", {1, 4, 5}, "add-learner 4"),
+        ("1 2 3 4l", {1, 4, 5}, "promote 4"),
+        ("1 2 3 4", {1, 4, 5}, "remove-peer 2"),  # one replica at a time
+        ("1 2 3 4", {3, 4, 5}, "remove-peer 2"),  # the leader goes last
+        ("1 3 4 5", {3, 4, 5}, "transfer-leader 3"),
+        ("1 2 3 4l", {1, 2, 3}, "remove-peer 4"),  # an interrupted move is taken back
+        ("1", {2}, "add-learner 2"),
+    ],
+)
+def test_steps_to_the_stores_that_a_person_names(members: str, stores: set[int], step: str | None) -> None:
+    found = step_towards(region_of(members), 1, stores)
+    assert (found and f"{found.kind} {found.store_id}") == step

@@ -1,0 +1,91 @@
+"""`nokv region move`: the replicas of a region go to the stores that are named, one at a time.
+
+Each step is chosen from the region as it is, so a move that was interrupted goes on when it is asked for again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+
+from nokv.coordinator.placement import ADD_LEARNER, PROMOTE, REMOVE_PEER, Step, step_towards
+from nokv.errors import Busy, EpochNotMatch, NotFound, NotLeader, PreconditionFailed, Unavailable, UsageError
+from nokv.operator.client import AdminClient, CoordinatorAdmin, RegionStatus, first_answer
+from nokv.operator.facts import Facts, gather
+from nokv.operator.leader import Waiter, find_leader
+from nokv.region import PeerRole, Region
+from nokv.rpc.tls import Tls
+
+__all__ = ["led_region", "move_region"]
+
+
+def move_region(
+    coordinators: list[str], region_id: int, stores: Set[int], waiter: Waiter, tls: Tls | None = None
+) -> Region:
+    """On return the region has a voter on each of `stores`, and no other replica."""
+    facts = gather(coordinators, tls=tls)
+    region = led_region(facts, region_id)
+    _check_stores(facts, region, stores, tls)
+    addresses = {number: store.address for number, store in facts.stores.items()}
+    address = facts.leaders[region_id].address
+
+    def new_id(at: str) -> int:
+        with CoordinatorAdmin(at, tls=tls) as coordinator:
+            return coordinator.alloc_id()
+
+    def take(leader: AdminClient, step: Step) -> None:
+        if step.kind == ADD_LEARNER:
+            peer_id = first_answer(coordinators, new_id)
+            leader.add_learner(region_id, peer_id, step.store_id, addresses[step.store_id], waiter.left())
+        else:
+            verb = {PROMOTE: leader.promote, REMOVE_PEER: leader.remove_peer}.get(step.kind, leader.transfer_leader)
+            verb(region_id, step.peer_id, waiter.left())
+
+    def leader_now() -> tuple[AdminClient, RegionStatus]:
+        members = [addresses[peer.store_id] for peer in region.peers if peer.store_id in addresses]
+        try:
+            return first_answer([address, *members], lambda at: find_leader(at, region_id, tls))
+        except PreconditionFailed as error:  # the last one that was asked still waits for its replica
+            raise Unavailable(str(error)) from error
+
+    def waits_for() -> str:
+        nonlocal address, region
+        leader, status = leader_now()
+        assert status.region is not None
+        address, region = status.address, status.region
+        with leader:
+            step = step_towards(region, status.leader_store_id, stores)
+            if step is None:
+                return ""
+            try:
+                take(leader, step)
+            except (NotLeader, Busy, EpochNotMatch) as error:
+                return str(error)
+        return step.reason
+
+    waiter.until(waits_for)
+    return region
+
+
+def led_region(facts: Facts, region_id: int) -> Region:
+    """The region as its leader knows it."""
+    if not any(region.region_id == region_id for region in facts.regions):
+        raise NotFound(f"the cluster has no region {region_id}", hint="nokv region list")
+    leader = facts.leaders.get(region_id)
+    if leader is None or leader.region is None:
+        raise PreconditionFailed(f"no leader of region {region_id} answers", hint="nokv regions says what is wrong")
+    return leader.region
+
+
+def _check_stores(facts: Facts, region: Region, stores: Set[int], tls: Tls | None) -> None:
+    if unknown := stores - facts.stores.keys():
+        raise NotFound(f"the cluster has no store {min(unknown)}", hint="nokv store list")
+    voters = sum(peer.role is PeerRole.VOTER for peer in region.peers)
+    # An even number of voters is what an interrupted move leaves. One less survives as many losses.
+    if len(stores) < voters - (voters > 2 and voters % 2 == 0):
+        raise UsageError(
+            f"region {region.region_id} has {voters} replicas, and would be left with {len(stores)}",
+            hint="name all stores that are to have one; nokv migrate remove-peer takes a replica away",
+        )
+    for number in sorted(stores):  # a replica that works is not given up while one that is to stay does not answer
+        with AdminClient(facts.stores[number].address, tls=tls) as store:
+            store.region_status(region.region_id)
