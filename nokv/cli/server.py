@@ -394,7 +394,7 @@ def store_options(
     values: dict[str, int] = {}
     for part in filter(None, text.split(",")):
         name, _equals, number = part.partition("=")
-        if not number.isdigit() or not (name in known or name == "write_buffer_bytes"):
+        if not number.isdigit() or not (name in known or name in ("write_buffer_bytes", "wal_segment_bytes")):
             raise UsageError(f"NOKV_STORE_OPTIONS: {part!r} is not name=number of a known limit")
         values[name] = int(number)
     engine = {name: value for name, value in values.items() if name not in known}

@@ -1,10 +1,11 @@
 """Real processes move money between accounts in a real cluster, while its regions change and its stores are killed.
 
-    python -m tests.e2e.bank [--minutes 10] [--accounts 1000] [--regions 8] [--kill-every 20] [--seed 1]
+    python -m tests.e2e.bank [--minutes 10] [--accounts 1000] [--regions 8] [--kill-every 20] [--seed 1] [--isolated]
 
 The sum of all accounts must be right in every snapshot, and no transfer may be half done. Other clients append to
 lists, and their history must be snapshot isolation. Meanwhile regions are split and merged, and their replicas and
-leaders move. One seed draws what happens when; the scheduling of processes is not drawn.
+leaders move. One seed draws what happens when; the scheduling of processes is not drawn. `--isolated` adds one-way
+partitions and full disks (isolated.py).
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from nokv.local.first_start import first_start
 from nokv.operator.client import AdminClient
 from nokv.operator.leader import Waiter
 from nokv.operator.split import split_region
+from tests.e2e import isolated
 from tests.e2e.appends import judged
 from tests.e2e.changes import RegionChanges
 from tests.machine_time import MachineTime
@@ -74,6 +76,8 @@ def move(address: str, seed: int, accounts: int) -> None:
 
 
 class Bank:
+    cluster_class = LocalCluster
+
     def __init__(
         self, directory: Path, seed: int, *, accounts: int = 1_000, regions: int = 8, kill_every_s: float = 20.0
     ) -> None:
@@ -82,7 +86,7 @@ class Bank:
         self.accounts = accounts
         self.regions = regions
         self.kill_every_s = kill_every_s
-        self.cluster = LocalCluster.create(directory, meta_roots=1, coordinators=1, stores=STORES)
+        self.cluster = self.cluster_class.create(directory, meta_roots=1, coordinators=1, stores=STORES)
         self.clients: list[subprocess.Popen[bytes]] = []
         self.machine = MachineTime()
         self.audits = 0
@@ -127,11 +131,14 @@ class Bank:
             self._audit(db)
             if self.machine.now() > next_kill:
                 next_kill += self.kill_every_s
-                self._kill_store()
-                if self.dice.random() < 0.5:
-                    self._kill_client()
-                if self.dice.random() < 0.5:
-                    self._stop_store_for_a_while()
+                self._strike(db)
+
+    def _strike(self, db: nokv.client.ClusterClient) -> None:
+        self._kill_store()
+        if self.dice.random() < 0.5:
+            self._kill_client()
+        if self.dice.random() < 0.5:
+            self._stop_store_for_a_while()
 
     # -- clients ------------------------------------------------------------------------------------------------------
     def _start_client(self) -> None:
@@ -179,6 +186,8 @@ class Bank:
         return self.dice.choice(self.cluster.role("store"))
 
     def _kill_store(self) -> None:
+        for record in self.cluster.records:
+            assert record.state == "running", f"{record.name} ended by itself; see {record.log}"
         name = self._store().name
         self.cluster.kill(name)
         self.cluster.start(name)
@@ -205,6 +214,32 @@ class Bank:
             assert len(digests) == 1, f"replicas of region {region_id} differ"
 
 
+class IsolatedBank(Bank):
+    """Before each kill, a store is cut off in one direction or has a full disk. Snapshots are read meanwhile."""
+
+    cluster_class = isolated.IsolatedCluster
+    FAULTS = ("deaf", "full", "mute")
+    FAULT_S = 5.0
+
+    def run(self, seconds: float) -> None:
+        with self.cluster.small_disks():
+            super().run(seconds)
+
+    def _strike(self, db: nokv.client.ClusterClient) -> None:
+        fault = self.FAULTS[self.faults["store killed"] % len(self.FAULTS)]
+        store = self.dice.choice(list(self.changes.leaders().values()))
+        with getattr(self.cluster, fault)(store):
+            end = self.machine.now() + self.FAULT_S
+            while self.machine.now() < end:
+                self._audit(db)
+        self.faults[f"store {fault}"] += 1
+        if fault == "full" and store.state != "running":
+            assert "free some space" in Path(store.log).read_text().splitlines()[-1], f"see {store.log}"
+            self.faults["store ended on its full disk"] += 1
+            self.cluster.start(store.name)
+        super()._strike(db)
+
+
 @contextlib.contextmanager
 def _directory(keep: Path | None) -> Iterator[Path]:
     if keep is not None:
@@ -222,10 +257,13 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--kill-every", type=float, default=20.0, metavar="SECONDS")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--keep", type=Path, help="the cluster's directory; it stays")
+    parser.add_argument("--isolated", action="store_true", help="with partitions and full disks; needs root")
     options = parser.parse_args(arguments)
+    if options.isolated:
+        isolated.enter()
     began = time.monotonic()
     with _directory(options.keep) as directory:
-        bank = Bank(
+        bank = (IsolatedBank if options.isolated else Bank)(
             directory,
             options.seed,
             accounts=options.accounts,
@@ -238,7 +276,7 @@ def main(arguments: list[str]) -> int:
     )
     print(f"{bank.transfers} transfers, {bank.appends} appends; {dict(bank.faults)}")
     print(f"changes of regions: {dict(bank.changes.done)}")
-    for why, count in bank.changes.refused.most_common(5):
+    for why, count in bank.changes.refused.most_common(12):
         print(f"refused {count} times: {why}")
     return 0
 
