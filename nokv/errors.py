@@ -34,6 +34,7 @@ __all__ = [
     "MemberRefused",
     "ModeError",
     "NoKVError",
+    "NotAllowed",
     "NotFound",
     "NotLeader",
     "NotSupported",
@@ -134,6 +135,12 @@ class NotSupported(NoKVError):
     exit_code = 4
 
 
+class NotAllowed(NoKVError):
+    """The role of the caller's certificate, token or user does not allow this. Nothing was changed."""
+
+    exit_code = 7
+
+
 class Locked(NoKVError):
     """Another process holds the directory."""
 
@@ -141,7 +148,7 @@ class Locked(NoKVError):
 
 
 class ReadOnly(NoKVError):
-    """Writes are refused: opened read-only, or poisoned by a failed sync (`cause` then says which)."""
+    """Writes are refused: opened read-only, asked by a reader, or poisoned by a failed sync (`cause` says which)."""
 
     exit_code = 4
 

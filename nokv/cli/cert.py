@@ -11,6 +11,7 @@ import click
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option
 from nokv.rpc.certificates import CA_DAYS, IDENTITY_DAYS, Issued
+from nokv.rpc.roles import Role
 
 __all__ = ["cert"]
 
@@ -27,7 +28,8 @@ def cert() -> None:
 
 def _text(payload: dict[str, Any]) -> str:
     hosts = f" for {', '.join(payload['hosts'])}" if payload["hosts"] else ""
-    return f"{payload['directory']}: {payload['name']}{hosts}, valid until {payload['not_after']}"
+    role = f", role {payload['role']}" if payload["role"] else ""
+    return f"{payload['directory']}: {payload['name']}{hosts}{role}, valid until {payload['not_after']}"
 
 
 def _emit(kind: str, issued: Issued, output: str) -> None:
@@ -51,9 +53,14 @@ def init(ca: str, name: str, days: int, output: str) -> None:
 @click.argument("name")
 @click.option("--host", "hosts", multiple=True, metavar="HOST", help="A name or address it serves at (repeatable).")
 @click.option("--days", type=int, default=IDENTITY_DAYS, show_default=True, help="Valid for so long.")
+@click.option(
+    "--role",
+    type=click.Choice([role.value for role in Role]),
+    help="What it may do.  [default: node with --host, else admin; --renew keeps the role]",
+)
 @click.option("--renew", is_flag=True, help="Replace the certificate and key that are there.")
 @output_option
-def issue(ca: str, name: str, hosts: tuple[str, ...], days: int, renew: bool, output: str) -> None:
+def issue(ca: str, name: str, hosts: tuple[str, ...], days: int, role: str | None, renew: bool, output: str) -> None:
     """Make the identity NAME in CA/NAME: with --host for a server, without for a client.
 
     A server must have every name and address that others use for it. Running servers notice a renewed certificate.
@@ -61,4 +68,4 @@ def issue(ca: str, name: str, hosts: tuple[str, ...], days: int, renew: bool, ou
     from nokv.rpc.certificates import issue as make
 
     now = datetime.datetime.now(datetime.UTC)
-    _emit("cert-issue", make(ca, name, hosts, days=days, renew=renew, now=now), output)
+    _emit("cert-issue", make(ca, name, hosts, days=days, renew=renew, role=role, now=now), output)

@@ -359,9 +359,10 @@ async def _serve(
     splits: dict[str, int],
     daemon: DaemonOptions,
 ) -> None:
+    from nokv.client.unlocking import Unlocker
     from nokv.coordinator.client import CoordinatorClient
     from nokv.metaroot.client import dial_with
-    from nokv.raftstore.node import StoreConfig, StoreNode
+    from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
     from nokv.rpc.client import with_cluster
     from nokv.rpc.cluster import ClusterId
 
@@ -372,14 +373,18 @@ async def _serve(
     )
     cluster = ClusterId()
     client = CoordinatorClient(coordinators, dial=with_cluster(dial_with(daemon.tls), cluster))
-    node = StoreNode(config, client, cluster=cluster)
+    unlocker = Unlocker(coordinators, daemon.tls)
+    node = StoreNode(config, client, cluster=cluster, ports=StorePorts(finish_lock=unlocker.finish))
 
     def ready() -> str:
         for line in catalog_summary(node.regions()):
             click.echo(line)
         return f"store id={store_id} addr={addr} regions={len(node.regions())}"
 
-    await run_daemon(node, ready, daemon.metrics_addr, node.waits_for)
+    try:
+        await run_daemon(node, ready, daemon.metrics_addr, node.waits_for)
+    finally:
+        await unlocker.close()
 
 
 def store_options(

@@ -7,13 +7,24 @@ Owns: what an answer to a step means for its caller. Does not own: routes and at
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
 from nokv.client.attempt import Again
 from nokv.client.routes import Route
 from nokv.client.timestamps import UNREAD_MS
-from nokv.errors import Conflict, Corruption, Indeterminate, KeyLocked, NotSupported, UsageError
+from nokv.errors import (
+    Conflict,
+    Corruption,
+    Indeterminate,
+    KeyLocked,
+    NotSupported,
+    ReadOnly,
+    RetryError,
+    Unavailable,
+    UsageError,
+)
 from nokv.mvcc.locks import Lock, decode_lock, physical_ms
 from nokv.mvcc.requests import Step, StepKind, decode_answer, encode_step
 from nokv.mvcc.steps import Answer, Mutation, Outcome
@@ -113,7 +124,7 @@ class Steps:
             key, lock = _lock_of(error)
             if now - self._met.setdefault(lock.start_ts, now) >= BEAR_S:
                 due[lock.start_ts] = (key, lock)
-        cleared = [await self._finish(key, lock, deadline, read_ts) for key, lock in due.values()]
+        cleared = [await self._clear(key, lock, deadline, read_ts) for key, lock in due.values()]
         return any(cleared)
 
     def is_alive(self, error: KeyLocked, *, older_than: int) -> bool:
@@ -124,7 +135,30 @@ class Steps:
             return False
         return asyncio.get_running_loop().time() - met >= 3 * BEAR_S
 
-    async def _finish(self, key: bytes, lock: Lock, deadline: float, read_ts: int) -> bool:
+    async def _clear(self, key: bytes, lock: Lock, deadline: float, read_ts: int) -> bool:
+        try:
+            earliest = await self.finish(key, lock, deadline, read_ts)
+        except ReadOnly:
+            earliest = await self._finish_by_store(key, lock, deadline, read_ts)
+        if earliest:
+            self._later[lock.start_ts] = earliest
+            return read_ts != 0 and earliest > read_ts
+        self._met.pop(lock.start_ts, None)
+        self._later.pop(lock.start_ts, None)
+        return True
+
+    async def _finish_by_store(self, key: bytes, lock: Lock, deadline: float, read_ts: int) -> int:
+        """A client with the role `reader` may send no step. The store that has the lock sends them for it."""
+        client = self._client
+        route = await client.known_route(key)
+        if route is not None and (stores := route.candidates()):
+            with contextlib.suppress(RetryError, Unavailable):  # the read is repeated, and meets the lock again
+                return await client._pool.clear_lock(stores[0][1], key, lock.start_ts, read_ts, client._left(deadline))
+        return lock.start_ts + 1
+
+    async def finish(self, key: bytes, lock: Lock, deadline: float, read_ts: int) -> int:
+        """Finish the transaction of this lock if its client is dead, and return 0. If it is alive, return the earliest
+        timestamp at which it can still commit."""
         now_ts = await self._client._timestamp(deadline, UNREAD_MS)
         expired = lock.expires_ms() < physical_ms(now_ts)
         ask = Step(
@@ -132,17 +166,13 @@ class Steps:
         )
         status = await self.one(lock.primary, ask, deadline)
         if status.outcome is Outcome.ALIVE:
-            self._later[lock.start_ts] = status.ts
-            return read_ts != 0 and status.ts > read_ts
+            return status.ts
         commit_ts = status.ts if status.outcome is Outcome.COMMITTED else 0
         resolve = Step(StepKind.RESOLVE, lock.start_ts, [], ts=commit_ts)
         while True:
             done = await self.one(key, resolve, deadline)
             if done.outcome is not Outcome.ALIVE:  # else there are more
-                break
-        self._met.pop(lock.start_ts, None)
-        self._later.pop(lock.start_ts, None)
-        return True
+                return 0
 
 
 def _lock_of(error: KeyLocked) -> tuple[bytes, Lock]:

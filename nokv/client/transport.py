@@ -351,6 +351,15 @@ class StorePool:
             stream = self._streams[address] = StoreStream(address, channel, self._forget, self._tls, patience_s)
         return stream
 
+    async def clear_lock(self, address: str, key: bytes, start_ts: int, read_ts: int, timeout_s: float) -> int:
+        """`Kv.ClearLock` of kv.proto."""
+        call = method(self._channels.get(address), kv_pb2.DESCRIPTOR, "Kv", "ClearLock")
+        try:
+            answer = await call(kv_pb2.ClearLockRequest(key=key, start_ts=start_ts, read_ts=read_ts), timeout=timeout_s)
+        except RpcError as error:
+            raise error_from_rpc(error, address) from None
+        return int(answer.min_commit_ts)
+
     def _forget(self, stream: StoreStream) -> None:
         address = stream.address
         if self._streams.get(address) is not stream:
@@ -435,6 +444,8 @@ class Coordinators:
                     reasons.append(str(found))
                     continue
                 said = in_few_words(error.details() or "")
+                if error.code() is StatusCode.PERMISSION_DENIED:
+                    raise error_from_rpc(error, address) from None
                 if isinstance(error_from_rpc(error), WrongCluster):
                     untrusted.append(WrongCluster(f"{address}: {said}", hint="check the coordinators' addresses"))
                     reasons.append(str(untrusted[-1]))

@@ -25,8 +25,10 @@ from nokv.metaroot.wire import (
     token_to_pb,
 )
 from nokv.pb import root_pb2, root_pb2_grpc
+from nokv.rpc.access import caller_of
 from nokv.rpc.errors import Said, said_by_control
 from nokv.rpc.regions import region_to_pb
+from nokv.rpc.roles import Role
 
 __all__ = ["RootService", "abort_with"]
 
@@ -150,7 +152,7 @@ class RootService(root_pb2_grpc.RootServicer):
     async def Status(
         self, request: root_pb2.RootStatusRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> root_pb2.RootStatusResponse:
-        if request.node_id and request.address:
+        if request.node_id and request.address and caller_of(context).may(Role.NODE):
             self._member.met(request.node_id, request.address)
         return self._member.status()
 

@@ -140,3 +140,19 @@ class AboutResponse(_message.Message):
     region_splits: bool
     region_merges: bool
     def __init__(self, entry_parts: bool = ..., transactions: bool = ..., region_splits: bool = ..., region_merges: bool = ...) -> None: ...
+
+class ClearLockRequest(_message.Message):
+    __slots__ = ("key", "start_ts", "read_ts")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    START_TS_FIELD_NUMBER: _ClassVar[int]
+    READ_TS_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    start_ts: int
+    read_ts: int
+    def __init__(self, key: _Optional[bytes] = ..., start_ts: _Optional[int] = ..., read_ts: _Optional[int] = ...) -> None: ...
+
+class ClearLockResponse(_message.Message):
+    __slots__ = ("min_commit_ts",)
+    MIN_COMMIT_TS_FIELD_NUMBER: _ClassVar[int]
+    min_commit_ts: int
+    def __init__(self, min_commit_ts: _Optional[int] = ...) -> None: ...

@@ -39,6 +39,11 @@ class KvStub(object):
                 request_serializer=nokv_dot_pb_dot_kv__pb2.KvBatchRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_kv__pb2.KvBatchResponse.FromString,
                 _registered_method=True)
+        self.ClearLock = channel.unary_unary(
+                '/nokv.v1.Kv/ClearLock',
+                request_serializer=nokv_dot_pb_dot_kv__pb2.ClearLockRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_kv__pb2.ClearLockResponse.FromString,
+                _registered_method=True)
         self.About = channel.unary_unary(
                 '/nokv.v1.Kv/About',
                 request_serializer=nokv_dot_pb_dot_kv__pb2.AboutRequest.SerializeToString,
@@ -50,6 +55,12 @@ class KvServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Batch(self, request_iterator, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ClearLock(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -69,6 +80,11 @@ def add_KvServicer_to_server(servicer, server):
                     servicer.Batch,
                     request_deserializer=nokv_dot_pb_dot_kv__pb2.KvBatchRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_kv__pb2.KvBatchResponse.SerializeToString,
+            ),
+            'ClearLock': grpc.unary_unary_rpc_method_handler(
+                    servicer.ClearLock,
+                    request_deserializer=nokv_dot_pb_dot_kv__pb2.ClearLockRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_kv__pb2.ClearLockResponse.SerializeToString,
             ),
             'About': grpc.unary_unary_rpc_method_handler(
                     servicer.About,
@@ -103,6 +119,33 @@ class Kv(object):
             '/nokv.v1.Kv/Batch',
             nokv_dot_pb_dot_kv__pb2.KvBatchRequest.SerializeToString,
             nokv_dot_pb_dot_kv__pb2.KvBatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ClearLock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Kv/ClearLock',
+            nokv_dot_pb_dot_kv__pb2.ClearLockRequest.SerializeToString,
+            nokv_dot_pb_dot_kv__pb2.ClearLockResponse.FromString,
             options,
             channel_credentials,
             insecure,

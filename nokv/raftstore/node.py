@@ -51,7 +51,7 @@ from nokv.raftstore.operations import OperationRunner
 from nokv.raftstore.ports import ControlPort, IdentityPort, IdsPort
 from nokv.raftstore.publishing import EventPublishing
 from nokv.raftstore.refiller import Refiller
-from nokv.raftstore.service import AdminService, KvService
+from nokv.raftstore.service import AdminService, FinishLock, KvService
 from nokv.raftstore.splitter import Splitter
 from nokv.raftstore.store import RegionStore, StoreOptions
 from nokv.raftstore.tasks import StoreTasks, wait_until
@@ -124,6 +124,7 @@ class StorePorts:
     peers: Callable[..., PeerStores] = PeerStores
     tasks: Callable[[str, Callable[[BaseException], None]], StoreTasks] = StoreTasks
     lease_clock: Callable[[], int] = elapsed_ns
+    finish_lock: FinishLock | None = None
 
 
 class StoreNode:
@@ -474,7 +475,7 @@ class StoreNode:
         server = self._server
         assert server is not None
         self.transport.register(server)
-        kv_pb2_grpc.add_KvServicer_to_server(KvService(self.store, self._peers), server)
+        kv_pb2_grpc.add_KvServicer_to_server(KvService(self.store, self._peers, self._ports.finish_lock), server)
         admin_pb2_grpc.add_AdminServicer_to_server(AdminService(self), server)
         names = [kv_pb2.DESCRIPTOR.services_by_name["Kv"].full_name]
         names += [admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name]

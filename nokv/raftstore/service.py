@@ -18,22 +18,26 @@ import grpc
 
 from nokv._ext.cluster.command import pack_gets
 from nokv._ext.engine.crc32c import crc32c
-from nokv.errors import DeadlineExceeded, NoKVError, NotLeader, PreconditionFailed, UsageError
+from nokv.errors import DeadlineExceeded, NoKVError, NotLeader, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv.mvcc import TS_MAX
+from nokv.mvcc.locks import Lock, decode_lock, lock_key
+from nokv.mvcc.reader import FAMILY_LOCK
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc, raft_pb2
 from nokv.raftstore.changes import CHANGE_TIMEOUT_S
 from nokv.raftstore.digest import region_digest
 from nokv.raftstore.expiries import expiries
 from nokv.raftstore.neighbours import Ability
 from nokv.raftstore.parts import WHOLE_BYTES_MAX
+from nokv.raftstore.requests import KvRequest
 from nokv.raftstore.sizes import region_size
 from nokv.raftstore.snapshot import encode_manifest, export_region
 from nokv.raftstore.stages import StageClock
 from nokv.raftstore.transport import Outbox
 from nokv.region import PeerRole, Region
+from nokv.rpc.access import Caller, caller_of
 from nokv.rpc.errors import said_by_store
 from nokv.rpc.regions import epoch_from_pb, peer_from_pb, region_from_pb, region_to_pb
-from nokv.rpc.transport import peer_name
+from nokv.rpc.roles import Role
 
 if TYPE_CHECKING:
     from nokv.engine.mapping import Snapshot
@@ -41,10 +45,9 @@ if TYPE_CHECKING:
     from nokv.raftstore.localmeta import ApplyState
     from nokv.raftstore.node import StoreNode
     from nokv.raftstore.peer import StorePeer
-    from nokv.raftstore.requests import KvRequest
     from nokv.raftstore.store import RegionStore
 
-__all__ = ["AdminService", "KvService"]
+__all__ = ["AdminService", "FinishLock", "KvService"]
 
 UPLOAD_BYTES_MAX = 80 << 20
 """Of one stream: groups that arrive in pieces and are not complete."""
@@ -59,11 +62,19 @@ logger = logging.getLogger("nokv.raftstore")
 MEASURE_S_MAX = 60.0
 """Whoever began it may be gone."""
 
+FinishLock = Callable[[bytes, Lock, int], Awaitable[int]]
+"""Called with a key, its lock and a reader's timestamp. Finishes the transaction if its client is dead, and returns 0.
+Otherwise it returns the earliest timestamp at which the transaction can still commit."""
+_Submit = Callable[[kv_pb2.RegionCommands, bytes, Outbox], None]
+
 
 class KvService(kv_pb2_grpc.KvServicer):
     """`stores` asks the other stores; without it nothing is known about them."""
 
-    def __init__(self, store: RegionStore, stores: PeerStores | None = None) -> None:
+    def __init__(
+        self, store: RegionStore, stores: PeerStores | None = None, finish_lock: FinishLock | None = None
+    ) -> None:
+        self._finish_lock = finish_lock
         self._store = store
         self._stores = stores
         self._asked: dict[int, float] = {}
@@ -82,6 +93,19 @@ class KvService(kv_pb2_grpc.KvServicer):
     async def About(self, request: kv_pb2.AboutRequest, context: Any) -> kv_pb2.AboutResponse:
         return kv_pb2.AboutResponse(entry_parts=True, transactions=True, region_splits=True, region_merges=True)
 
+    async def ClearLock(self, request: kv_pb2.ClearLockRequest, context: Any) -> kv_pb2.ClearLockResponse:
+        """The outcome depends on the lock that this store has, and on nothing that the caller says about it."""
+        try:
+            if self._finish_lock is None:
+                raise NotSupported("this store cannot finish transactions for a reader")
+            self._store.timestamps.check_read(request.read_ts, 0)
+            record = self._store.db.family(FAMILY_LOCK).get(lock_key(request.key))
+            if record is None or (lock := decode_lock(record)).start_ts != request.start_ts:
+                return kv_pb2.ClearLockResponse()
+            return kv_pb2.ClearLockResponse(min_commit_ts=await self._finish_lock(request.key, lock, request.read_ts))
+        except NoKVError as error:
+            await abort(context, error)
+
     async def Batch(
         self, request_iterator: AsyncIterator[kv_pb2.KvBatchRequest], context: Any
     ) -> AsyncIterator[kv_pb2.KvBatchResponse]:
@@ -98,7 +122,9 @@ class KvService(kv_pb2_grpc.KvServicer):
 
     async def _read(self, requests: AsyncIterator[kv_pb2.KvBatchRequest], outbox: Outbox, context: Any) -> None:
         uploads = _Uploads()
-        context.take_directly(partial(self._take_directly, outbox, uploads))
+        caller = caller_of(context)
+        submit = self._submit if caller.may(Role.WRITER) else _ReadsOnly(caller, self._submit)
+        context.take_directly(partial(self._take_directly, submit, outbox, uploads))
         try:
             async for message in requests:
                 for group in message.groups:
@@ -110,7 +136,7 @@ class KvService(kv_pb2_grpc.KvServicer):
                         commands = whole
                     if len(commands) > WHOLE_BYTES_MAX and group.write:
                         await self._ask_neighbours(group.context.region_id, Ability.PARTS)
-                    self._submit(group, commands, outbox)
+                    submit(group, commands, outbox)
                 if message.dropped:
                     uploads.drop(message.dropped)
                     outbox.drop(message.dropped)
@@ -119,7 +145,9 @@ class KvService(kv_pb2_grpc.KvServicer):
             outbox.finished = True
             outbox.wake()
 
-    def _take_directly(self, outbox: Outbox, uploads: _Uploads, message: kv_pb2.KvBatchRequest) -> bool:
+    def _take_directly(
+        self, submit: _Submit, outbox: Outbox, uploads: _Uploads, message: kv_pb2.KvBatchRequest
+    ) -> bool:
         """A message that needs no waiting, which is almost every one. False: `_read` takes it."""
         groups = message.groups
         if uploads.begun or message.dropped or outbox.crowded:
@@ -127,7 +155,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         if any(group.more or len(group.commands) > WHOLE_BYTES_MAX for group in groups):
             return False
         for group in groups:
-            self._submit(group, group.commands, outbox)
+            submit(group, group.commands, outbox)
         return True
 
     def _submit(self, group: kv_pb2.RegionCommands, commands: bytes, outbox: Outbox) -> None:
@@ -175,6 +203,26 @@ class KvService(kv_pb2_grpc.KvServicer):
                 self._asked[store_id] = now - ASK_AGAIN_S + ASK_SILENT_AGAIN_S
             else:
                 neighbours.learn_abilities(store_id, abilities)
+
+
+class _ReadsOnly:
+    """Stands between the stream of a reader and the store. The streams of other roles go to the store directly."""
+
+    def __init__(self, caller: Caller, submit: _Submit) -> None:
+        self._caller = caller
+        self._submit = submit
+        self._logged = False
+
+    def __call__(self, group: kv_pb2.RegionCommands, commands: bytes, outbox: Outbox) -> None:
+        if not group.write:  # the store decodes such a group as reads, whatever its bytes say
+            self._submit(group, commands, outbox)
+            return
+        if not self._logged:
+            self._logged = True
+            self._caller.refused("a write", Role.WRITER)
+        outbox.unanswered += 1
+        refusal = ReadOnly(self._caller.lacks("a write", Role.WRITER))
+        outbox.reply(KvRequest(group.request_id, True, b"", outbox.reply, 0), refusal, b"", 0)
 
 
 class _Uploads:
@@ -243,25 +291,19 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 )
             return await self._node.changes.add(request.region_id, peer, request.store_address, _patience(context))
 
-        return await self._in_turn(
-            work, request.region_id, context, f"add-peer {request.peer.peer_id} of region {request.region_id}"
-        )
+        return await self._in_turn(work, request.region_id, context)
 
     async def PromotePeer(self, request: admin_pb2.PromotePeerRequest, context: Any) -> admin_pb2.MembershipResponse:
         async def work() -> Region:
             return await self._node.changes.promote(request.region_id, request.peer_id, _patience(context))
 
-        return await self._in_turn(
-            work, request.region_id, context, f"promote-peer {request.peer_id} of region {request.region_id}"
-        )
+        return await self._in_turn(work, request.region_id, context)
 
     async def RemovePeer(self, request: admin_pb2.RemovePeerRequest, context: Any) -> admin_pb2.MembershipResponse:
         async def work() -> Region:
             return await self._node.changes.remove(request.region_id, request.peer_id, _patience(context))
 
-        return await self._in_turn(
-            work, request.region_id, context, f"remove-peer {request.peer_id} of region {request.region_id}"
-        )
+        return await self._in_turn(work, request.region_id, context)
 
     async def TransferLeader(
         self, request: admin_pb2.TransferLeaderRequest, context: Any
@@ -277,7 +319,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             )
             return peer.region
 
-        return await self._membership(work, context, f"transfer-leader {request.peer_id} of region {request.region_id}")
+        return await self._membership(work, context)
 
     async def DrainStore(self, request: admin_pb2.DrainStoreRequest, context: Any) -> admin_pb2.DrainStoreResponse:
         store = self._store
@@ -297,7 +339,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             children.append(child)
             return region
 
-        done = await self._in_turn(work, request.region_id, context, f"split of region {request.region_id}")
+        done = await self._in_turn(work, request.region_id, context)
         return admin_pb2.SplitRegionResponse(region=done.region, child=region_to_pb(children[0]))
 
     async def MergeRegions(self, request: admin_pb2.MergeRegionsRequest, context: Any) -> admin_pb2.MembershipResponse:
@@ -305,27 +347,20 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             timeout_ms = max(int(_patience(context) * 900), 1)
             return self._node.merger.merge(request.target_id, request.source_id, timeout_ms)
 
-        what = f"merge of region {request.source_id} into region {request.target_id}"
-        return await self._in_turn(work, request.target_id, context, what)
+        return await self._in_turn(work, request.target_id, context)
 
     async def _in_turn(
-        self, work: Callable[[], Awaitable[Region]], region_id: int, context: Any, what: str
+        self, work: Callable[[], Awaitable[Region]], region_id: int, context: Any
     ) -> admin_pb2.MembershipResponse:
         """Two operators at once: the second one's change is planned on what the first one's has made of the region."""
         async with self._node.changes.turn(region_id):
-            return await self._membership(work, context, what)
+            return await self._membership(work, context)
 
-    async def _membership(
-        self, work: Callable[[], Awaitable[Region]], context: Any, what: str
-    ) -> admin_pb2.MembershipResponse:
-        """Do it and say in the log who asked and how it ended."""
-        who = peer_name(context) or context.peer()
+    async def _membership(self, work: Callable[[], Awaitable[Region]], context: Any) -> admin_pb2.MembershipResponse:
         try:
             region = await work()
         except (NoKVError, ValueError) as error:
-            logger.warning("%s, asked by %s: %s", what, who, error)
             await abort(context, error if isinstance(error, NoKVError) else UsageError(str(error)))
-        logger.info("%s, asked by %s: done", what, who)
         return admin_pb2.MembershipResponse(region=region_to_pb(region))
 
     async def PrepareTarget(

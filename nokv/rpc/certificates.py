@@ -4,7 +4,8 @@
     CA/NAME/ca.crt, tls.crt, tls.key     one identity, ready to be copied to its machine as `--tls-dir`
 
 ECDSA P-256. The common name is NAME. An identity with hosts may serve and call (node-to-node), one without may only
-call. Directories are 0700, files 0600. The X.509 work is done by the `cryptography` package.
+call. Its role is an organizational unit (`roles.py`). Directories are 0700, files 0600.
+The X.509 work is done by the `cryptography` package.
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ import ipaddress
 import os
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nokv.errors import NotFound, PreconditionFailed, UsageError
+from nokv.rpc.roles import UNIT_PREFIX, Role, parse_role, role_of_units
 from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 
 if TYPE_CHECKING:
@@ -42,6 +44,7 @@ class Issued:
     hosts: list[str]
     not_after: str
     fingerprint_sha256: str
+    role: str = ""
 
 
 def init_ca(directory: str | Path, *, name: str = "NoKV CA", days: int = CA_DAYS, now: datetime.datetime) -> Issued:
@@ -80,9 +83,13 @@ def issue(
     *,
     days: int = IDENTITY_DAYS,
     renew: bool = False,
+    role: str | None = None,
     now: datetime.datetime,
 ) -> Issued:
-    """Make CA/NAME. With `renew`, replace the certificate and key that are there (servers notice by themselves)."""
+    """Make CA/NAME. With `renew`, replace the certificate and key that are there (servers notice by themselves).
+
+    Without `role` a renewed identity keeps the role that it has. Any other is a node if it has hosts, else an admin.
+    """
     _require_cryptography()
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -97,11 +104,14 @@ def issue(
     target = path / name
     if (target / CERTIFICATE_FILE).exists() and not renew:
         raise PreconditionFailed(f"{target} already exists", hint="--renew replaces its certificate and key")
+    if role is None:
+        role = _role_in(target / CERTIFICATE_FILE) or (Role.NODE if hosts else Role.ADMIN)
+    unit = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, UNIT_PREFIX + parse_role(role))
     key = ec.generate_private_key(ec.SECP256R1())
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if hosts else [])]
     builder = (
         x509.CertificateBuilder()
-        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
+        .subject_name(x509.Name([unit, x509.NameAttribute(NameOID.COMMON_NAME, name)]))
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(x509, sign_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
@@ -122,7 +132,26 @@ def issue(
     _write(target / CA_FILE, (path / CA_FILE).read_bytes())
     _write(target / KEY_FILE, _key_pem(key))
     _write(target / CERTIFICATE_FILE, _pem(certificate))
-    return _describe(name, target, list(hosts), certificate)
+    return replace(_describe(name, target, list(hosts), certificate), role=str(role))
+
+
+def _role_in(path: Path) -> Role | None:
+    """None if there is no certificate, or if it names no role."""
+    from cryptography import x509
+    from cryptography.x509.oid import NameOID
+
+    unknown = UsageError(f"the role of {path} cannot be read", hint="name it with --role")
+    try:
+        subject = x509.load_pem_x509_certificate(path.read_bytes()).subject
+    except FileNotFoundError:
+        return None
+    except ValueError:
+        raise unknown from None
+    units = [str(unit.value) for unit in subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)]
+    role = role_of_units(units)
+    if role is None:
+        raise unknown
+    return role if units else None
 
 
 def _require_cryptography() -> None:

@@ -22,6 +22,7 @@ from nokv.errors import (
     KeyNotInRegion,
     MemberRefused,
     NoKVError,
+    NotAllowed,
     NotFound,
     NotLeader,
     NotSupported,
@@ -84,6 +85,7 @@ class _Row(NamedTuple):
 
 _Kind = RegionErrorKind
 _NOT_LEADER = Said("not-leader", "FAILED_PRECONDITION")
+_NOT_ALLOWED = Said("not-allowed", "PERMISSION_DENIED")
 _NOT_FOUND = Said("not-found", "NOT_FOUND")
 _NOT_SUPPORTED = Said("not-supported", "UNIMPLEMENTED")
 _CORRUPTION = Said("corruption", "DATA_LOSS")
@@ -117,6 +119,7 @@ _TABLE = (
         Said("precondition-failed", "FAILED_PRECONDITION"),
         _Kind.TOO_OLD,  # a read at a timestamp whose versions are gone: no other one is known to the data path
     ),
+    _Row(NotAllowed, _NOT_ALLOWED, _NOT_ALLOWED),
     _Row(NotFound, _NOT_FOUND, _NOT_FOUND),
     _Row(NotSupported, _NOT_SUPPORTED, _NOT_SUPPORTED, _Kind.NOT_SUPPORTED),
     _Row(ReadOnly, None, None, _Kind.READ_ONLY),

@@ -60,6 +60,7 @@ _READ, _WRITE, _ACT, _PEER = Rule(Role.READER), Rule(Role.WRITER), Rule(Role.ADM
 
 RULES: Mapping[str, Rule] = {
     "Kv/Batch": _READ,  # the store refuses the groups of a reader that write
+    "Kv/ClearLock": _READ,
     "Kv/About": _READ,
     "Admin/RegionStatus": _READ,
     "Admin/RegionDigest": _READ,

@@ -1,10 +1,12 @@
-"""A server refuses the processes and clients of another cluster (`cluster.py`)."""
+"""A server refuses the processes and clients of another cluster (`cluster.py`), and calls that the
+caller's role does not allow (`access.py`)."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from nokv.errors import WrongCluster
+from nokv.errors import InvariantError, WrongCluster
+from nokv.rpc.access import guarded
 from nokv.rpc.cluster import CLUSTER_KEY, ClusterId
 from nokv.rpc.errors import said_by_control
 from nokv.rpc.http2.metadata import Metadata
@@ -12,6 +14,19 @@ from nokv.rpc.http2.server import Server
 from nokv.rpc.http2.status import StatusCode
 
 __all__ = ["open_server", "refusal_of"]
+
+
+class _GuardedServer(Server):
+    def add_unary(self, path: str, handler: Any) -> None:
+        if path.startswith("/nokv."):
+            raise InvariantError(f"{path} would be served without a check of the caller's role")
+        super().add_unary(path, handler)
+
+    def method(self, path: str, metadata: Metadata) -> Any:
+        handler = super().method(path, metadata)
+        if handler is None or not path.startswith("/nokv."):
+            return handler
+        return guarded(path.removeprefix("/nokv.v1."), handler)
 
 
 def refusal_of(cluster: ClusterId, metadata: Any) -> str:
@@ -34,4 +49,4 @@ def open_server(message_bytes_max: int, cluster: ClusterId) -> Server:
         name, status = said_by_control(WrongCluster(reason))
         return StatusCode[status], reason, (("nokv-error", name),)
 
-    return Server(message_bytes_max=message_bytes_max, refuses=refuses)
+    return _GuardedServer(message_bytes_max=message_bytes_max, refuses=refuses)

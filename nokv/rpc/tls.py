@@ -19,7 +19,7 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from nokv.errors import NotTrusted, UsageError
+from nokv.errors import NotSupported, NotTrusted, UsageError
 
 __all__ = ["CA_FILE", "CERTIFICATE_FILE", "KEY_FILE", "Tls", "TlsMaterial", "load_tls", "refusal", "split_address"]
 
@@ -32,6 +32,11 @@ PROBE_TIMEOUT_S = 1.0
 
 def split_address(address: str, what: str = "address", *, port_min: int = 0) -> tuple[str, int]:
     """host:port, also [::1]:port. UsageError names `what`. Port 0 is for servers: any that is free."""
+    if address.startswith(("etcd://", "etcds://", "tikv://")):
+        raise NotSupported(
+            f"this needs a NoKV cluster, and the {what} is {address.partition(':')[0]}://",
+            hint="only the commands that read and write data work on other engines",
+        )
     host, _, port = address.rpartition(":")
     if not host or not (port.isascii() and port.isdigit()) or not port_min <= int(port) <= 65535:
         raise UsageError(f"{what} {address!r} is not host:port", hint="for example 127.0.0.1:20160")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -17,11 +18,15 @@ import grpc
 import pytest
 
 import nokv
+from nokv._ext.cluster.command import pack_writes
 from nokv.cli.main import run
+from nokv.client import AsyncClusterClient
 from nokv.errors import NotTrusted, UsageError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, free_ports
+from nokv.mvcc.requests import Step, StepKind, encode_step
 from nokv.rpc.blocking import open_blocking_channel
+from nokv.rpc.roles import RULES
 from nokv.rpc.tls import load_tls, refusal
 from nokv.rpc.transport import is_oversize
 from tests.e2e.commands import ROOT, call, call_alone, ok
@@ -93,10 +98,81 @@ def test_the_log_says_who_asked_and_holds_no_value(directory: Path, cluster: Loc
     ok("migrate", "transfer-leader", "--addr", cluster.get("store-2").address, "--peer", "101",
        "--tls-dir", str(cluster.client_tls_dir))  # fmt: skip
     logs = "".join(Path(record.log).read_text("utf-8", "replace") for record in cluster.records)
-    assert "transfer-leader 101 of region 1, asked by admin: done" in logs
+    assert re.search(r"TransferLeader\(region_id=1, peer_id=101\), asked by admin \(admin\) at \S+: done", logs)
     assert canary not in logs and canary not in (directory / "cluster.json").read_text()
     for record in cluster.records:
         assert "BEGIN" not in Path(f"/proc/{record.pid}/cmdline").read_text()
+
+
+def test_every_plane_refuses_every_call_above_a_reader(directory: Path, cluster: LocalCluster) -> None:  # S2
+    tls = load_tls(answer("cert", "issue", directory.parent / "ca", "looker", "--role", "reader")["directory"])
+    refused = set()
+    above = {name for name, rule in RULES.items() if rule.role != "reader"}
+    for process in ("store-1", "coordinator-1", "meta-root-1"):
+        with open_blocking_channel(cluster.get(process).address, [], tls) as channel:
+            for name in above:
+                with pytest.raises(grpc.RpcError) as raised:
+                    channel.unary_unary(f"/nokv.v1.{name}")(b"", timeout=30.0)
+                if raised.value.code() is not grpc.StatusCode.UNIMPLEMENTED:
+                    assert raised.value.code() is grpc.StatusCode.PERMISSION_DENIED, (process, name)
+                    refused.add(name)
+    assert refused == above
+
+
+def test_what_each_role_may_do(directory: Path, cluster: LocalCluster) -> None:  # S2
+    ca, coordinators = directory.parent / "ca", cluster.coordinator_addresses
+    for role in ("reader", "writer"):
+        assert answer("cert", "issue", ca, f"a-{role}", "--role", role)["role"] == role
+        there = ("--coordinator", coordinators[0], "--tls-dir", ca / f"a-{role}")
+        ok("cluster", "status", *there)
+        for act in (["region", "split", "--key", "m"], ["store", "drain", "2"]):
+            refused = call(*act, *there)
+            assert refused.returncode == 7 and "needs the role admin" in refused.stderr, refused.stderr
+    with (
+        nokv.connect(coordinators, tls_dir=ca / "a-writer", timeout_s=30.0) as writer,
+        nokv.connect(coordinators, tls_dir=ca / "a-reader", timeout_s=30.0) as reader,
+    ):
+        writer.run(lambda txn: txn.put(b"role", b"kept"))
+        for write in (
+            lambda: reader.put(b"role", b"x"),
+            lambda: reader.put(b"role", bytes(5 << 20)),  # travels in pieces
+            lambda: reader.put(b"role", b"x", ttl=1000),
+            lambda: reader.put(b"role", b"x", expect=1),
+            lambda: reader.delete(b"role"),
+            lambda: reader.pop(b"role"),
+        ):
+            with pytest.raises(nokv.ReadOnly, match="needs the role writer"):
+                write()
+            assert dict(reader.scan(prefix=b"role")) == {b"role": b"kept"}
+    logs = "".join(Path(record.log).read_text("utf-8", "replace") for record in cluster.records)
+    assert "a write, asked by a-reader (reader)" in logs and "SplitRegion, asked by a-writer (writer)" in logs
+
+
+async def test_a_reader_gets_past_locks_and_decides_nothing(directory: Path, cluster: LocalCluster) -> None:
+    ca, coordinators = directory.parent / "ca", cluster.coordinator_addresses
+    ok("cert", "issue", ca, "report", "--role", "reader")
+    async with (
+        AsyncClusterClient(coordinators, tls_dir=cluster.client_tls_dir, timeout_s=30.0) as writer,
+        AsyncClusterClient(coordinators, tls_dir=ca / "report", timeout_s=30.0) as reader,
+    ):
+        deadline = writer._deadline(120.0)
+        for name, ttl_ms in ((b"tx/committed", 1), (b"tx/dead", 1), (b"tx/alive", 600_000)):
+            start_ts, writes = await writer.timestamp(), [(name, b"v"), (name + b"2", b"v")]
+            await writer._steps.one(name, Step(StepKind.PREWRITE, start_ts, writes, name, ttl_ms=ttl_ms), deadline)
+            if name == b"tx/committed":
+                commit = Step(StepKind.COMMIT, start_ts, [(name, None)], ts=await writer.timestamp(), flag=True)
+                await writer._steps.one(name, commit, deadline)
+        resolve = Step(StepKind.RESOLVE, start_ts, [], ts=await reader.timestamp())
+        with pytest.raises(nokv.ReadOnly):
+            await reader._steps.one(name, resolve, deadline)
+        for commands in (encode_step(resolve), pack_writes([(b"tx/as-a-read", b"v")])):
+            with pytest.raises(UsageError):
+                route = await reader.known_route(name)
+                await reader._attempt(route, commands, write=False, read_ts=0, deadline=deadline)
+        assert [key async for key, _ in reader.scan(prefix=b"tx/")] == [b"tx/committed", b"tx/committed2"]
+        commit = Step(StepKind.COMMIT, start_ts, writes, ts=await writer.timestamp())
+        await writer._steps.one(name, commit, deadline)
+        assert await reader.get(b"tx/alive2") == b"v"
 
 
 def test_the_death_of_the_lease_holder(directory: Path, cluster: LocalCluster) -> None:

@@ -309,7 +309,7 @@ async def test_the_whole_life_of_a_region(cluster: Cluster) -> None:
 async def test_two_operators_at_once_and_a_plan_that_nobody_carried_out(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level("INFO", "nokv.raftstore")
+    caplog.set_level("INFO", "nokv")
     seed(cluster.directory / "store-1", {b"k": b"v"})
     await cluster.start(1)
     await cluster.leads(1)
@@ -324,7 +324,7 @@ async def test_two_operators_at_once_and_a_plan_that_nobody_carried_out(
     await cluster.nodes[1].wait_until(lambda: not truth.pending, 5, "a plan is left")
     assert sorted(peer.peer_id for peer in truth.regions[1].peers) == [101, 201, 301]
     for peer_id in (201, 301):
-        assert f"add-peer {peer_id} of region 1, asked by" in caplog.text
+        assert f"Admin/AddPeer(region_id=1, peer=(peer_id={peer_id}, " in caplog.text
 
 
 async def test_a_store_tells_when_promoted_values_expire(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

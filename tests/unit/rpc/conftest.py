@@ -21,7 +21,7 @@ def identities(tmp_path_factory: pytest.TempPathFactory) -> Path:
     init_ca(root / "ca", now=LONG_AGO)
     init_ca(root / "other", name="another CA", now=NOW)
     issue(root / "ca", "node", HOSTS, now=NOW)
-    issue(root / "ca", "client", now=NOW)
+    issue(root / "ca", "client", role="node", now=NOW)
     issue(root / "ca", "old", HOSTS, days=30, now=LONG_AGO)
     issue(root / "ca", "elsewhere", ["db.example"], now=NOW)
     issue(root / "other", "client", HOSTS, now=NOW)

@@ -179,7 +179,7 @@ def renew(ca: Path) -> None:
     (ca / "ca.key").unlink(missing_ok=True)
     init_ca(ca, now=NOW)
     issue(ca, "node", ["127.0.0.1"], now=NOW)
-    issue(ca, "client", now=NOW)
+    issue(ca, "client", role="node", now=NOW)
 
 
 @asynccontextmanager

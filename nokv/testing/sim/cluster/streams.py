@@ -295,6 +295,12 @@ class _Served:
         self._down.send(("end", (RpcError(StatusCode.UNAVAILABLE, "connection reset by peer"), ())))
 
     # -- the context --------------------------------------------------------------------------------------------------
+    def auth_context(self) -> dict[str, Any]:
+        return {}
+
+    def peer(self) -> str:
+        return "simulated"
+
     async def send_initial_metadata(self, metadata: Any) -> None:
         self._down.send(("first", metadata))
 

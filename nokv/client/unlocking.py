@@ -1,0 +1,34 @@
+"""The client with which a store finishes the transactions of dead clients for callers that may only read."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from nokv.client.client import AsyncClusterClient
+    from nokv.mvcc.locks import Lock
+    from nokv.rpc.tls import Tls
+
+__all__ = ["Unlocker"]
+
+
+class Unlocker:
+    """For one event loop. The client is loaded at the first call, because most stores never need it."""
+
+    def __init__(self, coordinators: Sequence[str], tls: Tls | None) -> None:
+        self._coordinators = coordinators
+        self._tls_dir = None if tls is None else tls.directory
+        self._client: AsyncClusterClient | None = None
+
+    async def finish(self, key: bytes, lock: Lock, read_ts: int) -> int:
+        """As `Steps.finish`."""
+        if self._client is None:
+            from nokv.client.client import AsyncClusterClient
+
+            self._client = AsyncClusterClient(self._coordinators, tls_dir=self._tls_dir)
+        return await self._client._steps.finish(key, lock, self._client._deadline(None), read_ts)
+
+    async def close(self) -> None:
+        if self._client is not None:
+            await self._client.close()

@@ -1,0 +1,114 @@
+"""Checks the role of each caller (`roles.py`), and logs admin acts and refusals with who asked.
+
+The check is made once, when a call begins. The messages of a stream do not pass through this module.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import aclosing, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+
+from nokv.errors import NotAllowed
+from nokv.rpc.errors import said_by_control
+from nokv.rpc.http2.calls import Method
+from nokv.rpc.http2.status import StatusCode
+from nokv.rpc.roles import Role, role_of_units, rule_of
+from nokv.rpc.transport import peer_name
+
+__all__ = ["Caller", "caller_of", "guarded"]
+
+logger = logging.getLogger("nokv.audit")
+
+REQUEST_CHARS_MAX = 500
+ITEMS_MAX = 8
+"""The log shows so many items of a repeated field."""
+
+
+class Caller(NamedTuple):
+    """Without TLS a caller has no name, and may do everything. `role` is None if the certificate's is unknown."""
+
+    name: str
+    role: Role | None
+    peer: str
+
+    def may(self, role: Role) -> bool:
+        return self.role is not None and self.role.includes(role)
+
+    def __str__(self) -> str:
+        name = self.name if self.name.isprintable() else repr(self.name)
+        return f"{name} ({self.role or 'unknown role'}) at {self.peer}" if name else self.peer
+
+    def refused(self, what: str, role: Role) -> None:
+        logger.warning("%s, asked by %s: refused, it needs the role %s", what, self, role)
+
+    def lacks(self, what: str, role: Role) -> str:
+        """The message for the caller."""
+        has = f"the role {self.role}" if self.role else "an unknown role"
+        return f"{what} needs the role {role}, and the certificate of {self.name!r} has {has}"
+
+
+def caller_of(context: Any) -> Caller:
+    units = context.auth_context().get("x509_organizational_unit", ())
+    return Caller(peer_name(context), role_of_units(unit.decode() for unit in units), context.peer())
+
+
+def guarded(call: str, handler: Any) -> Method:
+    """The gRPC method handler of `call` ("Admin/AddPeer"), with the check in front of it."""
+    rule = rule_of(call)
+    method = handler if isinstance(handler, Method) else Method.of_handler(handler)
+    serve = method.behavior
+    if rule.logged:
+        serve = partial(_logged_stream if method.response_streaming else _logged, call, serve)
+
+    def checked(request: Any, context: Any) -> Any:
+        caller = caller_of(context)
+        if caller.may(rule.role):
+            return serve(request, context)
+        caller.refused(call, rule.role)
+        message = caller.lacks(call, rule.role)
+        name, status = said_by_control(NotAllowed(message))
+        hint = f"use the --tls-dir that this makes: nokv cert issue CA NAME --role {rule.role}"
+        return context.abort(StatusCode[status], message, (("nokv-error", name), ("nokv-hint", hint)))
+
+    return replace(method, behavior=checked)
+
+
+async def _logged(call: str, serve: Callable[..., Any], request: Any, context: Any) -> Any:
+    with _act(call, request, context):
+        return await serve(request, context)
+
+
+async def _logged_stream(call: str, serve: Callable[..., Any], request: Any, context: Any) -> AsyncIterator[Any]:
+    with _act(call, request, context):
+        async with aclosing(serve(request, context)) as answers:
+            async for answer in answers:
+                yield answer
+
+
+@contextmanager
+def _act(call: str, request: Any, context: Any) -> Iterator[None]:
+    """The first line is written before anything changes, so it is there even if the process dies during the act."""
+    what = f"{call}{_shown(request)[:REQUEST_CHARS_MAX]}, asked by {caller_of(context)}"
+    logger.info("%s: begun", what)
+    try:
+        yield
+    except BaseException as error:
+        logger.warning("%s: failed: %r", what, str(error) or "the call was cancelled, and may still take effect")
+        raise
+    logger.info("%s: done", what)
+
+
+def _shown(value: Any) -> str:
+    """A protobuf message or field in one line. Bytes are users' keys, so only their length is shown."""
+    if isinstance(value, bytes):
+        return f"<{len(value)} bytes>"
+    if isinstance(value, (str, int, float)):
+        return repr(value)[:REQUEST_CHARS_MAX]
+    if hasattr(value, "ListFields"):
+        return f"({', '.join(f'{field.name}={_shown(inner)}' for field, inner in value.ListFields())})"
+    items = [_shown(item) for item, _ in zip(value, range(ITEMS_MAX), strict=False)]
+    return f"[{', '.join(items)}{', ...' if len(value) > ITEMS_MAX else ''}]"
