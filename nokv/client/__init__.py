@@ -2,6 +2,7 @@
 
 Owns: routes it has seen. Does not own: any truth; a stale route costs a round trip, never a wrong answer, because every
 request carries the region's epoch and the store checks it. Read `client.py` first; `routes.py` and `retry.py` are pure.
+`base.py` has the verbs that it shares with the clients of etcd and TiKV (`engines/`).
 Importing this package loads neither grpc nor asyncio; connecting does.
 """
 
@@ -9,14 +10,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
+
+from nokv.client.address import connect_async, directory_of
 
 if TYPE_CHECKING:
     from nokv.client.arguments import ReadFrom
     from nokv.client.client import AsyncClusterClient
     from nokv.client.sync import ClusterClient
 
-__all__ = ["AsyncClusterClient", "ClusterClient", "connect"]
+__all__ = ["AsyncClusterClient", "ClusterClient", "connect", "connect_async"]
 
 
 def connect(
@@ -31,7 +34,14 @@ def connect(
     Nothing is sent before the first call, so a cluster that is down shows there. `timeout_s` bounds each call as a
     whole. `tls_dir`: the directory of this client's certificate (docs/security.md). With `read="follower"` followers
     answer the reads that do not say otherwise. UsageError for a malformed address.
+
+    "etcd://host:port" and "tikv://host:port" give the same verbs on those engines, and "file:PATH" is `nokv.open(PATH)`
+    (docs/engines.md).
     """
+    if (path := directory_of(coordinators)) is not None:
+        from nokv.engine.opening import open_db
+
+        return cast("ClusterClient", open_db(path))
     try:
         from nokv.client.sync import ClusterClient
     except ModuleNotFoundError as error:

@@ -8,7 +8,7 @@ from typing import Literal
 
 from nokv._ext.cluster.command import VALUE_MAX, WRITE_KEY_MAX
 from nokv.engine.prefix import successor
-from nokv.errors import BytesRequired, UsageError
+from nokv.errors import BytesRequired, Conflict, UsageError
 
 __all__ = [
     "ReadFrom",
@@ -17,12 +17,15 @@ __all__ = [
     "as_bytes",
     "check_sizes",
     "check_step_sizes",
+    "check_version",
     "coordinator_addresses",
     "from_follower",
     "key_range",
+    "wrong_version",
 ]
 
 STEP_VALUE_MAX = 8 << 20
+VERSION_MAX = (1 << 63) - 1
 ReadFrom = Literal["leader", "follower"]
 Ttl = int | timedelta | None
 Write = tuple[bytes, bytes | None]  # no value: the key is deleted
@@ -51,6 +54,23 @@ def check_step_sizes(writes: Sequence[Write]) -> None:
                 f" not {len(value):,} bytes: key {key[:40]!r}"
             )
     check_sizes(writes)
+
+
+def check_version(expected: int) -> None:
+    if type(expected) is not int or not 0 <= expected <= VERSION_MAX:
+        raise UsageError(
+            f"expect={expected!r} is no version", hint="a number that get_versioned or put gave; 0: no value"
+        )
+
+
+def wrong_version(key: bytes, version: int, expected: int) -> Conflict:
+    return Conflict(
+        f"{key[:64]!r} has version {version}, not {expected}",
+        first=key,
+        end=key + b"\0",
+        version=version,
+        hint="read it again: db.get_versioned(key)",
+    )
 
 
 def as_bytes(value: bytes) -> bytes:

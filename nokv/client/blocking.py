@@ -9,7 +9,7 @@ from nokv.client.arguments import ReadFrom
 from nokv.engine.mapping import ReadMapping
 
 if TYPE_CHECKING:
-    from nokv.client.client import AsyncClusterClient
+    from nokv.client.base import AsyncClient
     from nokv.client.host import LoopThread
     from nokv.client.snapshot import AsyncClusterSnapshot
 
@@ -23,7 +23,7 @@ _D = TypeVar("_D")
 class BlockingReads(ReadMapping):
     """`_inner` has the same verbs for asyncio."""
 
-    _inner: AsyncClusterClient | AsyncClusterSnapshot
+    _inner: AsyncClient | AsyncClusterSnapshot
 
     def _live(self) -> LoopThread:
         """The thread of the event loop. Closed if the client is."""

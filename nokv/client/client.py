@@ -15,13 +15,11 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import cached_property
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from nokv._ext.cluster.command import WRITE_KEY_MAX, pack_gets, pack_scan, pack_writes
-from nokv._ext.engine.batch import checked_pairs
 from nokv.client.arguments import (
     ReadFrom,
     Ttl,
@@ -30,22 +28,20 @@ from nokv.client.arguments import (
     check_sizes,
     coordinator_addresses,
     from_follower,
-    key_range,
 )
 from nokv.client.attempt import Again, Round, results_of, unpacked
+from nokv.client.base import AsyncClient, Commit, Pair, Scan
 from nokv.client.coalesce import Alone, Coalescer
 from nokv.client.finishing import Finishing
 from nokv.client.followers import FollowerReads, Replica
 from nokv.client.locator import Locator
 from nokv.client.retry import Action, Backoff, judge
 from nokv.client.routes import Route, RouteCache
-from nokv.client.snapshot import HOLD_MS, AsyncClusterSnapshot, Hold, Holds, SnapshotOpening
+from nokv.client.snapshot import HOLD_MS, Hold, Holds
 from nokv.client.timestamps import FOR_LONG, Timestamps
 from nokv.client.transport import Coordinators, Reply, Silent, StorePool, StreamBroken
-from nokv.client.verbs import DerivedVerbs
 from nokv.errors import (
     Busy,
-    Closed,
     Corruption,
     DeadlineExceeded,
     Indeterminate,
@@ -53,7 +49,6 @@ from nokv.errors import (
     NoKVError,
     NotTrusted,
     Unavailable,
-    UsageError,
 )
 from nokv.pb import kv_pb2
 from nokv.rpc.cluster import ClusterId
@@ -71,10 +66,9 @@ READ_MISSES_BEFORE_ROUTE = 2
 TOGETHER_BYTES_MAX = 16 << 10  # a larger value travels by itself
 
 _D = TypeVar("_D")
-Pair = tuple[bytes, bytes]
 
 
-class AsyncClusterClient(DerivedVerbs):
+class AsyncClusterClient(AsyncClient):
     """`coordinators`: one address or several ("host:port"). `timeout_s`: how long one call may take in all. `tls_dir`:
     a directory with ca.crt, tls.crt and tls.key. `read`: who answers reads that do not say it themselves.
 
@@ -90,13 +84,8 @@ class AsyncClusterClient(DerivedVerbs):
         read: ReadFrom = "leader",
         randrange: Callable[[int], int] = random.randrange,
     ) -> None:
-        self.coordinators = coordinator_addresses(coordinators)
-        if not timeout_s > 0:
-            raise UsageError(f"timeout_s must be positive, not {timeout_s!r}")
-        self.reads_from_follower = from_follower(read)
-        self.timeout_s = timeout_s
-        self.stats = {"attempts": 0, "retries": 0, "route_lookups": 0, "follower_reads": 0}
-        self._randrange = randrange
+        super().__init__(coordinator_addresses(coordinators), timeout_s, read, randrange)
+        self.stats |= {"route_lookups": 0, "follower_reads": 0}
         self._cache = RouteCache()
         self.tls = tls = load_tls(tls_dir)
         self.cluster = cluster = ClusterId()  # of the first coordinator that answers; only its cluster is asked
@@ -111,14 +100,10 @@ class AsyncClusterClient(DerivedVerbs):
         self._holds = Holds(self._control)
         self._timestamps = Timestamps(self._control)
         self._finishing = Finishing()
-        self._closed = False
         self._under_way = 0
         self._gets = Coalescer(self._get_together)
         self._follower_gets = Coalescer(self._get_together_from_follower)
         self._writes = Coalescer(self._write_together)
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {','.join(self.coordinators)}{' closed' if self._closed else ''}>"
 
     # -- verbs --------------------------------------------------------------------------------------------------------
     async def get(
@@ -136,110 +121,9 @@ class AsyncClusterClient(DerivedVerbs):
         values = await self._read_keys([as_bytes(key)], 0, deadline or self._deadline(timeout_s), follower)
         return default if values[0] is None else values[0]
 
-    async def get_many(
-        self, keys: Iterable[bytes], *, timeout_s: float | None = None, read: ReadFrom | None = None
-    ) -> list[bytes | None]:
-        """Values in the order of `keys`, None where there is none. Keys of several regions are not one snapshot."""
-        follower = from_follower(read, self.reads_from_follower)
-        return await self._read_keys([as_bytes(key) for key in keys], 0, self._deadline(timeout_s), follower)
-
-    @overload
-    async def put(
-        self, key: bytes, value: bytes, *, ttl: Ttl = None, sync: object = None, timeout_s: float | None = None
-    ) -> None: ...
-    @overload
-    async def put(
-        self,
-        key: bytes,
-        value: bytes,
-        *,
-        ttl: Ttl = None,
-        expect: int,
-        sync: object = None,
-        timeout_s: float | None = None,
-    ) -> int: ...
-    async def put(
-        self,
-        key: bytes,
-        value: bytes,
-        *,
-        ttl: Ttl = None,
-        expect: int | None = None,
-        sync: object = None,
-        timeout_s: float | None = None,
-    ) -> int | None:
-        """Returns when a majority of the replicas has it on disk, whatever `sync` says. `ttl`: milliseconds, or a
-        `timedelta`, after which the key is absent. `expect`: write only if the key has this version (0: no value), and
-        return the new one; else Conflict, which names the `version` that it has."""
-        if ttl is None and expect is None:
-            await self._write_one(key, as_bytes(value), timeout_s)
-            return None
-        return await self._put_with(as_bytes(key), as_bytes(value), ttl, expect, timeout_s)
-
-    async def delete(
-        self, key: bytes, *, expect: int | None = None, sync: object = None, timeout_s: float | None = None
-    ) -> None:
-        """Forget `key`, which need not exist. `expect`: only if it has this version, else Conflict."""
-        if expect is None:
-            await self._write_one(key, None, timeout_s)
-        else:
-            await self._put_with(as_bytes(key), None, None, expect, timeout_s)
-
-    async def put_many(
-        self,
-        pairs: Mapping[bytes, bytes] | Iterable[Pair],
-        *,
-        ttl: Ttl = None,
-        sync: object = None,
-        timeout_s: float | None = None,
-    ) -> None:
-        """In groups, each of which happens as a whole or not at all."""
-        items = checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs)
-        if ttl is None:
-            await self._write(items, self._deadline(timeout_s))
-        else:
-            await self._put_expiring(items, ttl, self._deadline(timeout_s))
-
-    def scan(
-        self,
-        start: bytes | None = None,
-        end: bytes | None = None,
-        *,
-        prefix: bytes | None = None,
-        reverse: bool = False,
-        limit: int | None = None,
-        keys: bool = True,
-        values: bool = True,
-        timeout_s: float | None = None,
-        read: ReadFrom | None = None,
-    ) -> AsyncIterator[Any]:
-        """Pairs of [start, end) at one timestamp, across regions. `timeout_s` bounds each step, not the whole walk.
-
-        `values=False` yields keys, `keys=False` yields values, as the embedded `scan` does.
-        """
-        low, high = key_range(start, end, prefix)
-        follower = from_follower(read, self.reads_from_follower)
-        return self._scan(low, high, reverse, limit, keys, values, None, timeout_s, follower)
-
-    def snapshot(self, *, timeout_s: float | None = None) -> SnapshotOpening:
-        """Reads at one timestamp of now: `await db.snapshot()`, or `async with db.snapshot() as before`. What commits
-        later is not seen."""
-        return SnapshotOpening(self, timeout_s)
-
-    def at(self, timestamp: int) -> AsyncClusterSnapshot:
-        """Reads at a timestamp of the past (`timestamp()` gave it, at most ten minutes ago). PreconditionFailed from a
-        read if its versions are gone."""
-        if timestamp <= 0:
-            raise UsageError(f"a timestamp is positive, not {timestamp!r}")
-        return AsyncClusterSnapshot(self, Hold(timestamp))
-
     async def timestamp(self, *, timeout_s: float | None = None) -> int:
         """physical milliseconds << 18 | logical, from the coordinator that holds the lease."""
         return await self._timestamp(self._deadline(timeout_s), FOR_LONG)
-
-    @property
-    def closed(self) -> bool:
-        return self._closed
 
     async def close(self) -> None:
         """Idempotent. Calls under way end with Closed, Unavailable or Indeterminate."""
@@ -251,14 +135,6 @@ class AsyncClusterClient(DerivedVerbs):
         await self._timestamps.close()
         await self._pool.close()
         await self._control.close()
-
-    async def __aenter__(self) -> AsyncClusterClient:
-        return self
-
-    async def __aexit__(
-        self, _t: type[BaseException] | None, _v: BaseException | None, _tb: TracebackType | None
-    ) -> None:
-        await self.close()
 
     @cached_property
     def _steps(self) -> Steps:
@@ -305,41 +181,16 @@ class AsyncClusterClient(DerivedVerbs):
         )
         return values
 
-    async def _scan(
-        self,
-        low: bytes,
-        high: bytes,
-        reverse: bool,
-        limit: int | None,
-        keys: bool,
-        values: bool,
-        hold: Hold | None,
-        timeout_s: float | None,
-        follower: bool,
-    ) -> AsyncIterator[Any]:
-        if not keys and not values:
-            raise UsageError("scan: keys=False and values=False leaves nothing")
-        if limit is not None and limit < 0:
-            raise UsageError(f"scan: limit must not be negative, not {limit}")
-        left = limit
-        if left == 0:
-            return
-        if hold is None:
-            hold = await self._hold(self._deadline(timeout_s))  # until this walk ends
-        else:
-            self._holds.keep(hold)
-        while left != 0 and (not high or low < high):
-            deadline = self._deadline(timeout_s)
+    async def _pages(self, scan: Scan, hold: Hold, timeout_s: float | None) -> AsyncIterator[list[Pair]]:
+        low, high, reverse, left, values, follower = scan
+        done = False
+        while not done:
             pairs, low, high, done = await self._scan_step(
-                low, high, reverse, left or 0, values, hold.timestamp, deadline, follower
+                low, high, reverse, left or 0, values, hold.timestamp, self._deadline(timeout_s), follower
             )
-            if left is not None:
-                del pairs[left:]
-                left -= len(pairs)
-            for key, value in pairs:
-                yield (key, value) if keys and values else key if keys else value
-            if done:
-                return
+            left = None if left is None else left - len(pairs)
+            done = done or bool(high and low >= high)
+            yield pairs
 
     async def _scan_step(
         self,
@@ -418,6 +269,23 @@ class AsyncClusterClient(DerivedVerbs):
             if len(writes) > 1:
                 error.args = (f"{error} ({done} of {len(writes)} writes are certain)", *error.args[1:])
             raise
+
+    async def _commit(self, commit: Commit, deadline: float) -> None:
+        from nokv.client.commit import Committer
+
+        writes, expiries, hold, began_s, has_read = commit
+        committer = Committer(self, self._steps, writes, expiries, hold.timestamp, began_s, has_read)
+        self.seen_ts = max(self.seen_ts, await committer.commit(deadline))
+
+    async def _get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]:
+        from nokv.client.versions import get_versioned
+
+        return await get_versioned(self, key, deadline)
+
+    async def _write_expecting(self, key: bytes, value: bytes | None, expected: int, ttl: Ttl, deadline: float) -> int:
+        from nokv.client.versions import write_expecting
+
+        return await write_expecting(self, key, value, expected, ttl, deadline)
 
     # -- one call, all its regions ------------------------------------------------------------------------------------
     async def _everywhere(
@@ -618,34 +486,6 @@ class AsyncClusterClient(DerivedVerbs):
         self._cache.set_leader(region_id, None)
 
     # -- time ---------------------------------------------------------------------------------------------------------
-    def _timeout(self, timeout_s: float | None) -> float:
-        self._check_open()
-        timeout = self.timeout_s if timeout_s is None else timeout_s
-        if not timeout > 0:
-            raise UsageError(f"timeout_s must be positive, not {timeout!r}")
-        return timeout
-
-    def _deadline(self, timeout_s: float | None) -> float:
-        return asyncio.get_running_loop().time() + self._timeout(timeout_s)
-
-    def _left(self, deadline: float) -> float:
-        left = deadline - asyncio.get_running_loop().time()
-        if left <= 0:
-            raise DeadlineExceeded(
-                f"the deadline passed; nothing was sent; coordinators: {', '.join(self.coordinators)}"
-            )
-        return left
-
-    async def _pause(self, backoff: Backoff, deadline: float, cause: NoKVError, *, at_once: bool = False) -> None:
-        """Wait before the next attempt; DeadlineExceeded (with the last cause) if it would come too late."""
-        self._check_open()
-        pause_s = 0.0 if at_once else backoff.next_s()
-        if asyncio.get_running_loop().time() + pause_s >= deadline:
-            if isinstance(cause, KeyLocked):
-                raise cause
-            raise self._too_late(cause) from cause
-        await asyncio.sleep(pause_s)
-
     def _too_late(self, cause: NoKVError) -> DeadlineExceeded:
         hint = cause.hint or f"what is wrong with the cluster: nokv regions --coordinator {self.coordinators[0]}"
         return DeadlineExceeded(f"the deadline passed; the last attempt said: {cause}", hint=hint)
@@ -669,6 +509,8 @@ class AsyncClusterClient(DerivedVerbs):
             except Unavailable as error:
                 await self._pause(backoff, deadline, error)
 
-    def _check_open(self) -> None:
-        if self._closed:
-            raise Closed("the client is closed")
+    def _keep(self, hold: Hold) -> None:
+        self._holds.keep(hold)
+
+    def _release(self, hold: Hold) -> None:
+        self._holds.end(hold)

@@ -15,7 +15,7 @@ from nokv.client.verbs import DerivedReads
 from nokv.errors import NoKVError
 
 if TYPE_CHECKING:
-    from nokv.client.client import AsyncClusterClient
+    from nokv.client.base import AsyncClient
 
 __all__ = ["HOLD_MS", "AsyncClusterSnapshot", "Hold", "Holds", "SnapshotOpening"]
 
@@ -29,8 +29,12 @@ _D = TypeVar("_D")
 class Hold:
     """As long as it is referred to, the versions that are visible at its timestamp stay."""
 
-    def __init__(self, timestamp: int) -> None:
+    renew_ms = HOLD_MS
+
+    def __init__(self, timestamp: int, time_ms: int = 0) -> None:
+        """`time_ms` is the Unix time of a timestamp that does not contain it, such as a revision of etcd."""
         self.timestamp = timestamp
+        self.time_ms = time_ms or timestamp >> 18
 
 
 class Holds:
@@ -53,12 +57,12 @@ class Holds:
         pause_s = HOLD_MS / 3000
         while True:
             await asyncio.sleep(pause_s)
-            timestamps = {hold.timestamp for hold in self._holds}
+            timestamps = {(hold.timestamp, hold.renew_ms) for hold in self._holds}
             if not timestamps:
                 return
-            for timestamp in timestamps:
+            for timestamp, renew_ms in timestamps:
                 with contextlib.suppress(NoKVError):  # the next time, or a store will say that it is too old
-                    await self._control.renew(timestamp, HOLD_MS, pause_s)
+                    await self._control.renew(timestamp, renew_ms, pause_s)
 
     async def close(self) -> None:
         if self._renewing is not None:
@@ -69,14 +73,14 @@ class Holds:
 class AsyncClusterSnapshot(DerivedReads):
     """Reads at one timestamp. As long as somebody refers to it, the cluster keeps what it sees."""
 
-    def __init__(self, client: AsyncClusterClient, hold: Hold) -> None:
+    def __init__(self, client: AsyncClient, hold: Hold) -> None:
         self._client = client
         self._hold = hold
         self.timestamp = hold.timestamp
 
     def forget(self) -> None:
         """The cluster need not keep anything for it any more."""
-        self._client._holds.end(self._hold)
+        self._client._release(self._hold)
 
     async def get(
         self, key: bytes, default: _D | None = None, *, timeout_s: float | None = None, read: ReadFrom | None = None
@@ -90,7 +94,7 @@ class AsyncClusterSnapshot(DerivedReads):
         client = self._client
         follower = from_follower(read, client.reads_from_follower)
         wanted = [as_bytes(key) for key in keys]
-        client._holds.keep(self._hold)
+        client._keep(self._hold)
         return await client._read_keys(wanted, self.timestamp, client._deadline(timeout_s), follower)
 
     def scan(
@@ -114,7 +118,7 @@ class AsyncClusterSnapshot(DerivedReads):
 class SnapshotOpening:
     """What `db.snapshot()` answers: `await` it, or use it with `async with`, as that of a directory."""
 
-    def __init__(self, client: AsyncClusterClient, timeout_s: float | None) -> None:
+    def __init__(self, client: AsyncClient, timeout_s: float | None) -> None:
         self._client = client
         self._timeout_s = timeout_s
         self._snapshot: AsyncClusterSnapshot | None = None

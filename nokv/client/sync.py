@@ -8,13 +8,15 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from nokv._ext.engine.batch import checked_pairs
 from nokv.client.absent import AbsentVerbs, absent
+from nokv.client.address import connect_async
 from nokv.client.arguments import ReadFrom, Ttl, from_follower
+from nokv.client.base import AsyncClient, Pair
 from nokv.client.blocking import BlockingReads, walk
-from nokv.client.client import AsyncClusterClient, Pair
+from nokv.client.client import AsyncClusterClient
 from nokv.client.direct import DirectCalls
 from nokv.client.host import LoopThread
 from nokv.client.snapshot import AsyncClusterSnapshot
@@ -33,7 +35,7 @@ _T = TypeVar("_T")
 
 
 class ClusterClient(BlockingReads, AbsentVerbs, StoredMapping):
-    """The verbs of the embedded engine over a cluster. `nokv.connect` makes one."""
+    """The verbs of the embedded engine over a cluster, an etcd or a TiKV. `nokv.connect` makes one."""
 
     def __init__(
         self,
@@ -44,11 +46,11 @@ class ClusterClient(BlockingReads, AbsentVerbs, StoredMapping):
         read: ReadFrom = "leader",
     ) -> None:
         self._thread: LoopThread | None = None
-        self._inner: AsyncClusterClient = AsyncClusterClient(
-            coordinators, timeout_s=timeout_s, tls_dir=tls_dir, read=read
-        )
+        self._inner: AsyncClient = connect_async(coordinators, timeout_s=timeout_s, tls_dir=tls_dir, read=read)
         thread = self._thread = LoopThread.shared()
-        direct = self._direct = DirectCalls(self._inner, thread)
+        inner = self._inner
+        direct = DirectCalls(inner, thread) if isinstance(inner, AsyncClusterClient) else _LoopCalls(inner, thread)
+        self._direct = direct
         # Who forgets to close a client gives its connections back when nobody refers to it any more.
         self._finalizer = weakref.finalize(self, _abandon, thread, self._inner, direct)
         self._finalizer.atexit = False
@@ -74,8 +76,9 @@ class ClusterClient(BlockingReads, AbsentVerbs, StoredMapping):
         return default if value is None else value
 
     @property
-    def mode(self) -> Literal["cluster"]:
-        return "cluster"
+    def mode(self) -> str:
+        """One of "cluster", "etcd" and "tikv"."""
+        return self._inner.mode
 
     def get_versioned(self, key: bytes, *, timeout_s: float | None = None) -> tuple[bytes | None, int]:
         """(value, version); (None, 0) if there is no value. A version begins at 1 and rises by 1 with each write."""
@@ -259,7 +262,29 @@ class ClusterClient(BlockingReads, AbsentVerbs, StoredMapping):
         self._live()
 
 
-def _abandon(thread: LoopThread, client: AsyncClusterClient, direct: DirectCalls) -> None:
+class _LoopCalls:
+    """Takes the place of `DirectCalls` for another engine: every call goes through the event loop."""
+
+    done = 0
+
+    def __init__(self, client: AsyncClient, thread: LoopThread) -> None:
+        self._client = client
+        self._run = thread.run
+
+    def get(self, key: bytes, timeout_s: float | None) -> bytes | None:
+        return self._run(self._client.get(key, timeout_s=timeout_s))
+
+    def put(self, key: bytes, value: bytes, timeout_s: float | None) -> None:
+        self._run(self._client.put(key, value, timeout_s=timeout_s))
+
+    def delete(self, key: bytes, timeout_s: float | None) -> None:
+        self._run(self._client.delete(key, timeout_s=timeout_s))
+
+    def close(self) -> None:
+        """It has no connections of its own."""
+
+
+def _abandon(thread: LoopThread, client: AsyncClient, direct: DirectCalls | _LoopCalls) -> None:
     direct.close()
     thread.start(client.close())
 

@@ -8,31 +8,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from nokv._ext.engine.batch import EXPIRY_MS_LIMIT, checked_pairs, expiry_after
 from nokv.client.arguments import Ttl, as_bytes, check_sizes, check_step_sizes, key_range
-from nokv.client.commit import Committer
+from nokv.client.base import AsyncClient, Commit, Pair
 from nokv.client.retry import Backoff
 from nokv.client.snapshot import Hold
 from nokv.errors import Closed, Conflict, UsageError
-from nokv.mvcc.locks import physical_ms
-
-if TYPE_CHECKING:
-    from nokv.client.client import AsyncClusterClient
 
 __all__ = ["AsyncClusterTransaction", "conflict_pauses", "run_transaction"]
 
 _D = TypeVar("_D")
 _T = TypeVar("_T")
-Pair = tuple[bytes, bytes]
 
 
 class AsyncClusterTransaction:
     """`async with` begins it, and commits at the end of the block, or rolls back if that raises. `put`, `put_many` and
     `delete` only collect, and are plain methods. `timeout_s` bounds each read, and the commit as a whole."""
 
-    def __init__(self, client: AsyncClusterClient, timeout_s: float | None) -> None:
+    def __init__(self, client: AsyncClient, timeout_s: float | None) -> None:
         self._client = client
         self._timeout_s = timeout_s
         self._hold: Hold | None = None
@@ -49,7 +44,7 @@ class AsyncClusterTransaction:
         if self._hold is None:
             self._clock = asyncio.get_running_loop().time  # a blocking caller's `put` runs on another thread
             self._began_s = self._clock()
-            self._hold = await self._client._hold(self._client._deadline(self._timeout_s))
+            self._hold = await self._client._begin(self._client._deadline(self._timeout_s))
 
     # -- reads --------------------------------------------------------------------------------------------------------
     async def get(self, key: bytes, default: _D | None = None) -> bytes | _D | None:
@@ -89,7 +84,8 @@ class AsyncClusterTransaction:
             reverse=reverse,
         )
         self._has_read = True
-        stored = self._client._scan(low, high, reverse, None, True, True, hold, self._timeout_s, False)
+        enough = None if limit is None else limit + len(own)  # each own write hides at most one stored key
+        stored = self._client._scan(low, high, reverse, enough, True, True, hold, self._timeout_s, False)
         left = -1 if limit is None else limit
         if left == 0:
             return
@@ -112,7 +108,7 @@ class AsyncClusterTransaction:
 
     def put_many(self, pairs: Mapping[bytes, bytes] | Iterable[Pair], *, ttl: Ttl = None) -> None:
         self._check_open()
-        expires_ms = 0 if ttl is None else expiry_after(self._now_ms(), ttl)
+        expires_ms = 0 if ttl is None else expiry_after(self.now_ms(), ttl)
         checked = checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs)
         check_step_sizes(checked)
         self._writes.update(checked)
@@ -122,11 +118,11 @@ class AsyncClusterTransaction:
             for key, _ in checked:
                 self._expiries.pop(key, None)
 
-    def _now_ms(self) -> int:
-        """By the coordinator's clock. A moment late, so that no value goes early."""
+    def now_ms(self) -> int:
+        """By the coordinator's clock; on etcd, by this machine's. A moment late, so that no value goes early."""
         if self._hold is None:
             raise _not_begun()
-        return physical_ms(self._hold.timestamp) + int((self._clock() - self._began_s) * 1000) + 1
+        return self._hold.time_ms + int((self._clock() - self._began_s) * 1000) + 1
 
     def delete(self, key: bytes) -> None:
         """Forget `key`, which need not exist."""
@@ -162,8 +158,7 @@ class AsyncClusterTransaction:
         backoff = Backoff(client._randrange)
         while True:
             try:
-                committer = Committer(client, client._steps, writes, expiries, hold.timestamp, began_s, has_read)
-                client.seen_ts = max(client.seen_ts, await committer.commit(deadline))
+                await client._commit(Commit(writes, expiries, hold, began_s, has_read), deadline)
                 return
             except Conflict as error:
                 if has_read:
@@ -171,7 +166,7 @@ class AsyncClusterTransaction:
                 # It depends on nothing that it has read, so it may as well have begun later.
                 await client._pause(backoff, deadline, error)
                 began_s = asyncio.get_running_loop().time()
-                hold = await client._hold(deadline)
+                hold = await client._begin(deadline)
 
     async def rollback(self) -> None:
         """Forget everything. A finished transaction is not touched."""
@@ -201,7 +196,7 @@ class AsyncClusterTransaction:
         self._check_open()
         if self._hold is None:
             raise _not_begun()
-        self._client._holds.keep(self._hold)
+        self._client._keep(self._hold)
         return self._hold
 
     async def __aenter__(self) -> AsyncClusterTransaction:
@@ -242,7 +237,7 @@ async def _merged(
             yield key, mine
 
 
-def conflict_pauses(client: AsyncClusterClient, attempts_max: int) -> Iterator[float]:
+def conflict_pauses(client: AsyncClient, attempts_max: int) -> Iterator[float]:
     """How long to wait after each Conflict before the next attempt; it ends with the last one."""
     if attempts_max < 1:
         raise UsageError(f"attempts_max={attempts_max} allows no attempt")
@@ -251,7 +246,7 @@ def conflict_pauses(client: AsyncClusterClient, attempts_max: int) -> Iterator[f
 
 
 async def run_transaction(
-    client: AsyncClusterClient,
+    client: AsyncClient,
     function: Callable[[AsyncClusterTransaction], Awaitable[_T]],
     attempts_max: int,
     timeout_s: float | None,

@@ -11,7 +11,7 @@ from nokv.errors import NotFound
 
 if TYPE_CHECKING:
     from nokv.aio.typed import AsyncTyped
-    from nokv.client.client import AsyncClusterClient
+    from nokv.client.base import AsyncClient
     from nokv.client.transaction import AsyncClusterTransaction
 
 __all__ = ["MISSING", "DerivedReads", "DerivedVerbs"]
@@ -26,7 +26,7 @@ _T = TypeVar("_T")
 
 
 class DerivedReads:
-    """Part of AsyncClusterClient, and of its snapshots."""
+    """Part of AsyncClient, and of its snapshots."""
 
     if TYPE_CHECKING:
 
@@ -67,7 +67,7 @@ class DerivedReads:
 
 
 class DerivedVerbs(DerivedReads, AbsentVerbs):
-    """Part of AsyncClusterClient."""
+    """Part of AsyncClient."""
 
     if TYPE_CHECKING:
 
@@ -80,7 +80,7 @@ class DerivedVerbs(DerivedReads, AbsentVerbs):
         an `async with` block commits: Conflict if somebody has written one of these keys since it began."""
         from nokv.client.transaction import AsyncClusterTransaction
 
-        return AsyncClusterTransaction(cast("AsyncClusterClient", self), timeout_s)
+        return AsyncClusterTransaction(cast("AsyncClient", self), timeout_s)
 
     def write_batch(self, sync: object = None, *, timeout_s: float | None = None) -> AsyncClusterTransaction:
         """`async with db.write_batch() as batch:` collects writes, which then happen as a whole or not at all."""
@@ -101,26 +101,7 @@ class DerivedVerbs(DerivedReads, AbsentVerbs):
         repeatable. Its answer. Any other error comes out at once."""
         from nokv.client.transaction import run_transaction
 
-        return await run_transaction(cast("AsyncClusterClient", self), function, attempts_max, timeout_s)
-
-    async def get_versioned(self, key: bytes, *, timeout_s: float | None = None) -> tuple[bytes | None, int]:
-        """(value, version); (None, 0) if there is no value. A version begins at 1 and rises by 1 with each write."""
-        from nokv.client.versions import get_versioned
-
-        return await get_versioned(cast("AsyncClusterClient", self), as_bytes(key), self._deadline(timeout_s))
-
-    async def _put_with(
-        self, key: bytes, value: bytes | None, ttl: Ttl, expect: int | None, timeout_s: float | None
-    ) -> int | None:
-        """A write that a plain one cannot be."""
-        from nokv.client.versions import write_expecting
-
-        deadline = self._deadline(timeout_s)
-        if expect is not None:
-            return await write_expecting(cast("AsyncClusterClient", self), key, value, expect, ttl, deadline)
-        assert value is not None
-        await self._put_expiring([(key, value)], ttl, deadline)
-        return None
+        return await run_transaction(cast("AsyncClient", self), function, attempts_max, timeout_s)
 
     async def _put_expiring(self, pairs: Sequence[tuple[bytes, bytes]], ttl: Ttl, deadline: float) -> None:
         """Transactions that read nothing: the coordinator's timestamp says when the values expire."""

@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.command import pack_scan
 from nokv._ext.engine.batch import expiry_after
-from nokv.client.arguments import check_step_sizes
+from nokv.client.arguments import check_step_sizes, wrong_version
 from nokv.client.attempt import Again, results_of
 from nokv.client.routes import Route
 from nokv.errors import (
-    Conflict,
     Corruption,
     DeadlineExceeded,
     Indeterminate,
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
 __all__ = ["get_versioned", "write_expecting"]
 
 VERSION_BYTES = 8
-VERSION_MAX = (1 << 63) - 1
 
 
 async def get_versioned(client: AsyncClusterClient, key: bytes, deadline: float) -> tuple[bytes | None, int]:
@@ -66,21 +64,11 @@ async def write_expecting(
 ) -> int:
     """Write the key, or delete it without a value, if it has this version. Its new version. Conflict: it has another
     one. A step whose answer was lost is sent again, and recognised."""
-    if type(expected) is not int or not 0 <= expected <= VERSION_MAX:
-        raise UsageError(
-            f"expect={expected!r} is no version", hint="a number that get_versioned or put gave; 0: no value"
-        )
     check_step_sizes([(key, value)])
     while True:
         answer = await _attempt(client, key, value, expected, ttl, deadline)
         if answer.outcome is Outcome.CONFLICT:
-            raise Conflict(
-                f"{key[:64]!r} has version {answer.version}, not {expected}",
-                first=key,
-                end=key + b"\0",
-                version=answer.version,
-                hint="read it again: db.get_versioned(key)",
-            )
+            raise wrong_version(key, answer.version, expected)
         if answer.outcome is not Outcome.TOO_EARLY:
             client.seen_ts = max(client.seen_ts, answer.ts)
             return answer.version

@@ -53,6 +53,9 @@ class BlockingStore:
     def put_many(self, rows: Sequence[Row]) -> None:
         self._run(self._store.put_many(rows))
 
+    def delete_many(self, keys: Sequence[bytes]) -> None:
+        self._run(self._store.delete_many(keys))
+
     def sync(self) -> None:
         self._run(self._store.sync())
 

@@ -1,4 +1,4 @@
-"""A cluster as a `Store`, by its coordinators. For one event loop."""
+"""A cluster as a `Store`: ours by its coordinators, or an etcd or a TiKV by its URL. For one event loop."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING
 
-from nokv.client.client import AsyncClusterClient
+from nokv.client.address import connect_async
+from nokv.client.arguments import check_sizes, check_step_sizes, key_range
+from nokv.client.engines.base import EngineClient
+from nokv.client.snapshot import AsyncClusterSnapshot, Hold
+from nokv.client.timestamps import FOR_LONG
 from nokv.engine.prefix import successor
 from nokv.gateway.port import Pair, is_full
 
 if TYPE_CHECKING:
-    from nokv.client.snapshot import AsyncClusterSnapshot
     from nokv.gateway.expiries import Expiries
     from nokv.rows import Row
 
@@ -25,10 +28,29 @@ class ClusterStore:
     """`timeout_s` is for each call; of a scan, for each step."""
 
     def __init__(self, coordinators: Sequence[str], *, timeout_s: float = 5.0, tls_dir: str | None = None) -> None:
-        self.client = AsyncClusterClient(coordinators, timeout_s=timeout_s, tls_dir=tls_dir)
+        self.client = connect_async(coordinators, timeout_s=timeout_s, tls_dir=tls_dir)
         self._timeout_s = timeout_s
         self._tls_dir = tls_dir
         self._untold = False
+        self._pinned: AsyncClusterSnapshot | None = None
+
+    async def pin(self, timestamp: int = 0, prefix: bytes | None = None) -> int:
+        """From now on `rows` reads this moment, by default the present one. Returns its timestamp.
+        PreconditionFailed if its versions are gone. A cluster keeps them until ten minutes after this store ends."""
+        hold = Hold(timestamp or await self.client.timestamp())
+        hold.renew_ms = FOR_LONG
+        snapshot = AsyncClusterSnapshot(self.client, hold)
+        await snapshot.get(prefix or b"\0")  # a user of etcd may be allowed to read this prefix only
+        self._pinned = snapshot
+        return snapshot.timestamp
+
+    def check_rows(self, rows: Sequence[Row]) -> None:
+        """Raises what `put_many` would raise for a row that cannot be stored."""
+        if isinstance(self.client, EngineClient):
+            self.client.check_rows(rows)
+        else:
+            check_sizes([row[:2] for row in rows])
+            check_step_sizes([row[:2] for row in rows if row[2] is not None])
 
     async def get(self, key: bytes) -> bytes | None:
         return await self.client.get(key)
@@ -40,6 +62,9 @@ class ClusterStore:
         await self.client.delete(key)
 
     async def put_many(self, rows: Sequence[Row]) -> None:
+        if isinstance(self.client, EngineClient):
+            await self.client.put_rows(rows)
+            return
         await self.client.put_many([(key, value) for key, value, expires_at_ms in rows if expires_at_ms is None])
         expiring = [row for row in rows if row[2] is not None]
         while expiring:
@@ -50,6 +75,9 @@ class ClusterStore:
                     txn.put(key, value, expires_at_ms=expires_at_ms)
                     count, size = count + 1, size + len(key) + len(value)
             expiring = expiring[count:]
+
+    async def delete_many(self, keys: Sequence[bytes]) -> None:
+        await self.client._write([(key, None) for key in keys], self.client._deadline(None))
 
     async def sync(self) -> None:
         """Every write was durable when it returned."""
@@ -76,7 +104,11 @@ class ClusterStore:
         snapshot: AsyncClusterSnapshot | None = None,
     ) -> AsyncIterator[list[Row]]:
         """Of `snapshot`, or of now."""
-        snapshot = snapshot or await self.client.snapshot()
+        snapshot = snapshot or self._pinned or await self.client.snapshot()
+        if isinstance(self.client, EngineClient):
+            async for rows in self.client.rows(*key_range(start, end, prefix), snapshot.timestamp):
+                yield rows
+            return
         # The times are asked for before the values are read, so that no value expires unseen in between.
         async for low, high, expiries in self._expiries(start, end, prefix, snapshot.timestamp):
             async for page in _pages(snapshot.scan(low or None, high or None)):
@@ -85,6 +117,8 @@ class ClusterStore:
     async def expiring(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> bool:
+        if isinstance(self.client, EngineClient):
+            return await self.client.expiring(*key_range(start, end, prefix))
         snapshot = await self.client.snapshot()
         async for _, _, expiries in self._expiries(start, end, prefix, snapshot.timestamp):
             if expiries:

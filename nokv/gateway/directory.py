@@ -99,6 +99,14 @@ class DirectoryStore:
             for key, value, expires_at_ms in rows:
                 batch.put(key, value, self._family, expires_at_ms=expires_at_ms)
 
+    async def delete_many(self, keys: Sequence[bytes]) -> None:
+        await self._call(self._delete_many, keys)
+
+    def _delete_many(self, keys: Sequence[bytes]) -> None:
+        with self._db.write_batch() as batch:
+            for key in keys:
+                batch.delete(key, self._family)
+
     async def sync(self) -> None:
         await self._call(self._db.sync)
 

@@ -2,7 +2,7 @@
 
     port.py        this contract
     directory.py   a directory, through the embedded engine
-    cluster.py     a cluster, by its coordinators
+    cluster.py     a cluster by its coordinators, an etcd or a TiKV
     blocking.py    the same verbs as plain calls, for commands and the shell
 
 Every verb is a coroutine, so that many callers can share one event loop. A verb gets and returns plain values, and
@@ -45,6 +45,10 @@ class Store(Protocol):
 
     async def put_many(self, rows: Sequence[Row]) -> None:
         """Store the rows in order; durable after the next `sync`. An error may leave some of them stored."""
+        ...
+
+    async def delete_many(self, keys: Sequence[bytes]) -> None:
+        """Durable after the next `sync`. An error may leave some of the keys deleted."""
         ...
 
     async def sync(self) -> None:

@@ -28,6 +28,10 @@ class DictStore:
             if expires_at_ms is not None:
                 self.expiries[key] = expires_at_ms
 
+    async def delete_many(self, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            await self.delete(key)
+
     async def sync(self) -> None:
         pass
 

@@ -1,0 +1,79 @@
+"""What the address of a store means, and the client for it. docs/engines.md lists the forms."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from nokv.errors import UsageError
+
+if TYPE_CHECKING:
+    from nokv.client.arguments import ReadFrom
+    from nokv.client.base import AsyncClient
+
+__all__ = ["SCHEMES", "Address", "connect_async", "directory_of", "parse_address"]
+
+SCHEMES = ("nokv", "etcd", "etcds", "tikv")
+
+
+class Address(NamedTuple):
+    """`login` is what stands before the @: USER or USER:PASSWORD, percent-encoded. It is never printed."""
+
+    scheme: str
+    hosts: tuple[str, ...]
+    login: str = ""
+
+    def __repr__(self) -> str:
+        return f"{self.scheme}://{','.join(self.hosts)}"
+
+
+def directory_of(address: str | Sequence[str]) -> str | None:
+    """The path in "file:PATH" or "file://PATH". None for any other address, also for a host named file."""
+    if not isinstance(address, str) or not address.startswith("file:") or address[5:].split(",")[0].isdigit():
+        return None
+    if not (path := address[5:].removeprefix("//")):
+        raise UsageError(f"{address!r} names no directory", hint="file:data, or file:///var/lib/data")
+    return path
+
+
+def parse_address(addresses: str | Sequence[str]) -> Address:
+    """Hosts are given as a list or with commas between them. Those after the first may repeat its scheme."""
+    from nokv.client.arguments import coordinator_addresses
+
+    text = (addresses if isinstance(addresses, str) else ",".join(addresses)).strip()
+    scheme, named, rest = text.partition("://")
+    if not named:
+        return Address("nokv", coordinator_addresses(text))
+    if scheme not in SCHEMES:
+        raise UsageError(f"{scheme[:40]}:// is not a kind of server", hint=", ".join(f"{s}://" for s in SCHEMES))
+    first, *others = rest.split(f",{scheme}://")
+    hosts = [host.strip().rstrip("/") for part in (first, *others) for host in part.rpartition("@")[2].split(",")]
+    if any("/" in host for host in hosts):
+        raise UsageError("an address has one scheme and no path", hint=f"{scheme}://HOST:PORT,HOST:PORT")
+    login = first.rpartition("@")[0]
+    if login and not scheme.startswith("etcd"):
+        raise UsageError(f"{scheme}:// takes no user name")
+    return Address(scheme, coordinator_addresses(hosts), login)
+
+
+def connect_async(
+    addresses: str | Sequence[str],
+    *,
+    timeout_s: float = 5.0,
+    tls_dir: str | os.PathLike[str] | None = None,
+    read: ReadFrom = "leader",
+) -> AsyncClient:
+    """The asyncio client of a cluster, an etcd or a TiKV. The arguments are those of `nokv.connect`."""
+    address = parse_address(addresses)
+    if address.scheme == "nokv":
+        from nokv.client.client import AsyncClusterClient
+
+        return AsyncClusterClient(address.hosts, timeout_s=timeout_s, tls_dir=tls_dir, read=read)
+    if address.scheme == "tikv":
+        from nokv.client.engines.tikv import TikvClient
+
+        return TikvClient(address, timeout_s, tls_dir, read)
+    from nokv.client.engines.etcd import EtcdClient
+
+    return EtcdClient(address, timeout_s, tls_dir, read)

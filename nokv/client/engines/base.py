@@ -1,0 +1,217 @@
+"""What the clients of etcd and TiKV share: pages of a scan, groups of writes, and repeated attempts."""
+
+from __future__ import annotations
+
+import random
+import time
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, ClassVar, TypeVar
+
+from nokv._ext.engine.batch import expiry_after
+from nokv.client.address import Address
+from nokv.client.arguments import ReadFrom, Ttl, Write
+from nokv.client.attempt import Again
+from nokv.client.base import AsyncClient, Pair, Scan
+from nokv.client.retry import Backoff
+from nokv.client.snapshot import Hold
+from nokv.errors import DeadlineExceeded, NoKVError, NotSupported
+
+if TYPE_CHECKING:
+    from nokv.rows import Row
+
+__all__ = ["AnswerTooLarge", "EngineClient", "Entry", "now_ms"]
+
+FIRST_PAGE_ROWS = 32
+PAGE_ROWS_MAX = 8192
+PAGE_BYTES = 2 << 20
+REVERSED_AT_ONCE = 128
+GROUP_BYTES = 1 << 20
+
+_T = TypeVar("_T")
+Entry = tuple[bytes, bytes, int]
+"""A key, its value, and the id of its lease or 0."""
+
+
+class AnswerTooLarge(NotSupported):
+    """The answer does not fit into one message. The caller asks for fewer keys."""
+
+
+def now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+class EngineClient(AsyncClient):
+    group_keys: ClassVar[int]
+    """One request reads or writes at most so many named keys."""
+
+    def __init__(self, address: Address, timeout_s: float, read: ReadFrom) -> None:
+        hosts = tuple(f"{address.scheme}://{host}" for host in address.hosts)
+        super().__init__(hosts, timeout_s, read, random.randrange)
+        self._address = address
+
+    async def timestamp(self, *, timeout_s: float | None = None) -> int:
+        return (await self._hold(self._deadline(timeout_s))).timestamp
+
+    # -- rows, for the gateway port -----------------------------------------------------------------------------------
+    async def rows(self, low: bytes, high: bytes, timestamp: int) -> AsyncIterator[list[Row]]:
+        """Pages of (key, value, expires_at_ms). No page is empty."""
+        async for page in self._forwards(Scan(low, high), timestamp, None):
+            ends = await self._lease_ends({lease for _, _, lease in page if lease}, timestamp)
+            yield [(key, value, ends.get(lease)) for key, value, lease in page]
+
+    async def expiring(self, low: bytes, high: bytes) -> bool:
+        if self.keeps_ttl:
+            async for page in self._forwards(Scan(low, high, values=False), await self.timestamp(), None):
+                if any(lease for _, _, lease in page):
+                    return True
+        return False
+
+    def check_rows(self, rows: Sequence[Row]) -> None:
+        self._check([row[:2] for row in rows], _expiries(rows))
+
+    async def put_rows(self, rows: Sequence[Row]) -> None:
+        """The client's timeout bounds each group."""
+        self.check_rows(rows)
+        expiries = _expiries(rows)
+        for group in self._groups([row[:2] for row in rows]):
+            await self._write_group(group, expiries, self._deadline(None))
+
+    # -- reads --------------------------------------------------------------------------------------------------------
+    async def _read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
+        wanted = [key for key in dict.fromkeys(keys) if key]
+        found: dict[bytes, bytes] = {}
+        at, count = 0, self.group_keys
+        while at < len(wanted):
+            group = wanted[at : at + count]
+            try:
+                pairs, read_ts = await self._read_group(group, read_ts, deadline)
+            except AnswerTooLarge:
+                if len(group) == 1:
+                    raise
+                count = max(1, len(group) // 4)
+                continue
+            found.update(pairs)
+            at += len(group)
+        return [found.get(key) for key in keys]
+
+    async def _pages(self, scan: Scan, hold: Hold, timeout_s: float | None) -> AsyncIterator[list[Pair]]:
+        walk = self._backwards if scan.reverse else self._forwards
+        async for page in walk(scan, hold.timestamp, timeout_s):
+            yield [entry[:2] for entry in page]
+
+    async def _forwards(self, scan: Scan, timestamp: int, timeout_s: float | None) -> AsyncIterator[list[Entry]]:
+        """The engines limit an answer by rows only, so the size of each page decides how many rows the next has."""
+        count = min(scan.limit or FIRST_PAGE_ROWS, REVERSED_AT_ONCE + 1)
+        while not scan.high or scan.low < scan.high:
+            try:
+                page = await self._read_range(scan._replace(limit=count), timestamp, self._deadline(timeout_s))
+            except AnswerTooLarge:
+                if count == 1:
+                    raise
+                count = max(1, count // 8)
+                continue
+            if page:
+                yield page
+            if len(page) < count:
+                return
+            size = sum(len(key) + len(value) for key, value, _ in page)
+            count = max(1, min(4 * count, PAGE_ROWS_MAX, count * PAGE_BYTES // (size + 1)))
+            scan = scan._replace(low=page[-1][0] + b"\0")
+
+    async def _backwards(self, scan: Scan, timestamp: int, timeout_s: float | None) -> AsyncIterator[list[Entry]]:
+        """One pass over the keys cuts the range into parts, which are then read from the last to the first.
+
+        TiKV's package cannot scan backwards, and etcd would load and sort the whole range for every page.
+        """
+        starts: list[bytes] = []
+        async for page in self._forwards(Scan(scan.low, scan.high, values=False), timestamp, timeout_s):
+            starts += [entry[0] for entry in page[::REVERSED_AT_ONCE]]
+        high = scan.high
+        for low in reversed(starts):
+            part = Scan(low, high, limit=REVERSED_AT_ONCE + 1, values=scan.values)
+            yield [entry async for page in self._forwards(part, timestamp, timeout_s) for entry in page][::-1]
+            high = low
+
+    # -- writes -------------------------------------------------------------------------------------------------------
+    async def _write(self, writes: Sequence[Write], deadline: float) -> None:
+        await self._write_groups(writes, {}, deadline)
+
+    async def _put_expiring(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
+        assert ttl is not None
+        await self._write_groups(pairs, dict.fromkeys(dict(pairs), expiry_after(now_ms(), ttl)), deadline)
+
+    async def _write_groups(self, writes: Sequence[Write], expiries: Mapping[bytes, int], deadline: float) -> None:
+        self._check(writes, expiries)
+        done = 0
+        try:
+            for group in self._groups(writes):
+                await self._write_group(group, expiries, deadline)
+                done += len(group)
+        except NoKVError as error:
+            if done:
+                error.add_note(f"the first {done} of {len(writes)} writes have happened")
+            raise
+
+    def _groups(self, writes: Sequence[Write]) -> Iterator[list[Write]]:
+        """Of several writes of one key only the last is sent."""
+        group: list[Write] = []
+        size = 0
+        for key, value in dict(writes).items():
+            more = len(key) + len(value or b"")
+            if group and (len(group) == self.group_keys or size + more > GROUP_BYTES):
+                yield group
+                group, size = [], 0
+            group.append((key, value))
+            size += more
+        if group:
+            yield group
+
+    def _check(self, writes: Sequence[Write], expiries: Mapping[bytes, int]) -> None:
+        """Refuses what the engine cannot store, before anything is sent."""
+        if not all(key for key, _ in writes):
+            raise self._absent("the empty key", "use a key of at least one byte")
+        if expiries and not self.keeps_ttl:
+            raise self._absent("ttl", "delete the key yourself; nokv copy has --drop-ttl")
+
+    # -- errors -------------------------------------------------------------------------------------------------------
+    def _absent(self, what: str, hint: str) -> NotSupported:
+        return NotSupported(f"{what} is not supported on {self.mode}://", hint=hint)
+
+    async def _repeating(self, attempt: Callable[[], Awaitable[_T]], deadline: float) -> _T:
+        """An attempt raises Again if it has surely changed nothing."""
+        backoff = Backoff(self._randrange)
+        while True:
+            self._check_open()
+            self.stats["attempts"] += 1
+            try:
+                return await attempt()
+            except Again as again:
+                self.stats["retries"] += 1
+                await self._pause(backoff, deadline, again.cause)
+
+    def _too_late(self, cause: NoKVError) -> DeadlineExceeded:
+        hint = cause.hint or f"is {self.mode} running at {', '.join(self._address.hosts)}?"
+        return DeadlineExceeded(f"the deadline passed; the last attempt said: {cause}", hint=hint)
+
+    # -- what each engine does in its own way -------------------------------------------------------------------------
+    async def _lease_ends(self, leases: set[int], timestamp: int) -> Mapping[int, int]:
+        """The Unix millisecond at which each lease ends."""
+        return {}
+
+    @abstractmethod
+    async def _read_group(self, keys: list[bytes], read_ts: int, deadline: float) -> tuple[list[Pair], int]:
+        """The pairs that exist, and the timestamp that they were read at. With `read_ts` 0 that is the newest."""
+
+    @abstractmethod
+    async def _read_range(self, scan: Scan, read_ts: int, deadline: float) -> list[Entry]:
+        """The first `scan.limit` entries. There are fewer only if the range ends."""
+
+    @abstractmethod
+    async def _write_group(self, writes: Sequence[Write], expiries: Mapping[bytes, int], deadline: float) -> None:
+        """Atomic, and without a condition."""
+
+
+def _expiries(rows: Sequence[Row]) -> dict[bytes, int]:
+    last = {key: expires_at_ms for key, _, expires_at_ms in rows}
+    return {key: expires_at_ms for key, expires_at_ms in last.items() if expires_at_ms is not None}

@@ -1,0 +1,180 @@
+"""Our verbs on an etcd. A timestamp is a revision, a version is etcd's own, and a time to live is a lease."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from nokv._ext.engine.batch import expiry_after
+from nokv.client.address import Address
+from nokv.client.arguments import ReadFrom, Ttl, Write, wrong_version
+from nokv.client.attempt import Again
+from nokv.client.base import Commit, Pair, Scan
+from nokv.client.engines.base import EngineClient, Entry, now_ms
+from nokv.client.engines.etcd_members import Members
+from nokv.client.snapshot import Hold
+from nokv.client.steps import RUN_AGAIN
+from nokv.errors import Conflict, NotAllowed, NotFound, NotSupported, PreconditionFailed
+from nokv.pb import etcd_pb2 as pb
+from nokv.rpc.tls import load_tls
+
+__all__ = ["EtcdClient"]
+
+LEASES_MAX = 100_000
+"""The client remembers so many leases. Beyond that it forgets them all, and asks again."""
+REVISION_MAX = (1 << 63) - 1
+OPEN = b"\0"
+"""As a key it is the first one. As the end of a range it means "to the last key"."""
+
+
+class EtcdClient(EngineClient):
+    mode = "etcd"
+    group_keys = 128  # the default of --max-txn-ops
+
+    def __init__(
+        self, address: Address, timeout_s: float, tls_dir: str | os.PathLike[str] | None, read: ReadFrom
+    ) -> None:
+        super().__init__(address, timeout_s, read)
+        self._members = Members(address, load_tls(tls_dir))
+        self._granted: dict[int, int] = {}  # a Unix second -> the lease of the values that expire in it
+        self._ends: tuple[int, dict[int, int]] = (0, {})  # a revision, and the ends of the leases that were met at it
+
+    async def close(self) -> None:
+        self._closed = True
+        await self._members.close()
+
+    async def _ask(self, name: str, request: Any, deadline: float) -> Any:
+        """A call that does no harm if it happens twice."""
+        return await self._repeating(lambda: self._members.attempt(name, request, deadline, write=False), deadline)
+
+    # -- reads --------------------------------------------------------------------------------------------------------
+    async def _hold(self, deadline: float) -> Hold:
+        try:
+            answer = await self._ask("Range", pb.RangeRequest(key=OPEN, count_only=True), deadline)
+        except NotAllowed:
+            # This user may read some prefixes only. An empty transaction needs no permission, but a member would answer
+            # it from its own state, which may be old. One that is nested in another goes through Raft.
+            nested = pb.TxnRequest(success=[pb.RequestOp(request_txn=pb.TxnRequest())])
+            answer = await self._ask("Txn", nested, deadline)
+        return Hold(answer.header.revision, now_ms())
+
+    async def _read_group(self, keys: list[bytes], read_ts: int, deadline: float) -> tuple[list[Pair], int]:
+        found, revision = await self._records(keys, read_ts, deadline)
+        return [(record.key, record.value) for record in found], revision
+
+    async def _records(
+        self, keys: Sequence[bytes], revision: int, deadline: float, *, keys_only: bool = False
+    ) -> tuple[list[pb.KeyValue], int]:
+        reads = [_read(key, revision=min(revision, REVISION_MAX), keys_only=keys_only) for key in keys]
+        answer = await self._ask("Txn", pb.TxnRequest(success=reads), deadline)
+        return _found(answer), revision or answer.header.revision
+
+    async def _read_range(self, scan: Scan, read_ts: int, deadline: float) -> list[Entry]:
+        if scan.high == OPEN:  # only the empty key lies below it
+            return []
+        request = pb.RangeRequest(
+            key=scan.low or OPEN,
+            range_end=scan.high or OPEN,
+            limit=scan.limit,
+            revision=min(read_ts, REVISION_MAX),
+            keys_only=not scan.values,
+        )
+        answer = await self._ask("Range", request, deadline)
+        return [(record.key, record.value, record.lease) for record in answer.kvs]
+
+    async def _get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]:
+        found, _ = await self._records([key] if key else [], 0, deadline)
+        return (found[0].value, found[0].version) if found else (None, 0)
+
+    async def _lease_ends(self, leases: set[int], timestamp: int) -> Mapping[int, int]:
+        """Two scans of one revision get the same times, even if somebody keeps a lease alive in between."""
+        if self._ends[0] != timestamp or len(self._ends[1]) > LEASES_MAX:
+            self._ends = timestamp, {}
+        ends = self._ends[1]
+        for lease in leases.difference(ends):
+            answer = await self._ask("LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=lease), self._deadline(None))
+            ends[lease] = now_ms() + (answer.TTL + 1) * 1000  # etcd rounds down, and says -1 after the end
+        return ends
+
+    # -- writes -------------------------------------------------------------------------------------------------------
+    async def _write_group(self, writes: Sequence[Write], expiries: Mapping[bytes, int], deadline: float) -> None:
+        await self._write_if([], writes, expiries, deadline)
+
+    async def _commit(self, commit: Commit, deadline: float) -> None:
+        self._check(commit.writes, commit.expiries)
+        keys = [key for key, _ in commit.writes] if commit.has_read else []
+        # "Not changed after the snapshot" would also hold for a deleted key, so the exact revisions are compared.
+        before = dict.fromkeys(keys, 0)
+        try:
+            for at in range(0, len(keys), self.group_keys):
+                group = keys[at : at + self.group_keys]
+                found, _ = await self._records(group, commit.hold.timestamp, deadline, keys_only=True)
+                before.update((record.key, record.mod_revision) for record in found)
+        except PreconditionFailed:
+            raise Conflict("etcd was compacted since this transaction began", hint=RUN_AGAIN) from None
+        unchanged = [pb.Compare(key=key, target=pb.Compare.MOD, mod_revision=mod) for key, mod in before.items()]
+        answer = await self._write_if(unchanged, commit.writes, commit.expiries, deadline)
+        if not answer.succeeded:
+            now = {record.key: record.mod_revision for record in _found(answer)}
+            key = next(key for key in keys if now.get(key, 0) != before[key])
+            message = f"{key[:64]!r} was written since this transaction began"
+            raise Conflict(message, first=key, end=key + b"\0", hint=RUN_AGAIN)
+
+    async def _write_expecting(self, key: bytes, value: bytes | None, expected: int, ttl: Ttl, deadline: float) -> int:
+        expiries = {} if ttl is None else {key: expiry_after(now_ms(), ttl)}
+        self._check([(key, value)], expiries)
+        condition = pb.Compare(key=key, target=pb.Compare.VERSION, version=expected)
+        answer = await self._write_if([condition], [(key, value)], expiries, deadline)
+        if not answer.succeeded:
+            raise wrong_version(key, next((record.version for record in _found(answer)), 0), expected)
+        return 0 if value is None else expected + 1
+
+    async def _write_if(
+        self, conditions: list[pb.Compare], writes: Sequence[Write], expiries: Mapping[bytes, int], deadline: float
+    ) -> pb.TxnResponse:
+        """If a condition does not hold, the answer has the present records of the conditions' keys."""
+
+        async def attempt() -> Any:
+            request = pb.TxnRequest(
+                compare=conditions,
+                success=[await self._operation(key, value, expiries.get(key), deadline) for key, value in writes],
+                failure=[_read(condition.key, keys_only=True) for condition in conditions],
+            )
+            try:
+                return await self._members.attempt("Txn", request, deadline, write=True)
+            except NotFound as error:  # somebody has revoked a lease of ours
+                self._granted.clear()
+                raise Again(error) from None
+            except NotSupported as error:
+                what = f"keys: {len(writes):,}, bytes: {request.ByteSize():,}, first key: {writes[0][0][:64]!r}"
+                raise NotSupported(f"{error} ({what})", hint=error.hint) from None
+
+        answer: pb.TxnResponse = await self._repeating(attempt, deadline)
+        return answer
+
+    async def _operation(
+        self, key: bytes, value: bytes | None, expires_ms: int | None, deadline: float
+    ) -> pb.RequestOp:
+        if value is None or (expires_ms is not None and expires_ms <= now_ms()):
+            return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key))
+        lease = 0 if expires_ms is None else await self._lease(math.ceil(expires_ms / 1000), deadline)
+        return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease))
+
+    async def _lease(self, second: int, deadline: float) -> int:
+        """A lease that ends in this Unix second, or a little later."""
+        if second not in self._granted:
+            answer = await self._ask("LeaseGrant", pb.LeaseGrantRequest(TTL=second - now_ms() // 1000), deadline)
+            if len(self._granted) >= LEASES_MAX:
+                self._granted.clear()
+            self._granted[second] = answer.ID
+        return self._granted[second]
+
+
+def _read(key: bytes, **options: Any) -> pb.RequestOp:
+    return pb.RequestOp(request_range=pb.RangeRequest(key=key, **options))
+
+
+def _found(answer: pb.TxnResponse) -> list[pb.KeyValue]:
+    return [record for response in answer.responses for record in response.response_range.kvs]

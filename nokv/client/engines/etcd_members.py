@@ -1,0 +1,143 @@
+"""Calls to the members of an etcd: which one is asked, the login, and what each failure means for the caller."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+from typing import Any
+from urllib.parse import unquote
+
+from nokv.client.address import Address
+from nokv.client.attempt import Again
+from nokv.client.engines.base import AnswerTooLarge
+from nokv.errors import (
+    Busy,
+    Corruption,
+    Indeterminate,
+    NoKVError,
+    NotAllowed,
+    NotFound,
+    NotSupported,
+    NotTrusted,
+    PreconditionFailed,
+    ReadOnly,
+    Unavailable,
+    UsageError,
+)
+from nokv.pb import etcd_pb2 as pb
+from nokv.rpc.etcd import EtcdStub
+from nokv.rpc.http2.channel import Channel
+from nokv.rpc.http2.status import RpcError, StatusCode
+from nokv.rpc.tls import Tls, split_address
+from nokv.rpc.transport import is_oversize
+
+__all__ = ["Members"]
+
+ANSWER_BYTES_MAX = 64 << 20
+PATIENCE_S = 1.0
+"""If there are several members, a connection or a read moves on to the next after this time. It doubles each time."""
+PASSWORD_VARIABLE = "NOKV_ETCD_PASSWORD"
+
+_LOGIN = f"connect to etcd://USER@HOST:PORT, with the password in {PASSWORD_VARIABLE}"
+_LARGE = "write less at once, or raise etcd's --max-request-bytes (1.5 MiB by default)"
+_REFUSALS: tuple[tuple[str, type[NoKVError], str], ...] = (
+    ("has been compacted", PreconditionFailed, "etcd has dropped the versions of that moment: read a newer one"),
+    ("future revision", PreconditionFailed, "use a timestamp that this etcd gave"),
+    ("too many operations", NotSupported, "write fewer keys at once, or raise etcd's --max-txn-ops (128 by default)"),
+    ("request is too large", NotSupported, _LARGE),
+    ("larger than max", NotSupported, _LARGE),
+    ("too large lease TTL", NotSupported, "use a shorter ttl"),
+    ("database space exceeded", ReadOnly, "compact and defragment etcd, then: etcdctl alarm disarm"),
+    ("lease not found", NotFound, ""),
+    ("permission denied", NotAllowed, "grant the user a role for these keys"),
+    ("user name is empty", NotAllowed, _LOGIN),
+    ("authentication failed", NotAllowed, _LOGIN),
+    ("authentication is not enabled", UsageError, "leave the user out of the address"),
+    ("corrupt cluster", Corruption, "etcdctl alarm list"),
+)
+"""Words of etcd's messages after which another attempt does not help, our error for each, and its hint."""
+_NOT_PROPOSED = ("no leader", "too many requests", "proposal dropped", "not supported for learner")
+_OLD_TOKEN = ("invalid auth token", "revision of auth store is old", "revision in header is old")
+
+
+class Members:
+    """For one event loop. All calls go to one member until it fails."""
+
+    def __init__(self, address: Address, tls: Tls | None) -> None:
+        context = tls.client_context if tls else _system_context if address.scheme == "etcds" else None
+        self._hosts = address.hosts
+        self._channels = [
+            Channel(split_address(host), message_bytes_max=ANSWER_BYTES_MAX, context=context) for host in address.hosts
+        ]
+        self._stubs = [EtcdStub(channel) for channel in self._channels]
+        self._current = 0
+        self._patience_s = PATIENCE_S
+        user, _, password = address.login.partition(":")
+        password = unquote(password) or os.environ.get(PASSWORD_VARIABLE, "")
+        self._login = pb.AuthenticateRequest(name=unquote(user), password=password)
+        self._logging_in = asyncio.Lock()
+        self._token = ""
+
+    async def attempt(self, name: str, request: Any, deadline: float, *, write: bool) -> Any:
+        """The answer of one member. Again if the call may be repeated; Indeterminate if a write may have happened."""
+        at, sent = self._current, False
+        loop = asyncio.get_running_loop()
+        moves_on = deadline if len(self._hosts) == 1 else min(deadline, loop.time() + self._patience_s)
+        try:
+            async with asyncio.timeout_at(moves_on):
+                await self._channels[at].found_place()
+                metadata = await self._metadata(at)
+            sent = True
+            timeout_s = (deadline if write else moves_on) - loop.time()
+            answer = await getattr(self._stubs[at], name)(request, timeout=timeout_s, metadata=metadata)
+        except TimeoutError:
+            raise self._failure(at, RpcError(StatusCode.DEADLINE_EXCEEDED, "no answer"), wrote=False) from None
+        except RpcError as error:
+            raise self._failure(at, error, wrote=write and sent) from None
+        self._patience_s = PATIENCE_S
+        return answer
+
+    async def _metadata(self, at: int) -> list[tuple[str, str]]:
+        metadata = [("hasleader", "true")]  # a member that is cut off refuses at once, and another one is asked
+        if self._login.name:
+            async with self._logging_in:
+                self._token = self._token or (await self._stubs[at].Authenticate(self._login)).token
+            metadata.append(("token", self._token))
+        return metadata
+
+    def _failure(self, at: int, error: RpcError, *, wrote: bool) -> Exception:
+        details = error.details()
+        message = f"etcd at {self._hosts[at]}: {details.removeprefix('etcdserver: ')}"
+        if is_oversize(details) and not wrote:
+            return AnswerTooLarge(message)
+        for words, kind, hint in _REFUSALS:
+            if words in details:
+                return kind(message, hint=hint)
+        if error.code() is StatusCode.UNIMPLEMENTED:
+            return NotSupported(message, hint="does this address speak version 3 of etcd's API?")
+        if any(words in details for words in _OLD_TOKEN):
+            self._token = ""
+            return Again(Unavailable(message))
+        if "certificate verify failed" in details and len(self._hosts) == 1:
+            return NotTrusted(message, hint="name etcd's CA in ca.crt of --tls-dir, or in SSL_CERT_FILE")
+        if self._current == at:
+            self._current = (at + 1) % len(self._hosts)
+            if error.code() is StatusCode.DEADLINE_EXCEEDED:
+                self._patience_s *= 2
+        if any(words in details for words in _NOT_PROPOSED):
+            return Again(Busy(message))
+        if wrote:
+            return Indeterminate(message, hint="read the key to learn whether the write happened")
+        return Again(Unavailable(message))
+
+    async def close(self) -> None:
+        for channel in self._channels:
+            await channel.close()
+
+
+def _system_context() -> ssl.SSLContext:
+    context = ssl.create_default_context()
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    context.set_alpn_protocols(["h2"])
+    return context

@@ -1,0 +1,204 @@
+"""Our verbs on a TiKV, through the optimistic transactions of the package `tikv-client`.
+
+The package raises plain `Exception` for everything, so errors are told apart by their text. It panics if one of its
+transactions is dropped without commit or rollback, so this module ends every transaction that it begins.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import os
+import weakref
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
+
+from nokv.client.address import Address
+from nokv.client.arguments import ReadFrom, Ttl, Write
+from nokv.client.attempt import Again
+from nokv.client.base import Commit, Pair, Scan
+from nokv.client.engines.base import AnswerTooLarge, EngineClient, Entry
+from nokv.client.finishing import Finishing
+from nokv.client.snapshot import Hold
+from nokv.client.steps import RUN_AGAIN
+from nokv.errors import Closed, Conflict, Indeterminate, Unavailable, UsageError
+
+__all__ = ["TikvClient"]
+
+KEY_BYTES_MAX = 4096
+VALUE_BYTES_MAX = 4_000_000
+"""The package takes no answer above 4 MiB, so a larger value could be written and never be read."""
+MESSAGE_CHARS_MAX = 300
+_LOST = ("WriteConflict", "Failed to resolve lock")
+"""These errors come from the first phase of a commit, so nothing was committed."""
+
+_started_in: set[int] = set()  # the process in which the threads of the package run
+
+
+class _Begun(Hold):
+    """The moment of one of our transactions, with the package's transaction that will commit it."""
+
+    transaction: Any
+
+
+class TikvClient(EngineClient):
+    mode = "tikv"
+    keeps_ttl = False
+    group_keys = 1024
+
+    def __init__(
+        self, address: Address, timeout_s: float, tls_dir: str | os.PathLike[str] | None, read: ReadFrom
+    ) -> None:
+        super().__init__(address, timeout_s, read)
+        if tls_dir is not None:
+            raise self._absent("tls_dir", "the package tikv-client has no TLS")
+        try:
+            from tikv_client.asynchronous import TransactionClient
+        except ModuleNotFoundError:
+            raise UsageError("tikv:// needs the package tikv-client", hint="pip install 'nokv[tikv]'") from None
+        self._connect = TransactionClient.connect
+        self._connecting = asyncio.Lock()
+        self._tikv: Any = None
+        self._unused: set[Any] = set()  # transactions of the package that hold no write yet
+        # The set is never freed. Otherwise a program that exits with an open transaction would end in a panic.
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._unused))
+        self._finishing = Finishing()
+
+    async def close(self) -> None:
+        self._closed = True
+        await self._finishing.wait()
+        for transaction in list(self._unused):
+            self._abandon(transaction)
+        await self._finishing.wait()
+        self._tikv = None
+
+    async def _ask(self, call: Callable[[Any], Awaitable[Any]], deadline: float) -> Any:
+        """`call(the package's client)`, which changes nothing."""
+        if _started_in - {os.getpid()}:
+            hint = 'start workers with multiprocessing.get_context("spawn")'
+            raise Closed("this process was forked from one that had used tikv://", hint=hint)
+        _started_in.add(os.getpid())
+
+        async def attempt() -> Any:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    async with self._connecting:
+                        self._tikv = self._tikv or await self._connect(list(self._address.hosts))
+                    return await call(self._tikv)
+            except Exception as error:
+                if "message length too large" in str(error):
+                    raise AnswerTooLarge(_said(error)) from None
+                raise Again(Unavailable(_said(error))) from None
+
+        return await self._repeating(attempt, deadline)
+
+    # -- reads --------------------------------------------------------------------------------------------------------
+    async def _hold(self, deadline: float) -> Hold:
+        return Hold(await self._ask(lambda tikv: tikv.current_timestamp(), deadline))
+
+    async def _read_group(self, keys: list[bytes], read_ts: int, deadline: float) -> tuple[list[Pair], int]:
+        read_ts = read_ts or (await self._hold(deadline)).timestamp
+        return await self._ask(lambda tikv: tikv.snapshot(read_ts, False).batch_get(keys), deadline), read_ts
+
+    async def _read_range(self, scan: Scan, read_ts: int, deadline: float) -> list[Entry]:
+        # Each page gets its own snapshot object, because such an object keeps everything that it has read.
+        bounds = scan.low, scan.high or None, scan.limit
+        if not scan.values:
+            keys = await self._ask(lambda tikv: tikv.snapshot(read_ts, False).scan_keys(*bounds), deadline)
+            return [(key, b"", 0) for key in keys]
+        pairs = await self._ask(lambda tikv: tikv.snapshot(read_ts, False).scan(*bounds), deadline)
+        return [(key, value, 0) for key, value in pairs]
+
+    async def _get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]:
+        raise self._absent("get_versioned()", "read and write the key in a transaction")
+
+    # -- writes -------------------------------------------------------------------------------------------------------
+    async def _write_expecting(self, key: bytes, value: bytes | None, expected: int, ttl: Ttl, deadline: float) -> int:
+        raise self._absent("expect", "read and write the key in a transaction")
+
+    def _check(self, writes: Sequence[Write], expiries: Mapping[bytes, int]) -> None:
+        super()._check(writes, expiries)
+        for key, value in writes:
+            if len(key) > KEY_BYTES_MAX:
+                raise self._absent(f"a key above {KEY_BYTES_MAX:,} bytes ({key[:40]!r}...)", "use a shorter key")
+            if len(value or b"") > VALUE_BYTES_MAX:
+                raise self._absent(f"a value above {VALUE_BYTES_MAX:,} bytes ({key[:40]!r})", "use several keys")
+
+    async def _begin(self, deadline: float) -> Hold:
+        """The package does not tell when its transaction began. Reads use a slightly later timestamp, so TiKV's check
+        for conflicts covers every write that they did not see."""
+        hold = await self._transaction(deadline)
+        now = await self._hold(deadline)
+        hold.timestamp, hold.time_ms = now.timestamp, now.time_ms
+        return hold
+
+    async def _transaction(self, deadline: float) -> _Begun:
+        """It is rolled back when nobody refers to the result any more, also if the caller was cancelled."""
+        loop = asyncio.get_running_loop()
+
+        def forgotten(transaction: Any) -> None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(self._abandon, transaction)
+
+        async def begin(tikv: Any) -> _Begun:
+            hold = _Begun(0)
+            hold.transaction = await tikv.begin()
+            self._unused.add(hold.transaction)
+            weakref.finalize(hold, forgotten, hold.transaction).atexit = False
+            return hold
+
+        begun: _Begun = await self._ask(lambda tikv: asyncio.shield(begin(tikv)), deadline)
+        return begun
+
+    def _abandon(self, transaction: Any) -> None:
+        if transaction in self._unused:
+            self._unused.remove(transaction)
+            self._finishing.start(self._roll_back(transaction))
+
+    async def _roll_back(self, transaction: Any) -> None:
+        try:
+            async with asyncio.timeout(self.timeout_s):
+                await transaction.rollback()
+        except Exception as error:  # its locks expire by themselves
+            raise Unavailable(_said(error)) from None
+
+    async def _write_group(self, writes: Sequence[Write], expiries: Mapping[bytes, int], deadline: float) -> None:
+        async def attempt() -> None:
+            try:
+                await self._send(await self._transaction(deadline), writes, deadline)
+            except Conflict as error:
+                raise Again(error) from None
+
+        await self._repeating(attempt, deadline)
+
+    async def _commit(self, commit: Commit, deadline: float) -> None:
+        assert isinstance(commit.hold, _Begun)
+        self._check(commit.writes, commit.expiries)
+        await self._send(commit.hold, commit.writes, deadline)
+
+    async def _send(self, begun: _Begun, writes: Sequence[Write], deadline: float) -> None:
+        transaction = begun.transaction
+        self._check_open()
+        self._unused.remove(transaction)
+        try:
+            for key, value in writes:  # these only fill the package's buffer
+                await (transaction.delete(key) if value is None else transaction.put(key, value))
+            self._left(deadline)
+        except BaseException:
+            self._finishing.start(self._roll_back(transaction))
+            raise
+        try:
+            async with asyncio.timeout_at(deadline):
+                await asyncio.shield(transaction.commit())
+        except Exception as error:
+            if not any(words in str(error) for words in _LOST):
+                # No rollback: if the primary key is committed, it would take the other keys away.
+                raise Indeterminate(_said(error), hint="read a key to learn whether the write happened") from None
+            self._finishing.start(self._roll_back(transaction))
+            message = "one of its keys was written since this transaction began"
+            raise Conflict(message, first=writes[0][0], end=writes[-1][0] + b"\0", hint=RUN_AGAIN) from None
+
+
+def _said(error: Exception) -> str:
+    return f"tikv: {str(error)[:MESSAGE_CHARS_MAX] or 'no answer'}"

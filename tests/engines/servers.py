@@ -1,0 +1,62 @@
+"""A real etcd for a test, and waiting for what real processes do."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import nokv
+from nokv.client.host import LoopThread
+from nokv.local.cluster import free_ports
+from nokv.rpc.etcd import METHODS, EtcdStub
+from nokv.rpc.transport import open_channel
+from tests.machine_time import MachineTime
+
+TIMEOUT_S = 40.0
+
+
+def connect(address: str, **options: Any) -> Any:
+    return nokv.connect(address, **{"timeout_s": TIMEOUT_S} | options)
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    with MachineTime() as clock:
+        while not condition():
+            assert clock.now() < TIMEOUT_S
+            time.sleep(0.05)
+
+
+@contextmanager
+def real_etcd(directory: Path, *flags: str, scheme: str = "http") -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
+    """Its host:port and its process. A client's first read waits until it is ready."""
+    if shutil.which("etcd") is None:
+        pytest.skip("etcd is not installed")
+    host, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
+    command = [
+        *("etcd", f"--data-dir={directory}/etcd", "--heartbeat-interval=10", "--election-timeout=100"),
+        *(f"--listen-client-urls={scheme}://{host}", f"--advertise-client-urls={scheme}://{host}"),
+        *(f"--listen-peer-urls=http://{peer}", f"--initial-advertise-peer-urls=http://{peer}"),
+        *(f"--initial-cluster=default=http://{peer}", *flags),
+    ]
+    with (directory / "etcd.log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
+        try:
+            yield host, process
+        finally:
+            process.kill()
+
+
+def ask_etcd(address: str, method: str, /, **fields: Any) -> Any:
+    """One call of etcd's own API, as another client would make it."""
+
+    async def ask() -> Any:
+        async with open_channel(address.removeprefix("etcd://")) as channel:
+            return await getattr(EtcdStub(channel), method)(METHODS[method].request(**fields), timeout=TIMEOUT_S)
+
+    return LoopThread.shared().run(ask())
