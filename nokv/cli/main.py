@@ -108,6 +108,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "root": ("nokv.cli.root:root", "The rooted log: log, snapshot, status, verify, audit."),
     "serve": ("nokv.cli.server:serve", "Run a store."),
     "coordinator": ("nokv.cli.server:coordinator", "Run a coordinator (alias: pd)."),
+    "etcd": ("nokv.cli.etcd:etcd", "Run a store that speaks the etcd v3 API."),
     "meta-root": ("nokv.cli.server:meta_root", "Run one peer of the meta-root."),
     "migrate": ("nokv.cli.migrate:migrate", "From a standalone directory to a replicated cluster."),
     "cluster": ("nokv.cli.cluster:cluster", "A local cluster of real processes: up, status, kill, start, down."),

@@ -34,7 +34,7 @@ PREPARING = "preparing"
 SEEDED = "seeded"
 CLUSTER = "cluster"
 MODES = (STANDALONE, PREPARING, SEEDED, CLUSTER)
-ROLES = ("store", "meta-root")
+ROLES = ("store", "meta-root", "etcd")
 MODE_FILE = "MODE.json"
 FORMAT = 1
 MODE_BYTES_MAX = 4096
@@ -142,8 +142,9 @@ def check_transition(old: str, new: str) -> None:
 def check_open(path: str, claimed: str, record: ModeRecord) -> None:
     """ModeError unless whoever claims to understand `claimed` may open a directory in this mode."""
     if record.mode not in _ACCEPTS[claimed]:
+        command = "nokv etcd --workdir {path}" if record.role == "etcd" else _NEXT_COMMAND[record.mode]
         raise ModeError(
             f"{path} is in mode {record.mode}, not {claimed}",
             mode=record.mode,
-            hint="next: " + _NEXT_COMMAND[record.mode].format(path=path),
+            hint="next: " + command.format(path=path),
         )

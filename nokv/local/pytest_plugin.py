@@ -15,8 +15,9 @@ if TYPE_CHECKING:
     import nokv
     from nokv.client import ClusterClient
     from nokv.local.cluster import LocalCluster
+    from nokv.local.etcd import EtcdThread
 
-__all__ = ["NokvCluster", "nokv_cluster", "nokv_db"]
+__all__ = ["NokvCluster", "nokv_cluster", "nokv_db", "nokv_etcd"]
 
 CLEAN_S = 30.0
 
@@ -68,6 +69,15 @@ def nokv_db(tmp_path: Path) -> Iterator[nokv.DB]:
 
     with nokv.open(tmp_path / "nokv") as db:
         yield db
+
+
+@pytest.fixture
+def nokv_etcd(tmp_path: Path) -> Iterator[EtcdThread]:
+    """An empty etcd server inside this process. Clients connect to its `address`, or its `host` and `port`."""
+    from nokv.local.etcd import EtcdThread
+
+    with EtcdThread(tmp_path / "nokv-etcd") as server:
+        yield server
 
 
 @pytest.fixture(scope="session")

@@ -67,6 +67,8 @@ class Self:
     last_term: int = 0
     term: int = 0
     copied: bool = False
+    noun: str = "meta-root"
+    """What the reasons call a member."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,10 +115,11 @@ def judge(me: Self, reports: Sequence[Report], others: Collection[int]) -> Judge
         ):
             best = max(known, key=lambda report: report.last_index)
             name = f"cluster {best.cluster_id}" if best.cluster_id else "the cluster"
-            return Judgement(Verdict.REFUSE, f"{name} has the meta-roots {sorted(best.members)}, and not {me.node_id}")
+            return Judgement(Verdict.REFUSE, f"{name} has the {me.noun}s {sorted(best.members)}, and not {me.node_id}")
         return Judgement(Verdict.REJOIN, "its directory is empty, and the others have a log")
     if missing:
-        return Judgement(Verdict.WAIT, f"the first start needs every meta-root: {_names(missing)} did not answer yet")
+        silent = _names(me, missing)
+        return Judgement(Verdict.WAIT, f"the first start needs every {me.noun}: {silent} did not answer yet")
     return Judgement(Verdict.FOUND)
 
 
@@ -124,7 +127,7 @@ def _judge_log(me: Self, reports: Sequence[Report], others: Collection[int], mis
     for report in reports:
         place = report.roots.get(me.node_id)
         if place is not None and not place.address and place.peer_id >= me.peer_id:
-            return Judgement(Verdict.REFUSE, f"meta-root {me.node_id} was removed from cluster {report.cluster_id}")
+            return Judgement(Verdict.REFUSE, f"{me.noun} {me.node_id} was removed from cluster {report.cluster_id}")
         if place is not None and place.peer_id > me.peer_id:
             return Judgement(Verdict.REJOIN, "its directory is older than the member that took its place")
         match = report.matches.get(me.peer_id, 0)
@@ -135,16 +138,16 @@ def _judge_log(me: Self, reports: Sequence[Report], others: Collection[int], mis
         majority = (len(others) + 1) // 2 + 1
         if len(reports) + 1 >= majority:
             return Judgement(Verdict.RUN)
-        return Judgement(Verdict.WAIT, f"no majority can be reached: {_names(missing)} did not answer")
+        return Judgement(Verdict.WAIT, f"no majority can be reached: {_names(me, missing)} did not answer")
     if any(report.leads or report.knows_leader for report in reports):
         return Judgement(Verdict.REJOIN, "its directory was copied or restored, and may lack what it acknowledged")
     at_home = [report for report in reports if not report.copied and not report.empty]
     if missing or len(at_home) >= (len(others) + 1) // 2 + 1 or any(report.empty for report in reports):
-        who = f", or for {_names(missing)}" if missing else ""
+        who = f", or for {_names(me, missing)}" if missing else ""
         return Judgement(Verdict.WAIT, f"its directory was copied or restored: it waits for a leader{who}")
     log_term, index = max([(me.last_term, me.last_index), *((r.last_term, r.last_index) for r in reports)])
     return Judgement(Verdict.RUN, floor=Floor(log_term, index, max(me.term, *(r.term for r in reports))))
 
 
-def _names(nodes: Sequence[int]) -> str:
-    return ("meta-root " if len(nodes) == 1 else "meta-roots ") + ", ".join(map(str, nodes))
+def _names(me: Self, nodes: Sequence[int]) -> str:
+    return me.noun + (" " if len(nodes) == 1 else "s ") + ", ".join(map(str, nodes))

@@ -1,0 +1,39 @@
+"""How a method of the API is called, whichever protocol brought the request. Messages are serialized protobuf."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from dataclasses import dataclass
+
+from nokv.rpc.http2.status import RpcError
+from nokv.rpc.roles import Role
+
+__all__ = ["Caller", "Reply", "Stream", "Unary", "caller_of"]
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """`common_name` and `role` come from the client's certificate. A role of None may do nothing. With `needs_leader`
+    the call fails on a member that knows no leader."""
+
+    token: str = ""
+    common_name: str = ""
+    needs_leader: bool = False
+    role: Role | None = Role.NODE
+
+
+Reply = Callable[[bytes | RpcError], None]
+"""Called once. It runs while Raft applies entries, so it must not raise or call a service."""
+
+Unary = Callable[[bytes, Caller, Reply], None]
+
+Stream = Callable[[AsyncIterator[bytes], Caller], AsyncGenerator[bytes, None]]
+"""Raises RpcError. The caller must close the generator."""
+
+
+def caller_of(
+    metadata: Iterable[tuple[str, str | bytes]], common_name: str = "", role: Role | None = Role.NODE
+) -> Caller:
+    given = dict(metadata)
+    token = str(given.get("token") or given.get("authorization", "")).removeprefix("Bearer ")
+    return Caller(token, common_name, given.get("hasleader") == "true", role)

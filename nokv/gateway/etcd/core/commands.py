@@ -1,0 +1,86 @@
+"""What a Raft entry holds: the commands that one member received in one turn (docs/formats/etcd_store.md)."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+
+from nokv.errors import Corruption, NotSupported
+
+__all__ = ["Command", "Op", "Proposal", "arguments", "decode", "encode"]
+
+T = TypeVar("T")
+FORMAT = 1
+
+
+class Op(IntEnum):
+    """The first three carry etcd's request as it arrived. The others carry `arguments`. The numbers never change."""
+
+    PUT = 1
+    DELETE = 2
+    TXN = 3
+    COMPACT = 4
+    GRANT = 5
+    REVOKE = 6
+    RENEW = 7
+    EXPIRE = 8
+    AUTHENTICATE = 9
+
+    FOUND = 20
+    PUBLISH = 21
+    JOIN = 22
+    ADD_MEMBER = 23
+    REMOVE_MEMBER = 24
+    MOVE_MEMBER = 25
+    PROMOTE_MEMBER = 26
+    ALARM = 27
+
+    ENABLE_AUTH = 40
+    DISABLE_AUTH = 41
+    ADD_USER = 42
+    DELETE_USER = 43
+    SET_PASSWORD = 44
+    GRANT_ROLE = 45
+    REVOKE_ROLE = 46
+    ADD_ROLE = 47
+    DELETE_ROLE = 48
+    GRANT_PERMISSION = 49
+    REVOKE_PERMISSION = 50
+
+
+Command = tuple[Op, str, bytes]
+"""What to do, the user who asked, and the request."""
+
+
+class Proposal(NamedTuple):
+    """`session` is one life of the proposing member, and `sequence` rises within it. A proposal takes effect only in
+    the term that it was made for, and only if no later one of its session came first. So a copy that the network made
+    does nothing, and the proposer can tell when it is safe to propose the commands again."""
+
+    session: int
+    sequence: int
+    term: int
+    commands: list[Command]
+
+
+def encode(value: object) -> bytes:
+    """The format's version, then MessagePack."""
+    return b"%c%b" % (FORMAT, msgspec.msgpack.encode(value))
+
+
+def arguments(*values: Any) -> bytes:
+    return encode(values)
+
+
+def decode(data: bytes, kind: type[T]) -> T:
+    """Raises Corruption, or NotSupported for a newer format."""
+    if not data or data[0] < FORMAT:
+        raise Corruption("an etcd record has no format version")
+    if data[0] > FORMAT:
+        raise NotSupported(f"etcd record format {data[0]} is newer than this program reads", hint="upgrade nokv")
+    try:
+        return msgspec.msgpack.decode(memoryview(data)[1:], type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise Corruption(f"an etcd record cannot be read: {error}") from error

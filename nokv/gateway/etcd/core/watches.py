@@ -1,0 +1,315 @@
+"""Watches: which event goes to which stream, once and in order.
+
+A watcher is *current* or *behind*. A current one is in the index, and gets events as they are applied. One that starts
+in the past, or whose stream is full, is behind: it only remembers a revision, and reads the history when its client has
+taken what waits. So a slow client costs a bounded amount of memory and delays nobody.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from nokv.engine.prefix import successor
+from nokv.gateway.etcd.core.encoding import nested, number
+from nokv.gateway.etcd.core.keyspace import OPEN_END, PLACE, Event, Keyspace, is_deletion
+
+if TYPE_CHECKING:
+    from nokv.pb import etcd_pb2 as pb
+
+__all__ = ["WatchStream", "Watches"]
+
+WAITING_BYTES_MAX = 2 << 20
+"""When a stream holds more, its watchers fall behind."""
+RESPONSE_BYTES = 512 << 10
+"""A response ends at the first new revision after this size."""
+FRAGMENT_BYTES = 1 << 20
+HISTORY_RECORDS = 1000
+HISTORY_BYTES = 2 << 20
+"""One step of a watcher that is behind reads about so much."""
+WATCHERS_MAX = 100_000
+"""Of one stream. Further ones are refused."""
+NO_WATCH = -1
+_NO_PUT, _NO_DELETE = 0, 1
+_CREATED, _CANCELED, _FRAGMENT = number(3, True), number(4, True), number(7, True)
+
+_Span = tuple[bytes, bytes]
+_Shape = tuple[bool, bool, bool, bool]  # no puts, no deletes, with the previous value, in fragments
+
+
+@dataclass(slots=True, eq=False)
+class _Watcher:
+    """It wants no event before `next_revision`. That is not moved forward while the watcher is current."""
+
+    stream: WatchStream
+    watch_id: int
+    span: _Span
+    shape: _Shape
+    next_revision: int
+    notifies: bool
+    idle: bool = True
+
+
+def _contains(span: _Span, key: bytes) -> bool:
+    start, end = span
+    return start <= key and (key < end or end == OPEN_END) if end else start == key
+
+
+class _Index:
+    """The current watchers. Keys and prefixes are looked up; only other ranges are compared one by one."""
+
+    def __init__(self) -> None:
+        self.watchers: dict[_Span, dict[_Watcher, None]] = {}
+        self._prefixes: dict[bytes, _Span] = {}
+        self._lengths: Counter[int] = Counter()
+        self._ranges: dict[_Span, None] = {}
+
+    def add(self, watcher: _Watcher) -> None:
+        start, end = span = watcher.span
+        if span not in self.watchers:
+            self.watchers[span] = {}
+            if end == successor(start):
+                self._prefixes[start] = span
+                self._lengths[len(start)] += 1
+            elif end:
+                self._ranges[span] = None
+        self.watchers[span][watcher] = None
+
+    def remove(self, watcher: _Watcher) -> None:
+        start, end = span = watcher.span
+        del self.watchers[span][watcher]
+        if not self.watchers[span]:
+            del self.watchers[span]
+            if end == successor(start):
+                del self._prefixes[start]
+                self._lengths -= Counter([len(start)])
+            elif end:
+                del self._ranges[span]
+
+    def match(self, events: list[Event]) -> dict[_Span, list[Event]]:
+        found: dict[_Span, list[Event]] = {}
+        for event in events:
+            key = event[1]
+            if (key, b"") in self.watchers:
+                found.setdefault((key, b""), []).append(event)
+            for length in self._lengths:
+                if (span := self._prefixes.get(key[:length])) and length <= len(key):
+                    found.setdefault(span, []).append(event)
+            for span in self._ranges:
+                if _contains(span, key):
+                    found.setdefault(span, []).append(event)
+        return found
+
+
+class Watches:
+    """All streams of one member. `header()` is the response header of this moment."""
+
+    def __init__(self, keyspace: Keyspace, header: Callable[[], bytes]) -> None:
+        self.keyspace = keyspace
+        self.header = header
+        self.streams: dict[WatchStream, None] = {}
+        self.index = _Index()
+        self.events_sent = 0
+
+    def publish(self) -> None:
+        """Hand out the keyspace's new events. Call it after each change, before any other call or a sweep."""
+        events, self.keyspace.events = self.keyspace.events, []
+        if not events or not self.index.watchers:
+            return
+        header = self.header()
+        for span, matching in self.index.match(events).items():
+            first = matching[0][0]
+            encoded: dict[tuple[_Shape, int], list[bytes]] = {}
+            for watcher in list(self.index.watchers[span]):
+                start = max(first, watcher.next_revision)
+                if watcher.stream.full:
+                    watcher.stream.fall_behind(watcher, start)
+                    continue
+                bodies = encoded.get((watcher.shape, start))
+                if bodies is None:
+                    wanted = [event for event in matching if event[0] >= start]
+                    bodies = encoded[watcher.shape, start] = self.encode(wanted, watcher.shape, 0)
+                watcher.stream.deliver(watcher, header, bodies)
+                self.events_sent += len(matching)
+
+    def replace(self, keyspace: Keyspace) -> None:
+        """A snapshot has replaced the state. Every watcher reads what it has missed from the new history."""
+        for watchers in list(self.index.watchers.values()):
+            for watcher in list(watchers):
+                watcher.stream.fall_behind(watcher, max(watcher.next_revision, self.keyspace.revision + 1))
+        self.keyspace = keyspace
+
+    def encode(self, events: list[Event], shape: _Shape, compacted: int) -> list[bytes]:
+        """The events as bodies of responses. The values that the revision `compacted` replaced may be gone."""
+        no_puts, no_deletes, with_previous, fragments = shape
+        bodies: list[bytes] = []
+        parts: list[bytes] = []
+        size = last = 0
+        for event in events:
+            revision, _, record = event
+            if no_deletes if is_deletion(record) else no_puts:
+                continue
+            data = nested(11, self.keyspace.encode_event(event, with_previous=with_previous and revision > compacted))
+            splits = fragments and revision == last and size + len(data) > FRAGMENT_BYTES
+            if splits or (revision != last and size > RESPONSE_BYTES):
+                bodies.append((_FRAGMENT if splits else b"") + b"".join(parts))
+                parts, size = [], 0
+            parts.append(data)
+            size, last = size + len(data), revision
+        return [*bodies, b"".join(parts)] if parts else bodies
+
+
+class WatchStream:
+    """The watchers of one call. `wake()` says that `take` or `catch_up` has work."""
+
+    def __init__(self, watches: Watches, wake: Callable[[], None]) -> None:
+        self.watchers: dict[int, _Watcher] = {}
+        self.behind: dict[int, _Watcher] = {}
+        self._watches = watches
+        self._wake = wake
+        self._waiting: deque[bytes] = deque()
+        self._waiting_bytes = 0
+        self._taken: set[int] = set()  # as in etcd, a compacted watcher keeps its id until the client cancels it
+        self._next_id = 0
+        self._owes_progress = False
+        watches.streams[self] = None
+
+    def close(self) -> None:
+        for watcher in list(self.watchers.values()):
+            self._remove(watcher)
+        del self._watches.streams[self]
+
+    # -- requests -----------------------------------------------------------------------------------------------------
+    def create(self, request: pb.WatchCreateRequest) -> None:
+        key, end, watch_id = request.key or b"\0", request.range_end, request.watch_id
+        if end and end != OPEN_END and key >= end:
+            return self.refuse("mvcc: watcher range is empty")
+        if watch_id and watch_id in self._taken:
+            return self.refuse("mvcc: duplicate watch ID provided on the WatchStream")
+        if len(self.watchers) >= WATCHERS_MAX:
+            return self.refuse(f"etcdserver: a stream has at most {WATCHERS_MAX} watchers")
+        if not watch_id:
+            while self._next_id in self._taken:
+                self._next_id += 1
+            watch_id, self._next_id = self._next_id, self._next_id + 1
+        if len(self._taken) > 2 * WATCHERS_MAX:
+            self._taken = set(self.watchers)
+        self._taken.add(watch_id)
+        following = self._watches.keyspace.revision + 1
+        filters: list[int] = list(request.filters)
+        shape = _NO_PUT in filters, _NO_DELETE in filters, request.prev_kv, request.fragment
+        start = max(request.start_revision or following, 0)
+        watcher = self.watchers[watch_id] = _Watcher(self, watch_id, (key, end), shape, start, request.progress_notify)
+        if start < following:
+            self.behind[watch_id] = watcher
+        else:
+            self._watches.index.add(watcher)
+        self._respond(watch_id, _CREATED)
+
+    def refuse(self, reason: str) -> None:
+        self._respond(NO_WATCH, _CREATED + _CANCELED + nested(6, reason.encode()))
+
+    def cancel(self, watch_id: int) -> None:
+        if watch_id in self.watchers:
+            self._remove(self.watchers[watch_id])
+        if watch_id in self._taken:
+            self._taken.remove(watch_id)
+            self._respond(watch_id, _CANCELED)
+            self._report_progress()
+
+    def request_progress(self) -> None:
+        """The answer promises that all events up to its revision were sent, so it waits for slow watchers."""
+        self._owes_progress = True
+        self._report_progress()
+
+    def notify_idle(self) -> None:
+        """Tell the revision to each watcher that asked for it and got no event since the last call."""
+        for watcher in self.watchers.values():
+            if watcher.notifies and watcher.idle and self._is_at_present(watcher) and not self.full:
+                self._respond(watcher.watch_id, b"")
+            watcher.idle = True
+        self._report_progress()
+
+    def _is_at_present(self, watcher: _Watcher) -> bool:
+        """A client resumes after the revision that it was told, so a watcher of the future must not be told one."""
+        return watcher.watch_id not in self.behind and watcher.next_revision <= self._watches.keyspace.revision + 1
+
+    def _report_progress(self) -> None:
+        if self._owes_progress and not self.behind and all(map(self._is_at_present, self.watchers.values())):
+            self._owes_progress = False
+            self._respond(NO_WATCH, b"")
+
+    # -- responses ----------------------------------------------------------------------------------------------------
+    @property
+    def full(self) -> bool:
+        return self._waiting_bytes > WAITING_BYTES_MAX
+
+    def take(self) -> bytes | None:
+        if not self._waiting:
+            return None
+        response = self._waiting.popleft()
+        self._waiting_bytes -= len(response)
+        return response
+
+    def catch_up(self) -> None:
+        """One step for the watcher that has waited longest."""
+        if not self.behind:
+            return
+        self._wake()
+        watches, keyspace = self._watches, self._watches.keyspace
+        watcher = next(iter(self.behind.values()))
+        if watcher.next_revision < keyspace.compacted:
+            self._remove(watcher)
+            self._respond(watcher.watch_id, _CANCELED + number(5, keyspace.compacted))
+        else:
+            events = self._read_history(watcher)
+            self.deliver(watcher, watches.header(), watches.encode(events, watcher.shape, keyspace.compacted))
+            watches.events_sent += len(events)
+            del self.behind[watcher.watch_id]
+            if watcher.next_revision > keyspace.revision:
+                watches.index.add(watcher)
+            else:
+                self.behind[watcher.watch_id] = watcher
+        self._report_progress()
+
+    def _read_history(self, watcher: _Watcher) -> list[Event]:
+        """The watcher's events of the next whole revisions. Moves it past them."""
+        keyspace = self._watches.keyspace
+        events: list[Event] = []
+        size = last = 0
+        for count, (place, key, record) in enumerate(keyspace.history(PLACE.pack(watcher.next_revision, 0))):
+            revision = PLACE.unpack(place)[0]
+            if revision != last and (count >= HISTORY_RECORDS or size >= HISTORY_BYTES):
+                watcher.next_revision = revision
+                return events
+            size, last = size + len(record), revision
+            if _contains(watcher.span, key):
+                events.append((revision, key, record))
+        watcher.next_revision = max(watcher.next_revision, keyspace.revision + 1)
+        return events
+
+    def deliver(self, watcher: _Watcher, header: bytes, bodies: list[bytes]) -> None:
+        for body in bodies:
+            watcher.idle = False
+            self._send(header + number(2, watcher.watch_id) + body)
+
+    def fall_behind(self, watcher: _Watcher, next_revision: int) -> None:
+        self._watches.index.remove(watcher)
+        watcher.next_revision = next_revision
+        self.behind[watcher.watch_id] = watcher
+        self._wake()
+
+    def _respond(self, watch_id: int, body: bytes) -> None:
+        self._send(self._watches.header() + number(2, watch_id) + body)
+
+    def _send(self, response: bytes) -> None:
+        self._waiting.append(response)
+        self._waiting_bytes += len(response)
+        self._wake()
+
+    def _remove(self, watcher: _Watcher) -> None:
+        del self.watchers[watcher.watch_id]
+        if self.behind.pop(watcher.watch_id, None) is None:
+            self._watches.index.remove(watcher)

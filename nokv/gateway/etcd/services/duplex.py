@@ -1,0 +1,72 @@
+"""What the two streams of the API share: requests are read while responses are written."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+from nokv.gateway.etcd import errors
+from nokv.gateway.etcd.calls import Caller
+from nokv.gateway.etcd.member.node import EtcdNode
+
+__all__ = ["Duplex"]
+
+CHECK_S = 0.5
+
+
+class Duplex:
+    """Calls `handle` for each request on a task of its own. It reads no request while `full()`, so a client that takes
+    no responses is slowed down."""
+
+    def __init__(
+        self,
+        node: EtcdNode,
+        caller: Caller,
+        requests: AsyncIterator[bytes],
+        handle: Callable[[bytes], Awaitable[None]],
+        full: Callable[[], bool],
+    ) -> None:
+        self._node = node
+        self._caller = caller
+        self._news, self._room = asyncio.Event(), asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._timer = self._loop.call_later(CHECK_S, self._check)
+        self._reader = self._loop.create_task(self._read(requests, handle, full))
+        self._reader.add_done_callback(lambda _: self.wake())
+
+    async def _read(
+        self, requests: AsyncIterator[bytes], handle: Callable[[bytes], Awaitable[None]], full: Callable[[], bool]
+    ) -> None:
+        async for data in requests:
+            await handle(data)
+            while full():
+                self._room.clear()
+                await self._room.wait()
+
+    def _check(self) -> None:
+        self._timer = self._loop.call_later(CHECK_S, self._check)
+        self.wake()
+
+    def wake(self) -> None:
+        self._news.set()
+
+    def requests_ended(self) -> bool:
+        """Raises what `handle` has raised."""
+        if self._reader.done():
+            self._reader.result()
+        return self._reader.done()
+
+    async def wait(self) -> None:
+        """Call it when all responses are out. Returns after `wake`, or after CHECK_S. Raises why the call must end."""
+        self.requests_ended()
+        if self._node.stopped:
+            raise errors.STOPPED()
+        if self._caller.needs_leader and self._node.orphaned:
+            raise errors.NO_LEADER()
+        self._room.set()
+        await self._news.wait()
+        self._news.clear()
+
+    def close(self) -> None:
+        self._timer.cancel()
+        self._reader.cancel()

@@ -1,0 +1,74 @@
+"""An etcd server inside the calling process, for tests and small programs."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from concurrent.futures import Future
+from typing import Any
+
+from nokv.gateway.etcd.server import EtcdConfig, EtcdServer
+from nokv.local.daemon import check_listen
+from nokv.metaroot.server import ServerPorts
+from nokv.rpc.tls import split_address
+
+__all__ = ["EtcdThread"]
+
+
+class EtcdThread:
+    """One member on a thread of its own. It serves on a free loopback port when the constructor returns.
+
+        with EtcdThread("data") as etcd:
+            client = etcd3.client(etcd.host, etcd.port)
+
+    `options` are fields of `EtcdConfig`. If the disk fails, the member stops and `close` raises the error."""
+
+    def __init__(
+        self, workdir: str | os.PathLike[str], *, address: str = "127.0.0.1:0", node_id: int = 1, **options: Any
+    ) -> None:
+        check_listen(address, insecure=False)
+        config = EtcdConfig(node_id, address, os.fspath(workdir), **options)
+        self._started: Future[str] = Future()
+        self._closing: Future[None] = Future()
+        self._failure: BaseException | None = None
+        self._thread = threading.Thread(target=self._run, args=(config,), name="nokv-etcd", daemon=True)
+        self._thread.start()
+        try:
+            self.address = self._started.result()
+        except BaseException:
+            self.close()
+            raise
+        self.host, self.port = split_address(self.address)
+
+    def _run(self, config: EtcdConfig) -> None:
+        try:
+            asyncio.run(self._serve(config))
+        except BaseException as error:  # the owner's thread raises it
+            if self._started.done():
+                self._failure = error
+            else:
+                self._started.set_exception(error)
+
+    async def _serve(self, config: EtcdConfig) -> None:
+        server: EtcdServer = EtcdServer(config, ports=ServerPorts(on_fatal=lambda error: server.refuse(error)))
+        await server.start()
+        self._started.set_result(server.address)
+        asyncio.wrap_future(self._closing).add_done_callback(lambda _: server.refused.set())
+        await server.refused.wait()
+        await server.stop()
+        if server.refusal is not None:
+            raise server.refusal
+
+    def close(self) -> None:
+        self._closing.cancel()
+        self._thread.join()
+        failure, self._failure = self._failure, None
+        if failure is not None:
+            raise failure
+
+    def __enter__(self) -> EtcdThread:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
