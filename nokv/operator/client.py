@@ -244,8 +244,10 @@ class AdminClient(_Plane):
             keys=answer.keys,
         )
 
-    def execution_status(self, region_id: int = 0, transition_id: str = "") -> admin_pb2.ExecutionStatusResponse:
-        request = admin_pb2.ExecutionStatusRequest(region_id=region_id, transition_id=transition_id)
+    def execution_status(
+        self, region_id: int = 0, transition_id: str = "", *, brief: bool = False
+    ) -> admin_pb2.ExecutionStatusResponse:
+        request = admin_pb2.ExecutionStatusRequest(region_id=region_id, transition_id=transition_id, brief=brief)
         answer = self._call(self._stub.ExecutionStatus, request)
         assert isinstance(answer, admin_pb2.ExecutionStatusResponse)
         return answer

@@ -217,12 +217,47 @@ class ExpiriesResponse(_message.Message):
     def __init__(self, found: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., next_key: _Optional[bytes] = ...) -> None: ...
 
 class ExecutionStatusRequest(_message.Message):
-    __slots__ = ("region_id", "transition_id")
+    __slots__ = ("region_id", "transition_id", "brief")
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     TRANSITION_ID_FIELD_NUMBER: _ClassVar[int]
+    BRIEF_FIELD_NUMBER: _ClassVar[int]
     region_id: int
     transition_id: str
-    def __init__(self, region_id: _Optional[int] = ..., transition_id: _Optional[str] = ...) -> None: ...
+    brief: bool
+    def __init__(self, region_id: _Optional[int] = ..., transition_id: _Optional[str] = ..., brief: bool = ...) -> None: ...
+
+class StoreFigures(_message.Message):
+    __slots__ = ("reads", "writes", "latencies_us", "compacted_bytes", "disk_bytes", "lags")
+    class LatenciesUsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    READS_FIELD_NUMBER: _ClassVar[int]
+    WRITES_FIELD_NUMBER: _ClassVar[int]
+    LATENCIES_US_FIELD_NUMBER: _ClassVar[int]
+    COMPACTED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DISK_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LAGS_FIELD_NUMBER: _ClassVar[int]
+    reads: int
+    writes: int
+    latencies_us: _containers.ScalarMap[int, int]
+    compacted_bytes: int
+    disk_bytes: int
+    lags: _containers.RepeatedCompositeFieldContainer[ReplicaLag]
+    def __init__(self, reads: _Optional[int] = ..., writes: _Optional[int] = ..., latencies_us: _Optional[_Mapping[int, int]] = ..., compacted_bytes: _Optional[int] = ..., disk_bytes: _Optional[int] = ..., lags: _Optional[_Iterable[_Union[ReplicaLag, _Mapping]]] = ...) -> None: ...
+
+class ReplicaLag(_message.Message):
+    __slots__ = ("region_id", "store_id", "entries")
+    REGION_ID_FIELD_NUMBER: _ClassVar[int]
+    STORE_ID_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    region_id: int
+    store_id: int
+    entries: int
+    def __init__(self, region_id: _Optional[int] = ..., store_id: _Optional[int] = ..., entries: _Optional[int] = ...) -> None: ...
 
 class Admission(_message.Message):
     __slots__ = ("kind", "outcome", "region_id", "time_ms", "detail")
@@ -273,7 +308,7 @@ class RestartPosture(_message.Message):
     def __init__(self, state: _Optional[str] = ..., region_count: _Optional[int] = ..., raft_group_count: _Optional[int] = ..., missing_raft_pointers: _Optional[_Iterable[int]] = ..., pending_root_events: _Optional[int] = ...) -> None: ...
 
 class ExecutionStatusResponse(_message.Message):
-    __slots__ = ("store_id", "mode", "last_admission", "topology", "restart", "regions", "leader_region_ids", "incarnation", "cluster_id", "problems", "token", "newest_timestamp", "leaderless_region_ids", "waiting", "starts_known")
+    __slots__ = ("store_id", "mode", "last_admission", "topology", "restart", "regions", "leader_region_ids", "incarnation", "cluster_id", "problems", "token", "newest_timestamp", "leaderless_region_ids", "waiting", "starts_known", "figures")
     class StartsKnownEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -296,6 +331,7 @@ class ExecutionStatusResponse(_message.Message):
     LEADERLESS_REGION_IDS_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     STARTS_KNOWN_FIELD_NUMBER: _ClassVar[int]
+    FIGURES_FIELD_NUMBER: _ClassVar[int]
     store_id: int
     mode: str
     last_admission: _containers.RepeatedCompositeFieldContainer[Admission]
@@ -311,7 +347,8 @@ class ExecutionStatusResponse(_message.Message):
     leaderless_region_ids: _containers.RepeatedScalarFieldContainer[int]
     waiting: _containers.RepeatedCompositeFieldContainer[_meta_pb2.Region]
     starts_known: _containers.ScalarMap[int, int]
-    def __init__(self, store_id: _Optional[int] = ..., mode: _Optional[str] = ..., last_admission: _Optional[_Iterable[_Union[Admission, _Mapping]]] = ..., topology: _Optional[_Iterable[_Union[Topology, _Mapping]]] = ..., restart: _Optional[_Union[RestartPosture, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., leader_region_ids: _Optional[_Iterable[int]] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., token: _Optional[str] = ..., newest_timestamp: _Optional[int] = ..., leaderless_region_ids: _Optional[_Iterable[int]] = ..., waiting: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., starts_known: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    figures: StoreFigures
+    def __init__(self, store_id: _Optional[int] = ..., mode: _Optional[str] = ..., last_admission: _Optional[_Iterable[_Union[Admission, _Mapping]]] = ..., topology: _Optional[_Iterable[_Union[Topology, _Mapping]]] = ..., restart: _Optional[_Union[RestartPosture, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., leader_region_ids: _Optional[_Iterable[int]] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., token: _Optional[str] = ..., newest_timestamp: _Optional[int] = ..., leaderless_region_ids: _Optional[_Iterable[int]] = ..., waiting: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., starts_known: _Optional[_Mapping[int, int]] = ..., figures: _Optional[_Union[StoreFigures, _Mapping]] = ...) -> None: ...
 
 class MeasureRequest(_message.Message):
     __slots__ = ("for_ms",)

@@ -26,6 +26,7 @@ from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc, raft_pb2
 from nokv.raftstore.changes import CHANGE_TIMEOUT_S
 from nokv.raftstore.digest import region_digest
 from nokv.raftstore.expiries import expiries
+from nokv.raftstore.figures import store_figures
 from nokv.raftstore.neighbours import Ability
 from nokv.raftstore.parts import WHOLE_BYTES_MAX
 from nokv.raftstore.requests import KvRequest
@@ -162,7 +163,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         outbox.unanswered += 1
         if group.request_id > outbox.last_read:  # a group in pieces may end after a later one
             outbox.last_read = group.request_id
-        context = group.context
+        context, meter = group.context, self._store.meter
         self._store.submit(
             request_id=group.request_id,
             region_id=context.region_id,
@@ -170,7 +171,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             epoch=epoch_from_pb(context.epoch),
             write=group.write,
             commands=commands,
-            reply=outbox.reply,
+            reply=meter.timed(outbox.reply) if meter.watched else outbox.reply,
             deadline_ms=group.deadline_ms,
             read_ts=group.read_ts,
             answer_bytes_max=group.answer_bytes_max,
@@ -521,6 +522,12 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     ) -> admin_pb2.ExecutionStatusResponse:
         store, diagnostics = self._store, self._store.diagnostics
         response = admin_pb2.ExecutionStatusResponse(store_id=store.store_id, mode=self._node.mode)
+        response.cluster_id = self._node.cluster_id
+        response.leader_region_ids.extend(peer.region_id for peer in store.leaders.led())
+        response.problems.extend(filter(None, [*self._node.problems(), self._node.control_problem]))
+        if request.brief:
+            response.figures.CopyFrom(store_figures(store))
+            return response
         for admission in (*diagnostics.last_admission.values(), *diagnostics.last_refusal.values()):
             if request.region_id in (0, admission.region_id):
                 message = admin_pb2.Admission(
@@ -553,14 +560,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         response.restart.missing_raft_pointers.extend(posture.missing_raft_pointers)
         response.restart.pending_root_events = len(store.publisher)
         response.regions.extend(region_to_pb(peer.region) for peer in store.hosted())
-        response.leader_region_ids.extend(peer.region_id for peer in store.leaders.led())
         response.leaderless_region_ids.extend(peer.region_id for peer in store.leaders.leaderless())
         response.incarnation = self._node.incarnation
         response.waiting.extend(map(region_to_pb, store.waiting))
-        response.cluster_id = self._node.cluster_id
         response.token = self._node.token
         response.newest_timestamp = max((peer.applied.max_ts for peer in store.hosted()), default=0)
-        response.problems.extend(filter(None, [*self._node.problems(), self._node.control_problem]))
         response.starts_known.update(store.neighbours.starts_known)
         return response
 

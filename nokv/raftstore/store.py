@@ -40,6 +40,7 @@ from nokv.raftstore.loads import RegionLoads
 from nokv.raftstore.localmeta import ApplyState, LocalMeta, StoreIdent
 from nokv.raftstore.logs import cut_logs, logs_need_flush
 from nokv.raftstore.merges import Merges
+from nokv.raftstore.meter import Meter
 from nokv.raftstore.neighbours import Ability, Neighbours
 from nokv.raftstore.newcomers import Newcomers
 from nokv.raftstore.parts import BATCH_BYTES_MAX
@@ -180,6 +181,7 @@ class RegionStore:
         self.garbage = GarbageCollector(self)
         self.sizes = RegionSizes(self)
         self.loads = RegionLoads(self)
+        self.meter = Meter(self.clock)
         self.topology = RegionTopology(self)
         # These answer what a peer asks of its store. Each write passes here, so there is no call in between.
         self.address_of, self.joins_parts = self.neighbours.address_of, self.neighbours.joins_parts

@@ -1,0 +1,43 @@
+"""The figures of a store for callers that ask several times a second. Nothing is read from disk."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from nokv.pb import admin_pb2
+
+if TYPE_CHECKING:
+    from nokv.raftstore.store import RegionStore
+
+__all__ = ["store_figures"]
+
+LAGS_MAX = 1_000
+
+
+def store_figures(store: RegionStore) -> admin_pb2.StoreFigures:
+    """Asking keeps the store's meter running."""
+    meter, engine = store.meter, store.db.stats()
+    meter.watch()
+    return admin_pb2.StoreFigures(
+        reads=meter.reads,
+        writes=meter.writes,
+        latencies_us=meter.latencies_us,
+        compacted_bytes=engine["compaction"]["bytes_written"],
+        disk_bytes=store.db.table_bytes() + engine["wal"]["bytes"],
+        lags=islice(_lags(store), LAGS_MAX),
+    )
+
+
+def _lags(store: RegionStore) -> Iterator[admin_pb2.ReplicaLag]:
+    """Replicas that lack committed entries. A quiet region has none that answers."""
+    for peer in store.leaders.led():
+        if peer.raw.quiet:
+            continue
+        state = peer.raw.state
+        for member in peer.region.peers:
+            progress = state.progress.get(member.peer_id)
+            if progress is not None and progress.match < state.log.committed:
+                entries = state.log.committed - progress.match
+                yield admin_pb2.ReplicaLag(region_id=peer.region_id, store_id=member.store_id, entries=entries)
