@@ -23,8 +23,9 @@ ROWS: tuple[frozenset[str], ...] = (
     frozenset({"metaroot"}),
     frozenset({"raftstore", "coordinator"}),
     frozenset({"client", "operator", "histories"}),
-    frozenset({"dashboard", "gateway", "migrate", "testing", "compat"}),
+    frozenset({"gateway", "migrate", "testing", "compat"}),
     frozenset({"backup", "local"}),  # copies of data; a cluster of processes on this machine
+    frozenset({"dashboard"}),  # runs the drills of `local`
     frozenset({"cli"}),  # the leaf that wires everything together
     frozenset({"nokv_shell"}),  # runs the commands of `cli`, so that both give one answer
 )
@@ -46,6 +47,7 @@ NETWORK_FILES = frozenset(
         "nokv/aio/scan.py",
         "nokv/cli/bench_cluster.py",
         "nokv/cli/etcd.py",
+        "nokv/cli/dashboard.py",
         "nokv/cli/server.py",
         "nokv/cli/stages.py",
         "nokv/client/attempt.py",
@@ -68,6 +70,10 @@ NETWORK_FILES = frozenset(
         "nokv/coordinator/client.py",
         "nokv/coordinator/node.py",
         "nokv/coordinator/service.py",
+        "nokv/dashboard/client.py",
+        "nokv/dashboard/drills.py",
+        "nokv/dashboard/server.py",
+        "nokv/dashboard/service.py",
         "nokv/gateway/cluster.py",
         "nokv/gateway/etcd/member/membership.py",
         "nokv/gateway/etcd/member/node.py",
@@ -80,6 +86,7 @@ NETWORK_FILES = frozenset(
         "nokv/gateway/etcd/services/gate.py",
         "nokv/gateway/etcd/services/maintenance.py",
         "nokv/gateway/etcd/services/watch.py",
+        "nokv/local/cable.py",
         "nokv/local/daemon.py",
         "nokv/local/etcd.py",
         "nokv/metaroot/client.py",

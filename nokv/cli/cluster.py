@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import signal
 import threading
 from pathlib import Path
@@ -14,7 +15,7 @@ from nokv.cli.main import LazyGroup
 from nokv.cli.output import bound, emit, note, output_option, quoted, table
 from nokv.cli.target import coordinator_option, coordinators_of, current_tls, tls_option
 from nokv.errors import UsageError
-from nokv.local.cluster import LocalCluster
+from nokv.local.cluster import DASHBOARD, LocalCluster
 from nokv.local.processes import sigterm_is_interrupt
 
 __all__ = ["cluster", "status_text"]
@@ -24,6 +25,7 @@ COMMANDS = {
     "status": ("nokv.cli.cluster:status", "Processes, leaders, lease holder, regions."),
     "kill": ("nokv.cli.cluster:kill", "kill -9 one process."),
     "start": ("nokv.cli.cluster:start", "Start one process again, on the same ports."),
+    "drill": ("nokv.cli.drill:drill", "Kill, pause or partition one process, and see what follows."),
     "down": ("nokv.cli.cluster:down", "Stop every process in order."),
 }
 DESCRIPTION = "cluster.json"
@@ -60,10 +62,14 @@ def cluster() -> None:
 @click.option("--read-lease", is_flag=True, help="Stores read without asking the others.")
 @click.option("--config", "topology", type=click.Path(), help="Addresses, directories and region 1 of a topology file.")
 @click.option("--tls-dir", type=click.Path(), help="Mutual TLS everywhere, with certificates of the CA in here.")
+@click.option("--dashboard", is_flag=True, help="Also serve a page that shows the cluster live.")
+@click.option("--drills", is_flag=True, help="A dashboard that can kill, pause and partition processes.")
 @click.option("--detach", is_flag=True, help="Return when all is ready; stop it with `nokv cluster down`.")
 @output_option
 @click.pass_context
-def up(ctx: click.Context, /, directory: str, detach: bool, output: str, **wishes: Any) -> None:
+def up(
+    ctx: click.Context, /, directory: str, dashboard: bool, drills: bool, detach: bool, output: str, **wishes: Any
+) -> None:
     """Start a cluster in DIR; if one is described there already, start what does not run. More --stores than it has
     are added.
 
@@ -71,6 +77,8 @@ def up(ctx: click.Context, /, directory: str, detach: bool, output: str, **wishe
     and the certificates of --tls-dir are made if they are not there.
     """
     sigterm_is_interrupt()
+    if dashboard or drills:
+        importlib.import_module("nokv.dashboard.server")  # a missing extra is reported before anything starts
     given = {name for name in wishes if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
     if (Path(directory) / "cluster.json").exists():
         found = LocalCluster.load(directory)
@@ -99,7 +107,8 @@ def up(ctx: click.Context, /, directory: str, detach: bool, output: str, **wishe
                 raise
     from nokv.local.status import settled_status
 
-    emit("cluster-status", settled_status(found), output, status_text)
+    page = _dashboard(found, start=dashboard or drills, drills=drills)
+    emit("cluster-status", settled_status(found) | page, output, status_text)
     if detach:
         return
     note("Ctrl-C stops the cluster")
@@ -107,6 +116,20 @@ def up(ctx: click.Context, /, directory: str, detach: bool, output: str, **wishe
     note("stopping")
     with found.locked():
         _say_killed(found.stop_all())
+
+
+def _dashboard(found: LocalCluster, *, start: bool, drills: bool) -> dict[str, Any]:
+    """The addresses of the cluster's dashboard, with their tokens, if it has one."""
+    from nokv.dashboard.tokens import links, load_tokens
+    from nokv.local.dashboard import start_dashboard, tokens_file
+
+    if start:
+        with found.locked():
+            start_dashboard(found, drills=drills)
+    if not found.role(DASHBOARD):
+        return {}
+    record, tokens = found.get(DASHBOARD), load_tokens(tokens_file(found))
+    return {"dashboard": links(f"http://{record.address}", tokens, drills="--drills" in record.arguments)}
 
 
 def wait_for_signal() -> None:
@@ -147,6 +170,7 @@ def status_text(payload: dict[str, Any]) -> str:
     text += operations_text(payload).removeprefix("\n")
     if "directory" not in payload:
         return text.rstrip()
+    text += "".join(f"\nwatch it: {link}  ({role})" for role, link in payload.get("dashboard", {}).items())
     place = quoted(payload["directory"])
     return text + f"\nuse it:   nokv put KEY VALUE --dir {place}\nstop it:  nokv cluster down --dir {place}"
 

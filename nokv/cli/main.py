@@ -112,6 +112,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "meta-root": ("nokv.cli.server:meta_root", "Run one peer of the meta-root."),
     "migrate": ("nokv.cli.migrate:migrate", "From a standalone directory to a replicated cluster."),
     "cluster": ("nokv.cli.cluster:cluster", "A local cluster of real processes: up, status, kill, start, down."),
+    "dashboard": ("nokv.cli.dashboard:dashboard", "Serve a page that shows a cluster live."),
     "cert": ("nokv.cli.cert:cert", "Certificates for --tls-dir: init, issue."),
     "bench": ("nokv.cli.bench:bench", "How fast the engine is on this machine, or a cluster."),
     "wal": ("nokv.cli.files:wal", "Look into a write-ahead log."),
@@ -231,6 +232,8 @@ def _full_disk(error: BaseException | None) -> OSError | None:
 
 def _extra(package: str | None) -> str:
     """The extra that brings a package."""
+    if package in ("starlette", "uvicorn"):
+        return "dashboard"
     return {"cryptography": "tls", "prompt_toolkit": "shell", "pygments": "shell"}.get(
         (package or "").partition(".")[0], "server"
     )

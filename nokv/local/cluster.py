@@ -47,6 +47,10 @@ that ids and timestamps are back within 3 s. A renewal still has 1.3 s to get th
 
 DROPPED = frozenset({"NOKV_COORDINATOR", "NOKV_FAILPOINT", "NOKV_TLS_DIR"})
 """What a user's environment says to commands is not meant for the processes."""
+LOCAL_VARIABLE = "NOKV_LOCAL_CLUSTER"
+"""Tells a process that it belongs to a local cluster, where drills may partition it."""
+DASHBOARD = "dashboard"
+"""Name and role of the process that serves the page. It starts last and stops first."""
 
 CLIENT = "admin"
 STOP_ORDER = ("store", "coordinator", "meta-root")
@@ -286,13 +290,20 @@ class LocalCluster:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Only one command at a time changes a cluster."""
-        with open(self.directory / "cluster.lock", "w", encoding="ascii") as file:
+        """Only one command at a time changes a cluster. The records are read anew: others may have changed them."""
+        with self.exclusive("cluster.lock", "another command is changing"):
+            self.records = self.load(self.directory).records
+            yield
+
+    @contextlib.contextmanager
+    def exclusive(self, lock_file: str, otherwise: str) -> Iterator[None]:
+        """Hold a lock in the cluster's directory. `otherwise` begins the refusal if somebody else holds it."""
+        with open(self.directory / lock_file, "w", encoding="ascii") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise PreconditionFailed(
-                    f"another command is changing the cluster in {self.directory}", hint="wait for it, then try again"
+                    f"{otherwise} the cluster in {self.directory}", hint="wait for it, then try again"
                 ) from None
             yield
 
@@ -335,7 +346,9 @@ class LocalCluster:
         return record
 
     def start_all(self, *, wait: bool = True) -> None:
-        for role in START_ORDER:
+        for record in self.records:  # a drill that was killed may have left one paused
+            processes.send_signal(record.pid, record.identity, signal.SIGCONT)
+        for role in (*START_ORDER, DASHBOARD):
             names = [r.name for r in self.role(role) if r.state != "running"]
             for name in names:
                 self.start(name, wait=False)
@@ -377,6 +390,7 @@ class LocalCluster:
         """SIGTERM, SIGKILL if that takes too long. False if it had to be killed."""
         record = self.get(name)
         orderly = True
+        processes.send_signal(record.pid, record.identity, signal.SIGCONT)  # a drill may have paused it
         if processes.send_signal(record.pid, record.identity, signal.SIGTERM) and not processes.wait_gone(
             record.pid, record.identity, STOP_TIMEOUT_S
         ):
@@ -390,7 +404,7 @@ class LocalCluster:
     def stop_all(self) -> list[str]:
         """Stop stores, then coordinators, then meta-roots; returns the names that had to be killed."""
         killed = []
-        for role in STOP_ORDER:
+        for role in (DASHBOARD, *STOP_ORDER):
             for record in self.role(role):
                 processes.send_signal(record.pid, record.identity, signal.SIGTERM)
             killed += [record.name for record in self.role(role) if not self.stop(record.name)]
@@ -416,7 +430,7 @@ def _child_environment() -> dict[str, str]:
     root = str(Path(next(iter(nokv.__path__))).parent)
     path = [root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     environment = {k: v for k, v in os.environ.items() if k not in DROPPED}
-    return {**environment, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}
+    return {**environment, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1", LOCAL_VARIABLE: "1"}
 
 
 def _default_probe(tls_dir: str | None) -> Probe:

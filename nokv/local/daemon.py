@@ -12,10 +12,12 @@ from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 
 from nokv.errors import InvariantError, Locked, UsageError
+from nokv.local.cable import Cable
+from nokv.local.cluster import LOCAL_VARIABLE
 from nokv.local.metrics import MetricsServer
 from nokv.rpc.tls import split_address
 
-__all__ = ["Daemon", "check_listen", "run_daemon"]
+__all__ = ["Daemon", "check_listen", "is_loopback", "run_daemon"]
 
 T = TypeVar("T")
 logger = logging.getLogger("nokv.server")
@@ -64,12 +66,13 @@ async def run_daemon(
 
         return asyncio.run_coroutine_threadsafe(run(), loop).result(timeout=5.0)
 
+    about_cable = _lay_cable(loop)
     metrics: MetricsServer | None = None
     try:
         if metrics_address is not None:  # before the start, which may have a long log to replay
             metrics = MetricsServer(
                 metrics_address,
-                lambda: on_loop(lambda: {} if phase else server.stats()),
+                lambda: on_loop(lambda: {} if phase else server.stats() | about_cable()),
                 alive=lambda: on_loop(str),
                 ready=lambda: on_loop(lambda: phase or waits_for()),
             )
@@ -92,13 +95,25 @@ async def run_daemon(
         await server.stop()
 
 
-def check_listen(address: str, insecure: bool, option: str = "--addr") -> None:
-    """UsageError for an address that others could reach in plain text, unless the operator says so."""
+def _lay_cable(loop: asyncio.AbstractEventLoop) -> Callable[[], dict[str, bool]]:
+    """Let drills partition a process of a local cluster. The result gives what its metrics say about that."""
+    if not os.environ.get(LOCAL_VARIABLE) or not isinstance(loop, asyncio.BaseEventLoop):
+        return dict
+    cable = Cable(loop)
+    cable.obey_signals()
+    return lambda: {"partitioned": cable.out}
+
+
+def is_loopback(address: str, option: str = "--addr") -> bool:
     host, _ = split_address(address, option)
     with contextlib.suppress(ValueError):
-        if ipaddress.ip_address(host).is_loopback:
-            return
-    if host != "localhost" and not insecure:
+        return ipaddress.ip_address(host).is_loopback
+    return host == "localhost"
+
+
+def check_listen(address: str, insecure: bool, option: str = "--addr") -> None:
+    """UsageError for an address that others could reach in plain text, unless the operator says so."""
+    if not is_loopback(address, option) and not insecure:
         raise UsageError(
             f"refusing to listen on {address} in plain text: everybody who reaches it could read and write",
             hint="--tls-dir DIR, or listen on 127.0.0.1, or say --insecure-listen on a trusted network"

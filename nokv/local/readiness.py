@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import socket
+
 from nokv.errors import NoKVError
 from nokv.operator.client import AdminClient, CoordinatorAdmin, RootAdmin
-from nokv.rpc.tls import Tls
+from nokv.rpc.tls import Tls, split_address
 
 __all__ = ["probe"]
 
 
 def probe(role: str, address: str, tls: Tls | None = None, *, timeout_s: float = 1.0) -> str:
     """Empty if the process is ready for work, else one line that says what it still waits for. Raises no NoKVError."""
+    if role == "dashboard":
+        return _listens(address, timeout_s)
     try:
         if role == "meta-root":
             with RootAdmin(address, timeout_s=timeout_s, tls=tls) as root:
@@ -24,3 +28,11 @@ def probe(role: str, address: str, tls: Tls | None = None, *, timeout_s: float =
             return "" if state == "ready" else f"restart posture {state or 'unknown'}"
     except NoKVError as error:
         return str(error)
+
+
+def _listens(address: str, timeout_s: float) -> str:
+    try:
+        socket.create_connection(split_address(address), timeout_s).close()
+    except OSError as error:
+        return str(error)
+    return ""

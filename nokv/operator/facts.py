@@ -17,7 +17,7 @@ from nokv.pb.coordinator_pb2 import OperationUnderWay
 from nokv.region import Region
 from nokv.rpc.tls import Tls
 
-__all__ = ["CoordinatorFacts", "Facts", "OperationFacts", "RootFacts", "StoreFacts", "gather"]
+__all__ = ["CoordinatorFacts", "Facts", "OperationFacts", "RootFacts", "StoreFacts", "gather", "roots_out_of_reach"]
 
 PAGE = 500
 CALLS_MAX = 16
@@ -133,7 +133,7 @@ def gather(
         errors = [one.error for found in (facts.coordinators, living, facts.meta_roots) for one in found]
         if stores is None and all(errors):
             raise Unavailable(errors[0] if errors else "no address to ask", hint="nobody of this cluster answers")
-        if meta_roots is None and _out_of_reach(facts):
+        if meta_roots is None and roots_out_of_reach(facts):
             facts.meta_roots = []
         if not facts.regions:  # no coordinator knows them: what the stores host
             facts.regions = _hosted(living)
@@ -147,7 +147,7 @@ def gather(
     return facts
 
 
-def _out_of_reach(facts: Facts) -> bool:
+def roots_out_of_reach(facts: Facts) -> bool:
     """Most meta-roots do not answer us, and yet a coordinator hears from them: they lie in a network that operators do
     not reach."""
     silent = sum(bool(root.error) for root in facts.meta_roots)

@@ -20,7 +20,7 @@ import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-IN_THE_WHEEL = re.compile(r"(\.py|\.pyi|\.so|/py\.typed)$|\.dist-info/")
+IN_THE_WHEEL = re.compile(r"(\.py|\.pyi|\.so|/py\.typed)$|\.dist-info/|^nokv/dashboard/static/")
 
 
 def run(*command: str | Path, cwd: Path, **environment: str) -> None:
@@ -51,6 +51,9 @@ def check_contents(clone: Path, sdist: Path, wheel: Path) -> None:
     strange = [name for name in names if not IN_THE_WHEEL.search(name) or "/testing/sim/" in name]
     if strange:
         raise SystemExit(f"{wheel.name} ships {', '.join(strange[:10])}")
+    lost = [name for name in listed if name.startswith("nokv/dashboard/static/") and name not in names]
+    if lost:
+        raise SystemExit(f"{wheel.name} lacks {', '.join(lost)}: see package-data in pyproject.toml")
     wanted = {path.stem for path in (clone / "nokv/_ext").glob("*/*.pyx")}
     built = {Path(name).name.partition(".")[0] for name in names if name.endswith(".so")}
     if wanted != built:

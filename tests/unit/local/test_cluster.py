@@ -88,3 +88,10 @@ def test_who_died_is_named_and_not_who_waits_for_it(tmp_path: Path) -> None:
     cluster.get("meta-root-2").pid = 1
     with pytest.raises(Unavailable, match="meta-root-2 stopped while starting"):
         cluster.wait_ready(["meta-root-1", "meta-root-2"])
+
+
+def test_the_lock_brings_what_other_commands_have_changed(tmp_path: Path) -> None:
+    waiting = LocalCluster.create(tmp_path)
+    LocalCluster.load(tmp_path).add_store()
+    with waiting.locked():
+        assert len(waiting.role("store")) == 4

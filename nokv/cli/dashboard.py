@@ -1,0 +1,100 @@
+"""`nokv dashboard`: one live page about a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from nokv.cli.output import note
+from nokv.cli.target import coordinator_option, coordinators_of, current_tls, load_cluster, tls_option
+from nokv.dashboard.tokens import links, load_tokens, new_tokens
+from nokv.errors import UsageError
+from nokv.local.daemon import check_listen, is_loopback, run_daemon
+from nokv.local.dashboard import seed_of
+
+if TYPE_CHECKING:
+    from nokv.dashboard.server import DashboardConfig
+
+__all__ = ["dashboard"]
+
+
+@click.command()
+@coordinator_option
+@click.option("--dir", "directory", type=click.Path(), help="Watch the local cluster of this directory.")
+@click.option("--addr", metavar="HOST:PORT", default="127.0.0.1:8379", show_default=True, help="Listen here.")
+@click.option("--drills", is_flag=True, help="Let admins kill, pause and partition the processes of --dir.")
+@click.option("--workdir", type=click.Path(exists=True, file_okay=False), help="Show this directory's promotion too.")
+@click.option("--tokens", type=click.Path(path_type=Path), help="Lines of NAME ROLE TOKEN; made if it is missing.")
+@click.option("--https-dir", type=click.Path(path_type=Path), help="Serve HTTPS with tls.crt and tls.key in here.")
+@click.option("--allow-host", "hosts", multiple=True, metavar="NAME", help="A name that browsers use (repeatable).")
+@click.option("--insecure-listen", is_flag=True, help="Allow an address that others can reach, in plain text.")
+@click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz, /readyz here.")
+@tls_option
+def dashboard(
+    coordinator: tuple[str, ...],
+    directory: str | None,
+    addr: str,
+    drills: bool,
+    workdir: str | None,
+    tokens: Path | None,
+    https_dir: Path | None,
+    hosts: tuple[str, ...],
+    insecure_listen: bool,
+    metrics_addr: str | None,
+) -> None:
+    """Serve a page that shows the three planes of a cluster live. It prints the address to open, with a token.
+
+    \b
+    Example:
+      nokv dashboard --coordinator 127.0.0.1:2379
+      nokv dashboard --dir c --drills
+    """
+    from nokv.dashboard.server import DashboardConfig
+    from nokv.local.logs import configure_logging
+
+    if coordinator and directory is not None:
+        raise UsageError("--coordinator and --dir exclude each other", hint="give one of them")
+    coordinators = coordinators_of(coordinator, directory)
+    if not coordinators:
+        raise UsageError("which cluster?", hint="--coordinator HOST:PORT, or --dir CLUSTER_DIRECTORY")
+    if not is_loopback(addr):
+        if drills:
+            raise UsageError("a dashboard with drills listens on loopback only", hint="reach it with ssh -L")
+        if https_dir is None and not insecure_listen:
+            hint = "--https-dir DIR, or listen on 127.0.0.1, or say --insecure-listen on a trusted network"
+            raise UsageError(f"refusing to listen on {addr} in plain text: others could read the tokens", hint=hint)
+    if metrics_addr is not None:
+        check_listen(metrics_addr, insecure_listen, "--metrics-addr")
+    cluster = None if directory is None else load_cluster(directory)
+    config = DashboardConfig(
+        address=addr,
+        tokens=new_tokens() if tokens is None else load_tokens(tokens),
+        coordinators=coordinators,
+        cluster=cluster,
+        drills=drills,
+        workdir=workdir or (seed_of(cluster) if cluster is not None else None),
+        tls=current_tls(),
+        https_dir=https_dir,
+        hosts=hosts,
+    )
+    configure_logging()
+    asyncio.run(_serve(config, tokens, metrics_addr))
+
+
+async def _serve(config: DashboardConfig, tokens: Path | None, metrics_addr: str | None) -> None:
+    from nokv.dashboard.server import DashboardServer
+
+    server = DashboardServer(config)
+
+    def ready() -> str:
+        if tokens is not None:  # these outlive the process, so they stay out of its log
+            note(f"open {server.url} and enter a token of {tokens}")
+        else:
+            for role, link in links(server.url, config.tokens, drills=config.drills).items():
+                click.echo(f"open as {role}: {link}")
+        return f"dashboard url={server.url}"
+
+    await run_daemon(server, ready, metrics_addr, refused=server.failed)

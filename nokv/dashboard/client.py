@@ -1,0 +1,183 @@
+"""Asks every process of a cluster for its status, four times a second, and writes the answers into `Heard`.
+
+Each process has a task and a connection of its own, so one that hangs delays no news of the others. The coordinators
+tell which meta-roots and stores there are. All calls only read. One event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from nokv.dashboard.heard import Heard, Process, Route
+from nokv.errors import NoKVError, Unavailable
+from nokv.literal import format_literal
+from nokv.metaroot.wire import FORMAT_VERSION
+from nokv.operator.client import MESSAGE_BYTES_MAX
+from nokv.operator.messages import message_values
+from nokv.pb import admin_pb2, admin_pb2_grpc, coordinator_pb2, coordinator_pb2_grpc, meta_pb2, root_pb2, root_pb2_grpc
+from nokv.rpc.client import error_from_rpc
+from nokv.rpc.http2.status import RpcError
+from nokv.rpc.tls import Tls
+from nokv.rpc.transport import Channels, Dialer
+
+__all__ = ["Watcher"]
+
+POLL_S = 0.25
+SILENT_S = 1.0
+"""A process that takes longer to answer is shown as silent."""
+PAGE = 500
+REST_FACTOR = 10
+"""A read of all regions is followed by a pause so many times as long, which bounds the load on the coordinator."""
+REST_S_MAX = 15.0
+KEY_CHARACTERS = 48
+logger = logging.getLogger("nokv.dashboard")
+
+
+class Watcher:
+    def __init__(self, heard: Heard, tls: Tls | None, now_ms: Callable[[], int]) -> None:
+        self._heard = heard
+        self._now_ms = now_ms
+        self._dial = Dialer(tls, message_bytes_max=MESSAGE_BYTES_MAX)
+        self._revision = 0
+
+    def expect(self, role: str, number: int, address: str, name: str = "") -> None:
+        """Watch this process too, or go on watching it at this address."""
+        known = Process(role, number, address, name or (f"{role}-{number}" if number else address))
+        self._heard.processes.setdefault((role, number or address), known).address = address
+
+    async def run(self) -> None:
+        """Until it is cancelled."""
+        tasks: dict[tuple[str, int | str], tuple[Process, asyncio.Task[None]]] = {}
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._repeat(self._read_view))
+            group.create_task(self._repeat(self._read_log))
+            while True:
+                for key in [key for key in tasks if tasks[key][0] is not self._heard.processes.get(key)]:
+                    tasks.pop(key)[1].cancel()
+                for key, process in self._heard.processes.items():
+                    if key not in tasks:
+                        tasks[key] = process, group.create_task(self._watch(process))
+                await asyncio.sleep(POLL_S)
+
+    # -- each process about itself ------------------------------------------------------------------------------------
+    async def _watch(self, process: Process) -> None:
+        ask = {"meta-root": self._ask_root, "coordinator": self._ask_coordinator, "store": self._ask_store}
+        channels = Channels(self._dial)
+        try:
+            while True:
+                try:
+                    process.answer = await ask[process.role](process, channels.get(process.address))
+                    process.answered_ms, process.error = self._now_ms(), ""
+                except RpcError as error:
+                    process.error = process.error or str(error_from_rpc(error))  # the page need not wait for the reason
+                    process.error = str(await channels.refusal(process.address, error) or error_from_rpc(error))
+                    await channels.close()  # a new channel dials at once, without backing off
+                except NoKVError as error:
+                    process.error = str(error)
+                await asyncio.sleep(POLL_S)
+        finally:
+            await channels.close()
+
+    async def _ask_root(self, process: Process, channel: Any) -> Any:
+        answer = await root_pb2_grpc.RootStub(channel).Status(root_pb2.RootStatusRequest(), timeout=SILENT_S)
+        if answer.node_id != process.id:
+            raise Unavailable(f"meta-root {answer.node_id} answers there")
+        for root in answer.roots:
+            if not root.address:
+                self._heard.processes.pop(("meta-root", root.node_id), None)
+        return answer
+
+    async def _ask_coordinator(self, process: Process, channel: Any) -> Any:
+        stub = coordinator_pb2_grpc.CoordinatorStub(channel)
+        answer = await stub.Status(coordinator_pb2.CoordinatorStatusRequest(), timeout=SILENT_S)
+        process.name = answer.coordinator_id
+        if process.answer is None or answer.view.served != process.answer.view.served:
+            process.view_ms = self._now_ms()
+        coordinators = self._heard.of("coordinator")
+        all_asked = all(one is process or one.state != "unknown" for one in coordinators)
+        if all_asked and answer.lease.address and answer.lease.holder not in {one.name for one in coordinators}:
+            self.expect("coordinator", 0, answer.lease.address, answer.lease.holder)
+        if process is self._source():
+            for root in answer.meta_roots:
+                self.expect("meta-root", root.node_id, root.address)
+        return answer
+
+    async def _ask_store(self, process: Process, channel: Any) -> Any:
+        request = admin_pb2.ExecutionStatusRequest(brief=True)
+        answer = await admin_pb2_grpc.AdminStub(channel).ExecutionStatus(request, timeout=SILENT_S)
+        if answer.store_id != process.id:
+            raise Unavailable(f"store {answer.store_id} answers there")
+        process.leads = frozenset(answer.leader_region_ids)
+        return answer
+
+    # -- the view and the log -----------------------------------------------------------------------------------------
+    async def _repeat(self, read: Callable[[Channels], Awaitable[None]]) -> None:
+        channels, loop = Channels(self._dial), asyncio.get_running_loop()
+        try:
+            while True:
+                began = loop.time()
+                try:
+                    await read(channels)
+                    rest_s = REST_FACTOR * (loop.time() - began) if len(self._heard.routes) > PAGE else 0.0
+                except (RpcError, NoKVError) as error:  # the page shows who is silent, and how old the view is
+                    logger.debug("%s", error)
+                    rest_s = 0.0
+                    await channels.close()
+                await asyncio.sleep(POLL_S + min(rest_s, REST_S_MAX))
+        finally:
+            await channels.close()
+
+    def _source(self) -> Process | None:
+        """The coordinator whose view is shown."""
+        return self._heard.lease_holder() or next(iter(self._heard.answering("coordinator")), None)
+
+    async def _read_view(self, channels: Channels) -> None:
+        heard, source = self._heard, self._source()
+        if source is None:
+            return
+        stub = coordinator_pb2_grpc.CoordinatorStub(channels.get(source.address))
+        listed = await stub.ListStores(coordinator_pb2.ListStoresRequest(), timeout=SILENT_S)
+        heard.store_views = {view.store.store_id: view for view in listed.stores}
+        for number, view in heard.store_views.items():
+            if view.liveness == "tombstone":
+                heard.processes.pop(("store", number), None)
+            else:
+                self.expect("store", number, view.store.address)
+        routes: dict[int, Route] = {}  # a region that changes between two pages may come twice
+        start = b""
+        while True:
+            request = coordinator_pb2.ScanRegionsRequest(start_key=start, limit=PAGE)
+            page = (await stub.ScanRegions(request, timeout=3 * SILENT_S)).routes
+            routes.update((route.region.region_id, _route(route)) for route in page)
+            if not page or page[-1].region.end_key <= start:
+                break
+            start = page[-1].region.end_key
+        if (found := list(routes.values())) != heard.routes:
+            heard.routes = found
+        heard.routes_ms = self._now_ms()
+
+    async def _read_log(self, channels: Channels) -> None:
+        leader = self._heard.root_leader()
+        if leader is None or leader.answer.last.revision <= self._revision:
+            return
+        first = max(self._revision + 1, leader.answer.last.revision - PAGE + 1, leader.answer.first_revision)
+        request = root_pb2.RootReadRequest(from_revision=first, limit=PAGE, format=FORMAT_VERSION)
+        answer = await root_pb2_grpc.RootStub(channels.get(leader.address)).Read(request, timeout=SILENT_S)
+        for event in answer.events:
+            self._heard.root_events.append(message_values(event))
+            self._revision = event.token.revision
+
+
+def _route(route: coordinator_pb2.Route) -> Route:
+    region = route.region
+    start, end = (
+        format_literal(key, limit=KEY_CHARACTERS) if key else "" for key in (region.start_key, region.end_key)
+    )
+    voters = tuple(peer.store_id for peer in region.peers if peer.role == meta_pb2.PEER_ROLE_VOTER)
+    learners = tuple(peer.store_id for peer in region.peers if peer.role == meta_pb2.PEER_ROLE_LEARNER)
+    return Route(
+        region.region_id, start, end, voters, learners, route.used_bytes, route.reads_per_s + route.writes_per_s
+    )

@@ -1,0 +1,64 @@
+"""The strip for a running migration: the mode of a directory that is promoted, and replicas that are being added."""
+
+from __future__ import annotations
+
+from nokv.dashboard.heard import Json, Route
+from nokv.errors import NoKVError
+from nokv.migrate.status import status
+
+__all__ = ["Migration"]
+
+LINGER_MS = 30_000
+"""What has ended stays on the page for so long."""
+REPLICAS_SHOWN_MAX = 6
+
+
+class Migration:
+    """`workdir` is a directory on this machine whose promotion is followed, or None."""
+
+    def __init__(self, workdir: str | None) -> None:
+        self._workdir = workdir
+        self._routes: list[Route] = []
+        self._copying: set[tuple[int, int]] = set()  # (region, store)
+        self._voting: dict[tuple[int, int], int] = {}  # (region, store) -> since when
+        self._running_ms = -LINGER_MS
+
+    def look(self, routes: list[Route], now_ms: int) -> Json | None:
+        """None if there is nothing to show."""
+        if routes is not self._routes:
+            self._follow(routes, now_ms)
+        self._voting = {key: since for key, since in self._voting.items() if now_ms - since < LINGER_MS}
+        promotion, waiting = self._promotion()
+        states = dict.fromkeys(waiting, "waiting") | dict.fromkeys(self._voting, "votes")
+        states |= dict.fromkeys(self._copying, "copying")
+        running = bool(self._copying or promotion.get("hint"))
+        if running:
+            self._running_ms = now_ms
+        if not states and now_ms - self._running_ms >= LINGER_MS:
+            return None
+        shown = sorted(sorted(states, key=lambda key: states[key] == "votes")[:REPLICAS_SHOWN_MAX])
+        replicas = [{"region": region, "store": store, "state": states[region, store]} for region, store in shown]
+        return {**promotion, "running": running, "replicas": replicas, "more": len(states) - len(shown)}
+
+    def _follow(self, routes: list[Route], now_ms: int) -> None:
+        before = {route.id: route.voters for route in self._routes}
+        for route in routes:
+            known = before.get(route.id, route.voters)
+            self._voting.update(((route.id, store), now_ms) for store in route.voters if store not in known)
+        self._copying = {(route.id, store) for route in routes for store in route.learners}
+        self._routes = routes
+
+    def _promotion(self) -> tuple[Json, list[tuple[int, int]]]:
+        """What the directory says, and the replicas that its `nokv migrate expand` has not finished."""
+        if self._workdir is None:
+            return {}, []
+        try:
+            found = status(self._workdir)
+        except (NoKVError, OSError) as error:
+            return {"hint": str(error)}, []
+        rollout = found.rollout
+        if rollout is None or not rollout["pending"]:
+            return {"mode": found.mode, "hint": "" if found.mode == "cluster" else found.resume_hint}, []
+        stores = [int(target.partition(":")[0]) for target in rollout["targets"][rollout["completed"] :]]
+        hint = f"if it was interrupted, run it again: {rollout['command']}"
+        return {"mode": found.mode, "hint": hint}, [(rollout["region_id"], store) for store in stores]

@@ -1,0 +1,197 @@
+"""The HTTP routes of the dashboard, and the checks in front of all of them.
+
+The page's own files are public, because they say nothing about a cluster. Everything else needs a token in the header
+`Authorization`. There is no cookie and no CORS, so a browser sends the token for no other site. The Host header must
+name this server, which defeats DNS rebinding. GET changes nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from functools import partial
+from importlib.resources import files
+from typing import Annotated
+
+import msgspec
+from starlette.applications import Starlette
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response, StreamingResponse
+from starlette.routing import Route
+
+from nokv.dashboard.board import Board, Cursor
+from nokv.dashboard.drills import DrillRunner
+from nokv.dashboard.tokens import Token, find_token
+from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
+from nokv.local.drills import HOLD_S, Drill
+from nokv.rpc.roles import Role, Rule
+
+__all__ = ["ROUTES", "DashboardService"]
+
+ROUTES: dict[tuple[str, str], tuple[str, Rule]] = {
+    ("GET", "/api/state"): ("state", Rule(Role.READER)),
+    ("GET", "/api/stream"): ("stream", Rule(Role.READER)),
+    ("GET", "/api/moment"): ("moment", Rule(Role.READER)),
+    ("POST", "/api/drill/plan"): ("plan_drill", Rule(Role.ADMIN)),
+    ("POST", "/api/drill/start"): ("start_drill", Rule(Role.ADMIN, logged=True)),
+    ("POST", "/api/drill/end"): ("end_drill", Rule(Role.ADMIN, logged=True)),
+}
+"""Every route but the page's files: the method that serves it, and who may call it."""
+HEADERS = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+    "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+    "require-trusted-types-for 'script'",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "same-origin",
+    "Cache-Control": "no-store",
+}
+MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+STATUS_CODES = ((NotFound, 404), (UsageError, 400), (Unavailable, 503), (NoKVError, 409))
+BODY_BYTES_MAX = 1024
+audit = logging.getLogger("nokv.audit")
+
+_Word = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9-]{1,64}\Z")]
+
+
+class _DrillRequest(msgspec.Struct, forbid_unknown_fields=True):
+    fault: _Word
+    process: _Word
+    hold_s: float = HOLD_S
+
+
+class DashboardService:
+    """`hosts` are the names under which browsers may reach it. Without `drills`, drills are off."""
+
+    def __init__(self, board: Board, tokens: list[Token], hosts: Collection[str], drills: DrillRunner | None) -> None:
+        self._board = board
+        self._tokens = tokens
+        self._hosts = {host.lower() for host in hosts}
+        self._drills = drills
+        self._updated = asyncio.Event()
+        self._closed = False
+
+    def app(self) -> Starlette:
+        handlers = {key: partial(self._call, name, rule) for key, (name, rule) in ROUTES.items()}
+        for file in (files("nokv.dashboard") / "static").iterdir():
+            if media_type := MEDIA_TYPES.get(file.name.rpartition(".")[2]):
+                path = "/" + file.name.removesuffix("index.html")
+                handlers["GET", path] = partial(_file, file.read_bytes(), media_type)
+        routes = [Route(path, partial(self._guard, one), methods=[method]) for (method, path), one in handlers.items()]
+        app = Starlette(routes=routes)
+        app.router.redirect_slashes = False
+        return app
+
+    def publish(self) -> None:
+        """The board has news: every stream that waits sends a frame."""
+        self._updated.set()
+        self._updated.clear()
+
+    def close(self) -> None:
+        """End all streams."""
+        self._closed = True
+        self._updated.set()
+
+    # -- who may ask --------------------------------------------------------------------------------------------------
+    async def _guard(self, handler: Callable[[Request], Awaitable[Response]], request: Request) -> Response:
+        host, origin = request.headers.get("host", "").lower(), request.headers.get("origin")
+        name, _, port = host.rpartition(":")
+        if (name if port.isdigit() else host).strip("[]") not in self._hosts:
+            response = _refusal(400, "the dashboard does not answer to this host name", "see --allow-host")
+        elif origin not in (None, f"http://{host}", f"https://{host}"):
+            response = _refusal(403, "the dashboard does not answer other sites")
+        else:
+            response = await handler(request)
+        response.headers.update(HEADERS)
+        return response
+
+    async def _call(self, name: str, rule: Rule, request: Request) -> Response:
+        scheme, _, secret = request.headers.get("authorization", "").partition(" ")
+        token = find_token(self._tokens, secret) if scheme.lower() == "bearer" else None
+        if token is None:
+            response = _refusal(401, "this needs a valid token", "open the address that `nokv dashboard` printed")
+            response.headers["WWW-Authenticate"] = "Bearer"
+            return response
+        request.state.act, outcome = name.replace("_", " "), "done"
+        if not token.role.includes(rule.role):
+            outcome = f"this needs the role {rule.role}"
+            response = _refusal(403, outcome)
+        else:
+            try:
+                response = await getattr(self, name)(request, token)
+            except NoKVError as error:
+                outcome = str(error)
+                code = next(code for kind, code in STATUS_CODES if isinstance(error, kind))
+                response = _refusal(code, outcome, error.hint)
+        if rule.logged:
+            peer = request.client.host if request.client else "an unknown address"
+            audit.info("%s, asked by %s (%s) at %s: %s", request.state.act, token.name, token.role, peer, outcome)
+        return response
+
+    # -- the routes ---------------------------------------------------------------------------------------------------
+    async def state(self, _request: Request, _token: Token) -> Response:
+        return _json(self._board.frame(Cursor()))
+
+    async def stream(self, _request: Request, token: Token) -> Response:
+        """JSON lines: first who the caller is, then a frame after each update of the board."""
+        allowed = token.role.includes(Role.ADMIN)
+        drills = "off" if self._drills is None else "allowed" if allowed else "forbidden"
+
+        async def lines() -> AsyncIterator[bytes]:
+            yield msgspec.json.encode({"session": {"name": token.name, "role": token.role, "drills": drills}}) + b"\n"
+            cursor = Cursor()
+            while not self._closed:
+                yield msgspec.json.encode(self._board.frame(cursor)) + b"\n"
+                await self._updated.wait()
+
+        return StreamingResponse(lines(), media_type="application/x-ndjson", headers={"X-Accel-Buffering": "no"})
+
+    async def moment(self, request: Request, _token: Token) -> Response:
+        number = request.query_params.get("event", "")
+        if not number.isdecimal() or len(number) > 18:
+            raise UsageError("`event` must be the id of an event")
+        return _json(self._board.moment(int(number)))
+
+    async def plan_drill(self, request: Request, token: Token) -> Response:
+        return _json((await self._plan(request, token)).report())
+
+    async def start_drill(self, request: Request, token: Token) -> Response:
+        drill = await self._plan(request, token)
+        self._runner().start(drill)
+        return _json(drill.report())
+
+    async def end_drill(self, _request: Request, _token: Token) -> Response:
+        self._runner().end()
+        return _json({})
+
+    async def _plan(self, request: Request, token: Token) -> Drill:
+        runner, body = self._runner(), b""
+        try:
+            async for piece in request.stream():
+                body += piece
+                if len(body) > BODY_BYTES_MAX:
+                    raise UsageError(f"a request has at most {BODY_BYTES_MAX:,} bytes")
+            wish = msgspec.json.decode(body, type=_DrillRequest)
+        except (msgspec.DecodeError, UnicodeDecodeError, ClientDisconnect):
+            raise UsageError("this is no drill", hint='{"fault": "kill", "process": "store-1", "hold_s": 8}') from None
+        request.state.act += f" {wish.fault} {wish.process}"
+        return await runner.plan(wish.fault, wish.process, wish.hold_s, token.name)
+
+    def _runner(self) -> DrillRunner:
+        if self._drills is None or self._closed:
+            raise PreconditionFailed("drills are off", hint="nokv dashboard --dir DIR --drills")
+        return self._drills
+
+
+async def _file(content: bytes, media_type: str, _request: Request) -> Response:
+    return Response(content, media_type=media_type)
+
+
+def _json(value: object, status_code: int = 200) -> Response:
+    return Response(msgspec.json.encode(value), status_code, media_type="application/json")
+
+
+def _refusal(status_code: int, error: str, hint: str = "") -> Response:
+    return _json({"error": error, "hint": hint}, status_code)

@@ -1,0 +1,131 @@
+// All regions as tiles on one canvas, in the order of their keys, and a table with one page of them.
+// The document has the same size for ten regions and for ten thousand.
+
+import { h } from "./dom.js";
+import { bytes, duration, short, storeColour, whole } from "./format.js";
+import { change } from "./state.js";
+
+const PAGE = 6;
+const MAP_HEIGHT_MAX = 220;
+const HEALTH = { lost: "no majority", leaderless: "no leader", weak: "replica missing", well: "healthy" };
+const RANKS = { lost: 0, leaderless: 1, weak: 2, well: 3 };
+const ORDERS = {
+  "worst first": (a, b) => RANKS[a.health] - RANKS[b.health],
+  "by key": () => 0,
+  "busiest first": (a, b) => b.load - a.load,
+  "largest first": (a, b) => b.bytes - a.bytes,
+};
+const view = { search: "", order: "worst first", page: 0, chosen: null };
+
+/** `work`, done again only when one of its arguments is another. */
+function remembered(work) {
+  let before = null;
+  let result;
+  return (...now) => {
+    if (!before || now.some((value, index) => value !== before[index])) [before, result] = [now, work(...now)];
+    return result;
+  };
+}
+
+const listed = remembered((regions, search, order) => regions
+  .filter(({ id, start, end, leader }) => start.includes(search) || end.includes(search) || [`${id}`, `store-${leader}`].includes(search))
+  .sort(ORDERS[order]));
+
+export function regionPanel({ picture, regions }) {
+  const rows = listed(regions, view.search, view.order);
+  const last = Math.max(0, Math.ceil(rows.length / PAGE) - 1);
+  const page = Math.min(view.page, last);
+  const { routes_ms: routesMs } = picture.execution;
+  const turn = (label, to) => h("button", { key: label, disabled: to < 0 || to > last, onclick: () => change(view, { page: to }) }, label);
+  return h("section.panel", { id: "regions", "aria-label": "Regions" },
+    h("div.row.head", {},
+      h("h2", {}, "Regions", h("small", {}, "in key order, coloured by leader")),
+      regions.length > 0 && h("div.row", {},
+        h("input", { id: "search", type: "search", placeholder: "Key, id or leader", "aria-label": "Find regions", value: view.search,
+          oninput: (event) => change(view, { search: event.target.value.trim(), page: 0 }) }),
+        h("select", { "aria-label": "Order of regions", onchange: (event) => change(view, { order: event.target.value, page: 0 }) },
+          Object.keys(ORDERS).map((name) => h("option", { selected: name === view.order }, name))))),
+    regions.length === 0 ? h("p.empty", {}, routesMs
+      ? "No region yet. Promote a directory with nokv migrate init, and serve it."
+      : "The regions are not known until a coordinator answers.") : [
+      h("canvas", { id: "map", role: "img", "aria-label": "A map of all regions. The table has the same facts.",
+        onclick: (event) => choose(regions, event), onmousemove: (event) => describe(regions, event) }),
+      rows.length ? table(picture.execution, rows.slice(page * PAGE, (page + 1) * PAGE)) : h("p.empty", {}, "No region matches."),
+      h("div.row.pages", {},
+        h("p.small", {}, `Size and load are a view from heartbeats, read ${duration(picture.now_ms - routesMs)} ago.`),
+        last > 0 && h("div.row", {}, h("span.small", {}, `Page ${whole(page + 1)} of ${whole(last + 1)}`), turn("Previous", page - 1), turn("Next", page + 1))),
+    ]);
+}
+
+function table(execution, rows) {
+  const titles = ["Region", "Keys", "Replicas", "State", "Lag", "Size", "Ops/s"];
+  const lag = (region) => Math.max(0, ...execution.lags.filter(([id]) => id === region.id).map(([, , entries]) => entries));
+  return h("div.scroll", { tabindex: 0, role: "group", "aria-label": "Table of regions" }, h("table", {},
+    h("thead", {}, h("tr", {}, titles.map((title) => h("th", { scope: "col" }, title)))),
+    h("tbody", {}, rows.map((region) => h("tr", { key: region.id, class: region.id === view.chosen && "chosen" },
+      h("th", { scope: "row" }, region.id),
+      h("td.keys", { title: range(region) }, h("bdi", {}, region.start || "−∞"), h("span.muted", {}, " … "), h("bdi", {}, region.end || "+∞")),
+      h("td", {}, [...region.voters, ...region.learners].sort((a, b) => a - b).map((store) => replica(execution, region, store))),
+      h("td", { class: region.health }, HEALTH[region.health]),
+      [whole(region.leader ? lag(region) : null), bytes(region.bytes), short(region.load)].map((text) => h("td", {}, text)))))));
+}
+
+function replica({ members }, region, store) {
+  const up = members.some((member) => member.id === store && member.state === "up");
+  const kind = !up ? "silent" : store === region.leader ? "leader" : region.learners.includes(store) ? "learner" : "follower";
+  const label = `store-${store}: ${kind}`;
+  return h("span.replica", { class: kind, role: "img", title: label, "aria-label": label, "--colour": `var(${storeColour(store)})` }, store);
+}
+
+const range = (region) => `${region.start || "−∞"} … ${region.end || "+∞"}`;
+
+/** The largest tiles with which all regions fit. */
+function layout(count, width) {
+  const side = Math.max(2, Math.min(36, Math.floor(Math.sqrt((width * MAP_HEIGHT_MAX) / count))));
+  const columns = Math.max(1, Math.min(count, Math.floor(width / side)));
+  return { columns, across: side < 12 ? side : width / columns, down: side, gap: side > 12 ? 3 : side > 2 ? 1 : 0 };
+}
+
+function regionAt(regions, { target, offsetX, offsetY }) {
+  const { columns, across, down } = layout(regions.length, target.clientWidth);
+  return regions[Math.floor(offsetY / down) * columns + Math.min(columns - 1, Math.floor(offsetX / across))];
+}
+
+function describe(regions, event) {
+  const region = regionAt(regions, event);
+  event.target.title = region ? `Region ${region.id}: ${range(region)}, ${HEALTH[region.health]}` : "";
+}
+
+function choose(regions, event) {
+  const region = regionAt(regions, event);
+  if (!region) return;
+  document.getElementById("search").value = "";
+  change(view, { search: "", chosen: region.id, page: Math.floor(listed(regions, "", view.order).indexOf(region) / PAGE) });
+}
+
+const paint = remembered((canvas, regions, width, scale) => {
+  const { columns, across, down, gap } = layout(regions.length, width);
+  canvas.width = width * scale;
+  canvas.height = Math.ceil(regions.length / columns) * down * scale;
+  const style = getComputedStyle(canvas);
+  const colours = {};
+  const colour = (name) => (colours[name] ??= style.getPropertyValue(name));
+  const pen = canvas.getContext("2d");
+  pen.scale(scale, scale);
+  Object.assign(pen, { font: `600 12px ${style.fontFamily}`, textAlign: "center", textBaseline: "middle" });
+  regions.forEach((region, index) => {
+    const tile = [(index % columns) * across, Math.floor(index / columns) * down, across - gap, down - gap];
+    pen.fillStyle = colour(region.leader ? storeColour(region.leader) : "--bad");
+    if (down < 30) return pen.fillRect(...tile);
+    pen.beginPath();
+    pen.roundRect(...tile, 5);
+    pen.fill();
+    pen.fillStyle = colour("--panel");
+    pen.fillText(region.leader ? region.id : `${region.id} !`, tile[0] + tile[2] / 2, tile[1] + tile[3] / 2 + 1, tile[2] - 4);
+  });
+});
+
+export function drawMap(regions) {
+  const canvas = document.getElementById("map");
+  if (canvas) paint(canvas, regions, canvas.clientWidth, devicePixelRatio, document.documentElement.dataset.theme);
+}

@@ -1,0 +1,119 @@
+// What the page knows, and the stream that keeps it current.
+
+const EVENTS_MAX = 10000;
+const SAMPLES_MAX = 3600;
+const RETRY_MS = 1000;
+const SILENT_MS = 15000; // a stream without a frame for so long is opened anew
+const NOTHING = { picture: null, regions: [], events: [], samples: [] };
+
+export const state = {
+  link: "loading", // loading, open, lost, locked (no token), refused (a wrong token)
+  session: null,
+  live: NOTHING,
+  paused: null, // what is shown instead of `live`
+  event: null, // the id of the event whose moment is shown
+  firstMoment: null,
+  frameAt: performance.now(),
+  notice: "",
+  onChange: () => {},
+};
+
+/** Changes `target`, and has the page drawn again. */
+export function change(target, values) {
+  Object.assign(target, values);
+  state.onChange();
+}
+
+/** The token stays in this tab. It is no cookie, because other ports of the same host would get that too. */
+export function useToken(token) {
+  sessionStorage.setItem("token", encodeURIComponent(token.trim()));
+  connect();
+}
+
+function request(path, options) {
+  return fetch(`api/${path}`, { ...options, headers: { Authorization: `Bearer ${sessionStorage.getItem("token")}` } });
+}
+
+export async function call(path, body) {
+  const response = await request(path, body && { method: "POST", body: JSON.stringify(body) });
+  const answer = await response.json();
+  if (!response.ok) throw new Error([answer.error, answer.hint].filter(Boolean).join("; "));
+  return answer;
+}
+
+let connection = null;
+
+export async function connect() {
+  connection?.abort();
+  if (!sessionStorage.getItem("token")) return change(state, { link: "locked" });
+  const mine = (connection = new AbortController());
+  let watchdog = setTimeout(() => mine.abort(), SILENT_MS);
+  try {
+    const response = await request("stream", { signal: mine.signal });
+    if (response.status === 401) return change(state, { link: "refused", live: NOTHING, paused: null });
+    let known = NOTHING;
+    for await (const frame of response.ok ? frames(response.body) : []) {
+      clearTimeout(watchdog);
+      watchdog = setTimeout(() => mine.abort(), SILENT_MS);
+      if (frame.session) change(state, { session: frame.session, paused: null, event: null });
+      if (!frame.picture) continue;
+      known = merge(known, frame);
+      change(state, { link: "open", live: known, firstMoment: frame.first_moment, frameAt: performance.now() });
+    }
+  } catch (error) {
+    console.info("The stream has ended:", error);
+  } finally {
+    clearTimeout(watchdog);
+  }
+  if (connection !== mine) return;
+  change(state, { link: "lost" });
+  setTimeout(() => connection === mine && connect(), RETRY_MS);
+}
+
+async function* frames(body) {
+  const reader = body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (let piece = await reader.read(); !piece.done; piece = await reader.read()) {
+    const lines = (rest + piece.value).split("\n");
+    rest = lines.pop();
+    yield* lines.map((line) => JSON.parse(line));
+  }
+}
+
+/** A list without news stays the same object, so that drawing can skip it. */
+function merge(known, frame) {
+  const append = (list, news, max) => (news.length ? list.concat(news).slice(-max) : list);
+  return {
+    picture: frame.picture,
+    regions: mergeRegions(known.regions, frame.regions),
+    events: append(known.events, frame.events, EVENTS_MAX),
+    samples: append(known.samples, frame.samples, SAMPLES_MAX),
+  };
+}
+
+function mergeRegions(known, { rows, order }) {
+  if (!rows?.length && !order) return known;
+  const byId = new Map(known.map((region) => [region.id, region]));
+  for (const [[id, start, end, voters, learners, bytes, load], leader, health] of rows) {
+    byId.set(id, { id, start, end, voters, learners, bytes, load, leader, health });
+  }
+  return order ? order.map((id) => byId.get(id)) : [...byId.values()];
+}
+
+export function togglePause() {
+  change(state, { paused: state.paused || !state.live.picture ? null : state.live, event: null, notice: "" });
+}
+
+export const hasMoment = (event) => state.firstMoment !== null && event.id >= state.firstMoment;
+
+/** Pauses, and shows the cluster as it was at this event. */
+export async function goBackTo(event) {
+  change(state, { paused: state.paused ?? state.live, event: event.id, notice: "" });
+  try {
+    const { picture, regions } = await call(`moment?event=${event.id}`);
+    if (state.event !== event.id) return;
+    change(state, { paused: { ...state.paused, picture, regions: mergeRegions([], regions) } });
+  } catch (error) {
+    change(state, { notice: error.message });
+  }
+}

@@ -1,0 +1,80 @@
+"""Who may use the dashboard. A token has a name, which logs show, and a role.
+
+A file of tokens has one `NAME ROLE TOKEN` a line, and only its owner may read it.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import re
+import secrets
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from nokv.errors import UsageError
+from nokv.rpc.roles import Role, parse_role
+
+__all__ = ["Token", "find_token", "links", "load_tokens", "new_tokens", "parse_tokens"]
+
+FILE_BYTES_MAX = 64 << 10
+_NAME = re.compile(r"[\w.@-]{1,64}")
+_SECRET = re.compile(r"[A-Za-z0-9_-]{20,200}")
+
+
+@dataclass(frozen=True, slots=True)
+class Token:
+    name: str
+    role: Role
+    secret: str = field(repr=False)
+
+
+def new_tokens() -> list[Token]:
+    return [
+        Token(name, role, secrets.token_urlsafe(24))
+        for name, role in (("viewer", Role.READER), ("operator", Role.ADMIN))
+    ]
+
+
+def find_token(tokens: Iterable[Token], secret: str) -> Token | None:
+    given = secret.encode()
+    return next((token for token in tokens if hmac.compare_digest(token.secret.encode(), given)), None)
+
+
+def links(url: str, tokens: Iterable[Token], *, drills: bool) -> dict[str, str]:
+    """An address for each role that matters. Browsers send no server what follows the `#`."""
+    found = {str(token.role): f"{url}/#token={token.secret}" for token in tokens}
+    return found if drills or Role.READER not in found else {str(Role.READER): found[Role.READER]}
+
+
+def load_tokens(path: Path) -> list[Token]:
+    """A file that is not there is made, with a reader and an admin."""
+    if not path.exists():
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as new:
+            new.write("# NAME ROLE TOKEN\n" + "".join(f"{one.name} {one.role} {one.secret}\n" for one in new_tokens()))
+    with open(path, "rb") as file:
+        if os.fstat(file.fileno()).st_mode & 0o077:
+            raise UsageError(f"other users have access to the tokens in {path}", hint=f"chmod 600 {path}")
+        return parse_tokens(file.read(FILE_BYTES_MAX + 1), str(path))
+
+
+def parse_tokens(data: bytes, path: str) -> list[Token]:
+    """UsageError names the line, and never repeats what stands in it."""
+    if len(data) > FILE_BYTES_MAX:
+        raise UsageError(f"{path}: a file of tokens has at most {FILE_BYTES_MAX:,} bytes")
+    found: dict[str, Token] = {}
+    for number, line in enumerate(data.decode("utf-8-sig", "replace").splitlines(), 1):
+        match line.partition("#")[0].split():
+            case []:
+                continue
+            case [name, role, secret] if _NAME.fullmatch(name) and role in list(Role) and _SECRET.fullmatch(secret):
+                if secret in found:
+                    raise UsageError(f"{path}:{number}: {found[secret].name} has the same token")
+                found[secret] = Token(name, parse_role(role), secret)
+            case _:
+                hint = f"a role is one of {', '.join(Role)}; a token has 20 to 200 letters, digits, - and _"
+                raise UsageError(f"{path}:{number}: this is not NAME ROLE TOKEN", hint=hint)
+    if not found:
+        raise UsageError(f"{path} has no token", hint="delete the file, and it is made with new ones")
+    return list(found.values())

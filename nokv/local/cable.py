@@ -1,0 +1,95 @@
+"""The network cable of one server process, which a drill can pull without being root.
+
+While the cable is out, the process runs on and its timers fire. What it sends is dropped, what arrives is dropped, and
+new connections get no answer in either direction. Nobody is told: both sides find out by their time-outs. When the
+cable is back, the old connections break, as they do after a long partition. The metrics port is not affected, because
+it has threads of its own.
+
+Only processes of a local cluster have a cable. It adds nothing to the path of a message while it is in. One event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import weakref
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+__all__ = ["PLUG", "PULL", "Cable"]
+
+PULL, PLUG = signal.SIGUSR1, signal.SIGUSR2
+OUT_S_MAX = 180.0
+"""The cable goes back in by itself, because whoever pulled it may have been killed."""
+logger = logging.getLogger("nokv.server")
+
+
+class Cable:
+    """Covers the connections that `loop` dials or is handed from now on."""
+
+    def __init__(self, loop: asyncio.BaseEventLoop) -> None:
+        self._loop = loop
+        self._transports: weakref.WeakSet[asyncio.Transport] = weakref.WeakSet()
+        self._plugged = asyncio.Event()
+        self._plugged.set()
+        self._timer: asyncio.TimerHandle | None = None
+        for name in ("create_connection", "connect_accepted_socket"):
+            setattr(loop, name, partial(self._connect, getattr(loop, name)))
+
+    @property
+    def out(self) -> bool:
+        return not self._plugged.is_set()
+
+    def obey_signals(self) -> None:
+        self._loop.add_signal_handler(PULL, self.pull)
+        self._loop.add_signal_handler(PLUG, self.plug)
+
+    def pull(self) -> None:
+        if self.out:
+            return
+        logger.warning("a drill cuts this process off from the network")
+        self._plugged.clear()
+        self._timer = self._loop.call_later(OUT_S_MAX, self.plug)
+        for transport in self._transports:
+            _cut(transport)
+
+    def plug(self) -> None:
+        if self._timer is None:
+            return
+        logger.warning("the network is back")
+        self._timer.cancel()
+        self._timer = None
+        for transport in list(self._transports):
+            if not transport.is_closing():
+                transport.abort()
+        self._plugged.set()
+
+    async def _connect(self, connect: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> Any:
+        await self._plugged.wait()
+        transport, protocol = await connect(*arguments, **options)
+        self._transports.add(transport)
+        if self.out:
+            _cut(transport)
+        return transport, protocol
+
+
+def _cut(transport: asyncio.Transport) -> None:
+    if not transport.is_closing():
+        transport.set_protocol(_Deaf(transport.get_protocol()))
+        for name in ("write", "writelines"):
+            setattr(transport, name, lambda _data: None)
+
+
+class _Deaf(asyncio.Protocol):
+    """Drops what arrives. The owner of the connection hears only of its end."""
+
+    def __init__(self, owner: asyncio.BaseProtocol) -> None:
+        self._owner = owner
+
+    def eof_received(self) -> bool:
+        return True
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._owner.connection_lost(error)

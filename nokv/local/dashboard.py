@@ -1,0 +1,34 @@
+"""The dashboard as one more process of a local cluster. `nokv cluster down` stops it with the others."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from nokv.local.cluster import DASHBOARD, LocalCluster, ProcessRecord, free_ports
+
+__all__ = ["seed_of", "start_dashboard", "tokens_file"]
+
+
+def tokens_file(cluster: LocalCluster) -> Path:
+    return cluster.directory / "dashboard.tokens"
+
+
+def seed_of(cluster: LocalCluster) -> str | None:
+    """The promoted directory that the cluster grew from, if it was given one."""
+    seeds = (Path(record.workdir) for record in cluster.role("store") if record.id == 1)
+    return next((str(seed) for seed in seeds if seed.is_dir() and seed.parent != cluster.directory), None)
+
+
+def start_dashboard(cluster: LocalCluster, *, drills: bool) -> ProcessRecord:
+    """Returns when it serves. One that runs with other options is started again, on the same port."""
+    if not cluster.role(DASHBOARD):
+        address, metrics = (f"127.0.0.1:{port}" for port in free_ports(2))
+        log = str(cluster.directory / f"{DASHBOARD}.log")
+        cluster.records.append(ProcessRecord(DASHBOARD, DASHBOARD, 1, address, metrics, str(cluster.directory), log))
+    record = cluster.get(DASHBOARD)
+    arguments = ["dashboard", "--dir", str(cluster.directory), "--tokens", str(tokens_file(cluster))]
+    arguments += ["--addr", record.address, "--metrics-addr", record.metrics_address, *["--drills"] * drills]
+    if arguments != record.arguments:
+        record.arguments = arguments
+        cluster.stop(DASHBOARD)
+    return record if record.state == "running" else cluster.start(DASHBOARD)

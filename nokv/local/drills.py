@@ -1,0 +1,122 @@
+"""A drill on a local cluster: say what should happen, do a fault to one process, see what does happen, and undo it.
+
+    drill = Drill("c", "kill", "store-1")   # changes nothing; drill.report() lists what should happen
+    drill.run()                             # True if it all did; drill.report() says how long each step took
+
+One thread runs a drill. Any thread may call `report` and `end`.
+"""
+
+from __future__ import annotations
+
+import datetime
+import getpass
+import json
+import os
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from nokv.errors import NoKVError, UsageError
+from nokv.local.cluster import LocalCluster
+from nokv.local.expectations import Expectation, Witness
+from nokv.local.faults import check_fault, inflict
+
+__all__ = ["HOLD_S", "HOLD_S_MAX", "Drill", "Step"]
+
+LOG = "drills.log"
+HOLD_S, HOLD_S_MAX = 8.0, 120.0
+STEP_S_MAX = 30.0
+POLL_S = 0.05
+
+
+@dataclass(slots=True)
+class Step:
+    expected: str
+    state: str = "waiting"  # waiting, seen, missed, skipped
+    seen: str = ""
+    after_s: float | None = None
+    """Since the fault began. For the last step: since it was undone."""
+
+
+class Drill:
+    """The fault lasts until all that should happen was seen, and at least `hold_s`. `who` goes into DIR/drills.log."""
+
+    def __init__(self, directory: str | Path, fault: str, name: str, *, hold_s: float = HOLD_S, who: str = "") -> None:
+        if not 0 <= hold_s <= HOLD_S_MAX:
+            raise UsageError(f"a fault lasts from 0 to {HOLD_S_MAX:g} s, not {hold_s:g}")
+        self._cluster = LocalCluster.load(directory)
+        witness = Witness(self._cluster, check_fault(self._cluster, fault, name))
+        self.fault, self.name, self.who = fault, name, who or _user()
+        self.state = "planned"  # planned, running, recovering; then passed, failed or stopped
+        self.error = ""
+        self._hold_s = hold_s
+        self._steps = [(one, Step(one.text)) for one in (*witness.during(), witness.after())]
+        self._ending = threading.Event()
+
+    def report(self) -> dict[str, Any]:
+        about = {"fault": self.fault, "process": self.name, "who": self.who, "state": self.state, "error": self.error}
+        return {**about, "steps": [asdict(step) for _, step in self._steps]}
+
+    def end(self) -> None:
+        """Undo the fault now. What was not seen until then is skipped."""
+        self._ending.set()
+
+    def run(self, told: Callable[[Step], None] = lambda _step: None) -> bool:
+        """`told` hears of each step when it is decided. The fault is undone also after an error or an interrupt."""
+        try:
+            with self._cluster.exclusive("drill.lock", "another drill runs on"):
+                self.state = "running"
+                self._log()  # a drill that cannot be logged does not happen
+                with inflict(self._cluster.directory, self.fault, self.name):
+                    began = time.monotonic()
+                    for expectation, step in self._steps[:-1]:
+                        told(_await(expectation, step, began, self._ending))
+                    self._ending.wait(began + self._hold_s - time.monotonic())
+                self.state = "recovering"
+                self._ending.clear()
+                told(_await(*self._steps[-1], time.monotonic(), self._ending))
+        except (NoKVError, OSError) as error:
+            self.error = str(error)
+            raise
+        finally:
+            self._conclude()
+        return self.state == "passed"
+
+    def _conclude(self) -> None:
+        for _, step in self._steps:
+            if step.state == "waiting":
+                step.state = "skipped"
+        states = {step.state for _, step in self._steps}
+        self.state = "failed" if self.error or "missed" in states else "stopped" if "skipped" in states else "passed"
+        self._log()
+
+    def _log(self) -> None:
+        now = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
+        with open(self._cluster.directory / LOG, "a", encoding="utf-8") as log:
+            log.write(json.dumps({"time": now, **self.report()}) + "\n")
+
+
+def _await(expectation: Expectation, step: Step, began: float, ending: threading.Event) -> Step:
+    deadline = time.monotonic() + STEP_S_MAX
+    while not ending.is_set():
+        try:
+            step.seen, state = expectation.check(), "seen"
+        except NoKVError as error:
+            if time.monotonic() < deadline:
+                ending.wait(POLL_S)
+                continue
+            step.seen, state = str(error), "missed"
+        step.after_s, step.state = round(time.monotonic() - began, 2), state
+        return step
+    step.state = "skipped"
+    return step
+
+
+def _user() -> str:
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # a container may run under a number that has no name
+        return f"user {os.getuid()}"

@@ -1,0 +1,169 @@
+"""What should happen when one process of a local cluster fails, and the questions that show whether it did.
+
+The questions go to the other processes, and through a real client. They only read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import nokv
+from nokv.errors import NoKVError, Unavailable
+from nokv.local.cluster import LocalCluster, ProcessRecord
+from nokv.local.readiness import probe
+from nokv.operator.client import AdminClient, CoordinatorAdmin, RootAdmin
+from nokv.operator.facts import Facts, gather
+from nokv.operator.health import judge
+from nokv.region import PeerRole, Region
+from nokv.rpc.tls import load_tls
+
+__all__ = ["Expectation", "Witness"]
+
+ASK_S = 1.0
+REFUSED_S = 3.0
+"""What fails for so long counts as stopped."""
+
+
+@dataclass(frozen=True, slots=True)
+class Expectation:
+    """`check()` says what it saw once `text` is true. Until then it raises a NoKVError that says what is missing."""
+
+    text: str
+    check: Callable[[], str]
+
+
+class Witness:
+    """Looks at the cluster when it is made, which is before the fault."""
+
+    def __init__(self, cluster: LocalCluster, victim: ProcessRecord) -> None:
+        self._cluster = cluster
+        self._victim = victim
+        self._tls = load_tls(cluster.client_tls_dir)
+        self._before = self._facts()
+        answering = {
+            one.address
+            for plane in (self._before.meta_roots, self._before.coordinators, self._before.stores.values())
+            for one in plane
+            if not one.error
+        }
+        self._others = [r for r in cluster.role(victim.role) if r.name != victim.name and r.address in answering]
+
+    def during(self) -> list[Expectation]:
+        """While the process is away."""
+        return {"meta-root": self._of_root, "coordinator": self._of_coordinator, "store": self._of_store}[
+            self._victim.role
+        ]()
+
+    def after(self) -> Expectation:
+        return Expectation(f"{self._victim.name} comes back and takes part again", self._recovered)
+
+    # -- what should happen -------------------------------------------------------------------------------------------
+    def _of_root(self) -> list[Expectation]:
+        roots = self._before.meta_roots
+        if 2 * len(self._others) <= len(roots):
+            return [Expectation("Without a majority of the meta-roots, timestamps stop", _fails(self._timestamp))]
+        leads = any(root.leads and root.node_id == self._victim.id for root in roots)
+        text = "The other meta-roots elect a leader" if leads else "The leader of the meta-roots keeps its majority"
+        return [Expectation(text, self._root_leader), Expectation("Clients get timestamps", self._timestamp)]
+
+    def _of_coordinator(self) -> list[Expectation]:
+        if not self._others:
+            return [Expectation("Without another coordinator, timestamps stop", _fails(self._timestamp))]
+        holds = any(one.holds and one.address == self._victim.address for one in self._before.coordinators)
+        text = "Another coordinator takes the lease when it has run out" if holds else "The lease still has a holder"
+        return [Expectation(text, self._lease_holder), Expectation("Clients get timestamps", self._timestamp)]
+
+    def _of_store(self) -> list[Expectation]:
+        store = self._before.stores[self._victim.id]
+        left = {record.id for record in self._others}
+        kept = [region for region in store.regions.values() if _has_majority(region, left)]
+        lost = [region for region in store.regions.values() if not _has_majority(region, left)]
+        leads = set(store.leads)
+        led = [region for region in kept if region.region_id in leads]
+        found = []
+        if led:
+            found.append(Expectation(f"Other stores take the lead of {_named(led)}", partial(self._leaders, led)))
+        if kept:
+            region = (led or kept)[0]
+            found.append(Expectation(f"Clients read from region {region.region_id}", partial(self._read, region)))
+        if lost:
+            text = f"Without a majority, reads from {_named(lost)} stop"
+            found.append(Expectation(text, _fails(partial(self._read, lost[0]))))
+        return found
+
+    # -- whether it did -----------------------------------------------------------------------------------------------
+    def _root_leader(self) -> str:
+        for record in self._others:
+            with RootAdmin(record.address, timeout_s=ASK_S, tls=self._tls) as root:
+                status = root.status()
+                if status.leader_id == record.id:
+                    root.snapshot(linearizable=True)  # only a leader with a majority answers this
+                    return f"{record.name} leads in term {status.term}"
+        raise Unavailable("no other meta-root leads")
+
+    def _lease_holder(self) -> str:
+        for record in self._others:
+            with CoordinatorAdmin(record.address, timeout_s=ASK_S, tls=self._tls) as coordinator:
+                status = coordinator.status()
+            if status.lease_holder:
+                return f"{record.name} holds the lease in era {status.lease.era}"
+        raise Unavailable("no other coordinator holds the lease")
+
+    def _leaders(self, regions: list[Region]) -> str:
+        missing, heirs = {region.region_id for region in regions}, []
+        for record in self._others:
+            with AdminClient(record.address, timeout_s=ASK_S, tls=self._tls) as store:
+                taken = missing.intersection(store.execution_status(brief=True).leader_region_ids)
+            if taken:
+                heirs.append(f"{record.name} took {len(taken):,}" if len(regions) > 1 else f"{record.name} leads it")
+                missing -= taken
+        if missing:
+            raise Unavailable(f"region {min(missing)} has no new leader")
+        return ", ".join(heirs)
+
+    def _read(self, region: Region, timeout_s: float = ASK_S) -> str:
+        with nokv.connect(self._coordinators(), timeout_s=timeout_s, tls_dir=self._cluster.client_tls_dir) as db:
+            db.get(region.start_key or b"\0")
+        return "a linearizable read was answered"
+
+    def _timestamp(self, timeout_s: float = ASK_S) -> str:
+        with nokv.connect(self._coordinators(), timeout_s=timeout_s, tls_dir=self._cluster.client_tls_dir) as db:
+            db.timestamp()
+        return "a new client got one"
+
+    def _recovered(self) -> str:
+        problems = judge(self._facts())["problems"]
+        if len(problems) > len(judge(self._before)["problems"]):
+            raise Unavailable(problems[0])
+        if waits_for := probe(self._victim.role, self._victim.address, self._tls):
+            raise Unavailable(waits_for)
+        return "the cluster has no more problems than before" if problems else "the cluster is healthy"
+
+    def _coordinators(self) -> list[str]:
+        return sorted(self._cluster.coordinator_addresses, key=lambda address: address == self._victim.address)
+
+    def _facts(self) -> Facts:
+        stores, roots = ({r.id: r.address for r in self._cluster.role(role)} for role in ("store", "meta-root"))
+        return gather(self._cluster.coordinator_addresses, stores, roots, tls=self._tls)
+
+
+def _fails(ask: Callable[[float], str]) -> Callable[[], str]:
+    def check() -> str:
+        try:
+            seen = ask(REFUSED_S)
+        except NoKVError as error:
+            return f"a client got {type(error).__name__}"
+        raise Unavailable(seen)
+
+    return check
+
+
+def _has_majority(region: Region, stores: set[int]) -> bool:
+    voters = [peer.store_id for peer in region.peers if peer.role is PeerRole.VOTER]
+    return 2 * len(stores.intersection(voters)) > len(voters)
+
+
+def _named(regions: list[Region]) -> str:
+    return f"region {regions[0].region_id}" if len(regions) == 1 else f"{len(regions):,} regions"

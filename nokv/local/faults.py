@@ -1,0 +1,95 @@
+"""Kill, pause or partition one process of a local cluster for the length of a `with` block. None of it needs root.
+
+with inflict("c", "partition", "store-2"):
+    ...  # store-2 runs, and reaches nobody
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
+from pathlib import Path
+
+from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
+from nokv.local import processes
+from nokv.local.cable import PLUG, PULL
+from nokv.local.cluster import LocalCluster, ProcessRecord
+from nokv.operator.leader import Waiter
+
+__all__ = ["FAULTS", "check_fault", "inflict"]
+
+ROLES = ("meta-root", "coordinator", "store")
+ANSWER_S = 10.0
+
+
+def inflict(directory: str | Path, fault: str, name: str) -> AbstractContextManager[None]:
+    """The fault is in force inside the block, and is undone however the block ends."""
+    cluster = LocalCluster.load(directory)
+    record = check_fault(cluster, fault, name)
+    return FAULTS[fault](cluster, record)
+
+
+def check_fault(cluster: LocalCluster, fault: str, name: str) -> ProcessRecord:
+    """The process, if this fault can be done to it now."""
+    if fault not in FAULTS:
+        raise UsageError(f"there is no fault {fault!r}", hint=f"one of: {', '.join(FAULTS)}")
+    record = cluster.get(name)
+    if record.role not in ROLES:
+        raise UsageError(f"{name} belongs to none of the three planes", hint="name a meta-root, coordinator or store")
+    if record.state != "running":
+        raise PreconditionFailed(f"{name} does not run", hint=f"nokv cluster start {name}")
+    if fault == "partition" and _partitioned(record) is None:  # the signal would end such a process
+        raise NotSupported(f"{name} cannot be partitioned", hint="start it again with this release")
+    return record
+
+
+@contextmanager
+def _kill(cluster: LocalCluster, record: ProcessRecord) -> Iterator[None]:
+    try:
+        with cluster.locked():
+            cluster.kill(record.name)
+        yield
+    finally:
+        with cluster.locked():
+            if cluster.get(record.name).state == "dead":  # else somebody has started it, or stopped the cluster
+                cluster.start(record.name, wait=False)
+
+
+@contextmanager
+def _pause(_cluster: LocalCluster, record: ProcessRecord) -> Iterator[None]:
+    try:
+        processes.send_signal(record.pid, record.identity, signal.SIGSTOP)
+        yield
+    finally:
+        processes.send_signal(record.pid, record.identity, signal.SIGCONT)
+
+
+@contextmanager
+def _partition(_cluster: LocalCluster, record: ProcessRecord) -> Iterator[None]:
+    try:
+        processes.send_signal(record.pid, record.identity, PULL)
+        Waiter(ANSWER_S, 0.01).until(lambda: "" if _partitioned(record) else f"{record.name} is still connected")
+        yield
+    finally:
+        processes.send_signal(record.pid, record.identity, PLUG)
+
+
+def _partitioned(record: ProcessRecord) -> bool | None:
+    """What the process says on its metrics port. None: it has no cable."""
+    try:
+        with closing(http.client.HTTPConnection(record.metrics_address, timeout=ANSWER_S)) as connection:
+            connection.request("GET", "/debug/vars")
+            said: bool | None = json.load(connection.getresponse()).get("partitioned")
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        raise Unavailable(f"{record.name} does not answer at {record.metrics_address}: {error}") from None
+    return said
+
+
+FAULTS: dict[str, Callable[[LocalCluster, ProcessRecord], AbstractContextManager[None]]] = {
+    "kill": _kill,
+    "pause": _pause,
+    "partition": _partition,
+}

@@ -1,0 +1,130 @@
+"""Who gets which answer from the dashboard's server."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import logging
+import random
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from nokv.dashboard.service import ROUTES
+from nokv.dashboard.tokens import load_tokens, parse_tokens
+from nokv.errors import UsageError
+from nokv.local.cluster import LocalCluster
+from nokv.rpc.roles import Role
+from tests.e2e.commands import ROOT, call
+from tests.unit.dashboard.scenes import TOKENS, healthy, serving
+
+DOCUMENTED = re.findall(r"^\| `(\w+) (/\S+)` \| (\w+) \|", (ROOT / "docs/dashboard.md").read_text(), re.MULTILINE)
+DRILL = b'{"fault": "kill", "process": "store-1", "hold_s": 1}'
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """With drills, over a cluster of which nothing runs."""
+    with serving(cluster=LocalCluster.create(tmp_path_factory.mktemp("c")), drills=True) as server:
+        yield server.url
+
+
+def ask(
+    url: str, method: str, path: str, role: Role | None = Role.ADMIN, body: bytes = DRILL, **headers: str
+) -> tuple[int, str]:
+    """The status, and the first line of the answer."""
+    if role is not None:
+        headers["Authorization"] = f"Bearer {TOKENS[role].secret}"
+    with contextlib.closing(http.client.HTTPConnection(url.removeprefix("http://"), timeout=60)) as connection:
+        connection.request(method, path, body if method == "POST" else None, headers)
+        answer = connection.getresponse()
+        assert not [name for name in answer.headers if name.lower().startswith(("access-control", "set-cookie"))]
+        return answer.status, answer.readline().decode()
+
+
+def test_every_route_is_documented() -> None:
+    assert {(method, path) for method, path, _ in DOCUMENTED} == ROUTES.keys()
+
+
+@pytest.mark.parametrize(("method", "path", "lowest"), DOCUMENTED)
+def test_a_route_needs_its_role_its_host_and_its_origin(url: str, method: str, path: str, lowest: str) -> None:
+    served = {role for role in Role if ask(url, method, path, role)[0] not in (401, 403)}
+    assert served == {"reader": set(Role), "admin": {Role.ADMIN, Role.NODE}}[lowest]
+    secret = TOKENS[Role.ADMIN].secret
+    for wrong in ("", "Bearer", f"Bearer {secret[:-1]}", f"Basic {secret}", "Bearer é"):
+        assert ask(url, method, f"{path}?token={secret}", None, Authorization=wrong)[0] == 401
+    for origin in ("null", "http://other.example", "http://127.0.0.1:1"):
+        assert ask(url, method, path, Origin=origin)[0] == 403
+    for host in ("other.example", "localhost.other.example:80", ""):
+        assert "host name" in ask(url, method, path, Host=host)[1]
+    assert ask(url, "OPTIONS", path)[0] == ask(url, "GET" if method == "POST" else "POST", path)[0] == 405
+
+
+def test_only_the_files_of_the_page_are_public(url: str) -> None:
+    statuses = [ask(url, "GET", path, None)[0] for path in ("/", "/main.js", "/tokens.py", "/../tokens.py")]
+    assert statuses == [200, 200, 404, 404]
+
+
+def test_drills_are_off_unless_asked_for() -> None:
+    with serving(healthy(1)) as server:
+        assert "drills are off" in ask(server.url, "POST", "/api/drill/start")[1]
+
+
+def test_refused_drills_are_logged_with_who_asked(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.INFO, "nokv.audit"):
+        for role in (Role.WRITER, Role.ADMIN):
+            ask(url, "POST", "/api/drill/start", role)
+    assert caplog.messages == [
+        "start drill, asked by the-writer (writer) at 127.0.0.1: this needs the role admin",
+        "start drill kill store-1, asked by the-admin (admin) at 127.0.0.1: store-1 does not run",
+    ]
+
+
+def damaged(data: bytes, count: int) -> Iterator[bytes]:
+    dice = random.Random(17)
+    for _ in range(count):
+        at = dice.randrange(len(data))
+        yield data[:at] + dice.randbytes(dice.randrange(3)) + data[at + dice.randrange(3) :]
+
+
+def test_damaged_requests_are_refused(url: str) -> None:
+    for body in (b"", b"[" * 1000, DRILL.replace(b"1}", b"1e999}"), DRILL.replace(b"1}", b"-1}"), DRILL + b" " * 2000):
+        assert ask(url, "POST", "/api/drill/start", body=body)[0] == 400, body
+    for body in damaged(DRILL, 100):
+        assert ask(url, "POST", "/api/drill/start", body=body)[0] in (400, 404, 409), body
+    for number in ("", "-1", "%C2%B2", "9" * 5000):
+        assert ask(url, "GET", f"/api/moment?event={number}")[0] == 400
+
+
+def test_a_file_of_tokens_is_private_and_lasts(tmp_path: Path) -> None:
+    path = tmp_path / "tokens"
+    assert load_tokens(path) == load_tokens(path) != load_tokens(tmp_path / "others")
+    path.chmod(0o644)
+    with pytest.raises(UsageError, match="other users"):
+        load_tokens(path)
+
+
+def test_a_damaged_file_of_tokens_gives_no_secret_away() -> None:
+    line = b"ada admin " + b"s" * 24 + b"\r\n"
+    for data in (b"", b"ada admin short", line * 2, line.replace(b"admin", b"root"), line + b"#" * 70_000):
+        with pytest.raises(UsageError):
+            parse_tokens(data, "tokens")
+    for data in damaged(line, 500):
+        try:
+            assert len(parse_tokens(data, "tokens")[0].secret) >= 20
+        except UsageError as error:
+            assert "ssss" not in str(error)
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        (["--addr", "0.0.0.0:0"], "in plain text"),
+        (["--addr", "0.0.0.0:0", "--insecure-listen", "--drills"], "loopback only"),
+    ],
+)
+def test_it_stays_on_loopback(tmp_path: Path, options: list[str], said: str) -> None:
+    done = call("dashboard", "--dir", LocalCluster.create(tmp_path).directory, *options)
+    assert done.returncode == 2 and said in done.stderr
