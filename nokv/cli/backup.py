@@ -65,7 +65,7 @@ def _from_directory(workdir: str, place: str, scratch: str | None) -> Created:
     from nokv.gateway.directory import open_directory
 
     try:
-        db = open_directory(workdir, write=True)
+        db = open_directory(workdir, write=True, join=True)
     except Locked:
         note("another program has it open: all rows are read")
         return create_from_open_directory(workdir, place, scratch=scratch, say=note)

@@ -172,7 +172,7 @@ def open_target(
         from nokv.gateway.directory import DirectoryStore, open_directory, require_readable
 
         require_readable(target.workdir, write=write)
-        db = open_directory(target.workdir, write=write, create=create)
+        db = open_directory(target.workdir, write=write, create=create, join=True)
         try:
             return BlockingStore(DirectoryStore(db, target.family, create_family=create_family), run_at_once)
         except BaseException:

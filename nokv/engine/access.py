@@ -59,7 +59,7 @@ class Access:
         if self.in_child:
             raise Forked(
                 f"{self.path} was opened before this process forked: here it can only be read",
-                hint="write in the process that opened it, or open it after the fork and in one process only",
+                hint="write in the process that opened it, or open it with shared=True",
             )
         if self.refusal:
             hint = "open it without read_only" if self.read_only else "close and reopen"

@@ -25,6 +25,7 @@ from nokv.engine.sst.options import LsmOptions
 from nokv.engine.stats import Work, engine_stats
 from nokv.engine.syncer import IntervalSyncer
 from nokv.engine.versions import VersionSet
+from nokv.engine.wal import Wal
 from nokv.engine.writer import Writer
 from nokv.env.executor import ThreadExecutor
 from nokv.env.ports import Clock, Executor, Files
@@ -51,6 +52,7 @@ class Background:
         options: EngineOptions,
         lsm_options: LsmOptions,
         on_flush: list[Callable[[], None]],
+        log_type: type[Wal],
     ) -> None:
         self.access = access
         self.threads = [] if executor is not None else _own_threads()
@@ -59,7 +61,7 @@ class Background:
         self.arena = ArenaPool(options.write_buffer_bytes * 5 // 4, options.write_buffer_bytes)
         self.prefaulter = Prefaulter(self.arena) if executor is None else None
         self.versions = VersionSet(access.path, files, lsm_options, clock=clock, lock=access.manifest)
-        self.wal = recover(store, self.versions, files, options, self.arena, self.prefaulter)
+        self.wal = recover(store, self.versions, files, options, self.arena, self.prefaulter, log_type)
         self.syncer = (
             IntervalSyncer(store, self.wal, self.arena, options.sync_interval_ms / 1000) if executor is None else None
         )

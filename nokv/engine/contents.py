@@ -30,6 +30,8 @@ __all__ = [
 ]
 
 WAL_DIRECTORY = "wal"
+SHARED_DIRECTORY = "shared"  # there while processes share the directory, and after they were killed
+SHARED_FILES = ("board", "socket")
 TABLE_MAGIC = b"NOKVSST\x01"  # its last bytes
 VALUE_MAGIC = b"NOKVVAL\x01"  # its first ones
 SINGLE_FILES = re.compile(r".+\.(db|db3|sqlite|sqlite3|bolt|etcd)", re.IGNORECASE)

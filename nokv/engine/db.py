@@ -108,6 +108,8 @@ class DB(Core, StoredMapping):
     bytes."""
 
     wal: Wal
+    _log_type = Wal
+    _family_type = Family
 
     def __init__(
         self,
@@ -154,6 +156,7 @@ class DB(Core, StoredMapping):
                 options=options,
                 lsm_options=lsm_options,
                 on_flush=self._on_flush,
+                log_type=self._log_type,
             )
             self._parts, self._port = background, background.writer
         self._family_id = self._parts.family_id
@@ -241,6 +244,8 @@ class DB(Core, StoredMapping):
                 access.let_writers_in(self)
         writer.logged(self, sync)
 
+    _commit = write_if  # of a transaction, whose check may be called more than once
+
     @property
     def stored_sequence(self) -> int:
         """No table holds anything newer."""
@@ -295,7 +300,7 @@ class DB(Core, StoredMapping):
             self._make_families((name,))
         found = self._family_handles.get(name)
         if found is None:
-            found = self._family_handles[name] = Family(self, name, self._family_id(name))
+            found = self._family_handles[name] = self._family_type(self, name, self._family_id(name))
         return found
 
     def _make_families(self, names: Iterable[str]) -> None:
@@ -393,18 +398,22 @@ class DB(Core, StoredMapping):
             ranges = [(name, None, None) for name in self.families()]
         if any(not isinstance(item, (tuple, list)) or len(item) != 3 for item in ranges):
             raise UsageError("a range to export is (family, start, end)", hint='[("plain", b"a", None)]')
+        with typed_os_errors(directory, "exported to"):
+            return self._export(directory, ranges, snapshot, tombstones)
+
+    def _export(
+        self,
+        directory: str,
+        ranges: Sequence[tuple[str, bytes | None, bytes | None]],
+        snapshot: Snapshot | None,
+        tombstones: bool,
+    ) -> list[ExportedFile]:
         with contextlib.ExitStack() as stack:
             view = stack.enter_context(self.snapshot()) if snapshot is None else snapshot
             self.flush()
-            with typed_os_errors(directory, "exported to"):
-                return export_tables(
-                    self._versions,
-                    directory,
-                    ranges,
-                    view.sequence,
-                    version=self.view.version,
-                    tombstones=tombstones,
-                )
+            return export_tables(
+                self._versions, directory, ranges, view.sequence, version=self.view.version, tombstones=tombstones
+            )
 
     def link_tables(self, directory: str) -> list[ExportedFile]:
         """Flush, then hard-link every live SST into `directory`. Nothing is copied. Raises as `export_sst` does."""

@@ -7,7 +7,8 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from nokv.engine.contents import WAL_DIRECTORY, require_database
+from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES, WAL_DIRECTORY, require_database
+from nokv.engine.holder import is_shared
 from nokv.engine.manifest.log import CURRENT, manifest_number
 from nokv.engine.mode import MODE_FILE, STANDALONE, check_open, read_mode
 from nokv.engine.opening import LOCK_FILE, directory_name, typed_os_errors
@@ -39,6 +40,11 @@ def destroy(path: str | os.PathLike[str], *, files: Files | None = None) -> tupl
                 if _is_of_log(name):
                     files.remove(f"{log}/{name}")
             _remove_folder(files, log)
+        shared = f"{path}/{SHARED_DIRECTORY}"
+        if files.exists(f"{shared}/{SHARED_FILES[0]}"):
+            for name in set(SHARED_FILES).intersection(files.listdir(shared)):
+                files.remove(f"{shared}/{name}")
+            _remove_folder(files, shared)
         names = files.listdir(path)
         for name in names:
             if is_ours(name) or name in (MODE_FILE, f"{MODE_FILE}.tmp", f"{CURRENT}.tmp"):
@@ -78,6 +84,8 @@ def _remove_folder(files: Files, path: str) -> None:
 def locked(files: Files, path: str, *, shared: bool) -> Iterator[None]:
     """The directory of a database that nobody has open. NotFound if there is none, UsageError for a file."""
     require_database(files, path)
+    if is_shared(path):
+        raise Locked(f"{path} is open with shared=True", hint="close it in all processes first")
     if shared and not files.exists(f"{path}/{LOCK_FILE}"):  # a copy that left it out is open nowhere
         yield
         return

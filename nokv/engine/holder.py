@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 
+from nokv.engine.contents import SHARED_DIRECTORY
 from nokv.errors import Locked
 
-__all__ = ["refusal"]
+__all__ = ["is_shared", "refusal"]
 
 
-def refusal(path: str) -> Locked:
-    """The error of an open whose lock is taken."""
+def refusal(path: str, *, shared: bool = False) -> Locked:
+    """The error of an open whose lock is taken. `shared`: that open wanted to share the directory."""
     holder = holder_of(f"{path}/LOCK")
+    which = f" (process {holder})" if holder else ""
+    if shared:
+        return Locked(
+            f"{path} is in use by a program that does not share it{which}",
+            hint="every process must open it with shared=True; close the other one, or look at it with read_only=True",
+        )
+    if is_shared(path):
+        return Locked(f"{path} is open with shared=True{which}", hint="open it with shared=True here, too")
     if holder == os.getpid():
         return Locked(
             f"{path} is open in this process already",
@@ -20,7 +30,24 @@ def refusal(path: str) -> Locked:
             "a close that Ctrl-C interrupted may still go on: close() again waits for it",
         )
     who = f"another process ({holder})" if holder else "another process, or twice in this one"
-    return Locked(f"{path} is open in {who}", hint="close the other one, or look at it with read_only=True")
+    return Locked(
+        f"{path} is open in {who}",
+        hint="close the other one, or look at it with read_only=True; for several writers, give each shared=True",
+    )
+
+
+def is_shared(path: str) -> bool:
+    """Whether processes have the directory open with shared=True. Their lock admits other shared locks."""
+    if not os.path.isdir(f"{path}/{SHARED_DIRECTORY}"):
+        return False
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        stack.callback(os.close, fd := os.open(path, os.O_RDONLY))
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            return True
+    return False
 
 
 def holder_of(lock_file: str) -> int:

@@ -21,7 +21,7 @@ from nokv.env.ports import Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
 from nokv.errors import NotFound, ReadOnly, Unavailable, UsageError
 
-__all__ = ["LOCK_FILE", "directory_name", "open_db", "typed_os_errors"]
+__all__ = ["LOCK_FILE", "check_new", "directory_name", "held_files", "open_db", "typed_os_errors"]
 
 LOCK_FILE = "LOCK"
 
@@ -31,6 +31,7 @@ def open_db(
     *,
     create: bool = True,
     read_only: bool = False,
+    shared: bool = False,
     durability: Durability = "interval",
     families: Iterable[str] = (),
     mode: str = STANDALONE,
@@ -45,6 +46,7 @@ def open_db(
     power loss too, but for the last 100 ms. "sync": power loss. `sync=True` on a call always means power loss.
     read_only: look at a directory, also while another process writes it: a frozen, consistent view of this moment,
     which `db.refresh()` moves forward. Takes no lock, changes nothing on disk; as many as you like.
+    shared: several processes of one user read and write the directory at once. All of them must say so.
     `mode` is the directory mode that the caller understands; an application leaves it alone.
 
     Raises NotFound (no database and create=False), Locked, ModeError, Corruption (with file and offset), UsageError.
@@ -57,9 +59,14 @@ def open_db(
     if isinstance(families, (str, bytes)):
         raise UsageError("families must be a list of names", hint=f"families=[{families!r}]")
     settings, lsm = make_options(options)
+    if shared:
+        from nokv.engine.shared.opening import open_shared, refuse_options
+
+        refuse_options(read_only=read_only, mode=mode != STANDALONE, files=files, executor=executor)
+        return open_shared(name, create, durability, tuple(families), clock or SystemClock(), settings, lsm)
     create = create and not read_only
     with typed_os_errors(name):
-        held = _held(name, create, read_only, files if files is not None else OsFiles())
+        held = held_files(name, create, read_only, files if files is not None else OsFiles())
         names = tuple(families)
 
         def make() -> DB:
@@ -96,7 +103,7 @@ def _undisturbed(make: Callable[[], DB]) -> DB:
     return opened[0]
 
 
-def _held(path: str, create: bool, read_only: bool, files: Files) -> Files:
+def held_files(path: str, create: bool, read_only: bool, files: Files) -> Files:
     """`files`, for which `path` is the directory that has this name now: whatever is renamed later, and wherever the
     process goes. It is made if it has to be."""
     try:
@@ -167,6 +174,16 @@ def typed_os_errors(name: str, verb: str = "opened") -> Iterator[None]:
         raise Unavailable(f"{name} cannot be {verb}: {what}", hint="free some space, or check the disk") from error
 
 
+def check_new(files: Files, path: str, create: bool, read_only: bool) -> None:
+    """Raises unless a database may be made in this directory, which has no CURRENT."""
+    refuse_other_store(files, path)  # before a lock or a log comes to lie in the middle of it
+    try:
+        VersionSet(path, files, read_only=True).recover(create=False)  # Corruption if only CURRENT is gone
+    except NotFound:
+        if not create:
+            raise NotFound(f"{path} holds no database", hint=_absent_hint(read_only)) from None
+
+
 def _open(
     path: str,
     files: Files,
@@ -182,12 +199,7 @@ def _open(
     lsm_options: LsmOptions,
 ) -> DB:
     if not files.exists(f"{path}/CURRENT"):
-        refuse_other_store(files, path)  # before a lock or a log comes to lie in the middle of it
-        try:
-            VersionSet(path, files, read_only=True).recover(create=False)  # Corruption if only CURRENT is gone
-        except NotFound:
-            if not create:
-                raise NotFound(f"{path} holds no database", hint=_absent_hint(read_only)) from None
+        check_new(files, path, create, read_only)
     lock: DirectoryLock
     if read_only:
         from nokv.engine.reader import NoLock

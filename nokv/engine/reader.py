@@ -43,7 +43,7 @@ from nokv.errors import Busy, NoKVError
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["NoLock", "Reader", "Refusal"]
+__all__ = ["LiveManifest", "NoLock", "Reader", "Refusal"]
 
 ATTEMPTS_MAX = 1000  # in a row, each beaten by the writer
 ATTEMPTS_SURE = 3  # an error that comes back this often in an unchanged directory is one
@@ -86,6 +86,57 @@ class Refusal:
         self._access.check_writable(store)
 
 
+class LiveManifest:
+    """The manifest of a directory that another process may be writing. One thread at a time."""
+
+    def __init__(self, path: str, files: Files, clock: Clock, lsm_options: LsmOptions) -> None:
+        self._path = path
+        self._files = files
+        self._clock = clock
+        self._lsm_options = lsm_options
+        self._opened: dict[int, Table] = {}
+        self._seen: Signature = ()
+        self.versions = VersionSet(path, files, lsm_options, clock=clock, read_only=True)
+
+    def read(self) -> VersionSet:
+        """What the manifest says now, its tables open. Again, as long as the writer is faster."""
+        for _ in range(ATTEMPTS_MAX):
+            seen = self.signature()
+            if seen == self._seen:
+                return self.versions
+            fresh = VersionSet(
+                self._path,
+                self._files,
+                self._lsm_options,
+                clock=self._clock,
+                read_only=True,
+                cache=self.versions.cache,
+            )
+            fresh.values.opened = self.versions.values.opened
+            try:
+                fresh.recover(create=False, opened=self._opened)
+            except (NoKVError, FileNotFoundError):
+                if self.signature() == seen:
+                    raise
+                continue
+            self.versions, self._seen = fresh, seen
+            self._opened = {table.meta.number: table for tables in fresh.current.levels for table in tables}
+            return fresh
+        raise Busy(f"{self._path} changes faster than it can be read", hint="try again")
+
+    def signature(self) -> Signature:
+        """Differs whenever the manifest has another record."""
+        try:
+            name = read_current(self._files, f"{self._path}/{CURRENT}")
+            return (name, self._files.size(f"{self._path}/{name}"))
+        except (NoKVError, OSError) as error:
+            return (str(error),)
+
+    def close(self) -> None:
+        self.versions.close()
+        self._opened = {}
+
+
 class Reader:
     """What a directory that is only read has beside its foreground. Any thread; `refresh` may run beside reads."""
 
@@ -95,18 +146,15 @@ class Reader:
         self.access = access
         self._path = access.path
         self._files = files
-        self._clock = clock
-        self._lsm_options = lsm_options
         self._moments: set[weakref.ref[_Moment]] = set()  # each step on it is one of C code
-        self._opened: dict[int, Table] = {}
         self._layers: list[_Layer] = []  # newest first
         self._follower: Follower | None = None
         self._flushed = 0  # the log's batches up to here were left out: tables hold them
         self._last = 0  # newest sequence in the layers
         self._refreshes = 0
         self._restarts = 0
-        self._versions_seen: Signature = ()
-        self.versions = VersionSet(self._path, files, lsm_options, clock=clock, read_only=True)
+        self._manifest = LiveManifest(self._path, files, clock, lsm_options)
+        self.versions = self._manifest.versions
         self._catch_up(store)
 
     def family_id(self, name: str) -> int:
@@ -144,7 +192,7 @@ class Reader:
                 if self._follower is None:
                     self._start_over(store)
                 self._read_log(store)
-                versions = self._read_versions()
+                versions = self._manifest.read()
             except (NoKVError, FileNotFoundError):
                 self._follower = None
                 if attempt + 1 >= ATTEMPTS_SURE and self._signature() == before:
@@ -159,7 +207,6 @@ class Reader:
                 self._follower = None
                 continue
             self.versions = versions
-            self._opened = {table.meta.number: table for tables in versions.current.levels for table in tables}
             store.family_count = max(store.family_count, *(number + 1 for number in versions.families.values()))
             store.expiring = store.expiring or versions.expiring
             mems = [layer.mem for layer in self._layers] or [MemTable(1)]
@@ -173,7 +220,7 @@ class Reader:
         self._last = 0
         self._restarts += 1
         path = f"{self._path}/{WAL_DIRECTORY}"
-        versions = self._read_versions()
+        versions = self._manifest.read()
         self._flushed = versions.last_sequence
         wal = ReadOnlyWal(self._files, path)  # finds damage that reading forward alone would not
         store.wal = wal
@@ -199,45 +246,12 @@ class Reader:
                 if layer.mem.used_bytes < LAYER_BYTES:
                     break
 
-    def _read_versions(self) -> VersionSet:
-        """What the manifest says now, its tables open. Again, as long as the writer is faster."""
-        for _ in range(ATTEMPTS_MAX):
-            seen = self._manifest_signature()
-            if seen == self._versions_seen:
-                return self.versions
-            fresh = VersionSet(
-                self._path,
-                self._files,
-                self._lsm_options,
-                clock=self._clock,
-                read_only=True,
-                cache=self.versions.cache,
-            )
-            fresh.values.opened = self.versions.values.opened
-            try:
-                fresh.recover(create=False, opened=self._opened)
-            except (NoKVError, FileNotFoundError):
-                if self._manifest_signature() == seen:
-                    raise
-                continue
-            self.versions, self._versions_seen = fresh, seen
-            return fresh
-        raise Busy(f"{self._path} changes faster than it can be read", hint="try again")
-
-    def _manifest_signature(self) -> Signature:
-        """Differs whenever the manifest has another record."""
-        try:
-            name = read_current(self._files, f"{self._path}/{CURRENT}")
-            return (name, self._files.size(f"{self._path}/{name}"))
-        except (NoKVError, OSError) as error:
-            return (str(error),)
-
     def _signature(self) -> Signature:
         try:
             log = tuple(self._files.listdir(f"{self._path}/{WAL_DIRECTORY}"))
         except OSError as error:
             log = (str(error),)
-        return (*self._manifest_signature(), *log)
+        return (*self._manifest.signature(), *log)
 
     def stats(self, db: DB) -> dict[str, Any]:
         found = engine_stats(db, Work())
@@ -270,7 +284,7 @@ class Reader:
             store.view = View(MemTable(1), (), self.versions.current)
         self.end_snapshots(store)
         with self.access.manifest:
-            self._opened = {}
+            self._manifest.close()
             self._layers = []
             self._follower = None
 

@@ -25,6 +25,7 @@ def recover(
     options: EngineOptions,
     arena: ArenaPool,
     prefaulter: Prefaulter | None,
+    log_type: type[Wal],
 ) -> Wal:
     """Fill `store` and `versions`, or make a new directory. Returns the log, open for appends."""
     fresh = not files.exists(f"{versions.path}/CURRENT")
@@ -46,7 +47,7 @@ def recover(
 
     # With "sync" nothing is shown that power loss could take back, and others' records count as synced.
     sync_found = store.durability == DURABILITY_SYNC or bool(options.wal_retainers)
-    wal = Wal(
+    wal = log_type(
         files,
         f"{versions.path}/{WAL_DIRECTORY}",
         options.wal_segment_bytes,

@@ -48,6 +48,8 @@ def as_bytes(value: Buffer, what: str) -> bytes:
 class Transaction:
     """Made by `db.transaction()`. `with` commits at the end of the block, or rolls back if it raises."""
 
+    _changed = staticmethod(changed)
+
     def __init__(self, db: DB, sync: bool | None) -> None:
         self._db = db
         self._sync = sync
@@ -248,7 +250,7 @@ class Transaction:
                             batch.delete(key, family)
                         else:
                             batch.put(key, value, family, expires_at_ms=self._expiries.get((family, key)))
-                self._db.write_if(batch, self._unchanged, sync=self._sync)
+                self._db._commit(batch, self._unchanged, sync=self._sync)
         finally:
             self.rollback()
 
@@ -263,7 +265,7 @@ class Transaction:
                 continue  # nothing of it was walked
             looked.append((_head(family, first), _after(family) if end is None else _head(family, end)))
         looked.sort()
-        found = changed(self._db, sequence, looked, self._db.stored_sequence > sequence)
+        found = self._changed(self._db, sequence, looked, self._db.stored_sequence > sequence)
         if found is not None:
             raise Conflict(
                 "something that this transaction read was written meanwhile",

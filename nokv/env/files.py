@@ -223,6 +223,16 @@ class OsFiles:
             self._inner.pop().let_go()
         self._held = self._lock = None
 
+    def held_directory(self) -> Directory:
+        """The one that `hold` opened."""
+        assert self._held is not None
+        return self._held
+
+    def watch_lock(self, name: str, fd: int) -> None:
+        """Nothing in the held directory is changed any more once `name` is another file than the lock file `fd`."""
+        about = os.fstat(fd)
+        self._lock = name, (about.st_dev, about.st_ino)
+
     def absolute(self, path: str) -> str:
         """What `path` means now, whatever becomes the current directory."""
         return os.path.join(os.getcwd(), path)
@@ -380,8 +390,7 @@ class OsFiles:
                     lock._fds.append(own)
                     fcntl.flock(own, kind)
                 if len(lock._fds) == 2:
-                    about = os.fstat(lock._fds[1])
-                    self._lock = os.path.basename(path), (about.st_dev, about.st_ino)
+                    self.watch_lock(os.path.basename(path), lock._fds[1])
             return lock
         except BaseException:
             lock.abandon()

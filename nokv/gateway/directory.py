@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import nokv
 from nokv.engine.contents import require_directory
+from nokv.engine.holder import is_shared
 from nokv.engine.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Locked, ModeError
@@ -24,9 +25,9 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def open_directory(workdir: str, *, write: bool, create: bool = False) -> nokv.DB:
+def open_directory(workdir: str, *, write: bool, create: bool = False, join: bool = False) -> nokv.DB:
     """Only `create` makes a directory, where nothing or an empty one is. Looking at one changes nothing, and works in
-    any mode, also while somebody writes it."""
+    any mode, also while somebody writes it. `join`: write beside processes that have it open with shared=True."""
     files = OsFiles()
     create = create and (not files.exists(workdir) or (os.path.isdir(workdir) and not os.listdir(workdir)))
     if not create:
@@ -34,7 +35,7 @@ def open_directory(workdir: str, *, write: bool, create: bool = False) -> nokv.D
     mode = read_mode(workdir, files).mode
     try:
         if write:
-            return nokv.open(workdir, create=create)
+            return nokv.open(workdir, create=create, shared=join and is_shared(workdir))
         return nokv.open(workdir, create=False, read_only=True, mode=mode)
     except Locked as error:
         if mode != "cluster":

@@ -22,6 +22,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from nokv.engine.contents import require_directory
+from nokv.engine.holder import is_shared
 from nokv.engine.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
@@ -98,6 +99,8 @@ def plan(workdir: str, *, files: Files | None = None, leave_behind: Sequence[str
 
 def _lock_is_free(workdir: str, files: Files) -> bool:
     path = f"{workdir}/LOCK"
+    if is_shared(workdir):
+        return False
     if not files.exists(path):
         return True
     try:

@@ -4,6 +4,7 @@ damage gets past them."""
 
 from __future__ import annotations
 
+import io
 import random
 import struct
 from collections.abc import Callable
@@ -28,6 +29,8 @@ from nokv.engine.manifest.log import HEADER as MANIFEST_HEADER
 from nokv.engine.manifest.log import RECORD as MANIFEST_RECORD
 from nokv.engine.manifest.log import ManifestWriter, read_current, read_manifest, write_current
 from nokv.engine.mode import CLUSTER, ModeRecord, read_mode, write_mode
+from nokv.engine.shared import requests
+from nokv.engine.shared.folder import HEADER, check_header
 from nokv.engine.sst.external import check_group, decode_families, write_external
 from nokv.engine.wal import Wal
 from nokv.engine.wal.recovery import recover, segment_name
@@ -606,6 +609,21 @@ def parse_mode(data: memoryview) -> None:
     read_mode("d", Given({"d/MODE.json": data}))  # type: ignore[arg-type]
 
 
+def parse_shared_message(data: memoryview) -> object:
+    try:
+        return requests.outcome(requests.read_message(io.BytesIO(data).read))
+    except EOFError:
+        return None
+
+
+def seal_shared_message(data: bytearray) -> None:
+    data[:8] = struct.pack("<II", len(data[8:]), crc32c(data[8:]))
+
+
+def shared_messages() -> list[bytes]:
+    return [requests.encode("ok", value) for value in (None, {"wal": {"segments": 2}}, [["000001.sst", 7, "00ff"]])]
+
+
 ENGINE: dict[str, Callable[[], Target]] = {  # made when needed: a process fuzzes one
     "wal_segment": lambda: Target(segments(), parse_segment, (3, 300, 9600), reference_segment, seal_segment),
     "wal_log": lambda: Target(logs(), parse_log, (2, 50, 1600), None, seal_log),
@@ -623,5 +641,7 @@ ENGINE: dict[str, Callable[[], Target]] = {  # made when needed: a process fuzze
     "manifest_edit": lambda: Target([encode_edit(edit) for edit in edits()], parse_edit, (3, 550, 17600)),
     "manifest": lambda: Target(manifests(), parse_manifest, (3, 400, 12800), None, seal_manifest),
     "current": lambda: Target(current_files(), parse_current, (1.5, 300, 9600)),
+    "shared_message": lambda: Target(shared_messages(), parse_shared_message, (1, 50, 1600), None, seal_shared_message),
+    "shared_board": lambda: Target([HEADER + bytes(4080)], lambda data: check_header(bytes(data), "d"), (1, 50, 1600)),
     "mode": lambda: Target(mode_files(), parse_mode, (1.5, 300, 9600)),
 }  # fmt: skip

@@ -1,0 +1,30 @@
+from collections.abc import Callable
+from typing import Any
+
+from nokv._ext.engine.batch import WriteBatch
+from nokv._ext.engine.board import Board
+from nokv._ext.engine.db import Core
+from nokv._ext.engine.wal import LiveSegmentReader, SegmentWriter
+from nokv.engine.shared.tail import Tail
+from nokv.env.ports import Buffer
+
+class TailCore(Core):
+    manifest: int
+    may_skip: bool
+    skipped: bool
+    broken: bool
+    def _follow(self, segment: LiveSegmentReader, end: int, target: int) -> bool: ...
+    def _forget_log(self) -> None: ...
+
+class SharedCore(Core):
+    _board: Board | None
+    _tail: Tail | None
+    _writer: SegmentWriter | None
+    _epoch: int
+    _names: int
+    def _fresh(self) -> Tail: ...
+    def _see_families(self) -> None: ...
+    def _get_in(self, family: int, key: Buffer, default: Any) -> Any: ...
+    def _append_to(self, writer: SegmentWriter | None, epoch: int) -> None: ...
+    def _write_after(self, batch: WriteBatch, sequence: int, sync: bool | None) -> bool: ...
+    def _write_checked(self, batch: WriteBatch, check: Callable[[], None], sync: bool | None) -> bool: ...

@@ -1,0 +1,397 @@
+"""A directory that several processes have open: the verbs of `DB` for one of them.
+
+    put, write, commit    appended to the log by this process, under the board's lock (_ext/engine/sharing.pyx)
+    get, scan, snapshot   read from this process's tail, after it has followed the log to its end (tail.py)
+    flush, compact, ...   asked of the holder (member.py, holder.py), and so is the next segment of the log
+
+No write passes through another process. So none is in flight when the holder dies, and none is ever sent again.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from nokv._ext.engine.batch import WriteBatch
+from nokv._ext.engine.board import Board
+from nokv._ext.engine.iterator import family_bounds
+from nokv._ext.engine.memtable import MemTable
+from nokv._ext.engine.sharing import SharedCore
+from nokv._ext.engine.version import Version
+from nokv._ext.engine.view import View
+from nokv._ext.engine.wal import SegmentWriter
+from nokv.engine.access import Access
+from nokv.engine.contents import WAL_DIRECTORY
+from nokv.engine.db import DB
+from nokv.engine.mapping import DroppedFamily, Family, Snapshot
+from nokv.engine.opening import directory_name, typed_os_errors
+from nokv.engine.options import DURABILITIES
+from nokv.engine.shared.folder import Word
+from nokv.engine.shared.handles import SharedFamily, SharedTransaction
+from nokv.engine.shared.holder import Setup
+from nokv.engine.shared.member import Member
+from nokv.engine.shared.tail import Tail, Tails
+from nokv.engine.sst.external import ExportedFile
+from nokv.engine.transfer import export_tables
+from nokv.engine.versions import VersionSet
+from nokv.engine.wal.recovery import segment_name
+from nokv.env.ports import Buffer
+from nokv.errors import Busy, Closed, Indeterminate, NoKVError, NotSupported, ReadOnly
+
+__all__ = ["SharedDB"]
+
+HOPEFUL_COMMITS = 2  # so often a commit checks without the lock, before it keeps all writers out for its check
+TIDY_S = 5.0  # a member that does not read lets go of removed tables after this time
+
+_shared_databases: weakref.WeakSet[SharedDB] = weakref.WeakSet()
+
+
+class SharedDB(SharedCore, DB):
+    """A directory that is open in several processes. Made by `nokv.open(path, shared=True)`; any thread; it goes on
+    working in the child of a fork."""
+
+    _family_type = SharedFamily
+
+    def __init__(self, setup: Setup, durability: str) -> None:
+        self.path = setup.path
+        self.durability = DURABILITIES.index(durability)
+        self.view = View(MemTable(1), (), Version([]))  # stays empty
+        self._setup = setup
+        self._files = setup.files
+        self._now_ms = setup.clock.time_ms
+        self._access = Access(setup.path, read_only=False, calls=None)
+        self._family_handles = weakref.WeakValueDictionary()
+        self._families: dict[str, int] = {}
+        self._family_id = partial(_family_id, weakref.ref(self))
+        self._mutex = threading.RLock()  # of joining and of catching up
+        self._tails = Tails(setup)
+        self._reads = {"gets": 0, "scans": 0}  # of earlier tails
+        self._caught_up = 0.0
+        self._member: Member | None = None
+        self._closed_synced = False
+        self.state = 0
+        _shared_databases.add(self)
+
+    def _seat(self) -> tuple[Member, Board]:
+        """Joins, if this process has not yet: at the open, and at the first use after a fork."""
+        member, board = self._member, self._board
+        if member is not None and board is not None and board.descriptor.fileno() >= 0:
+            return member, board
+        if member is not None and member.pid != os.getpid():  # forked by C code that runs no hooks of Python
+            self._forked()
+        with self._mutex:
+            self._check_open()
+            if self._member is None or self._board is None or self._board.descriptor.fileno() < 0:
+                self._forget_directory()
+                if self._member is not None:
+                    self._member.leave()
+                self._member = Member(self._setup, partial(_tidy, weakref.ref(self)))
+                self._board = self._member.join()
+            return self._member, self._board
+
+    def _forget_directory(self) -> None:
+        self._set_tail(None)
+        self._append_to(None, 0)
+        self._names = 0
+
+    def _ask(self, verb: str, *arguments: object) -> Any:
+        self._check_open()
+        member, board = self._seat()
+        board.check_outside()
+        return member.ask(verb, *arguments)
+
+    # -- reads --------------------------------------------------------------------------------------------------------
+    def _catch_up(self) -> Tail:
+        """For the foreground: the log has gone on in another segment, or the manifest has changed."""
+        _, board = self._seat()
+        with self._mutex, typed_os_errors(self.path, "read"):
+            self._check_open()
+            tail = self._tails.newest(self._tail, board)
+            self._set_tail(tail)
+            self._caught_up = time.monotonic()
+            return tail
+
+    def _read_families(self) -> None:
+        """For the foreground: a family has been made or dropped."""
+        _, board = self._seat()
+        with self._mutex, typed_os_errors(self.path, "read"):
+            self._check_open()
+            names = board[Word.NAMES]
+            self._families = families = self._tails.manifest.read().families
+            self.family_count = max(self.family_count, *(number + 1 for number in families.values()))
+            for name, handle in list(self._family_handles.items()):
+                if families.get(name) != handle.id:
+                    del self._family_handles[name]
+                    handle.__class__ = DroppedFamily
+            self._names = names
+
+    def _set_tail(self, tail: Tail | None) -> None:
+        old, self._tail = self._tail, tail
+        if old is not None and old is not tail:
+            old.retire()
+            self._reads = {"gets": self._reads["gets"] + old.gets, "scans": self._reads["scans"] + old.scans}
+
+    @property
+    def _versions(self) -> VersionSet:
+        return self._fresh().versions
+
+    @property
+    def sequence(self) -> int:  # type: ignore[override]
+        return self._fresh().sequence
+
+    @property
+    def expiring(self) -> bool:  # type: ignore[override]
+        return self._fresh().expiring
+
+    def snapshot(self) -> Snapshot:
+        """A read view of this moment. Close it (or use `with`): it keeps memory and removed tables alive."""
+        return Snapshot(self._fresh())
+
+    def refresh(self) -> bool:
+        """A shared database sees everything at once."""
+        self._check_open()
+        return False
+
+    # -- writes -------------------------------------------------------------------------------------------------------
+    def _make_room(self, size: int) -> None:
+        """For the foreground, which could not append a record of this size: one step towards that."""
+        member, board = self._seat()
+        with board:
+            usable = board[Word.OPEN] and not board[Word.FAILED]
+            epoch, number, capacity = board[Word.EPOCH], board[Word.SEGMENT], board[Word.CAPACITY]
+        writer, mapped = self._writer, self._epoch
+        if not usable:
+            member.ask("wait")
+        elif writer is None or mapped != epoch:
+            with typed_os_errors(self.path, "written"):
+                try:
+                    file = self._files.reopen_log(f"{self.path}/{WAL_DIRECTORY}/{segment_name(number)}", capacity)
+                    self._append_to(SegmentWriter(file, number), epoch)
+                except OSError:
+                    if board[Word.EPOCH] == epoch:  # else the segment has been filled and freed meanwhile
+                        raise
+        elif not writer.fits(size):
+            member.ask("room", epoch, size)
+
+    def sync(self) -> None:
+        """Everything that any process has written so far is on disk when this returns."""
+        if not self._closed_synced:
+            self._check_open()
+            self._sync_log()
+
+    def _sync_log(self) -> None:
+        _, board = self._seat()
+        epoch, writer = self._epoch, self._writer
+        if writer is not None and board[Word.SETTLED] == board[Word.EPOCH] == epoch:
+            try:
+                writer.file.sync()
+            except OSError as error:
+                if not isinstance(error, FileNotFoundError) or board[Word.EPOCH] == epoch:  # else flushed and freed
+                    board[Word.FAILED] = 1
+                    message = f"{self.path} is read-only: sync failed: {error}"
+                    raise ReadOnly(message, cause=str(error), hint="close it in all processes and reopen") from error
+            else:
+                if not board[Word.FAILED]:
+                    return
+        try:
+            self._ask("sync")
+        except Busy as error:
+            raise Indeterminate(f"{error}; what was written may not be on disk yet", hint=error.hint) from None
+
+    def write_if(self, batch: WriteBatch, check: Callable[[], None], *, sync: bool | None = None) -> None:
+        """Write the batch if `check()` returns; what it raises comes out, and nothing was written. No write of any
+        process comes between. `check` may read; it must not write."""
+        self._fresh()  # so that little is left to follow while the others wait
+        while not self._write_checked(batch, check, sync):
+            self._check_open()
+            self._make_room(batch.size_bytes)
+
+    def _commit(self, batch: WriteBatch, check: Callable[[], None], *, sync: bool | None = None) -> None:
+        for _ in range(HOPEFUL_COMMITS):
+            sequence = self._fresh().sequence
+            check()
+            if self._write_after(batch, sequence, sync):
+                return
+        self.write_if(batch, check, sync=sync)
+
+    def transaction(self, *, sync: bool | None = None) -> SharedTransaction:
+        """As `DB.transaction`, and serializable among all processes."""
+        return SharedTransaction(self, sync)
+
+    # -- families -----------------------------------------------------------------------------------------------------
+    def family(self, name: str, *, create: bool = False) -> Family:
+        """The keyspace of this name. NotFound unless it exists or `create`."""
+        self._see_families()
+        return super().family(name, create=create)
+
+    def _family_number(self, family: object) -> int:
+        self._see_families()
+        return super()._family_number(family)
+
+    def _name_families(self, names: list[str]) -> None:
+        self._ask("make_families", names)
+
+    def _drop_family(self, name: str) -> None:
+        self._ask("drop_family", name)
+        self._see_families()
+
+    # -- the holder's work --------------------------------------------------------------------------------------------
+    def _flush_now(self) -> None:
+        self._ask("flush")
+
+    def compact(self, start: bytes | None = None, end: bytes | None = None) -> None:
+        """As `DB.compact`. The holder does it."""
+        if start is None and end is None:
+            self._ask("compact")
+        else:
+            self._compact_family(0, start, end)
+
+    def _compact_family(self, number: int, start: Buffer | None, end: Buffer | None) -> None:
+        family_bounds(number, start, end)  # checks them
+        self._ask("compact_range", number, *(None if key is None else bytes(key).hex() for key in (start, end)))
+
+    def _write_checkpoint(self, target: str) -> None:
+        self._ask("checkpoint", self._setup.files.absolute(target))
+
+    def _ingest(self, groups: list[list[str]]) -> None:
+        self._ask("ingest", [[self._setup.files.absolute(path) for path in group] for group in groups])
+
+    def link_tables(self, directory: str) -> list[ExportedFile]:
+        """As `DB.link_tables`. The holder does it."""
+        tables = self._ask("link_tables", self._setup.files.absolute(directory_name(directory)))
+        return [
+            ExportedFile(name, size, checksum, entries, bytes.fromhex(smallest), bytes.fromhex(largest))
+            for name, size, checksum, entries, smallest, largest in tables
+        ]
+
+    def _export(
+        self,
+        directory: str,
+        ranges: Sequence[tuple[str, bytes | None, bytes | None]],
+        snapshot: Snapshot | None,
+        tombstones: bool,
+    ) -> list[ExportedFile]:
+        if snapshot is not None:
+            raise NotSupported("a shared database exports no earlier snapshot", hint="leave snapshot= out")
+        self.flush()
+        versions = self._versions
+        return export_tables(versions, directory, ranges, versions.last_sequence, tombstones=tombstones)
+
+    def on_flush(self, callback: Callable[[], None]) -> None:
+        raise NotSupported("a shared database has no on_flush: another process may do the flush")
+
+    def stats(self) -> dict[str, Any]:
+        """The holder's counters and gauges. Those of reads and writes count what this handle did."""
+        found: dict[str, Any] = self._ask("stats")
+        tail, (member, board) = self._fresh(), self._seat()
+        snapshots = sum(len(each.snapshot_sequences()) for each in list(self._tails.live))
+        found["entries"].update(memtable=len(tail.view.mem), sequence=tail.sequence, snapshots=snapshots)
+        found["write"].update(puts=self.puts, deletes=self.deletes, range_deletes=self.range_deletes)
+        found["write"].update(batches=self.batches, bytes=self.written_bytes)
+        found["read"] = {"gets": self._reads["gets"] + tail.gets, "scans": self._reads["scans"] + tail.scans}
+        found["shared"] = {
+            "holder_pid": board[Word.HOLDER],
+            "is_holder": member.holder is not None,
+            "takeovers": board[Word.TERM] - 1,
+        }
+        return found
+
+    def __repr__(self) -> str:
+        return f"<nokv.DB {self.path!r} shared, {'closed' if self.closed else 'open'}>"
+
+    # -- the end ------------------------------------------------------------------------------------------------------
+    def close(self) -> None:
+        """Sync what this process has written, and leave. If it is the holder, another process takes over. Idempotent.
+
+        An interrupt (Ctrl-C) ends the waiting, not the closing."""
+        if self._member is not None and self._member.pid != os.getpid():
+            self._forked()
+        if self._board is not None:
+            self._board.check_outside()
+        try:
+            if not self.closed and not (self._board is not None and self._board[Word.FAILED]):
+                if self.dirty and self._member is not None and self._member.holder is None:
+                    with contextlib.suppress(Closed):  # by another thread
+                        self._sync_log()
+                self._closed_synced = True
+        finally:
+            with self._mutex:
+                self.state = 1
+                self._forget_directory()
+                self._tails.close()
+            if self._member is not None:
+                self._member.leave()
+            self._setup.files.let_go()
+            _shared_databases.discard(self)
+
+    def __del__(self) -> None:
+        """Dropped without a close. Its scans and snapshots stay readable."""
+        member = getattr(self, "_member", None)
+        if member is not None and member.pid == os.getpid():
+            with contextlib.suppress(NoKVError):  # nobody is left to tell
+                member.leave(wait=not threading.current_thread().name.startswith("nokv-"))
+
+    def _forked(self) -> None:
+        """In the child of a fork. It has no seat, and takes one when it first uses the handle."""
+        member, self._member, self._board = self._member, None, None
+        self._mutex = threading.RLock()
+        self._tails.forked()
+        self.dirty = False
+        if member is not None and member.holder is not None:
+            member.holder.forked()
+
+
+def _family_id(reference: weakref.ref[SharedDB], name: str) -> int:
+    db = reference()
+    if db is None:
+        raise Closed("the database is closed")
+    db._see_families()
+    number = db._families.get(name)
+    return db._versions.family_id(name) if number is None else number
+
+
+def _tidy(reference: weakref.ref[SharedDB]) -> None:
+    """An idle process must not keep the disk space of removed files for ever."""
+    db = reference()
+    if db is None or (board := db._board) is None or not db._mutex.acquire(blocking=False):
+        return
+    try:
+        if db._epoch != board[Word.EPOCH]:
+            db._append_to(None, 0)
+        if not db.closed and time.monotonic() - db._caught_up > TIDY_S and db._tails.is_outdated(board):
+            db._set_tail(None)
+            db._tails.drop_removed_tables(board)
+            db._caught_up = time.monotonic()
+    finally:
+        db._mutex.release()
+
+
+def _before_fork() -> None:
+    """As for any database: no thread may be in the middle of ordering a memtable that a snapshot of the child reads."""
+    for db in list(_shared_databases):
+        for tail in list(db._tails.live):
+            if tail.newest_snapshot:
+                with contextlib.suppress(NoKVError):
+                    next(tail.scan(limit=1), None)
+
+
+def _after_fork_in_child() -> None:
+    for db in list(_shared_databases):
+        db._forked()
+
+
+def _at_exit() -> None:
+    for db in list(_shared_databases):
+        with contextlib.suppress(NoKVError, OSError):  # the process ends: there is nobody left to tell
+            db.close()
+
+
+os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)
+atexit.register(_at_exit)

@@ -1,0 +1,75 @@
+"""Families and transactions of a shared directory, where they differ from those of any other."""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Any
+
+from nokv._ext.engine import db as compiled
+from nokv._ext.engine.iterator import changed
+from nokv.engine.mapping import Family
+from nokv.engine.transaction import Transaction
+
+if TYPE_CHECKING:
+    from nokv.engine.shared.db import SharedDB
+
+__all__ = ["SharedFamily", "SharedTransaction"]
+
+Range = tuple[bytes, bytes | None]
+
+
+class SharedFamily(Family):
+    """One keyspace of a shared database: the same verbs as the database itself."""
+
+    __slots__ = ()
+    _db: SharedDB
+
+    def _number(self) -> int:
+        """NotFound if any process has dropped the family: the handle becomes a `DroppedFamily` on the way."""
+        self._db._see_families()
+        return self.id
+
+    def _reads(self) -> compiled.Family:
+        return compiled.Family(self._db._fresh(), self.name, self._number())
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return self._db._get_in(self._number(), key, default)
+
+    def get_many(self, keys: Any) -> list[bytes | None]:
+        return self._reads().get_many(keys)
+
+    def scan(self, start: Any = None, end: Any = None, **options: Any) -> Any:
+        return self._reads().scan(start, end, **options)
+
+    def iterator(self, start: Any = None, end: Any = None, *, prefix: Any = None) -> Any:
+        return self._reads().iterator(start, end, prefix=prefix)
+
+    def put(self, key: Any, value: Any, *, ttl: Any = None, sync: bool | None = None) -> None:
+        self._number()
+        Family.put(self, key, value, ttl=ttl, sync=sync)
+
+    def delete(self, key: Any, *, sync: bool | None = None) -> None:
+        self._number()
+        Family.delete(self, key, sync=sync)
+
+    def put_many(self, pairs: Any, *, sync: bool | None = None) -> None:
+        self._number()
+        Family.put_many(self, pairs, sync=sync)
+
+
+class SharedTransaction(Transaction):
+    """Serializable among all processes that share the directory."""
+
+    def _changed(self, db: Any, sequence: int, ranges: list[Range], _tables: bool) -> Range | None:
+        tail = db._fresh()
+        if tail.versions.last_sequence <= sequence:
+            return changed(tail, sequence, ranges, False)
+        # Newer writes are in tables by now, where the holder may have dropped their sequences and deletes. But if the
+        # transaction would read the same again, it is as if it ran now.
+        for lower, upper in ranges:
+            family, start = lower[0], lower[1:]
+            end = upper[1:] if upper is not None and upper[0] == family else None
+            then, now = self._reader(family).scan(start, end), compiled.Family(tail, "", family).scan(start, end)
+            if any(old != new for old, new in zip_longest(then, now)):
+                return lower, upper
+        return None

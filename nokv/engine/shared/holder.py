@@ -1,0 +1,274 @@
+"""The holder: the one member that has the engine open, and does for all what only one process can do.
+
+It makes and syncs segments of the log, flushes, compacts and writes the manifest. Its engine gets the members' writes
+by reading the log, as a recovery does. No user reads or writes that engine: the holder's own program is a member like
+the others. So a takeover is an ordinary open of the directory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from nokv._ext.engine.board import Board
+from nokv.engine.db import DB, _open_databases
+from nokv.engine.mode import STANDALONE, check_open, read_mode
+from nokv.engine.opening import check_new, typed_os_errors
+from nokv.engine.options import EngineOptions
+from nokv.engine.shared.folder import Folder, Word
+from nokv.engine.shared.log import LentWal
+from nokv.engine.shared.requests import Server
+from nokv.engine.sst.options import LsmOptions
+from nokv.engine.steps import StepQueue
+from nokv.env.executor import ThreadExecutor
+from nokv.env.files import OsFiles
+from nokv.env.ports import Clock
+from nokv.errors import Corruption, NoKVError, NotSupported, ReadOnly
+
+__all__ = ["Holder", "Setup"]
+
+READ_BYTES = 256 << 10  # of the log go into the memtable without a pause for other threads
+LEAVING_S = 2.0  # a close waits so long for a member that is stopped with the board's lock
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """How a member opens the directory. `files` hold it."""
+
+    path: str
+    files: OsFiles
+    clock: Clock
+    options: EngineOptions
+    lsm_options: LsmOptions
+
+
+class _Engine(DB):
+    _log_type = LentWal
+    wal: LentWal
+
+
+class _MembersLock:
+    """The directory stays locked when the engine closes: every member has a lock of its own."""
+
+    def release(self) -> None:
+        pass
+
+
+class Holder:
+    """`board` has claimed the directory. Raises what an open raises, and has then given the claim back."""
+
+    def __init__(self, setup: Setup, folder: Folder, board: Board) -> None:
+        self._setup = setup
+        self._board = board
+        self._synced = -1  # the board's SYNC_WANTED at the last sync
+        self._rotating = threading.Lock()
+        self._turn = threading.RLock()  # of whoever reads the log or has taken it back; before the engine's locks
+        self._opened = threading.Event()
+        self._reading = StepQueue(reader := ThreadExecutor("nokv-read-log", aside=False))
+        self._preparing = StepQueue(preparer := ThreadExecutor("nokv-next-log", aside=False))
+        self._threads = (reader, preparer)
+        with contextlib.ExitStack() as undo:
+            undo.callback(board.descriptor.close)
+            check_open(setup.path, STANDALONE, read_mode(setup.path, setup.files))
+            if not setup.files.exists(f"{setup.path}/CURRENT"):
+                check_new(setup.files, setup.path, not board[Word.SEGMENT], False)
+            board.patience_s = LEAVING_S
+            board[Word.HOLDER] = os.getpid()
+            with board:
+                board[Word.OPEN] = 0
+                board.count(Word.EPOCH)
+                board.count(Word.TERM)
+            self._server = Server(folder, self._answer)  # now, because its beat keeps members waiting for the recovery
+            undo.callback(self._server.stop)
+            undo.callback(self._opened.set)
+            self._engine = engine = _open_engine(setup)
+            undo.callback(engine.close)
+            self._wal = engine.wal
+            self._wal.attach(board)
+            board[Word.FAILED] = 0
+            self._wal.lend(engine.sequence)
+            self._opened.set()
+            undo.pop_all()
+
+    # -- in the background --------------------------------------------------------------------------------------------
+    def tick(self) -> None:
+        """Once in each `sync_interval_ms`."""
+        board = self._board
+        if self._engine._access.refusal:
+            board[Word.FAILED] = 1
+        if board[Word.SEQUENCE] != self._engine.sequence:
+            self._reading.submit(self._engine, self._keep_up)
+        if (wanted := board[Word.SYNC_WANTED]) != self._synced:
+            self._synced = wanted
+            with contextlib.suppress(ReadOnly):  # the board says so, and the next write raises it
+                self._wal.sync_all(background=True)
+
+    def _keep_up(self, _engine: object) -> None:
+        with contextlib.suppress(OSError, ReadOnly):  # the member that runs out of room meets it again, and raises it
+            self._read_log()
+            epoch = self._board[Word.EPOCH]
+            if self._wal.is_nearly_full():
+                self._wal.move_on(epoch, 0)
+
+    def _prepare(self, _engine: object) -> None:
+        with contextlib.suppress(OSError, ReadOnly):  # as above
+            self._wal.prepare(rapid=True)
+
+    def _read_log(self, *, sealed_only: bool = False) -> None:
+        """Put what the members have appended into the engine's memtables. It waits for flushes as a writer does."""
+        engine, buffer_bytes = self._engine, self._setup.options.write_buffer_bytes
+        with self._turn, engine._access.write:
+            writer = engine._writable().writer
+            for reader, end, path in self._wal.unread(sealed_only=sealed_only):
+                if len(engine.view.mem) and writer._log_is_long(engine.view.mem):
+                    writer.replace_memtable(engine)
+                while reader.offset < end:
+                    stop = min(end, reader.offset + min(READ_BYTES, buffer_bytes))
+                    try:
+                        engine._replay_segment(reader, stop, engine.sequence, path)
+                        if reader.offset < stop:
+                            raise Corruption("a record of the log is damaged", path=path, offset=reader.offset)
+                    except (Corruption, MemoryError) as error:
+                        engine._access.refuse_writes(engine, f"the log cannot be read: {error!r}")
+                        engine._writable()
+                    if engine.view.mem.used_bytes >= buffer_bytes:
+                        writer.replace_memtable(engine)
+
+    @contextlib.contextmanager
+    def _alone(self) -> Iterator[DB]:
+        """The engine may write by itself: it has everything, and the members wait."""
+        engine = self._engine
+        with self._turn:
+            self._read_log()
+            self._wal.take_back()
+            try:
+                self._read_log()
+            except BaseException:
+                self._wal.lend_again()
+                raise
+            self._wal.all_read()
+            try:
+                yield engine
+            finally:
+                with engine._access.write:  # a flush must not begin a memtable in between
+                    self._wal.lend(engine.sequence)
+
+    # -- requests -----------------------------------------------------------------------------------------------------
+    def _answer(self, verb: str, *arguments: Any) -> object:
+        self._opened.wait()
+        if not hasattr(self, "_wal"):
+            raise ConnectionAbortedError  # the open has failed: the member asks the next holder, or becomes it
+        method: Callable[..., object] | None = getattr(self, f"on_{verb}", None)
+        if method is None:
+            raise NotSupported(f"the holder of {self._setup.path} knows no request {verb!r}")
+        with typed_os_errors(self._setup.path, "written"):
+            return method(*arguments)
+
+    def on_wait(self) -> None:
+        """Returns when the log is lent. Raises why it cannot be."""
+        with self._turn:
+            self._wal.segments()  # it reads the board, which may tell of a failure
+            self._engine._writable()
+        if self._wal.active is not None and not self._wal.active.fits(0):
+            self.on_room(self._board[Word.EPOCH], 0)
+
+    def on_room(self, epoch: int, size: int) -> None:
+        with self._rotating:
+            if self._board[Word.EPOCH] != epoch:
+                return
+            if self._wal.is_far_ahead():  # members are at most two segments ahead of the engine
+                self._read_log(sealed_only=True)
+            try:
+                self._wal.move_on(epoch, size)
+            except OSError as error:
+                message = f"{self._setup.path}: no new WAL segment: {error}"
+                raise ReadOnly(message, cause=str(error), hint="free some space, then retry") from error
+        self._preparing.submit(self._engine, self._prepare)
+        self._reading.submit(self._engine, self._keep_up)
+
+    def on_sync(self) -> None:
+        self._wal.sync_all(background=False)
+
+    def on_flush(self) -> None:
+        self._read_log()
+        self._engine.flush()
+
+    def on_compact(self) -> None:
+        self._read_log()
+        self._engine.compact()
+
+    def on_compact_range(self, family: int, *bounds: str | None) -> None:
+        self._read_log()
+        self._engine._compact_family(family, *(None if key is None else bytes.fromhex(key) for key in bounds))
+
+    def on_checkpoint(self, directory: str) -> None:
+        self._read_log()
+        self._engine.checkpoint(directory)
+
+    def on_link_tables(self, directory: str) -> list[list[object]]:
+        self._read_log()
+        tables = map(dataclasses.astuple, self._engine.link_tables(directory))
+        return [[*fields, smallest.hex(), largest.hex()] for *fields, smallest, largest in tables]
+
+    def on_make_families(self, names: list[str]) -> None:
+        with self._alone() as engine:
+            engine._make_families(names)
+
+    def on_drop_family(self, name: str) -> None:
+        with self._alone() as engine:
+            engine.drop_family(name)
+
+    def on_ingest(self, groups: list[list[str]]) -> None:
+        with self._alone() as engine:
+            engine.ingest_sst(groups)
+
+    def on_stats(self) -> dict[str, Any]:
+        return self._engine.stats()
+
+    # -- the end ------------------------------------------------------------------------------------------------------
+    def hurry(self) -> None:
+        """Any thread: a close is coming."""
+        self._wal.leaving = True
+
+    def close(self) -> None:
+        """The directory is as after any close, and another member can take it."""
+        engine = self._engine
+        try:
+            self.hurry()
+            self._server.stop()
+            for thread in self._threads:
+                thread.close()
+            with contextlib.suppress(NoKVError, OSError):  # what is not read stays in the log
+                self._wal.take_back()
+                self._read_log()
+                self._wal.all_read()
+            engine.close()
+        finally:
+            self._board.descriptor.close()
+
+    def forked(self) -> None:
+        """In the child of a fork, which holds nothing."""
+        self._server.listener.close()
+        self._engine._forked()
+
+
+def _open_engine(setup: Setup) -> _Engine:
+    engine = _Engine(
+        setup.path,
+        files=setup.files,
+        clock=setup.clock,
+        executor=None,
+        durability="process",  # `tick` syncs for the members that want it
+        mode=STANDALONE,
+        options=setup.options,
+        lsm_options=setup.lsm_options,
+        lock=_MembersLock(),
+        read_only=False,
+    )
+    _open_databases.discard(engine)  # at the end of the program it is closed by its holder
+    return engine

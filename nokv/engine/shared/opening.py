@@ -1,0 +1,53 @@
+"""`nokv.open(path, shared=True)`: what is checked before a process joins."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from nokv.engine.contents import refuse_other_store
+from nokv.engine.mode import STANDALONE, check_open, read_mode
+from nokv.engine.opening import check_new, held_files, typed_os_errors
+from nokv.engine.options import EngineOptions
+from nokv.engine.shared.db import SharedDB
+from nokv.engine.shared.holder import Setup
+from nokv.engine.sst.options import LsmOptions
+from nokv.env.files import OsFiles
+from nokv.env.ports import Clock
+from nokv.errors import UsageError
+
+__all__ = ["open_shared", "refuse_options"]
+
+
+def refuse_options(**given: object) -> None:
+    for name, value in given.items():
+        if value:
+            hint = "read_only=True alone looks at a shared directory" if name == "read_only" else "leave one out"
+            raise UsageError(f"shared=True and {name} exclude each other", hint=hint)
+
+
+def open_shared(
+    path: str,
+    create: bool,
+    durability: str,
+    families: tuple[str, ...],
+    clock: Clock,
+    options: EngineOptions,
+    lsm_options: LsmOptions,
+) -> SharedDB:
+    refuse_options(wal_retainers=options.wal_retainers)
+    with typed_os_errors(path):
+        files = cast(OsFiles, held_files(path, create, False, OsFiles()))
+        if not files.exists(f"{path}/CURRENT"):
+            if create:  # another process may be making the database right now, so the holder checks the rest
+                refuse_other_store(files, path)
+            else:
+                check_new(files, path, create, False)
+        check_open(path, STANDALONE, read_mode(path, files))
+    db = SharedDB(Setup(path, files, clock, options, lsm_options), durability)
+    try:
+        db._seat()
+        db._make_families(families)
+    except BaseException:
+        db.close()
+        raise
+    return db

@@ -1,0 +1,173 @@
+"""What members ask the holder for, through the socket in `shared/`: one connection, one request, one answer.
+
+No key is read or written this way. Layout and verbs: docs/formats/shared.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import socket
+import struct
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from nokv import errors
+from nokv._ext.engine.crc32c import crc32c
+from nokv._ext.threads import gilturn
+from nokv.engine.shared.folder import PATIENCE_S, SOCKET, Folder, Word
+from nokv.errors import Corruption, InvariantError, NoKVError, UsageError
+
+__all__ = ["Server", "connect", "encode", "outcome", "read_message"]
+
+MESSAGE_BYTES_MAX = 16 << 20
+BEAT_S = 0.1
+_FRAME = struct.Struct("<II")
+
+
+def encode(kind: str, *fields: object) -> bytes:
+    body = json.dumps([kind, *fields]).encode()
+    if len(body) > MESSAGE_BYTES_MAX:
+        raise UsageError(f"a request of {len(body)} bytes is too long", hint="do it in parts")
+    return _FRAME.pack(len(body), crc32c(body)) + body
+
+
+def read_message(receive: Callable[[int], bytes]) -> list[Any]:
+    """[kind, fields...]. EOFError if the other side has gone; Corruption."""
+    size, checksum = _FRAME.unpack(_exactly(receive, _FRAME.size))
+    if size > MESSAGE_BYTES_MAX:
+        raise Corruption("a message between processes is too long", expected=MESSAGE_BYTES_MAX, found=size)
+    body = _exactly(receive, size)
+    with contextlib.suppress(ValueError, RecursionError):
+        message = json.loads(body) if crc32c(body) == checksum else None
+        if isinstance(message, list) and message and isinstance(message[0], str):
+            return message
+    raise Corruption("a message between processes is damaged")
+
+
+def _exactly(receive: Callable[[int], bytes], size: int) -> bytes:
+    data = bytearray()
+    while len(data) < size:
+        if not (piece := receive(min(size - len(data), 1 << 16))):
+            raise EOFError
+        data += piece
+    return bytes(data)
+
+
+def outcome(answer: list[Any]) -> Any:
+    """The value of an answer, or the holder's error raised again."""
+    match answer:
+        case ["ok", value]:
+            return value
+        case ["error", str(name), str(message), dict(attributes)] if name in errors.__all__:
+            raise errors._restored(getattr(errors, name), (message,), attributes)
+    raise Corruption("an answer of the holder is damaged")
+
+
+def _encode_error(error: Exception) -> bytes:
+    if not isinstance(error, NoKVError):
+        error = InvariantError(f"the holder (process {os.getpid()}) failed: {error!r}")
+    return encode("error", type(error).__name__, str(error), json.loads(json.dumps(vars(error), default=repr)))
+
+
+@contextlib.contextmanager
+def _address(folder: Folder) -> Iterator[str]:
+    """A name of the socket that is short enough for one, however long the directory's is and wherever it was moved."""
+    if sys.platform == "darwin":
+        import tempfile
+
+        with tempfile.TemporaryDirectory(dir="/tmp") as near:
+            os.symlink(fcntl.fcntl(folder.inside.fd, fcntl.F_GETPATH, bytes(1024)).split(b"\0")[0], f"{near}/to")
+            yield f"{near}/to/{SOCKET}"
+    else:
+        yield f"/proc/self/fd/{folder.inside.fd}/{SOCKET}"
+
+
+def connect(connection: socket.socket, folder: Folder) -> bool:
+    """False if nobody listens."""
+    connection.settimeout(BEAT_S)
+    try:
+        with _address(folder) as address:
+            connection.connect(address)
+    except (FileNotFoundError, ConnectionError, BlockingIOError, TimeoutError):
+        return False
+    return True
+
+
+class Server:
+    """Answers each request on a thread of its own. While it waits for requests, it shows on the board that it lives."""
+
+    def __init__(self, folder: Folder, answer: Callable[..., object]) -> None:
+        self._folder = folder
+        self._answer = answer
+        self._stopping = False
+        self._serving: list[threading.Thread] = []
+        self._thread = threading.Thread(target=self._listen, name="nokv-holder", daemon=True)
+        self.listener = socket.socket(socket.AF_UNIX)
+        try:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(SOCKET, dir_fd=folder.inside.fd)
+            with _address(folder) as address:
+                self.listener.bind(address)
+            self.listener.listen(socket.SOMAXCONN)
+            self.listener.settimeout(BEAT_S)
+            self._thread.start()
+        except BaseException:
+            self.listener.close()
+            raise
+
+    def _listen(self) -> None:
+        while not self._stopping:
+            try:
+                connection, _ = self.listener.accept()
+                thread = threading.Thread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)
+                thread.start()
+                self._serving = [*filter(threading.Thread.is_alive, self._serving), thread]
+            except TimeoutError:
+                pass
+            except (OSError, RuntimeError):  # no descriptor or no thread: without a beat, members report the holder
+                threading.Event().wait(BEAT_S)
+                continue
+            self._folder.board.count(Word.BEAT)
+
+    def _serve(self, connection: socket.socket) -> None:
+        def receive(size: int) -> bytes:
+            for _ in range(int(PATIENCE_S / BEAT_S)):
+                try:
+                    return connection.recv(size)
+                except TimeoutError:
+                    if self._stopping:
+                        break
+            return b""
+
+        with connection, contextlib.suppress(OSError, EOFError):  # the member has gone, or has stopped waiting
+            connection.settimeout(BEAT_S)
+            try:
+                request = read_message(receive)
+                connection.settimeout(PATIENCE_S)
+                connection.sendall(encode("begun"))
+                gilturn.begin()
+                answer = encode("ok", self._answer(*request))
+            except (ConnectionError, EOFError):
+                raise
+            except Exception as error:  # the member raises it
+                answer = _encode_error(error)
+            finally:
+                gilturn.end()
+            connection.sendall(answer)
+
+    def stop(self) -> None:
+        """Take no more requests, and finish those that have begun."""
+        self._stopping = True
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as knock:  # else it ends after its next beat
+            connect(knock, self._folder)
+        self._thread.join()
+        self.listener.close()
+        for thread in self._serving:
+            while thread.is_alive():
+                self._folder.board.count(Word.BEAT)
+                thread.join(BEAT_S)

@@ -1,0 +1,128 @@
+"""What a member reads: the tables of one manifest, and the tail of the log behind them in a memtable of its own.
+
+A tail moves forward with the log. A new manifest gets a new tail. Scans and snapshots keep the tail that they began on,
+and with it the mapped tables, so the holder need not know of them when it compacts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import weakref
+
+from nokv._ext.engine.board import Board
+from nokv._ext.engine.memtable import MemTable
+from nokv._ext.engine.sharing import TailCore
+from nokv._ext.engine.version import Version
+from nokv._ext.engine.view import View
+from nokv._ext.engine.wal import LiveSegmentReader
+from nokv.engine.contents import WAL_DIRECTORY
+from nokv.engine.reader import ATTEMPTS_MAX, ATTEMPTS_SURE, LiveManifest
+from nokv.engine.shared.folder import Word
+from nokv.engine.shared.holder import Setup
+from nokv.engine.versions import VersionSet
+from nokv.engine.wal.follow import Follower
+from nokv.errors import Busy, Corruption, InvariantError, NoKVError
+
+__all__ = ["Tail", "Tails"]
+
+
+class _NoWrites:
+    """The WritePort of a tail."""
+
+    def make_room(self, _store: object, _size: int) -> None:
+        raise InvariantError("a tail is only written by following the log")
+
+    def refuse_writes(self, _store: object, _reason: str) -> None:
+        """A record found no memory. The tail is broken, and the next read makes a new one."""
+
+
+class Tail(TailCore):
+    def __init__(self, setup: Setup, versions: VersionSet) -> None:
+        self.versions = versions
+        self.view = View(MemTable(1), (), versions.current)
+        self.sequence = versions.last_sequence
+        self.expiring = versions.expiring
+        self.family_count = max(versions.families.values(), default=0) + 1
+        self._now_ms = setup.clock.time_ms
+        self._family_id = versions.family_id
+        self._port = _NoWrites()
+        self._follower = Follower(setup.files, f"{setup.path}/{WAL_DIRECTORY}")
+        self._follower.number = versions.log_number
+        self._segment: LiveSegmentReader | None = None
+        self.state = 0
+
+    def reach(self, target: int) -> bool:
+        """Follow the log, from segment to segment, up to this sequence. False if the log does not lead there."""
+        if self._segment is not None:
+            self._follower.number, self._follower.offset = self._segment.number, self._segment.offset
+        for segment, end, _ in self._follower.segments():
+            self._segment = segment
+            if self._follow(segment, end, target) or self.broken:
+                break
+        return self.sequence >= target
+
+    def retire(self) -> None:
+        """Those who read it go on, and it stays where it is."""
+        self._forget_log()
+        self._segment = None
+
+    def close(self) -> None:
+        self.state = 1
+        self.retire()
+        self.view = View(MemTable(1), (), Version([]))
+        self.versions.close()
+
+
+class Tails:
+    """Makes the tails of one member. One thread at a time."""
+
+    def __init__(self, setup: Setup) -> None:
+        self._setup = setup
+        self.manifest = LiveManifest(setup.path, setup.files, setup.clock, setup.lsm_options)
+        self._seen = 0  # the board's MANIFEST when the manifest was last read
+        self.live: weakref.WeakSet[Tail] = weakref.WeakSet()
+
+    def newest(self, tail: Tail | None, board: Board) -> Tail:
+        """`tail` or a new one, with every write that has returned."""
+        failures = 0
+        for _ in range(ATTEMPTS_MAX):
+            target, manifest = board[Word.SEQUENCE], board[Word.MANIFEST]
+            versions = self.manifest.read()
+            if tail is None or tail.broken or tail.versions is not versions:
+                tail = Tail(self._setup, versions)
+                tail.may_skip = True  # a program may have lost writes that it did not log
+                self.live.add(tail)
+            try:
+                if not tail.reach(target):
+                    raise Corruption(
+                        "the log ends too early", path=self._setup.path, expected=target, found=tail.sequence
+                    )
+            except (Corruption, FileNotFoundError):  # no error if the holder has flushed and freed a segment meanwhile
+                failures = failures + 1 if self.manifest.read() is versions else 0
+                if failures >= ATTEMPTS_SURE:
+                    raise
+            else:
+                if not tail.skipped or self.manifest.read() is versions:
+                    tail.may_skip = False
+                    tail.manifest = self._seen = manifest
+                    return tail
+            tail = None
+        raise Busy(f"{self._setup.path} changes faster than it can be read", hint="try again")
+
+    def is_outdated(self, board: Board) -> bool:
+        return self._seen != board[Word.MANIFEST]
+
+    def drop_removed_tables(self, board: Board) -> None:
+        self._seen = board[Word.MANIFEST]
+        with contextlib.suppress(NoKVError, OSError):  # the next read meets it again
+            self.manifest.read()
+
+    def forked(self) -> None:
+        for versions in (self.manifest.versions, *(tail.versions for tail in self.live)):
+            versions.lock = threading.RLock()
+
+    def close(self) -> None:
+        for tail in list(self.live):
+            tail.close()
+        self.manifest.close()

@@ -1,0 +1,73 @@
+"""Other processes on a shared directory, which evaluate what a test tells them."""
+
+from __future__ import annotations
+
+import ast
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from tests.machine_time import MachineTime
+
+ENVIRONMENT = {**os.environ, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)}
+SMALL: dict[str, Any] = {"write_buffer_bytes": 128 << 10, "wal_segment_bytes": 64 << 10, "l0_files_trigger": 3}
+PROGRAM = """
+import ast, os, signal, sys, nokv
+db = nokv.open(sys.argv[1], shared=True, **ast.literal_eval(sys.argv[2]))
+print(None, flush=True)
+for line in sys.stdin:
+    answer = None
+    exec(ast.literal_eval(line))
+    print(repr(answer), flush=True)
+"""
+
+
+class Other:
+    """Its code has `db`, and may set `answer`."""
+
+    def __init__(self, path: Path, **options: Any) -> None:
+        self.process: Any = subprocess.Popen(
+            [sys.executable, "-c", PROGRAM, str(path), repr(options)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            env=ENVIRONMENT,
+        )
+        self.pid = self.process.pid
+        self.answer()
+
+    def begin(self, code: str) -> None:
+        print(repr(code), file=self.process.stdin, flush=True)
+
+    def answer(self) -> Any:
+        line = self.process.stdout.readline()
+        assert line, f"the process ended with {self.process.wait()}"
+        return ast.literal_eval(line)
+
+    def run(self, code: str) -> Any:
+        self.begin(code)
+        return self.answer()
+
+    def stop(self) -> None:
+        self.process.send_signal(signal.SIGSTOP)
+        self.wait_until_stopped()
+
+    def wait_until_stopped(self) -> None:
+        os.waitpid(self.pid, os.WUNTRACED)
+
+    def kill(self) -> None:
+        with self.process:
+            self.process.kill()
+
+
+def until(condition: Callable[[], Any], limit_s: float = 30) -> Any:
+    with MachineTime() as clock:
+        while not (found := condition()):
+            assert clock.now() < limit_s, "it did not happen in time"
+            time.sleep(0.01)
+    return found

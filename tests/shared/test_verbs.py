@@ -1,0 +1,187 @@
+"""Several handles on one directory behave as one database."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import re
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import nokv
+from nokv.testing.clock import FakeClock
+from tests.counts import count
+from tests.shared.processes import ENVIRONMENT, SMALL
+
+
+@pytest.mark.counted
+@pytest.mark.parametrize("seed", range(count(2, 20, 400)))
+def test_handles_that_come_and_go_agree_with_a_dict(join, path, seed):
+    dice, model, snapshots = random.Random(seed), {}, []
+    options = {**SMALL, "write_buffer_bytes": 32 << 10, "wal_segment_bytes": 16 << 10}
+    handles = [join(**options) for _ in range(3)]
+    for step in range(1500):
+        db, key, what = dice.choice(handles), b"%03d" % dice.randrange(300), dice.random()
+        if what < 0.45:
+            db[key] = model[key] = b"%d" % step * (30_000 if what < 0.002 else dice.randrange(200))
+        elif what < 0.6:
+            assert db.pop(key, None) == model.pop(key, None)
+        elif what < 0.62:
+            db.delete_range(prefix=key[:2])
+            model = {k: v for k, v in model.items() if k[:2] != key[:2]}
+        elif what < 0.64:
+            snapshots = [*snapshots[-3:], (db, db.snapshot(), dict(model))]
+        elif what < 0.646:
+            dice.choice([db.flush, db.compact, db.sync, lambda db=db, key=key: db.compact(key, None)])()
+        elif what < 0.65:
+            db.close()
+            handles[handles.index(db)] = join(**options)
+        elif what < 0.75:
+            assert list(db.scan(key, limit=20)) == sorted(pair for pair in model.items() if pair[0] >= key)[:20]
+            assert all(owner.closed or dict(snapshot) == seen for owner, snapshot, seen in snapshots)
+        else:
+            assert db.get(key) == model.get(key)
+    with nokv.open(path, read_only=True) as reader:
+        assert dict(reader) == model
+    for db in handles:
+        db.close()
+    assert not (path / "shared").exists()
+    with nokv.open(path) as alone:
+        assert dict(alone) == model
+        alone.check()
+
+
+@pytest.mark.parametrize("compact", [False, True])
+@pytest.mark.parametrize("change", ["put", "delete", "range", "gap", "elsewhere"])
+def test_a_commit_meets_what_another_handle_wrote(join, change, compact):
+    one, two = join(), join()
+    one.put_many({b"a": b"1", b"m1": b"1"})
+    txn = two.transaction()
+    txn.put(b"sum", txn.get(b"a") + b"".join(value for _, value in txn.scan(prefix=b"m")))
+    {
+        "put": lambda: one.put(b"a", b"2"),
+        "delete": lambda: one.delete(b"a"),
+        "range": lambda: one.delete_range(b"m", b"n"),
+        "gap": lambda: one.put(b"m2", b"2"),
+        "elsewhere": lambda: one.put(b"z", b"2"),
+    }[change]()
+    if compact:  # no trace of a delete is left
+        one.compact()
+    if change == "elsewhere":
+        txn.commit()
+    else:
+        with pytest.raises(nokv.Conflict):
+            txn.commit()
+    assert one.get(b"sum") == (b"11" if change == "elsewhere" else None)
+
+
+def test_threads_of_two_handles_count_together(join):
+    handles = [join(**SMALL), join(**SMALL)]
+
+    def work(db):
+        for _ in range(500):
+            db.run(lambda txn: txn.put(b"n", b"%0300d" % (int(txn.get(b"n", b"0")) + 1)))
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(work, handles * 2))
+    assert int(handles[0][b"n"]) == 2000
+
+
+def test_families_are_made_and_dropped_for_all(join):
+    one, two = join(), join(families=["jobs"])
+    jobs = one.family("jobs")
+    with two.write_batch() as batch:
+        batch.put(b"1", b"a", "jobs")
+    jobs.put_many({b"2": b"b"})
+    assert dict(two.family("jobs")) == {b"1": b"a", b"2": b"b"} and not len(one)
+    assert jobs.get_many([b"1"]) == [b"a"] and jobs.iterator().seek_first()
+    before = one.snapshot()
+    two.drop_family("jobs")
+    with pytest.raises(nokv.NotFound):
+        jobs.put(b"3", b"c")
+    with pytest.raises(nokv.NotFound):
+        one.family("jobs")
+    assert before.family("jobs")[b"1"] == b"a"
+    assert not len(one.family("jobs", create=True))
+    with pytest.raises(nokv.UsageError):
+        two.family("a\nb", create=True)
+
+
+def test_values_expire_for_all_but_not_in_a_snapshot(join):
+    clock = FakeClock()
+    one, two = join(clock=clock), join(clock=clock)
+    one.put(b"otp", b"1", ttl=1000)
+    one.flush()
+    before = two.snapshot()
+    clock.advance_ms(2000)
+    one.compact()
+    assert b"otp" not in two and before[b"otp"] == b"1"
+
+
+def test_the_head_of_a_queue_is_found_without_a_walk(join):
+    one, two = join(), join()
+    one.put_many((b"%05d" % n, b"") for n in range(2000))
+    assert [(one, two)[n % 2].popitem()[0] for n in range(2000)] == [b"%05d" % n for n in range(2000)]
+    assert two._fresh().passed < 50_000
+
+
+def test_the_holder_works_with_the_paths_of_the_member(start, join, tmp_path, monkeypatch):
+    holder, db = start(), join()
+    monkeypatch.chdir(tmp_path)
+    db.typed(key=str, value=json)["a"] = [1]
+    db.checkpoint("copy")
+    with pytest.raises(nokv.PreconditionFailed) as caught:
+        db.checkpoint("copy")
+    assert caught.value.hint
+    assert [table.smallest for table in db.link_tables("linked")] == [b"\0a"]
+    tables = db.export_sst("tables")
+    db.put(b"a", b"later")
+    db.ingest_sst([f"tables/{table.name}" for table in tables])
+    db.put(b"b", b"2")
+    assert holder.run("answer = dict(db)") == dict(db) == {b"a": b"[1]", b"b": b"2"}
+    assert db.stats()["shared"] == {"holder_pid": holder.pid, "is_holder": False, "takeovers": 0}
+    db.check()
+    with nokv.open("copy") as copy:
+        assert dict(copy) == {b"a": b"[1]"}
+
+
+def test_wrong_use_is_refused(join):
+    db = join()
+    with pytest.raises(nokv.UsageError):
+        join(read_only=True)
+    with pytest.raises(nokv.BytesRequired):
+        db.put("text", b"")
+    with pytest.raises(nokv.UsageError):
+        db.put(bytes(70000), b"")
+    for inside in (db.flush, db.close, lambda: db.put(b"a", b"")):
+        with pytest.raises(nokv.UsageError):
+            db.write_if(nokv.WriteBatch(), inside)
+    snapshot = db.snapshot()
+    db.close()
+    for late in (db.flush, db.transaction, lambda: db.put(b"a", b""), lambda: db.get(b"a"), lambda: snapshot.get(b"a")):
+        with pytest.raises(nokv.Closed):
+            late()
+
+
+async def test_asyncio(join, path):
+    other = join()
+
+    async def add(txn):
+        txn.put(b"n", b"%d" % (int(await txn.get(b"n", b"0")) + 1))
+
+    async with nokv.aio.open(path, shared=True, families=["f"]) as db:
+        await asyncio.gather(*(db.run(add) for _ in range(10)))
+        other.family("f")[b"k"] = other[b"n"]
+        assert [pair async for pair in (await db.family("f")).scan()] == [(b"k", b"10")]
+
+
+def test_the_examples_of_the_manual_work(tmp_path):
+    page = (Path(__file__).parents[2] / "docs" / "shared.md").read_text()
+    program = "\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=ENVIRONMENT, check=True)
+    assert (tmp_path / "data" / "CURRENT").exists()
