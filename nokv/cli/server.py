@@ -7,7 +7,6 @@ that the network is trusted. What a topology file (--config) says is overridden 
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,7 +19,7 @@ from nokv.cli.main import LazyGroup
 from nokv.cli.output import bound
 from nokv.cli.target import POSITIVE, coordinators_of, parse_peers
 from nokv.errors import UsageError
-from nokv.local.daemon import check_listen, run_daemon
+from nokv.local.daemon import check_listen, run_daemon, run_loop
 from nokv.rpc.tls import Tls, load_tls, split_address
 
 if TYPE_CHECKING:
@@ -133,7 +132,7 @@ def meta_root(
         raise UsageError(f"{len(members)} peers: 1, 3 or 5 make sense")
     if joins and len(members) == 1:
         raise UsageError("--join needs a member to ask", hint="--peer ID=HOST:PORT of one that runs")
-    asyncio.run(_meta_root(addr, workdir, node_id, members, joins, tick_ms, settle(addr)))
+    run_loop(_meta_root(addr, workdir, node_id, members, joins, tick_ms, settle(addr)))
 
 
 async def _meta_root(
@@ -223,7 +222,7 @@ def coordinator(
         raise UsageError("--lease-renew-before must be smaller than --lease-ttl")
     options = {"lease_ttl_s": lease_ttl_s, "lease_renew_before_s": renew_s, "id_start": id_start, "ts_start": ts_start}
     options |= {"replicas": replicas, "store_grace_s": store_grace_s}
-    asyncio.run(_coordinator(addr, coordinator_id, roots, workdir, options, settle(addr)))
+    run_loop(_coordinator(addr, coordinator_id, roots, workdir, options, settle(addr)))
 
 
 async def _coordinator(
@@ -334,7 +333,7 @@ def serve(
     options |= {"election_ticks": election_tick, "heartbeat_ticks": heartbeat_tick}
     options |= {"labels": parse_labels(labels), "snapshot_bytes_per_s": (rate_mib or 0) << 20}
     splits = {"split_above_bytes": (split_mib or 0) << 20, "split_above_ops": split_ops or 0}
-    asyncio.run(_serve(addr, Path(workdir), store_id, found, peers, options, splits, settle(addr)))
+    run_loop(_serve(addr, Path(workdir), store_id, found, peers, options, splits, settle(addr)))
 
 
 def parse_labels(texts: tuple[str, ...]) -> dict[str, str]:

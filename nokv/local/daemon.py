@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import ipaddress
 import logging
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
 from nokv.errors import InvariantError, Locked, UsageError
@@ -17,7 +18,11 @@ from nokv.local.cluster import LOCAL_VARIABLE
 from nokv.local.metrics import MetricsServer
 from nokv.rpc.tls import split_address
 
+<<<<<<< HEAD
 __all__ = ["Daemon", "check_listen", "is_loopback", "run_daemon"]
+=======
+__all__ = ["Daemon", "check_listen", "run_daemon", "run_loop"]
+>>>>>>> 3c619f7 (local: run servers on uvloop)
 
 T = TypeVar("T")
 logger = logging.getLogger("nokv.server")
@@ -31,6 +36,15 @@ class Daemon(Protocol):
     async def start(self) -> None: ...
     async def stop(self) -> None: ...
     def stats(self) -> dict[str, Any]: ...
+
+
+def run_loop(main: Coroutine[Any, Any, T]) -> T:
+    """`asyncio.run` for the process of a server. On uvloop a message reaches its handler without a step in Python."""
+    try:
+        from uvloop import run
+    except ModuleNotFoundError:  # an installation that has the packages of an earlier release
+        return asyncio.run(main)
+    return run(main)
 
 
 async def run_daemon(
@@ -81,6 +95,7 @@ async def run_daemon(
         except Locked as error:
             raise Locked(str(error), hint="that process serves it: stop it first") from None
         phase = ""
+        gc.freeze()  # modules stay, so no collection needs to walk them again
         where = f" metrics={metrics.address}" if metrics is not None else ""
         print(f"ready {ready()}{where} pid={os.getpid()}", flush=True)
         ends = [loop.create_task(event.wait()) for event in (stop, refused) if event is not None]
