@@ -48,7 +48,7 @@ NETWORK_FILES = frozenset(
         "nokv/cli/bench_cluster.py",
         "nokv/cli/etcd.py",
         "nokv/cli/dashboard.py",
-        "nokv/cli/server.py",
+        "nokv/cli/locks.py",
         "nokv/cli/stages.py",
         "nokv/client/attempt.py",
         "nokv/client/base.py",

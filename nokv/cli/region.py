@@ -26,6 +26,7 @@ COMMANDS = {
     "merge": ("nokv.cli.region:merge", "Make one region of two neighbours."),
     "move": ("nokv.cli.region:move", "Put the replicas of a region on other stores."),
     "check": ("nokv.cli.region:check", "Are all replicas equal?"),
+    "locks": ("nokv.cli.locks:locks", "The keys that transactions have locked."),
     "recover": ("nokv.cli.region:recover", "Go on from the replica that is left."),
 }
 _F = TypeVar("_F", bound=Callable[..., Any])

@@ -78,7 +78,7 @@ class AsyncClient(DerivedVerbs, ABC):
     async def get_many(
         self, keys: Iterable[bytes], *, timeout_s: float | None = None, read: ReadFrom | None = None
     ) -> list[bytes | None]:
-        """Values in the order of `keys`, None where there is none. Keys of several regions are not one snapshot."""
+        """Values in the order of `keys`, None where there is none. All are of one moment."""
         follower = from_follower(read, self.reads_from_follower)
         return await self._read_keys([as_bytes(key) for key in keys], 0, self._deadline(timeout_s), follower)
 
@@ -129,15 +129,20 @@ class AsyncClient(DerivedVerbs, ABC):
         pairs: Mapping[bytes, bytes] | Iterable[Pair],
         *,
         ttl: Ttl = None,
+        atomic: bool = True,
         sync: object = None,
         timeout_s: float | None = None,
     ) -> None:
-        """In groups, each of which happens as a whole or not at all."""
+        """All pairs or none; docs/client.md names the exceptions. With `atomic=False` they are written in groups, which
+        loads many regions faster."""
         items = checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs)
+        deadline = self._deadline(timeout_s)
+        if atomic and len(items) > 1 and await self._put_whole(items, ttl, deadline):
+            return
         if ttl is None:
-            await self._write(items, self._deadline(timeout_s))
+            await self._write(items, deadline)
         else:
-            await self._put_expiring(items, ttl, self._deadline(timeout_s))
+            await self._put_expiring(items, ttl, deadline)
 
     def scan(
         self,
@@ -272,6 +277,10 @@ class AsyncClient(DerivedVerbs, ABC):
 
     def _release(self, hold: Hold) -> None:
         """Nobody reads at this moment any more."""
+
+    async def _put_whole(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> bool:
+        """Write all pairs or none. False if the engine only writes them in groups."""
+        return False
 
     async def _begin(self, deadline: float) -> Hold:
         """The moment that a new transaction reads."""

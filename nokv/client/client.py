@@ -7,7 +7,7 @@
 
 A call ends by its deadline (`timeout_s`). Within it, an attempt that surely changed nothing is repeated: the region
 moved, another peer leads, a queue was full, no connection. A write whose fate is unknown raises `Indeterminate`, at
-once or at the deadline. `put_many` is atomic for each region's part of each megabyte, not as a whole.
+once or at the deadline.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ from nokv.client.routes import Route, RouteCache
 from nokv.client.snapshot import HOLD_MS, Hold, Holds
 from nokv.client.timestamps import FOR_LONG, Timestamps
 from nokv.client.transport import Coordinators, Reply, Silent, StorePool, StreamBroken
+from nokv.client.whole import put_whole
 from nokv.errors import (
     Busy,
     Corruption,
@@ -111,8 +112,8 @@ class AsyncClusterClient(AsyncClient):
     ) -> bytes | _D | None:
         follower = self.reads_from_follower if read is None else from_follower(read)
         deadline = None
-        if self._under_way and (route := self._known(key)) is not None:
-            gets = self._follower_gets if follower else self._gets
+        gets = self._follower_gets if follower else self._gets
+        if (gets.crowded or self._under_way) and (route := self._known(key)) is not None:
             try:
                 value = await gets.call(route, key, len(key), self._timeout(timeout_s))
                 return default if value is None else value
@@ -160,8 +161,13 @@ class AsyncClusterClient(AsyncClient):
     # -- reads --------------------------------------------------------------------------------------------------------
     async def _read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
         values: list[bytes | None] = [None] * len(keys)
+        divided = False
 
         async def read(route: Route, positions: list[int]) -> None:
+            nonlocal divided
+            if not read_ts and len(positions) < len(keys):  # several answers are of one moment only at a timestamp
+                divided = True
+                return
             ts, done = read_ts, 0
             replica = self._followers.choose(route, ts) if follower else None  # one for all: it keeps what we read
             while done < len(positions):  # large values come a few at a time, all of one moment
@@ -179,6 +185,9 @@ class AsyncClusterClient(AsyncClient):
         await self._everywhere(
             list(range(len(keys))), lambda at: keys[at], lambda _: 0, read, deadline, read_ts=read_ts
         )
+        if divided:
+            hold = await self._hold(deadline)
+            return await self._read_keys(keys, hold.timestamp, deadline, follower)
         return values
 
     async def _pages(self, scan: Scan, hold: Hold, timeout_s: float | None) -> AsyncIterator[list[Pair]]:
@@ -270,6 +279,9 @@ class AsyncClusterClient(AsyncClient):
                 error.args = (f"{error} ({done} of {len(writes)} writes are certain)", *error.args[1:])
             raise
 
+    async def _put_whole(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> bool:
+        return await put_whole(self, pairs, ttl, deadline)
+
     async def _commit(self, commit: Commit, deadline: float) -> None:
         from nokv.client.commit import Committer
 
@@ -338,7 +350,8 @@ class AsyncClusterClient(AsyncClient):
     async def _write_one(self, key: bytes, value: bytes | None, timeout_s: float | None) -> None:
         deadline = None
         size = len(value or b"")
-        if self._under_way and size <= TOGETHER_BYTES_MAX and (route := self._known(key)) is not None:
+        others = self._writes.crowded or self._under_way
+        if others and size <= TOGETHER_BYTES_MAX and (route := self._known(key)) is not None:
             try:
                 await self._writes.call(route, (key, value), size + len(key), self._timeout(timeout_s))
                 return

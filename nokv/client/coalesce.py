@@ -31,9 +31,10 @@ class Alone(Exception):
 
 
 class _Group(Generic[_Command]):
-    __slots__ = ("commands", "deadline", "route", "size", "task", "waiters")
+    __slots__ = ("commands", "deadline", "loop", "route", "size", "task", "waiters")
 
-    def __init__(self, route: Route, deadline: float) -> None:
+    def __init__(self, route: Route, loop: asyncio.AbstractEventLoop, deadline: float) -> None:
+        self.loop = loop
         self.route = route
         self.deadline = deadline
         self.commands: list[_Command] = []
@@ -47,19 +48,22 @@ class Coalescer(Generic[_Command]):
     order of the commands, with `Alone` in place of each that has to be tried again."""
 
     def __init__(self, attempt: Callable[[Route, list[_Command], float], Awaitable[list[Any]]]) -> None:
+        self.crowded = False
+        """The last answer woke several callers. The first of them to call again should wait for the others: by itself
+        it would cost the cluster as much as all of them."""
         self._attempt = attempt
         self._open: dict[tuple[int, float], _Group[_Command]] = {}
         self._sent: set[_Group[_Command]] = set()
 
     async def call(self, route: Route, command: _Command, size: int, timeout_s: float) -> Any:
         """The result of the command. `Alone` if the caller has to try again without others."""
-        loop = asyncio.get_running_loop()
         place = (route.region.region_id, timeout_s)  # calls with the same patience have the same deadline
         group = self._open.get(place)
         if group is None or len(group.commands) >= GROUP_COMMANDS_MAX or group.size + size > GROUP_BYTES_MAX:
-            group = self._open[place] = _Group(route, loop.time() + timeout_s)
+            loop = asyncio.get_running_loop()
+            group = self._open[place] = _Group(route, loop, loop.time() + timeout_s)
             loop.call_soon(self._send, place, group)
-        waiter: asyncio.Future[Any] = loop.create_future()
+        waiter: asyncio.Future[Any] = group.loop.create_future()
         group.commands.append(command)
         group.waiters.append(waiter)
         group.size += size
@@ -78,7 +82,7 @@ class Coalescer(Generic[_Command]):
             group.commands, group.waiters = [command for command, _ in kept], [waiter for _, waiter in kept]
         if group.waiters:
             self._sent.add(group)
-            group.task = asyncio.get_running_loop().create_task(self._run(group))
+            group.task = group.loop.create_task(self._run(group))
 
     async def _run(self, group: _Group[_Command]) -> None:
         try:
@@ -95,6 +99,7 @@ class Coalescer(Generic[_Command]):
             results = [error] * len(group.waiters)
         finally:
             self._sent.discard(group)
+        self.crowded = len(group.waiters) > 1
         for waiter, result in zip(group.waiters, results, strict=True):
             if waiter.done():
                 continue

@@ -77,7 +77,7 @@ class ClusterLoad:
         self._value = value
 
     async def fill(self) -> None:
-        await self._client.put_many((key, self._value) for key in self._keys)
+        await self._client.put_many(dict.fromkeys(self._keys, self._value), atomic=False)
 
     async def clear(self) -> None:
         """Delete every key."""

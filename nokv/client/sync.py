@@ -125,12 +125,13 @@ class ClusterClient(BlockingReads, AbsentVerbs, StoredMapping):
         pairs: Mapping[bytes, bytes] | Iterable[Pair],
         *,
         ttl: Ttl = None,
+        atomic: bool = True,
         sync: object = None,
         timeout_s: float | None = None,
     ) -> None:
-        """Atomic for each region's part of each megabyte, not as a whole."""
+        """All pairs or none; docs/client.md names the exceptions. `atomic=False` loads many regions faster."""
         items = checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs)
-        self._live().run(self._inner.put_many(items, ttl=ttl, timeout_s=timeout_s))
+        self._live().run(self._inner.put_many(items, ttl=ttl, atomic=atomic, timeout_s=timeout_s))
 
     def delete(
         self, key: bytes, *, expect: int | None = None, sync: object = None, timeout_s: float | None = None
@@ -180,7 +181,7 @@ class ClusterClient(BlockingReads, AbsentVerbs, StoredMapping):
         timeout_s: float | None = None,
     ) -> None:
         """Forget every key in start <= key < end (None: open), or with this prefix, that is there now. They go in
-        groups, as those of `put_many`."""
+        groups, not as a whole."""
         self._live().run(self._inner.delete_range(start, end, prefix=prefix, timeout_s=timeout_s))
 
     def snapshot(self, *, timeout_s: float | None = None) -> ClusterSnapshot:

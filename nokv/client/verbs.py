@@ -112,11 +112,14 @@ class DerivedVerbs(DerivedReads, AbsentVerbs):
             while end < min(len(pairs), at + EXPIRING_AT_ONCE) and (end == at or size < EXPIRING_BYTES):
                 size += len(pairs[end][0]) + len(pairs[end][1])
                 end += 1
-            txn = self.transaction(timeout_s=self._left(deadline))
-            await txn.begin()
-            txn.put_many(pairs[at:end], ttl=ttl)
-            await txn.commit_until(deadline)
+            await self._put_in_transaction(pairs[at:end], ttl, deadline)
             at = end
+
+    async def _put_in_transaction(self, pairs: Sequence[tuple[bytes, bytes]], ttl: Ttl, deadline: float) -> None:
+        txn = self.transaction(timeout_s=self._left(deadline))
+        await txn.begin()
+        txn.put_many(pairs, ttl=ttl)
+        await txn.commit_until(deadline)
 
     @overload
     async def pop(self, key: bytes, *, sync: object = None, timeout_s: float | None = None) -> bytes: ...
@@ -167,7 +170,7 @@ class DerivedVerbs(DerivedReads, AbsentVerbs):
         timeout_s: float | None = None,
     ) -> None:
         """Forget every key in start <= key < end (None: open), or with this prefix, that is there now. They go in
-        groups, as those of `put_many`. `timeout_s` bounds each group."""
+        groups, not as a whole. `timeout_s` bounds each group."""
         keys: list[bytes] = []
         async for key in self.scan(start, end, prefix=prefix, values=False, timeout_s=timeout_s):
             keys.append(key)

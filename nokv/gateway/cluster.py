@@ -65,7 +65,7 @@ class ClusterStore:
         if isinstance(self.client, EngineClient):
             await self.client.put_rows(rows)
             return
-        await self.client.put_many([(key, value) for key, value, expires_at_ms in rows if expires_at_ms is None])
+        await self.client.put_many([row[:2] for row in rows if row[2] is None], atomic=False)
         expiring = [row for row in rows if row[2] is not None]
         while expiring:
             count = size = 0

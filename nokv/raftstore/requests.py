@@ -40,9 +40,9 @@ from nokv.errors import (
     RegionNotFound,
 )
 from nokv.mvcc import TS_MAX, MvccReader
-from nokv.mvcc.counting import present_version
 from nokv.raft import ReadState
 from nokv.raftstore.parts import WHOLE_BYTES_MAX, cut
+from nokv.raftstore.scans import ANSWER_BYTES_MAX, Scan, run_scan, wants_versions
 from nokv.raftstore.transactions import StepQueue
 
 if TYPE_CHECKING:
@@ -51,9 +51,8 @@ if TYPE_CHECKING:
     from nokv.raftstore.applier import Applied, Applier
     from nokv.raftstore.ports import PeerStore
 
-__all__ = ["ANSWER_BYTES_MAX", "KvRequest", "Outlet", "ReadCommand", "Reply", "RequestQueue", "wants_versions"]
+__all__ = ["KvRequest", "Outlet", "ReadCommand", "Reply", "RequestQueue"]
 
-Scan = tuple[bytes, bytes, int, int]
 ReadCommand = bytes | Scan
 Reply = Callable[["KvRequest", NoKVError | None, bytes, int], None]
 
@@ -61,8 +60,6 @@ ENTRY_BYTES_MAX = 4 << 20
 """Groups of one turn are cut into entries of about this size."""
 PARTS_AHEAD_MAX = 8
 """So many parts of a large batch are proposed and not applied yet."""
-ANSWER_BYTES_MAX = 2 << 20
-"""An answer ends with the value that fills it; the client asks again for the rest."""
 FOLLOWER_WAIT_NS = 500_000_000
 """A follower that has not heard from its leader, or not caught up, within this time refuses the read."""
 HEIR_NS = 1_000_000_000
@@ -70,7 +67,6 @@ HEIR_NS = 1_000_000_000
 NO_TIME_NS = 500_000_000
 """A read that needs to know the time waits so long for a coordinator."""
 NEVER_MS = (1 << 64) - 1
-SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_VERSIONS = 1, 2, 4
 FOLLOWER_LAG_MAX = 1_000
 """A follower that is so many entries behind refuses at once."""
 
@@ -632,43 +628,5 @@ class RequestQueue:
             if isinstance(command, bytes):
                 results.extend(reader.get_many([command], ts, passing=request.passing, lifetimes=lifetimes))
             else:
-                results.append(self._scan(reader, command, ts, request.passing, lifetimes))
+                results.append(run_scan(self._store.db, reader, command, ts, request.passing, lifetimes))
         return pack_results(results)
-
-    def _scan(
-        self, reader: MvccReader, command: Scan, ts: int, passing: Sequence[int], lifetimes: Lifetimes
-    ) -> PackedResult:
-        result = _scan(reader, command, ts, passing, lifetimes)
-        if not command[3] & SCAN_VERSIONS or isinstance(result, KeyLocked):
-            return result
-        pairs, more, keys_only = result
-        versions = [present_version(self._store.db, key, lifetimes.now_ms, ts) for key, _ in pairs]
-        counted = [(key, n.to_bytes(8, "big") + value) for (key, value), n in zip(pairs, versions, strict=True)]
-        return counted, more, keys_only
-
-
-def wants_versions(reads: Sequence[ReadCommand]) -> bool:
-    return any(not isinstance(command, bytes) and command[3] & SCAN_VERSIONS for command in reads)
-
-
-def _scan(
-    reader: MvccReader, command: Scan, ts: int, passing: Sequence[int], lifetimes: Lifetimes
-) -> tuple[list[tuple[bytes, bytes]], bool, bool] | KeyLocked:
-    """As `pack_results` takes it. A locked key is a result of this scan alone."""
-    start, end, limit, flags = command
-    reverse, keys_only = bool(flags & SCAN_REVERSE), bool(flags & SCAN_KEYS_ONLY)
-    try:
-        pairs, more = reader.scan(
-            start,
-            end,
-            ts,
-            limit=limit,
-            bytes_max=ANSWER_BYTES_MAX,
-            reverse=reverse,
-            keys_only=keys_only,
-            passing=passing,
-            lifetimes=lifetimes,
-        )
-    except KeyLocked as error:
-        return error
-    return pairs, more, keys_only

@@ -49,8 +49,9 @@ from nokv.raftstore.promises import VotePromises
 from nokv.raftstore.publisher import Publisher
 from nokv.raftstore.refill import LossReason, LostReplica, LostReplicas
 from nokv.raftstore.removal import RemovedReplicas
-from nokv.raftstore.requests import KvRequest, Outlet, Reply, wants_versions
+from nokv.raftstore.requests import KvRequest, Outlet, Reply
 from nokv.raftstore.router import Router
+from nokv.raftstore.scans import wants_versions
 from nokv.raftstore.sizes import RegionSizes
 from nokv.raftstore.snapshot import RegionSnapshots
 from nokv.raftstore.timestamps import HeardTimestamps

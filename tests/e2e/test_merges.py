@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import threading
 from collections.abc import Iterator
@@ -12,11 +13,13 @@ import pytest
 
 import nokv
 from nokv._ext.engine.batch import WriteBatch
+from nokv.client import AsyncClusterClient
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.demo import Ledger, Writer, verify_entries
 from nokv.metaroot.events import TransitionPhase
 from nokv.mvcc import FAMILY_WRITE
+from nokv.mvcc.requests import Step, StepKind
 from nokv.operator import views
 from nokv.operator.leader import Waiter
 from nokv.operator.merge import merge_regions, regions_at
@@ -100,6 +103,25 @@ def test_neighbours_on_different_stores_are_merged(cluster: LocalCluster) -> Non
         assert dict(db.scan()) == dict.fromkeys(KEYS, b"value")
     (region,) = json.loads(ok("region", "check", *where, "--output", "json"))["regions"]
     assert sorted(replica["store_id"] for replica in region["replicas"]) == [2, 3, 4]
+
+
+async def test_the_locks_of_a_dead_client_are_listed(cluster: LocalCluster) -> None:
+    where = ("--dir", cluster.directory)
+    await asyncio.to_thread(ok, "region", "split", *where, "--key", "m")
+
+    async def locked(*options: str) -> list[str]:
+        text = await asyncio.to_thread(ok, "region", "locks", *where, *options)
+        return [line.split()[0] for line in text.splitlines()[1:]]
+
+    async with AsyncClusterClient(cluster.coordinator_addresses, timeout_s=30.0) as db:
+        start_ts = await db.timestamp()
+        for key in (b"a", b"b", b"z"):
+            step = Step(StepKind.PREWRITE, start_ts, [(key, b"v")], primary=b"a", ttl_ms=1)
+            await db._steps.one(key, step, db._deadline(None))
+        assert await locked() == ["a", "b", "z"]
+        assert await locked("--limit", "1") == ["a"]
+        assert await db.get(b"z") is None
+        assert await locked() == ["b"]
 
 
 def test_check_names_the_store_that_differs(cluster: LocalCluster) -> None:

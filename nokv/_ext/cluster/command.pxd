@@ -31,6 +31,7 @@ cdef enum:
     SCAN_REVERSE = 1
     SCAN_KEYS_ONLY = 2
     SCAN_VERSIONS = 4
+    SCAN_LOCKS = 8
     # flags of pairs
     PAIRS_MORE = 1
     PAIRS_KEYS_ONLY = 2

@@ -89,6 +89,7 @@ async def test_calls_span_regions(cluster: Any, db: AsyncClusterClient) -> None:
         cluster.split(border)
     pairs = {b"%d" % i: b"v%d" % i for i in range(8)}
     await db.put_many(pairs)
+    await db._finishing.wait()
     assert cluster.data() == pairs
     keys = list(reversed(pairs))
     assert await db.get_many(keys) == [pairs[key] for key in keys]
@@ -97,6 +98,7 @@ async def test_calls_span_regions(cluster: Any, db: AsyncClusterClient) -> None:
 async def test_a_big_batch_travels_in_parts(cluster: Any, db: AsyncClusterClient) -> None:
     pairs = {b"%06d" % i: b"x" * 1000 for i in range(5000)}
     await db.put_many(pairs)
+    await db._finishing.wait()
     assert cluster.data() == pairs
     assert cluster.stores[1].groups >= 5
 
@@ -187,6 +189,7 @@ async def test_a_coordinator_that_is_behind(cluster: Any, db: AsyncClusterClient
     cluster.told_leaders = {1: 2}
     cluster.split(b"m")
     await db.put_many({b"a": b"1", b"z": b"2"})
+    await db._finishing.wait()
     assert cluster.data() == {b"a": b"1", b"z": b"2"}
 
 

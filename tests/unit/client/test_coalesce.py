@@ -36,6 +36,8 @@ async def test_one_group_for_all(cluster: Any, db: AsyncClusterClient) -> None:
     values = await asyncio.gather(*(db.get(key) for key in KEYS), db.get(b"missing", b"default"))
     assert values == [b"v" + key for key in KEYS] + [b"default"]
     assert cluster.stores[1].groups == 4
+    assert await puts(db) == [None] * 100
+    assert cluster.stores[1].groups == 5  # now the first call expects the others
 
 
 async def test_the_last_of_several_writes_of_a_key_stays(cluster: Any, db: AsyncClusterClient) -> None:

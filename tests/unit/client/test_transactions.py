@@ -301,3 +301,25 @@ async def test_only_who_reads_later_keeps_old_versions_for_long(cluster: FakeClu
         assert len(cluster.holds) >= 6 and all(0 < hold_ms <= 15_000 for hold_ms in cluster.holds)
         await db.timestamp()
         assert cluster.holds[-1] == 0
+
+
+async def test_put_many_and_get_many_over_regions_are_whole(cluster: FakeCluster) -> None:
+    async with connect(cluster) as db, connect(cluster) as other:
+        await db.put_many({b"a": b"0", b"z": b"0"})
+        assert not cluster.stores[1].steps
+        cluster.split(b"m")  # the client still knows one region
+        await db.put_many({b"a": b"1", b"z": b"1"})
+        assert cluster.stores[1].steps[:3] == [StepKind.PREWRITE, StepKind.PREWRITE, StepKind.COMMIT]
+        await db._finishing.wait()
+        read, first_was_read = db._read, asyncio.Event()
+
+        async def with_a_write_in_between(replica, route, *args, **options):
+            if route.region.start_key and await first_was_read.wait():
+                await other.put_many({b"a": b"2", b"z": b"2"}, atomic=False)
+            answer = await read(replica, route, *args, **options)
+            first_was_read.set()
+            return answer
+
+        db._read = with_a_write_in_between
+        assert await db.get_many([b"a", b"z"]) == [b"1", b"1"]
+        assert cluster.data() == {b"a": b"2", b"z": b"2"}

@@ -11,7 +11,8 @@ import pytest
 
 from nokv._ext.cluster import command
 from nokv.pb import kv_pb2
-from nokv.raftstore.requests import ANSWER_BYTES_MAX, KvRequest
+from nokv.raftstore.requests import KvRequest
+from nokv.raftstore.scans import ANSWER_BYTES_MAX
 from nokv.raftstore.transport import PIECE_BYTES, UNSENT_BYTES_MAX, WHOLE_BYTES_MAX, Outbox
 
 from .sim import Sim

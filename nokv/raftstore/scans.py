@@ -1,0 +1,67 @@
+"""What a scan command of a client finds: values, values with their versions, or locks. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from nokv.errors import KeyLocked
+from nokv.mvcc.counting import present_version
+from nokv.mvcc.locks import encode_lock
+from nokv.mvcc.steps import scan_locks
+
+if TYPE_CHECKING:
+    from nokv._ext.cluster.command import PackedResult
+    from nokv._ext.cluster.mvcc import Lifetimes
+    from nokv.mvcc.reader import MvccReader, ReadView
+
+__all__ = ["ANSWER_BYTES_MAX", "Scan", "run_scan", "wants_versions"]
+
+Scan = tuple[bytes, bytes, int, int]
+"""start, end, limit, flags"""
+REVERSE, KEYS_ONLY, VERSIONS, LOCKS = 1, 2, 4, 8
+ANSWER_BYTES_MAX = 2 << 20
+"""An answer ends with the value that fills it; the client asks again for the rest."""
+
+
+def wants_versions(reads: Sequence[bytes | Scan]) -> bool:
+    return any(not isinstance(command, bytes) and command[3] & VERSIONS for command in reads)
+
+
+def run_scan(
+    view: ReadView, reader: MvccReader, command: Scan, ts: int, passing: Sequence[int], lifetimes: Lifetimes
+) -> PackedResult:
+    """As `pack_results` takes it. A locked key is a result of this scan alone."""
+    start, end, limit, flags = command
+    if flags & LOCKS:
+        return _locks(view, start, end, limit)
+    keys_only = bool(flags & KEYS_ONLY)
+    try:
+        pairs, more = reader.scan(
+            start,
+            end,
+            ts,
+            limit=limit,
+            bytes_max=ANSWER_BYTES_MAX,
+            reverse=bool(flags & REVERSE),
+            keys_only=keys_only,
+            passing=passing,
+            lifetimes=lifetimes,
+        )
+    except KeyLocked as error:
+        return error
+    if flags & VERSIONS:
+        now_ms = lifetimes.now_ms
+        pairs = [(key, present_version(view, key, now_ms, ts).to_bytes(8, "big") + value) for key, value in pairs]
+    return pairs, more, keys_only
+
+
+def _locks(view: ReadView, start: bytes, end: bytes, limit: int) -> PackedResult:
+    pairs: list[tuple[bytes, bytes]] = []
+    size = 0
+    for key, lock in () if end and start >= end else scan_locks(view, start, end):
+        if 0 < limit <= len(pairs) or size >= ANSWER_BYTES_MAX:
+            return pairs, True, False
+        pairs.append((key, encode_lock(lock)))
+        size += len(key) + len(pairs[-1][1])
+    return pairs, False, False
