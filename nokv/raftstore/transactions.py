@@ -149,6 +149,8 @@ class StepQueue:
         if answer.outcome is Outcome.DONE and step.kind in _COMMITS:
             request.commit_ts = answer.ts
             newest_ts = max(newest_ts, answer.ts)
+        elif step.kind is StepKind.RESOLVE:  # it commits, too: a later write with a smaller timestamp would be hidden
+            newest_ts = max(newest_ts, step.ts)
         newest_ts = max(newest_ts, step.start_ts)
         write.records.extend(records)
         write.size += sum(len(key) + len(value or b"") for _, key, value in records)

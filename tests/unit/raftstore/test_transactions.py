@@ -88,6 +88,14 @@ def test_a_reader_passes_a_commit_that_comes_later(sim: Sim) -> None:
     assert sim.get([b"plain"], ts=read_ts) == [b"old"]
 
 
+@pytest.mark.parametrize(("kind", "keys"), [(StepKind.COMMIT, [b"k"]), (StepKind.RESOLVE, [])])
+def test_a_put_is_newer_than_a_commit_whoever_finished_it(sim: Sim, kind: StepKind, keys: list[bytes]) -> None:
+    commit_ts = do(sim, StepKind.PREWRITE, START, b"k").ts + (5 << 18)
+    do(sim, kind, START, *keys, ts=commit_ts)
+    sim.put({b"k": b"later"})
+    assert sim.get([b"k"]) == [b"later"]
+
+
 def test_plain_writes_respect_locks(sim: Sim) -> None:
     do(sim, StepKind.PREWRITE, START, b"k")
     for writes in ([(b"k", b"1")], [(b"a", b"1"), (b"k", None)]):
