@@ -171,6 +171,9 @@ class SimClient:
         try:
             if argument[0] == "get":
                 told.history.ok(call, await db.get(key, read=self.dice.choice(("leader", "follower"))))
+            elif choice < 0.6:  # over two regions this is a transaction, which plain writes of the key then meet
+                await db.put_many({key: value, b"%d-companion" % (told.next_number % 10): b""})
+                told.history.ok(call)
             elif argument[0] == "put":
                 await db.put(key, value)
                 told.history.ok(call)
@@ -198,7 +201,10 @@ class SimClient:
         await db.run(move, attempts_max=ATTEMPTS_MAX)
 
     async def _audit(self, db: AsyncClusterClient) -> None:
-        who, way = f"client {self.number}", self.dice.randrange(3)
+        who, way = f"client {self.number}", self.dice.randrange(4)
+        if way == 3:
+            self.told.check_sum(f"{who} in get_many", dict(zip(ACCOUNTS, await db.get_many(ACCOUNTS), strict=True)))
+            return
         if way == 0:
             async with db.transaction() as txn:
                 seen = {key: value async for key, value in txn.scan() if key in ACCOUNTS}

@@ -226,7 +226,9 @@ class StoreProcess(Process):
 
     @property
     def serves(self) -> bool:
-        return self.running and self.node is not None and self.node.ready.is_set()
+        """A process that has ended itself, perhaps in the middle of an apply, is cleared away only a moment later."""
+        alive = self.life is not None and self.life.alive
+        return alive and self.running and self.node is not None and self.node.ready.is_set()
 
     def hosted(self) -> list[StorePeer]:
         return self.node.store.hosted() if self.serves and self.node is not None else []
