@@ -164,12 +164,14 @@ def median(rows: Sequence[Row]) -> Row:
     return Row(first.system, first.verb, first.callers, **figures)
 
 
-async def compare(loads: dict[str, Load], callers: Sequence[int], seconds: float, rounds: int) -> list[Row]:
+async def compare(
+    loads: dict[str, Load], callers: Sequence[int], seconds: float, rounds: int, verbs: Sequence[str] = VERBS
+) -> list[Row]:
     """The medians of each verb and number of callers, one system after the other."""
     found: list[Row] = []
     for load in loads.values():
         await load.fill()
-    for verb, count in itertools.product(VERBS, callers):
+    for verb, count in itertools.product(verbs, callers):
         rows: dict[str, list[Row]] = {system: [] for system in loads}
         for turn in range(rounds + 1):
             for system, load in loads.items():

@@ -1,7 +1,6 @@
 """A three-member etcd on loopback and a load for it: what `bench/cluster.py` compares with.
 
-Only field numbers of the public etcd v3 API are used (PutRequest: 1 key, 2 value; RangeRequest: 1 key; StatusResponse:
-1 header, 4 leader; ResponseHeader: 2 member id). Left out of the run where no `etcd` program is installed.
+Left out of the run where no `etcd` program is installed.
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ from pathlib import Path
 from types import TracebackType
 
 from bench.http2 import Connection, connect
+from nokv.pb import etcd_pb2 as pb
 
 PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
 
@@ -28,15 +28,6 @@ def free_ports(count: int) -> list[int]:
     for s in sockets:
         s.close()
     return ports
-
-
-def _field(number: int, value: bytes) -> bytes:
-    length, out = len(value), bytearray([number << 3 | 2])
-    while length > 127:
-        out.append(length & 127 | 128)
-        length >>= 7
-    out.append(length)
-    return bytes(out) + value
 
 
 class EtcdCluster:
@@ -50,26 +41,23 @@ class EtcdCluster:
         self.client_ports, self.peer_ports = ports[:3], ports[3:]
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    def __enter__(self) -> EtcdCluster:
+    def command(self, index: int) -> list[str]:
         initial = ",".join(f"m{i}=http://127.0.0.1:{port}" for i, port in enumerate(self.peer_ports))
-        for i in range(3):
-            with open(self.directory / f"etcd-{i}.log", "wb") as log:
-                self.processes.append(
-                    subprocess.Popen(
-                        [
-                            "etcd",
-                            f"--name=m{i}",
-                            f"--data-dir={self.directory / f'etcd-{i}'}",
-                            f"--listen-client-urls=http://127.0.0.1:{self.client_ports[i]}",
-                            f"--advertise-client-urls=http://127.0.0.1:{self.client_ports[i]}",
-                            f"--listen-peer-urls=http://127.0.0.1:{self.peer_ports[i]}",
-                            f"--initial-advertise-peer-urls=http://127.0.0.1:{self.peer_ports[i]}",
-                            f"--initial-cluster={initial}",
-                        ],
-                        stdout=log,
-                        stderr=log,
-                    )
-                )
+        return [
+            "etcd",
+            f"--name=m{index}",
+            f"--data-dir={self.directory / f'etcd-{index}'}",
+            f"--listen-client-urls=http://127.0.0.1:{self.client_ports[index]}",
+            f"--advertise-client-urls=http://127.0.0.1:{self.client_ports[index]}",
+            f"--listen-peer-urls=http://127.0.0.1:{self.peer_ports[index]}",
+            f"--initial-advertise-peer-urls=http://127.0.0.1:{self.peer_ports[index]}",
+            f"--initial-cluster={initial}",
+        ]
+
+    def __enter__(self) -> EtcdCluster:
+        for index in range(3):
+            with open(self.directory / f"etcd-{index}.log", "wb") as log:
+                self.processes.append(subprocess.Popen(self.command(index), stdout=log, stderr=log))
         return self
 
     def __exit__(
@@ -84,39 +72,9 @@ class EtcdCluster:
         return [f"127.0.0.1:{port}" for port in self.client_ports]
 
 
-def _fields(message: bytes) -> dict[int, int | bytes]:
-    """The fields of a message by number: integers, and texts or inner messages as bytes."""
-    found: dict[int, int | bytes] = {}
-    at = 0
-
-    def integer() -> int:
-        nonlocal at
-        value = shift = 0
-        while True:
-            byte, at = message[at], at + 1
-            value |= (byte & 127) << shift
-            shift += 7
-            if byte < 128:
-                return value
-
-    while at < len(message):
-        number, kind = divmod(integer(), 8)
-        if kind == 0:
-            found[number] = integer()
-        elif kind == 2:
-            size = integer()
-            found[number] = message[at : at + size]
-            at += size
-        else:
-            raise ValueError(f"a field of wire type {kind}")
-    return found
-
-
-def _answers_as_leader(status: bytes) -> bool:
-    found = _fields(status)
-    header = found.get(1, b"")
-    assert isinstance(header, bytes)
-    return found.get(4, 0) != 0 and found[4] == _fields(header).get(2)
+def _answers_as_leader(answer: bytes) -> bool:
+    status = pb.StatusResponse.FromString(answer)
+    return status.leader != 0 and status.leader == status.header.member_id
 
 
 class EtcdLoad:
@@ -126,8 +84,8 @@ class EtcdLoad:
         self.processes = processes
         self._connection = connection
         self._messages = {
-            "put": [_field(1, key) + _field(2, value) for key in keys],
-            "get": [_field(1, key) for key in keys],
+            "put": [pb.PutRequest(key=key, value=value).SerializeToString() for key in keys],
+            "get": [pb.RangeRequest(key=key).SerializeToString() for key in keys],
         }
         self._value = value
 
@@ -139,7 +97,7 @@ class EtcdLoad:
                 for process, address in zip(cluster.processes, cluster.addresses, strict=True):
                     with contextlib.suppress(OSError):
                         connection = await connect(address)
-                        status = await _once(connection, "/etcdserverpb.Maintenance/Status", b"")
+                        status = await call_once(connection, "/etcdserverpb.Maintenance/Status", b"")
                         if _answers_as_leader(status or b""):
                             others = [p.pid for p in cluster.processes if p is not process]
                             members = {f"member-{n}": pid for n, pid in enumerate(others)}
@@ -148,8 +106,9 @@ class EtcdLoad:
                 await asyncio.sleep(0.1)  # a poll with a deadline, outside of anything measured
 
     async def fill(self) -> None:
-        for message in self._messages["put"]:
-            if await _once(self._connection, PUT, message) is None:
+        puts = self._messages["put"]
+        for at in range(0, len(puts), 100):
+            if None in await asyncio.gather(*(call_once(self._connection, PUT, put) for put in puts[at : at + 100])):
                 raise RuntimeError("etcd refuses a put")
 
     async def run(self, verb: str, callers: int, seconds: float) -> list[float]:
@@ -188,7 +147,7 @@ class EtcdLoad:
         self._connection.close()
 
 
-async def _once(connection: Connection, path: str, message: bytes) -> bytes | None:
+async def call_once(connection: Connection, path: str, message: bytes) -> bytes | None:
     answer: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
     connection.call(path, message, answer.set_result)
     return await answer

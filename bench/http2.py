@@ -39,7 +39,7 @@ class Connection(asyncio.Protocol):
     """One connection, any number of calls at once."""
 
     def __init__(self, authority: str) -> None:
-        self._authority = authority.encode()
+        self.address = authority
         self._loop = asyncio.get_running_loop()
         self._answers: dict[int, Answer] = {}
         self._bodies: dict[int, bytes] = {}
@@ -77,7 +77,7 @@ class Connection(asyncio.Protocol):
             block = self._headers[path] = (
                 b"\x83\x86"  # :method POST, :scheme http
                 + (b"\x04" + _text(path.encode()))
-                + (b"\x01" + _text(self._authority))
+                + (b"\x01" + _text(self.address.encode()))
                 + (b"\x0f\x10" + _text(b"application/grpc"))
                 + (b"\x00" + _text(b"te") + _text(b"trailers"))
             )

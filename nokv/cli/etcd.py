@@ -17,8 +17,13 @@ if TYPE_CHECKING:
 
 __all__ = ["etcd"]
 
+COMMANDS = {
+    "import": ("nokv.cli.etcd_files:import_", "Make a member's directory of a snapshot file of etcd."),
+    "export": ("nokv.cli.etcd_files:export", "Write a stopped member's data as such a file."),
+}
 
-@click.group("etcd", cls=LazyGroup, lazy={}, invoke_without_command=True, context_settings={"show_default": True})
+
+@click.group("etcd", cls=LazyGroup, lazy=COMMANDS, invoke_without_command=True, context_settings={"show_default": True})
 @click.option("--workdir", type=click.Path(), help="This member's directory; created if it is missing.")
 @click.option("--addr", metavar="HOST:PORT", show_default="its own --peer, or 127.0.0.1:2379", help="Listen here.")
 @click.option("--node-id", type=POSITIVE, default=1, help="This member's id.")

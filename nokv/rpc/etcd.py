@@ -8,9 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+
 from nokv.pb import etcd_pb2
 
-__all__ = ["METHODS", "EtcdMethod", "EtcdStub", "package_of"]
+__all__ = ["METHODS", "EtcdMethod", "EtcdStub", "service_descriptors"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,10 +26,10 @@ class EtcdMethod:
 
     @property
     def path(self) -> str:
-        return f"/{package_of(self.service)}.{self.service}/{self.name}"
+        return f"/{_package_of(self.service)}.{self.service}/{self.name}"
 
 
-def package_of(service: str) -> str:
+def _package_of(service: str) -> str:
     return {"Lock": "v3lockpb", "Election": "v3electionpb"}.get(service, "etcdserverpb")
 
 
@@ -44,6 +46,16 @@ METHODS: dict[str, EtcdMethod] = {
     for method in service.methods
 }
 """By name: no two services have a method of the same name."""
+
+
+def service_descriptors() -> list[bytes]:
+    """For reflection: our file, and files that declare its services under their names on the wire."""
+    ours = FileDescriptorProto.FromString(etcd_pb2.DESCRIPTOR.serialized_pb)
+    files = [ours]
+    for service in ours.service:
+        name, package = f"etcd/{service.name.lower()}.proto", _package_of(service.name)
+        files.append(FileDescriptorProto(name=name, package=package, dependency=[ours.name], service=[service]))
+    return [file.SerializeToString() for file in files]
 
 
 class EtcdStub:

@@ -45,7 +45,7 @@ from nokv.raftstore.split import RegionSplit, decode_split, encode_split, is_adm
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
 from nokv.testing.files import CrashFiles
 from nokv.testing.sim.filelog import RECORD_BASE, RECORD_SYNCED, decode_file, encode_file
-from tests.fuzz import http2_parsers, references
+from tests.fuzz import etcd_files, http2_parsers, references
 from tests.fuzz.references import Pieces, Refused
 from tests.fuzz.target import Target, put32, seal_tail
 
@@ -549,5 +549,7 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # made when needed: a process fuzz
     "http2_calls": http2_parsers.calls,
     "http2_answers": http2_parsers.answers,
     "http2_headers": http2_parsers.header_blocks,
+    "etcd_snapshot": etcd_files.snapshots,
+    "etcd_json": etcd_files.json_requests,
     "local_records": lambda: Target(local_records(), parse_local, (3, 600, 19200), None, seal_tail),
 }  # fmt: skip

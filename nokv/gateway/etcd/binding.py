@@ -1,54 +1,94 @@
-"""Puts the services on an HTTP/2 server."""
+"""Puts the services on an HTTP/2 server, and counts their calls."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import aclosing
-from functools import partial
+from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
 from typing import Any
 
 from nokv.gateway.etcd.calls import Caller, Stream, Unary, caller_of
 from nokv.gateway.etcd.services import Services
+from nokv.rpc.etcd import METHODS
+from nokv.rpc.http2.calls import TaskCall, UnaryCall
+from nokv.rpc.http2.metadata import Metadata
 from nokv.rpc.http2.server import Server
-from nokv.rpc.http2.status import RpcError
+from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.roles import role_of_units
-from nokv.rpc.transport import peer_name
 
-__all__ = ["bind_services"]
-
-_ANONYMOUS = Caller()
+__all__ = ["Traffic", "bind_services", "identify"]
 
 
-def bind_services(server: Server, services: Services) -> None:
+@dataclass(slots=True)
+class Traffic:
+    """The calls of one method."""
+
+    started: int = 0
+    succeeded: int = 0
+    failed: Counter[StatusCode] = field(default_factory=Counter)
+    received_bytes: int = 0
+    sent_bytes: int = 0
+
+
+def bind_services(server: Server, services: Services) -> dict[str, Traffic]:
+    traffic = {path: Traffic() for path in (*services.unary, *services.streams)}
     for path, unary in services.unary.items():
-        server.add_unary(path, partial(_serve_unary, unary))
+        server.add_unary(path, partial(_serve_unary, unary, traffic[path]))
     for path, stream in services.streams.items():
-        server.add_method(path, partial(_serve_stream, stream), request_streaming=True, response_streaming=True)
+        serve = partial(_serve_stream, stream, traffic[path], pushes=path == METHODS["Watch"].path)
+        server.add_method(path, serve, request_streaming=True, response_streaming=True)
+    return traffic
 
 
-def _caller(call: Any) -> Caller:
-    metadata = call.invocation_metadata()
-    if subject := call.peer_certificate().get("subject"):
-        units = [value for part in subject for name, value in part if name == "organizationalUnitName"]
-        return caller_of(metadata, peer_name(call), role_of_units(units))
-    return caller_of(metadata) if metadata else _ANONYMOUS
+def identify(metadata: Metadata, certificate: dict[str, Any]) -> Caller:
+    return _caller(metadata, certificate.get("subject", ()))
 
 
-def _serve_unary(unary: Unary, request: bytes, call: Any) -> None:
+@lru_cache(maxsize=256)
+def _caller(metadata: Metadata, subject: tuple[tuple[tuple[str, str], ...], ...]) -> Caller:
+    fields = [pair for part in subject for pair in part]
+    common_name = next((value for name, value in fields if name == "commonName"), "")
+    units = [value for name, value in fields if name == "organizationalUnitName"]
+    return caller_of(metadata, common_name, role_of_units(units))
+
+
+def _serve_unary(unary: Unary, traffic: Traffic, request: bytes, call: UnaryCall) -> None:
     def reply(response: bytes | RpcError) -> None:
         if isinstance(response, bytes):
+            traffic.succeeded += 1
+            traffic.sent_bytes += len(response)
             call.answer(response)
         else:
+            traffic.failed[response.code()] += 1
             call.fail(response.code(), response.details())
 
-    unary(request, _caller(call), reply)
+    traffic.started += 1
+    traffic.received_bytes += len(request)
+    unary(request, identify(call.invocation_metadata(), call.peer_certificate()), reply)
 
 
-async def _serve_stream(stream: Stream, requests: AsyncIterator[bytes], context: Any) -> None:
+async def _serve_stream(
+    stream: Stream, traffic: Traffic, requests: AsyncIterator[bytes], call: TaskCall, *, pushes: bool
+) -> None:
+    def push(response: bytes) -> bool:
+        if sent := call.write_now(response, soon=True):
+            traffic.sent_bytes += len(response)
+        return sent
+
+    traffic.started += 1
+    caller = identify(call.invocation_metadata(), call.peer_certificate())
     try:
-        async with aclosing(stream(requests, _caller(context))) as responses:
+        async with aclosing(stream(requests, replace(caller, push=push) if pushes else caller)) as responses:
             async for response in responses:
-                if not context.write_soon(response):
-                    await context.write(response)
+                if not push(response):
+                    traffic.sent_bytes += len(response)
+                    await call.write(response)
     except RpcError as error:
-        await context.abort(error.code(), error.details())
+        traffic.failed[error.code()] += 1
+        await call.abort(error.code(), error.details())
+    except BaseException:
+        traffic.failed[StatusCode.CANCELLED if call.over else StatusCode.UNKNOWN] += 1
+        raise
+    traffic.succeeded += 1

@@ -14,12 +14,14 @@ __all__ = ["Caller", "Reply", "Stream", "Unary", "caller_of"]
 @dataclass(frozen=True, slots=True)
 class Caller:
     """`common_name` and `role` come from the client's certificate. A role of None may do nothing. With `needs_leader`
-    the call fails on a member that knows no leader."""
+    the call fails on a member that knows no leader. `push` sends a response of a watch past its generator, which
+    saves waking a task for each event. It returns False if the response would have to wait."""
 
     token: str = ""
     common_name: str = ""
     needs_leader: bool = False
     role: Role | None = Role.NODE
+    push: Callable[[bytes], bool] | None = None
 
 
 Reply = Callable[[bytes | RpcError], None]

@@ -7,8 +7,8 @@ import math
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
-from nokv.gateway.etcd.binding import bind_services
 from nokv.gateway.etcd.config import EtcdConfig
+from nokv.gateway.etcd.front.site import serve_clients
 from nokv.gateway.etcd.member.directory import Directory
 from nokv.gateway.etcd.member.membership import Membership
 from nokv.gateway.etcd.member.node import EtcdNode
@@ -84,7 +84,7 @@ class EtcdServer:
         transport.register(peer_server)
         serve_peers(peer_server, Ask=membership.standing, Join=membership.admit)
         if self._serves_clients:
-            bind_services(server, self.services)
+            await serve_clients(server, self.services)
         host.start()
         if not membership.others:
             await membership.step()

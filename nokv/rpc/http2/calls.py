@@ -333,21 +333,18 @@ class TaskCall(Call):
         if self._wire.full:
             await self._wire.room()
 
-    def write_now(self, message: Any) -> bool:
-        """Send it if that needs no waiting. False: nothing was done."""
-        return self._write(message, self._wire.flush)
-
-    def write_soon(self, message: Any) -> bool:
-        """As `write_now`, but the messages of one turn of the loop leave in one write."""
-        return self._write(message, self._wire.flush_soon)
-
-    def _write(self, message: Any, flush: Callable[[], None]) -> bool:
+    def write_now(self, message: Any, soon: bool = False) -> bool:
+        """Send it if that needs no waiting. False: nothing was done. With `soon` the messages of one turn of the loop
+        leave in one write."""
         if self.over or self._wire.full or self._stream.pending:
             return False
         if not self._opened:
             self._open()
         self._core.send_message(self._stream, self._serializer(message))
-        flush()
+        if soon:
+            self._wire.flush_soon()
+        else:
+            self._wire.flush()
         return True
 
     async def send_initial_metadata(self, metadata: Any) -> None:

@@ -50,6 +50,10 @@ class _Watcher:
     next_revision: int
     notifies: bool
     idle: bool = True
+    id_field: bytes = b""
+
+    def __post_init__(self) -> None:
+        self.id_field = number(2, self.watch_id)
 
 
 def _contains(span: _Span, key: bytes) -> bool:
@@ -123,7 +127,7 @@ class Watches:
             first = matching[0][0]
             encoded: dict[tuple[_Shape, int], list[bytes]] = {}
             for watcher in list(self.index.watchers[span]):
-                start = max(first, watcher.next_revision)
+                start = first if first >= watcher.next_revision else watcher.next_revision
                 if watcher.stream.full:
                     watcher.stream.fall_behind(watcher, start)
                     continue
@@ -162,13 +166,15 @@ class Watches:
 
 
 class WatchStream:
-    """The watchers of one call. `wake()` says that `take` or `catch_up` has work."""
+    """The watchers of one call. `wake()` says that `take` or `catch_up` has work. While no response waits,
+    a new one is first offered to `push`."""
 
-    def __init__(self, watches: Watches, wake: Callable[[], None]) -> None:
+    def __init__(self, watches: Watches, wake: Callable[[], None], push: Callable[[bytes], bool] | None = None) -> None:
         self.watchers: dict[int, _Watcher] = {}
         self.behind: dict[int, _Watcher] = {}
         self._watches = watches
         self._wake = wake
+        self._push = push
         self._waiting: deque[bytes] = deque()
         self._waiting_bytes = 0
         self._taken: set[int] = set()  # as in etcd, a compacted watcher keeps its id until the client cancels it
@@ -204,6 +210,7 @@ class WatchStream:
         watcher = self.watchers[watch_id] = _Watcher(self, watch_id, (key, end), shape, start, request.progress_notify)
         if start < following:
             self.behind[watch_id] = watcher
+            self._wake()
         else:
             self._watches.index.add(watcher)
         self._respond(watch_id, _CREATED)
@@ -293,7 +300,7 @@ class WatchStream:
     def deliver(self, watcher: _Watcher, header: bytes, bodies: list[bytes]) -> None:
         for body in bodies:
             watcher.idle = False
-            self._send(header + number(2, watcher.watch_id) + body)
+            self._send(header + watcher.id_field + body)
 
     def fall_behind(self, watcher: _Watcher, next_revision: int) -> None:
         self._watches.index.remove(watcher)
@@ -305,6 +312,8 @@ class WatchStream:
         self._send(self._watches.header() + number(2, watch_id) + body)
 
     def _send(self, response: bytes) -> None:
+        if self._push is not None and not self._waiting and self._push(response):
+            return
         self._waiting.append(response)
         self._waiting_bytes += len(response)
         self._wake()

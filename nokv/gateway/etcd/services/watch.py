@@ -33,7 +33,7 @@ class WatchService:
         node, loop = self._node, asyncio.get_running_loop()
         require(caller, Role.READER)
         await self._gate.ready(caller)
-        stream = WatchStream(node.watches, lambda: duplex.wake())
+        stream = WatchStream(node.watches, lambda: duplex.wake(), caller.push)
         duplex: Duplex = Duplex(node, caller, requests, partial(self._handle, stream, caller), lambda: stream.full)
         notified_s = loop.time()
         with closing(stream), closing(duplex):

@@ -1,0 +1,191 @@
+"""bbolt databases, the files that etcd keeps its data in (docs/formats/etcd_snapshot.md). Pure.
+
+A database is a tree of pages whose values are buckets. Each bucket is a tree of keys and values. The reader walks
+buckets in key order, and the writer makes a new file from pairs that come in key order. Nothing changes a file.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import IO
+
+from nokv.errors import Corruption, InvariantError
+
+__all__ = ["Database", "Pairs", "write_database"]
+
+Pairs = Iterable[tuple[bytes, bytes]]
+
+MAGIC, VERSION = 0xED0CDAED, 2
+BRANCH, LEAF, META, FREELIST = 1, 2, 4, 16
+IS_BUCKET = 1
+PAGE_BYTES = 4096
+PAGE_SIZES = tuple(1 << bits for bits in range(9, 17))
+DEPTH_MAX = 32
+NODE_BYTES_MAX = 256 << 20
+CHILDREN = 100
+"""Of a branch that we write. So many of etcd's revisions fit one page."""
+
+_PAGE = struct.Struct("<QHHI")  # number, kind, count of elements, count of further pages
+_META = struct.Struct("<IIIIQQQQQ")  # magic, version, page size, flags, root, sequence, free list, pages, transaction
+_LEAF = struct.Struct("<IIII")  # flags, distance to the key, key size, value size
+_BRANCH = struct.Struct("<IIQ")  # distance to the key, key size, child
+_BUCKET = struct.Struct("<QQ")  # root page, or 0 if a leaf follows; sequence
+_ELEMENT_BYTES = 16
+
+
+def _checksum(data: bytes) -> bytes:
+    """FNV-1a of 64 bits."""
+    value = 0xCBF29CE484222325
+    for byte in data:
+        value = (value ^ byte) * 0x100000001B3 & 0xFFFFFFFFFFFFFFFF
+    return value.to_bytes(8, "little")
+
+
+class Database:
+    """`read(size, offset)` reads a file of `size` bytes. Every method raises Corruption for a damaged file."""
+
+    def __init__(self, read: Callable[[int, int], bytes], size: int, path: str) -> None:
+        self._read = read
+        self._path = path
+        first = self._meta(0)
+        second = next(filter(None, map(self._meta, PAGE_SIZES if first is None else first[1:2])), None)
+        if first is None and second is None:
+            raise Corruption("it is not a bbolt database", path=path, hint="etcdctl snapshot save FILE makes one")
+        _, self._page_bytes, root, self._pages = max(filter(None, (first, second)))
+        self.size = self._pages * self._page_bytes
+        if self.size > size:
+            raise Corruption("the file is cut short", path=path, expected=self.size, found=size)
+        self.buckets = {name: value for name, value, flags in self._walk(root, set(), 0) if flags & IS_BUCKET}
+
+    def pairs(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """In key order. A bucket that does not exist is empty."""
+        if name not in self.buckets:
+            return
+        bucket = self.buckets[name]
+        root = int.from_bytes(bucket[:8], "little")
+        previous = b""
+        for key, value, flags in self._walk(root, set(), 0) if root else self._leaf(bucket[_BUCKET.size :], 0):
+            if key <= previous or flags:
+                raise self._damaged(f"bucket {name!r} is out of order or holds another bucket", root)
+            previous = key
+            yield key, value
+
+    def _meta(self, offset: int) -> tuple[int, int, int, int] | None:
+        """Transaction, page size, root and count of pages; None if no valid meta page is there."""
+        data = self._read(_META.size + 8, offset + _PAGE.size)
+        if _checksum(data[: _META.size]) != data[_META.size :]:
+            return None
+        magic, version, page_bytes, _, root, _, _, pages, transaction = _META.unpack_from(data)
+        if (magic, version) != (MAGIC, VERSION) or page_bytes not in PAGE_SIZES:
+            return None
+        return transaction, page_bytes, root, pages
+
+    def _node(self, number: int, seen: set[int]) -> bytes:
+        """A page with the pages that continue it. No page is read twice, so a walk costs no more than the file."""
+        page = self._read(self._page_bytes, number * self._page_bytes) if 2 <= number < self._pages else b""
+        if len(page) < self._page_bytes:
+            raise self._damaged(f"page {number} is outside the file", 0)
+        own, _, _, further = _PAGE.unpack_from(page)
+        if own != number or number + further >= self._pages or further * self._page_bytes >= NODE_BYTES_MAX:
+            raise self._damaged("a page has a wrong number or size", number)
+        numbers = range(number, number + further + 1)
+        if not seen.isdisjoint(numbers):
+            raise self._damaged("a page is used twice", number)
+        seen.update(numbers)
+        return self._read(len(numbers) * self._page_bytes, number * self._page_bytes) if further else page
+
+    def _walk(self, number: int, seen: set[int], depth: int) -> Iterator[tuple[bytes, bytes, int]]:
+        if depth >= DEPTH_MAX:
+            raise self._damaged(f"a tree is deeper than {DEPTH_MAX} pages", number)
+        node = self._node(number, seen)
+        if node[8:10] != BRANCH.to_bytes(2, "little"):
+            yield from self._leaf(node, number)
+            return
+        for _, _, child in _BRANCH.iter_unpack(self._elements(node, BRANCH, number)):
+            yield from self._walk(child, seen, depth + 1)
+
+    def _leaf(self, node: bytes, number: int) -> Iterator[tuple[bytes, bytes, int]]:
+        elements = self._elements(node, LEAF, number)
+        end = _PAGE.size + len(elements)
+        for index, (flags, distance, key_bytes, value_bytes) in enumerate(_LEAF.iter_unpack(elements)):
+            start = _PAGE.size + index * _ELEMENT_BYTES + distance
+            if start < end or start + key_bytes + value_bytes > len(node):
+                raise self._damaged("a pair overlaps another or lies outside its page", number)
+            end = start + key_bytes + value_bytes
+            yield node[start : start + key_bytes], node[start + key_bytes : end], flags
+
+    def _elements(self, node: bytes, kind: int, number: int) -> bytes:
+        if len(node) >= _PAGE.size:
+            _, found, count, _ = _PAGE.unpack_from(node)
+            end = _PAGE.size + count * _ELEMENT_BYTES
+            if found == kind and end <= len(node):
+                return node[_PAGE.size : end]
+        raise self._damaged("a page has a wrong kind or count", number)
+
+    def _damaged(self, why: str, number: int) -> Corruption:
+        return Corruption(why, path=self._path, offset=number * self._page_bytes)
+
+
+def write_database(file: IO[bytes], buckets: Mapping[bytes, Pairs], page_bytes: int = PAGE_BYTES) -> None:
+    """Fill an empty file that can seek. Memory holds one leaf, and the first key of every leaf."""
+    writer = _Writer(file, page_bytes)
+    writer.page(META, 0, b"")
+    writer.page(META, 0, b"")
+    freelist = writer.page(FREELIST, 0, b"")
+    roots = [(name, _BUCKET.pack(writer.tree(buckets[name], 0), 0)) for name in sorted(buckets)]
+    root = writer.tree(roots, IS_BUCKET)
+    for number in (0, 1):
+        meta = _META.pack(MAGIC, VERSION, page_bytes, 0, root, 0, freelist, writer.pages, number)
+        file.seek(number * page_bytes + _PAGE.size)
+        file.write(meta + _checksum(meta))
+
+
+class _Writer:
+    def __init__(self, file: IO[bytes], page_bytes: int) -> None:
+        self.pages = 0
+        self._file = file
+        self._page_bytes = page_bytes
+
+    def page(self, kind: int, count: int, body: bytes) -> int:
+        number, span = self.pages, -(-(_PAGE.size + len(body)) // self._page_bytes)
+        self._file.write((_PAGE.pack(number, kind, count, span - 1) + body).ljust(span * self._page_bytes, b"\0"))
+        self.pages += span
+        return number
+
+    def tree(self, pairs: Pairs, flags: int) -> int:
+        """Returns the root page."""
+        level = [self._leaf(run, flags) for run in self._runs(pairs)]
+        while (size := len(level)) > 1:
+            count = -(-size // CHILDREN)  # evenly filled, because bbolt cannot delete below a branch with one child
+            level = [self._branch(level[size * n // count : size * (n + 1) // count]) for n in range(count)]
+        return level[0][1]
+
+    def _runs(self, pairs: Pairs) -> Iterator[list[tuple[bytes, bytes]]]:
+        """The pairs of each leaf."""
+        run: list[tuple[bytes, bytes]] = []
+        size = _PAGE.size
+        for key, value in pairs:
+            if run and key <= run[-1][0]:
+                raise InvariantError(f"key {key!r} of a bucket comes out of order")
+            more = _ELEMENT_BYTES + len(key) + len(value)
+            if len(run) >= 2 and more > -size % self._page_bytes:
+                yield run
+                run, size = [], _PAGE.size
+            run.append((key, value))
+            size += more
+        yield run
+
+    def _leaf(self, pairs: list[tuple[bytes, bytes]], flags: int) -> tuple[bytes, int]:
+        elements, data = bytearray(), bytearray()
+        for index, (key, value) in enumerate(pairs):
+            elements += _LEAF.pack(flags, (len(pairs) - index) * _ELEMENT_BYTES + len(data), len(key), len(value))
+            data += key + value
+        return pairs[0][0] if pairs else b"", self.page(LEAF, len(pairs), bytes(elements + data))
+
+    def _branch(self, children: list[tuple[bytes, int]]) -> tuple[bytes, int]:
+        elements, data = bytearray(), bytearray()
+        for index, (key, child) in enumerate(children):
+            elements += _BRANCH.pack((len(children) - index) * _ELEMENT_BYTES + len(data), len(key), child)
+            data += key
+        return children[0][0], self.page(BRANCH, len(children), bytes(elements + data))

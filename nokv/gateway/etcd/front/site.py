@@ -1,0 +1,90 @@
+"""Puts everything on the client port, and answers its ordinary HTTP requests."""
+
+from __future__ import annotations
+
+from urllib.parse import parse_qs
+
+from prometheus_client import generate_latest
+
+from nokv.gateway.etcd.binding import bind_services, identify
+from nokv.gateway.etcd.front.election import add_election
+from nokv.gateway.etcd.front.json_gateway import ROUTES, answer, json_response
+from nokv.gateway.etcd.front.lock import add_lock
+from nokv.gateway.etcd.front.metrics import Metrics
+from nokv.gateway.etcd.front.snapshot import SnapshotService
+from nokv.gateway.etcd.services import Services
+from nokv.gateway.etcd.services.maintenance import VERSION
+from nokv.pb import etcd_pb2 as pb
+from nokv.rpc.etcd import METHODS, service_descriptors
+from nokv.rpc.http2.server import Server
+from nokv.rpc.http2.status import RpcError
+from nokv.rpc.http2.web import Request, Response, Site
+from nokv.rpc.service import add_common_services
+
+__all__ = ["serve_clients"]
+
+BODY_BYTES_MAX = 4 << 20
+
+
+async def serve_clients(server: Server, services: Services) -> None:
+    """Call it before the server starts."""
+    add_lock(services)
+    add_election(services)
+    SnapshotService(services.gate).register()
+    pages = _Pages(services, Metrics(services.node, bind_services(server, services)))
+    server.site = Site(pages.respond, body_bytes_max=max(BODY_BYTES_MAX, 2 * services.node.config.request_bytes_max))
+    names = sorted({method.path.split("/")[1] for method in METHODS.values()})
+    await add_common_services(server, *names, files=service_descriptors())
+
+
+class _Pages:
+    def __init__(self, services: Services, metrics: Metrics) -> None:
+        self._services = services
+        self._metrics = metrics
+
+    async def respond(self, request: Request) -> Response:
+        path, _, query = request.target.partition("?")
+        if path in ROUTES:
+            return await self._call(path, request)
+        if path.startswith("/v2/"):
+            return Response(404, b"the etcd v2 API is not supported: use a client of the v3 API\n")
+        if path not in ("/version", "/metrics", "/health", "/livez", "/readyz"):
+            return Response.of_status(404)
+        if request.method not in ("GET", "HEAD"):
+            return Response.of_status(405)
+        if path == "/version":
+            return json_response({"etcdserver": VERSION, "etcdcluster": VERSION.rpartition(".")[0] + ".0"})
+        if path == "/metrics":
+            return Response(200, generate_latest(self._metrics), "text/plain; version=0.0.4; charset=utf-8")
+        if path == "/health":
+            options = parse_qs(query)
+            reason = await self._illness(options.get("exclude", []), alone=options.get("serializable") == ["true"])
+            return json_response({"health": "false" if reason else "true", "reason": reason}, 503 if reason else 200)
+        reason = await self._illness(["NOSPACE"], alone=False) if path == "/readyz" else ""
+        return Response(503 if reason else 200, f"{reason or 'ok'}\n".encode())
+
+    async def _call(self, path: str, request: Request) -> Response:
+        if "upgrade" in request.headers and request.method == "GET":
+            return Response(501, b"WebSocket is not supported: POST the request\n")
+        if request.method != "POST":
+            return Response.of_status(405)
+        if "origin" in request.headers:  # or any page in a browser could write to a store on loopback
+            return Response(403, b"requests of web pages are not served\n")
+        metadata = tuple((name.removeprefix("grpc-metadata-"), value) for name, value in request.headers.items())
+        return await answer(self._services, ROUTES[path], request.body, identify(metadata, request.certificate))
+
+    async def _illness(self, excluded: list[str], *, alone: bool) -> str:
+        """Why the member is not healthy, in etcd's words. With `alone` it needs no quorum."""
+        node = self._services.node
+        for _, kind in node.machine.roster.alarms:
+            if pb.AlarmType.Name(kind) not in excluded:
+                return f"ALARM {pb.AlarmType.Name(kind)}"
+        if alone:
+            return ""
+        if not node.leader_id:
+            return "RAFT NO LEADER"
+        try:
+            await node.barrier()
+        except RpcError as error:
+            return f"RANGE ERROR:{error.details()}"
+        return ""

@@ -1,0 +1,17 @@
+"""Our server and a real etcd, side by side."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from nokv.local.etcd import EtcdThread
+from tests.etcd_peer import real_etcd
+
+
+@pytest.fixture(scope="module")
+def both(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
+    """Our address and etcd's. A test makes the same changes in both, so that their revisions stay equal."""
+    with real_etcd(tmp_path_factory.mktemp("theirs")) as theirs, EtcdThread(tmp_path_factory.mktemp("ours")) as ours:
+        yield ours.address, theirs
