@@ -18,11 +18,7 @@ from nokv.local.cluster import LOCAL_VARIABLE
 from nokv.local.metrics import MetricsServer
 from nokv.rpc.tls import split_address
 
-<<<<<<< HEAD
-__all__ = ["Daemon", "check_listen", "is_loopback", "run_daemon"]
-=======
-__all__ = ["Daemon", "check_listen", "run_daemon", "run_loop"]
->>>>>>> 3c619f7 (local: run servers on uvloop)
+__all__ = ["Daemon", "check_listen", "is_loopback", "run_daemon", "run_loop"]
 
 T = TypeVar("T")
 logger = logging.getLogger("nokv.server")
