@@ -21,7 +21,8 @@ from nokv.rpc.tls import Tls
 
 __all__ = ["check_regions", "odd_ones"]
 
-AHEAD = (0, 10, 100, 1_000, 10, 100, 1_000)
+AHEAD = (0, 10, 0, 100, 1_000, 10, 100, 1_000, 0)
+"""0 comes again, because the writers may have stopped since the first question."""
 REACH_S = 2.0
 
 
