@@ -47,7 +47,6 @@ NETWORK_FILES = frozenset(
         "nokv/aio/scan.py",
         "nokv/cli/bench_cluster.py",
         "nokv/cli/etcd.py",
-        "nokv/cli/dashboard.py",
         "nokv/cli/locks.py",
         "nokv/cli/stages.py",
         "nokv/client/attempt.py",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,7 +11,7 @@ from nokv.cli.output import note
 from nokv.cli.target import coordinator_option, coordinators_of, current_tls, load_cluster, tls_option
 from nokv.dashboard.tokens import links, load_tokens, new_tokens
 from nokv.errors import UsageError
-from nokv.local.daemon import check_listen, is_loopback, run_daemon
+from nokv.local.daemon import check_listen, is_loopback, run_daemon, run_loop
 from nokv.local.dashboard import seed_of
 
 if TYPE_CHECKING:
@@ -81,7 +80,7 @@ def dashboard(
         hosts=hosts,
     )
     configure_logging()
-    asyncio.run(_serve(config, tokens, metrics_addr))
+    run_loop(_serve(config, tokens, metrics_addr))
 
 
 async def _serve(config: DashboardConfig, tokens: Path | None, metrics_addr: str | None) -> None:

@@ -5,7 +5,7 @@ new connections get no answer in either direction. Nobody is told: both sides fi
 cable is back, the old connections break, as they do after a long partition. The metrics port is not affected, because
 it has threads of its own.
 
-Only processes of a local cluster have a cable. It adds nothing to the path of a message while it is in. One event loop.
+Only processes of a local cluster have a cable. It adds no call to the path of a message while it is in. One event loop.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ logger = logging.getLogger("nokv.server")
 class Cable:
     """Covers the connections that `loop` dials or is handed from now on."""
 
-    def __init__(self, loop: asyncio.BaseEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._transports: weakref.WeakSet[asyncio.Transport] = weakref.WeakSet()
+        self._transports: weakref.WeakSet[_Transport] = weakref.WeakSet()
         self._plugged = asyncio.Event()
         self._plugged.set()
         self._timer: asyncio.TimerHandle | None = None
@@ -53,7 +53,7 @@ class Cable:
         self._plugged.clear()
         self._timer = self._loop.call_later(OUT_S_MAX, self.plug)
         for transport in self._transports:
-            _cut(transport)
+            transport.cut()
 
     def plug(self) -> None:
         if self._timer is None:
@@ -66,20 +66,48 @@ class Cable:
                 transport.abort()
         self._plugged.set()
 
-    async def _connect(self, connect: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> Any:
+    async def _connect(
+        self, connect: Callable[..., Awaitable[Any]], factory: Callable[[], Any], *arguments: Any, **options: Any
+    ) -> Any:
         await self._plugged.wait()
-        transport, protocol = await connect(*arguments, **options)
+        _, usher = await connect(lambda: _Usher(factory(), self._adopt), *arguments, **options)
+        return usher.transport, usher.owner
+
+    def _adopt(self, transport: _Transport) -> None:
         self._transports.add(transport)
         if self.out:
-            _cut(transport)
-        return transport, protocol
+            transport.cut()
 
 
-def _cut(transport: asyncio.Transport) -> None:
-    if not transport.is_closing():
-        transport.set_protocol(_Deaf(transport.get_protocol()))
-        for name in ("write", "writelines"):
-            setattr(transport, name, lambda _data: None)
+class _Transport:
+    """Stands in for a transport, because the methods of uvloop's cannot be replaced."""
+
+    def __init__(self, real: asyncio.Transport) -> None:
+        self._real = real
+        self.write: Callable[[Any], None] = real.write
+        self.writelines: Callable[[Any], None] = real.writelines
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real, name)
+
+    def cut(self) -> None:
+        if not self._real.is_closing():
+            self._real.set_protocol(_Deaf(self._real.get_protocol()))
+            self.write = self.writelines = lambda _data: None
+
+
+class _Usher(asyncio.Protocol):
+    """Gives a new connection to its owner, with a transport that can be cut, and has no part in it afterwards."""
+
+    def __init__(self, owner: Any, adopt: Callable[[_Transport], None]) -> None:
+        self.owner = owner
+        self._adopt = adopt
+
+    def connection_made(self, transport: Any) -> None:
+        transport.set_protocol(self.owner)
+        self.transport = _Transport(transport)
+        self._adopt(self.transport)
+        self.owner.connection_made(self.transport)
 
 
 class _Deaf(asyncio.Protocol):

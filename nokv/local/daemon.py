@@ -108,7 +108,7 @@ async def run_daemon(
 
 def _lay_cable(loop: asyncio.AbstractEventLoop) -> Callable[[], dict[str, bool]]:
     """Let drills partition a process of a local cluster. The result gives what its metrics say about that."""
-    if not os.environ.get(LOCAL_VARIABLE) or not isinstance(loop, asyncio.BaseEventLoop):
+    if not os.environ.get(LOCAL_VARIABLE):
         return dict
     cable = Cable(loop)
     cable.obey_signals()

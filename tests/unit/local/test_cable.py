@@ -1,0 +1,34 @@
+"""A pulled cable lets nothing through in either direction, on both event loops that servers use."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from typing import Any
+
+import pytest
+import uvloop
+
+from nokv.local.cable import Cable
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_nothing_passes_while_it_is_out(run: Any) -> None:
+    async def main(listener: socket.socket) -> None:
+        cable = Cable(asyncio.get_running_loop())
+        reader, writer = await asyncio.open_connection(*listener.getsockname())
+        with listener.accept()[0] as other:
+            other.sendall(b"in")
+            writer.write(b"out")
+            assert await reader.read(9) == b"in" and await asyncio.to_thread(other.recv, 9) == b"out"
+            cable.pull()
+            other.sendall(b"lost")
+            writer.write(b"lost")
+            dialling = asyncio.create_task(asyncio.open_connection(*listener.getsockname()))
+            assert (await asyncio.wait([dialling], timeout=0.1))[0] == set()
+            cable.plug()
+            assert await reader.read() == b"" and await asyncio.to_thread(other.recv, 9) == b""
+        (await dialling)[1].close()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        run(main(listener))
