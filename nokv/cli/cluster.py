@@ -55,6 +55,9 @@ def cluster() -> None:
 @click.option("--meta-roots", type=int, default=3, show_default=True, help="1, 3 or 5.")
 @click.option("--coordinators", type=int, default=1, show_default=True)
 @click.option("--stores", type=int, default=3, show_default=True, help="0 is allowed.")
+@click.option(
+    "--etcd", type=click.Choice(["1", "3", "5"]), help="Members of nokv etcd. With --stores: beside the rest."
+)
 @click.option("--seed", type=click.Path(), help="Serve this promoted directory as store-1.")
 @click.option("--replicas", type=int, help="Of each region  [default: 3; a region with one is left alone].")
 @click.option("--auto-split", type=click.IntRange(1), metavar="MIB", help="Stores halve regions that are larger.")
@@ -80,16 +83,20 @@ def up(
     if dashboard or drills:
         importlib.import_module("nokv.dashboard.server")  # a missing extra is reported before anything starts
     given = {name for name in wishes if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
+    etcd = int(wishes.pop("etcd") or 0)
     if (Path(directory) / "cluster.json").exists():
         found = LocalCluster.load(directory)
         new = wishes["stores"] - len(found.role("store")) if "stores" in given else 0
         if new >= 0:
             given.discard("stores")
+        if len(found.role("etcd")) in (0, etcd):
+            given.discard("etcd")
         if given:
             options = ", ".join(sorted(f"--{'config' if n == 'topology' else n.replace('_', '-')}" for n in given))
             note(f"the cluster in {found.directory} stays as it was described: {options} not looked at")
         with found.locked():
             added = [found.add_store().name for _ in range(new)]
+            added += found.add_etcd(etcd) if etcd and not found.role("etcd") else []
             if added:
                 note(f"adding {', '.join(added)}")
             note(f"starting what does not run of the cluster in {found.directory}")
@@ -101,6 +108,7 @@ def up(
         found, members = plan_cluster(directory, given=given, **wishes)
         with found.locked():
             try:
+                found.add_etcd(etcd)
                 first_start(found, members, seeded=wishes["seed"] is not None, say=note)
             except BaseException:
                 found.stop_all()
@@ -140,6 +148,13 @@ def wait_for_signal() -> None:
     stop.wait()
 
 
+def _etcd_text(etcd: dict[str, Any], tls_dir: str | None) -> str:
+    files = {"--cacert": "ca.crt", "--cert": "tls.crt", "--key": "tls.key"} if tls_dir else {}
+    options = "".join(f" {option} {quoted(f'{tls_dir}/{name}')}" for option, name in files.items())
+    command = f"etcdctl --endpoints {','.join(etcd['endpoints'])}{options} put KEY VALUE"
+    return f"\n\netcd leader   {etcd['leader'] or '-'}\n\nuse it:   {command}"
+
+
 def status_text(payload: dict[str, Any]) -> str:
     """What is wrong comes first."""
     from nokv.cli.regions import peer_text
@@ -155,6 +170,10 @@ def status_text(payload: dict[str, Any]) -> str:
     else:
         stores = [(s["id"], s["state"], s["address"], s["regions"], s["leaders"]) for s in payload["stores"]]
         text += table(["store", "state", "address", "regions", "leads"], stores)
+    if "etcd" in payload:
+        text += _etcd_text(payload["etcd"], payload["tls_dir"])
+        if not payload["coordinators"]:
+            return text + f"\nstop it:  nokv cluster down --dir {quoted(payload['directory'])}"
     text += f"\n\nroot leader   {payload['root_leader'] or '-'}\nlease holder  {payload['lease_holder'] or '-'}\n"
     regions = [
         (

@@ -24,7 +24,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -53,7 +53,7 @@ DASHBOARD = "dashboard"
 """Name and role of the process that serves the page. It starts last and stops first."""
 
 CLIENT = "admin"
-STOP_ORDER = ("store", "coordinator", "meta-root")
+STOP_ORDER = ("etcd", "store", "coordinator", "meta-root")
 START_ORDER = tuple(reversed(STOP_ORDER))
 STOP_TIMEOUT_S = 15.0
 READY_TIMEOUT_S = 60.0
@@ -63,7 +63,7 @@ Probe = Callable[[str, str], str]
 """(role, address) -> "" when ready, else what it waits for."""
 
 
-def free_ports(count: int) -> list[int]:
+def free_ports(count: int, taken: Container[int] = ()) -> list[int]:
     """`count` distinct loopback ports nobody listens on now."""
     found: list[int] = []
     start = random.randrange(len(PORTS))
@@ -72,6 +72,8 @@ def free_ports(count: int) -> list[int]:
             if len(found) == count:
                 break
             port = PORTS[(start + step) % len(PORTS)]
+            if port in taken:
+                continue
             listener = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
             try:
                 listener.bind(("127.0.0.1", port))
@@ -223,6 +225,10 @@ class LocalCluster:
         if record.role == "meta-root":
             peers = [option for root in roots for option in ("--peer", root)]
             return ["meta-root", "--node-id", str(record.id), "--workdir", record.workdir, *peers, *common]
+        if record.role == "etcd":
+            peers = [option for one in self.role("etcd") for option in ("--peer", f"{one.id}={one.address}")]
+            member = ["--node-id", str(record.id), "--name", record.name, "--workdir", record.workdir]
+            return ["etcd", *member, *peers, *common]
         if record.role == "coordinator":
             peers = [option for root in roots for option in ("--root-peer", root)]
             return ["coordinator", "--coordinator-id", record.name, *LEASE, *peers, *common]
@@ -231,6 +237,7 @@ class LocalCluster:
 
     def add_store(self, *, workdir: str | Path | None = None, store_id: int = 0) -> ProcessRecord:
         """Describe one more store; not started yet."""
+        self.check_has_coordinator()
         number = store_id or max((r.id for r in self.role("store")), default=0) + 1
         if any(r.id == number for r in self.role("store")):
             raise PreconditionFailed(f"store {number} is already part of {self.directory}")
@@ -245,6 +252,25 @@ class LocalCluster:
         self._issue_certificates()
         self.save()
         return record
+
+    def add_etcd(self, count: int) -> list[str]:
+        """Describe the members of a new etcd, and return their names; not started yet."""
+        addresses = (f"127.0.0.1:{port}" for port in free_ports(2 * count, self._ports()))
+        for number in range(1, count + 1):
+            place = self.directory / f"etcd-{number}"
+            self.records.append(
+                ProcessRecord(place.name, "etcd", number, next(addresses), next(addresses), str(place), f"{place}.log")
+            )
+        for record in self.role("etcd"):
+            record.arguments = self._arguments(record)
+        self._issue_certificates()
+        self.save()
+        return [record.name for record in self.role("etcd")]
+
+    def _ports(self) -> set[int]:
+        """Also of the processes that do not run."""
+        addresses = [address for r in self.records for address in (r.address, r.metrics_address) if address]
+        return {int(address.rpartition(":")[2]) for address in addresses}
 
     def _issue_certificates(self) -> None:
         if not self.tls_dir:
@@ -310,6 +336,11 @@ class LocalCluster:
     def role(self, role: str) -> list[ProcessRecord]:
         return [record for record in self.records if record.role == role]
 
+    def check_has_coordinator(self) -> None:
+        if not self.role("coordinator"):
+            endpoints = ",".join(record.address for record in self.role("etcd"))
+            raise UsageError(f"{self.directory} has only etcd members", hint=f"etcdctl --endpoints {endpoints} ...")
+
     def get(self, name: str) -> ProcessRecord:
         for record in self.records:
             if record.name == name:
@@ -319,6 +350,7 @@ class LocalCluster:
 
     @property
     def coordinator_addresses(self) -> list[str]:
+        self.check_has_coordinator()
         return [record.address for record in self.role("coordinator")]
 
     # -- processes ---------------------------------------------------------------------------------------------------

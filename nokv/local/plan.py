@@ -34,6 +34,8 @@ def plan_cluster(
 
     `given` names the wishes that somebody expressed: only these override a topology file.
     """
+    if given - {"tls_dir"} == {"etcd"}:  # its members are all that this cluster gets
+        return LocalCluster.describe_new(Path(directory).absolute(), [], tls_dir=tls_dir), []
     options = {
         "coordinator": ["--replicas", str(replicas or REPLICAS)],
         "store": _store_options(auto_split, auto_split_busy, read_lease),

@@ -19,6 +19,10 @@ def probe(role: str, address: str, tls: Tls | None = None, *, timeout_s: float =
         if role == "meta-root":
             with RootAdmin(address, timeout_s=timeout_s, tls=tls) as root:
                 return "" if root.status().leader_id else "no leader elected yet"
+        if role == "etcd":
+            from nokv.local.etcd_status import member_waits_for
+
+            return member_waits_for(address, tls, timeout_s)
         if role == "coordinator":
             with CoordinatorAdmin(address, timeout_s=timeout_s, tls=tls) as coordinator:
                 status = coordinator.status()

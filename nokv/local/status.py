@@ -20,18 +20,26 @@ def cluster_status(found: LocalCluster) -> dict[str, Any]:
     """Every process, what is wrong, what that costs, and the commands that mend it. A value that no process tells is
     null or empty."""
     place = shlex.quote(str(found.directory))
-    payload = {
+    payload: dict[str, Any] = {
         "directory": str(found.directory),
         "processes": found.describe(),
-        "coordinators": found.coordinator_addresses,
+        "coordinators": [record.address for record in found.role("coordinator")],
         "tls_dir": found.client_tls_dir,
-        **cluster(
+        "problems": [],
+    }
+    if found.role("coordinator"):
+        payload |= cluster(
             found.coordinator_addresses,
             load_tls(found.client_tls_dir),
             stores={record.id: record.address for record in found.role("store")},
             meta_roots={record.id: record.address for record in found.role("meta-root")},
-        ),
-    }
+        )
+    if found.role("etcd"):
+        from nokv.local.etcd_status import etcd_status
+
+        payload["etcd"], problems = etcd_status(found.role("etcd"), load_tls(found.client_tls_dir))
+        payload["problems"] += problems
+        payload["healthy"] = payload.get("healthy", True) and not problems
     states = {record.name: record.state for record in found.records}
     if "running" in states.values():
         payload["next"] = [f"nokv cluster start {name} --dir {place}" for name in states if states[name] == "dead"]

@@ -45,7 +45,7 @@ from nokv.raftstore.split import RegionSplit, decode_split, encode_split, is_adm
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
 from nokv.testing.files import CrashFiles
 from nokv.testing.sim.filelog import RECORD_BASE, RECORD_SYNCED, decode_file, encode_file
-from tests.fuzz import etcd_files, http2_parsers, references
+from tests.fuzz import etcd_files, etcd_store, http2_parsers, references
 from tests.fuzz.references import Pieces, Refused
 from tests.fuzz.target import Target, put32, seal_tail
 
@@ -546,6 +546,9 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # made when needed: a process fuzz
         snapshot_manifests(), parse_snapshot_manifest, (3, 400, 12800), None, seal_json
     ),
     "snapshot_stream": lambda: Target(streams(), parse_stream, (2, 150, 4800), reference_stream),
+    "etcd_proposal": etcd_store.proposals,
+    "etcd_standing": etcd_store.standings,
+    "etcd_txn": etcd_store.transactions,
     "http2_calls": http2_parsers.calls,
     "http2_answers": http2_parsers.answers,
     "http2_headers": http2_parsers.header_blocks,

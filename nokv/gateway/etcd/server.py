@@ -133,9 +133,7 @@ class EtcdServer:
 
     def waits_for(self) -> str:
         """Why it cannot answer requests now, or nothing."""
-        if self.node.leader_id and self.membership.published:
-            return ""
-        return self.membership.reason or ("it is catching up" if self.node.leader_id else "no leader is known")
+        return self.membership.waits_for() or ("" if self.node.leader_id else "no leader is known")
 
     def stats(self) -> dict[str, Any]:
         return {"node_id": self.config.node_id, **self.node.figures(), "raft": self.node.host.stats()}

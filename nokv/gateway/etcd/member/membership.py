@@ -79,6 +79,9 @@ class Membership:
             log.warning("member %d does not vote: %s", self._id, reason)
         self.reason = reason
 
+    def waits_for(self) -> str:
+        return self.reason or ("it is catching up" if self._node.leader_id and not self.published else "")
+
     @property
     def others(self) -> set[int]:
         """The other voters. Before there is a log, all members that this one has heard of."""

@@ -37,7 +37,7 @@ class MaintenanceService:
     async def status(self, request: pb.StatusRequest, caller: Caller) -> pb.StatusResponse:
         node, figures = self._node, self._node.figures()
         problems = [] if node.leader_id else [errors.NO_LEADER().details()]
-        problems += [self._membership.reason] if self._membership.reason else []
+        problems += [reason] if (reason := self._membership.waits_for()) else []
         problems += [f"memberID:{i} alarm:{pb.AlarmType.Name(kind)} " for i, kind in node.machine.roster.alarms]
         return pb.StatusResponse(
             version=VERSION,

@@ -1,0 +1,45 @@
+"""What the etcd members of a local cluster say about themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from nokv.local.cluster import ProcessRecord
+from nokv.pb import etcd_pb2 as pb
+from nokv.rpc.blocking import open_blocking_channel
+from nokv.rpc.etcd import EtcdStub
+from nokv.rpc.tls import Tls
+
+__all__ = ["etcd_status", "member_waits_for"]
+
+TIMEOUT_S = 2.0
+SILENT = "it does not answer"
+
+
+def _status(address: str, tls: Tls | None, timeout_s: float) -> pb.StatusResponse:
+    import grpc  # after nokv.rpc.blocking, which prepares its import
+
+    with open_blocking_channel(address, tls=tls) as channel:
+        try:
+            status: pb.StatusResponse = EtcdStub(channel).Status(pb.StatusRequest(), timeout=timeout_s)
+        except grpc.RpcError:
+            return pb.StatusResponse(errors=[SILENT])
+    return status
+
+
+def member_waits_for(address: str, tls: Tls | None, timeout_s: float) -> str:
+    """Nothing if the member answers requests. An alarm is no reason to wait."""
+    return "; ".join(error for error in _status(address, tls, timeout_s).errors if "alarm:" not in error)
+
+
+def etcd_status(members: Sequence[ProcessRecord], tls: Tls | None) -> tuple[dict[str, Any], list[str]]:
+    """Endpoints, leader and revision, and a line for each problem."""
+    found = {member.name: _status(member.address, tls, TIMEOUT_S) for member in members}
+    leaders = [member.name for member in members if found[member.name].leader == member.id]
+    facts = {
+        "endpoints": [f"{'http' if tls is None else 'https'}://{member.address}" for member in members],
+        "leader": max(leaders, key=lambda name: found[name].raftTerm, default=None),
+        "revision": max(status.header.revision for status in found.values()),
+    }
+    return facts, [f"{name}: {'; '.join(status.errors).strip()}" for name, status in found.items() if status.errors]

@@ -1,0 +1,301 @@
+"""Real etcd members in the simulator: virtual time, a network that loses and repeats, disks that forget. One seed gives
+one schedule.
+
+    python -m tests.sim.etcd_world FIRST_SEED COUNT
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import sys
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import aclosing, suppress
+from typing import Any
+
+from nokv.engine.db import _open_databases
+from nokv.gateway.etcd.calls import Caller
+from nokv.gateway.etcd.server import EtcdConfig, EtcdServer
+from nokv.pb import etcd_pb2 as pb
+from nokv.rpc.etcd import METHODS
+from nokv.rpc.http2.status import RpcError, StatusCode
+from nokv.testing.executor import StepExecutor
+from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
+from nokv.testing.network import SimNetwork
+from nokv.testing.sim.control.disks import copied
+from nokv.testing.sim.control.host import Life, SimClock, VirtualLoop, discard, unwind
+from nokv.testing.sim.control.node import Process
+from nokv.testing.sim.control.transport import Links, RaftPort, RpcNetwork, WorldScheduler
+from nokv.testing.sim.control.world import watched_log
+from tests.etcd_history import Workload
+
+ANONYMOUS = Caller()
+
+
+class MemberProcess(Process):
+    server: EtcdServer
+
+    def __init__(self, world: World, config: EtcdConfig, machine_id: int) -> None:
+        dice = random.Random(world.dice.getrandbits(64))
+        super().__init__(f"member-{machine_id}", machine_id, world.loop, world.rpc, SimClock(world.loop), dice)
+        self.world = world
+        self.config = config
+        self.files = CrashFiles(seed=dice.getrandbits(32))
+        self.dead_disks: list[CrashFiles] = []
+        self.crash_mode: Any = "process"
+        self.refusal: BaseException | None = None
+        self.servers: list[EtcdServer] = []  # the destructors of dead ones must not run
+        self.on_step = lambda _: self.look()
+
+    async def _start(self, life: Life) -> None:
+        ports = self.ports(
+            life,
+            files=self.files,
+            executor=StepExecutor(inline=True),
+            transport=lambda node_id, _: RaftPort(self.world.network, life, node_id),
+            on_fatal=lambda error: self.files.crashed or self.world.failures.append(error),
+        )
+        self.server = EtcdServer(self.config, ports=ports, serves_clients=False)
+        self.servers.append(self.server)
+        self.refusal = None
+        await self.server.start()
+        self.starting = False
+
+    async def _shut_down(self) -> None:
+        await self.server.stop()
+
+    def look(self) -> None:
+        if self.files.crashed:
+            self.kill()
+        elif self.running and self.server.refusal is not None:
+            self.refusal = self.server.refusal
+            self.kill()
+
+    def died(self) -> None:
+        with suppress(KeyError):  # it died before it had a network
+            self.world.network.kill(self.node_id)
+        self.files.kill()
+        self.dead_disks.append(self.files)
+        self.files = self.files.crash_clone(self.crash_mode, seed=self.dice.getrandbits(32))
+
+    def end(self) -> None:
+        self.kill()
+        for life in self.past:
+            unwind(life)
+        super().end()
+        for db in [db for db in _open_databases if db._files in self.dead_disks]:
+            _open_databases.discard(db)  # its disk is gone, so it must not be closed at exit
+            with suppress(CrashPoint):
+                db.close()
+
+
+class World:
+    """`options` are fields of each member's EtcdConfig."""
+
+    def __init__(self, seed: int = 0, size: int = 3, **options: Any) -> None:
+        self.dice = random.Random(seed)
+        self.loop = VirtualLoop()
+        self.links = Links(self.loop, random.Random(seed))
+        self.network = SimNetwork(WorldScheduler(self.loop), seed=seed)
+        self.network._blocked = self.links.blocked
+        self.rpc = RpcNetwork(self.links, lambda *_: None)
+        self.options = {"engine_options": {"write_buffer_bytes": 256 << 10, "wal_segment_bytes": 64 << 10}, **options}
+        self.failures: list[BaseException] = []
+        self.timeout_s = 10.0
+        self.ids = list(range(1, size + 1))
+        self.members: dict[int, MemberProcess] = {}
+        for node_id in self.ids:
+            self.machine(node_id, node_id)
+
+    def machine(self, machine_id: int, node_id: int, **options: Any) -> MemberProcess:
+        peers = {i: f"m{i}:2379" for i in self.ids} | {node_id: f"m{machine_id}:2379"}
+        config = EtcdConfig(node_id, peers[node_id], "data", peers, **self.options, **options)
+        self.members[machine_id] = MemberProcess(self, config, machine_id)
+        return self.members[machine_id]
+
+    def run(self, scenario: Callable[[World], Coroutine[Any, Any, Any]]) -> Any:
+        loop, life = self.loop, Life(self.loop, "clients", 0)
+        with loop.running(), watched_log(loop.problems):
+            try:
+                task = life.spawn(scenario(self))
+                while not (task.done() or self.failures or loop.problems):
+                    assert loop.time() < 3600, "the scenario does not end"
+                    with suppress(CrashPoint):  # of a disk that a snapshot was arriving on
+                        loop.run_until(loop.now_ns + 10**8)
+                if self.failures:
+                    raise self.failures[0]
+                assert not loop.problems, loop.problems
+                return task.result()
+            finally:
+                for member in self.members.values():
+                    member.end()
+                unwind(life)
+                discard(life)
+
+    # -- what scenarios use -------------------------------------------------------------------------------------------
+    async def until(self, condition: Callable[[], object], timeout_s: float = 60) -> None:
+        deadline = self.loop.time() + timeout_s
+        while not condition():
+            assert self.loop.time() < deadline, {
+                i: (one.server.waits_for(), one.server.node.machine.applied) if one.running else one.refusal
+                for i, one in self.members.items()
+            }
+            await asyncio.sleep(0.02)
+
+    def is_whole(self) -> bool:
+        members = [self.members[i] for i in self.ids]
+        if not all(one.running and not one.server.waits_for() for one in members):
+            return False
+        peers = {one.server.node.raft.id for one in members}
+        return all(set(one.server.node.machine.applied.membership.voters) == peers for one in members)
+
+    async def whole(self) -> None:
+        """Start the members that are down, and wait until all of them vote."""
+        for node_id in self.ids:
+            self.members[node_id].start()
+        await self.until(self.is_whole)
+
+    def leader(self) -> int:
+        return next((i for i in self.ids if self.members[i].running and self.members[i].server.node.leads), self.ids[0])
+
+    def isolate(self, node_id: int) -> None:
+        self.network.partition([node_id], set(self.members) - {node_id})
+
+    async def _inside(self, node_id: int, work: Callable[[Any], Awaitable[Any]], timeout_s: float | None) -> Any:
+        member = self.members[node_id]
+        if not member.running:
+            raise RpcError(StatusCode.UNAVAILABLE, "connection refused")
+        task = member.life.spawn(work(member.server.services))
+        try:
+            await asyncio.wait([task], timeout=timeout_s)
+        finally:
+            task.cancel()
+        if not task.done() or isinstance(task.exception(), CrashPoint):
+            raise RpcError(StatusCode.DEADLINE_EXCEEDED)
+        return task.result()
+
+    async def call(
+        self, node_id: int, method: str, request: Any = None, caller: Caller = ANONYMOUS, **fields: Any
+    ) -> Any:
+        found = METHODS[method]
+        data = (request or found.request(**fields)).SerializeToString()
+        answer = await self._inside(node_id, lambda services: services.call(found.path, data, caller), self.timeout_s)
+        return found.response.FromString(answer)
+
+    async def watch(
+        self,
+        node_id: int,
+        requests: Any,
+        take: Callable[[Any], None],
+        method: str = "Watch",
+        caller: Caller = ANONYMOUS,
+    ) -> None:
+        async def stream(services: Any) -> None:
+            encoded = (request.SerializeToString() async for request in requests)
+            async with aclosing(services.streams[METHODS[method].path](encoded, caller)) as responses:
+                async for data in responses:
+                    take(METHODS[method].response.FromString(data))
+
+        await self._inside(node_id, stream, None)
+
+
+class Faults:
+    """Each fault gets a member, and lasts for a while. Two run at the same time."""
+
+    KINDS = ("crash", "crash_in_write", "power_cut", "stop", "pause", "isolate", "cut_one_way", "jump", "move", "disk")
+
+    def __init__(self, world: World, workload: Workload) -> None:
+        self.world, self.dice, self.workload = world, world.dice, workload
+        self.backups: dict[int, CrashFiles] = {}
+
+    async def run(self) -> None:
+        world, dice = self.world, self.dice
+        while self.workload.running:
+            kind, member = dice.choice(self.KINDS), world.members[dice.choice([world.leader(), dice.choice(world.ids)])]
+            if member.running:
+                self.workload.seen[kind] += 1
+                member.crash_mode = dice.choice(CRASH_MODES)
+                getattr(self, kind)(member)
+            await asyncio.sleep(dice.uniform(0.1, 2.0))
+            self.heal()
+            await asyncio.sleep(dice.uniform(0.0, 2.5))
+
+    def heal(self) -> None:
+        self.world.network.heal()
+        for member in self.world.members.values():
+            if member.refusal is not None:
+                raise member.refusal
+            member.start()
+            member.life.resume()
+
+    def crash(self, member: MemberProcess) -> None:
+        self.backups[member.node_id] = copied(member.files, self.dice.getrandbits(32))
+        member.kill()
+
+    def crash_in_write(self, member: MemberProcess) -> None:
+        member.files.crash_at = len(member.files.operations) + self.dice.randrange(60)
+
+    def power_cut(self, member: MemberProcess) -> None:
+        for each in self.world.members.values():
+            each.crash_mode = member.crash_mode
+            each.kill()
+
+    def stop(self, member: MemberProcess) -> None:
+        member.stop()
+
+    def pause(self, member: MemberProcess) -> None:
+        member.life.pause()
+
+    def isolate(self, member: MemberProcess) -> None:
+        self.world.isolate(member.node_id)
+
+    def cut_one_way(self, member: MemberProcess) -> None:
+        self.world.network.block(member.node_id, self.dice.choice(self.world.ids))
+
+    def jump(self, member: MemberProcess) -> None:
+        member.clock.jump_ms(self.dice.choice([-60_000, 60_000]))
+
+    def move(self, member: MemberProcess) -> None:
+        request = pb.MoveLeaderRequest(targetID=self.dice.choice(self.world.ids)).SerializeToString()
+        member.life.call_soon(member.server.services.unary[METHODS["MoveLeader"].path], request, ANONYMOUS, id)
+
+    def disk(self, member: MemberProcess) -> None:
+        """An empty disk, or an old copy."""
+        if len(self.world.ids) > 1 and self.world.is_whole():
+            member.kill()
+            member.files = self.backups.pop(member.node_id, None) or CrashFiles(seed=self.dice.getrandbits(32))
+            member.files.crash_at = self.dice.choice([None, self.dice.randrange(200)])
+
+
+def simulate(seed: int, seconds: float = 12.0) -> Counter[str]:
+    dice = random.Random(seed)
+
+    async def scenario(world: World) -> Counter[str]:
+        await world.whole()
+        world.timeout_s = dice.choice([0.3, 2.0])
+        world.network.loss, world.network.duplication = dice.choice([0, 0.02, 0.1]), dice.choice([0, 0.2])
+        world.network.delay_s = (0.0005, dice.choice([0.002, 0.03]))
+        workload = Workload(world, seed, pause_s=0.04)
+        faults = Faults(world, workload)
+        world.loop.call_later(seconds, setattr, workload, "running", False)
+        await asyncio.gather(workload.run(), faults.run(), faults.run())
+        world.network.loss = 0
+        for member in world.members.values():
+            member.files.crash_at = None
+        await world.until(lambda: faults.heal() or world.is_whole())
+        await workload.check()
+        await world.until(lambda: not any(one.server.node.machine.leases.live for one in world.members.values()))
+        nodes = [server.node for one in world.members.values() for server in one.servers if hasattr(server, "node")]
+        return workload.seen + Counter(snapshots=sum(node.host.snapshots_installed for node in nodes))
+
+    try:
+        return World(seed, dice.choice([1, 3, 3, 3, 5]), log_bytes_max=dice.choice([3000, 3000, 1 << 20])).run(scenario)
+    except Exception as error:
+        error.add_note(f"again: python -m tests.sim.etcd_world {seed} 1")
+        raise
+
+
+if __name__ == "__main__":
+    first, number = map(int, sys.argv[1:])
+    print(dict(sum(map(simulate, range(first, first + number)), Counter())))

@@ -1,0 +1,250 @@
+"""etcd members in the simulator: random faults, planted bugs, and what operators do to a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from nokv.gateway.etcd.calls import Caller
+from nokv.gateway.etcd.core.machine import Machine
+from nokv.gateway.etcd.core.watches import Watches
+from nokv.gateway.etcd.member.node import EtcdNode
+from nokv.gateway.etcd.member.requests import answer
+from nokv.gateway.etcd.services import auth
+from nokv.multiraft.raftlog import RaftLog
+from nokv.pb import etcd_pb2 as pb
+from nokv.rpc.http2.status import RpcError
+from nokv.testing.files import CrashFiles
+from nokv.testing.sim.control.disks import copied
+from tests.counts import count
+from tests.sim.etcd_world import World, simulate
+
+
+@pytest.mark.counted
+@pytest.mark.timeout(7200)
+def test_random_faults() -> None:
+    seen = sum(map(simulate, range(count(5, 100, 3000))), Counter())
+    assert all(seen[name] for name in ("snapshots", "expiries", "compactions", "events", "disk")), seen
+
+
+def _applies_copies(self: Machine, index: int, term: int) -> None:
+    self.applied.index, self.applied.term, self.applied.sequences = index, term, {}
+
+
+BUGS = {
+    "reads without a read index": (EtcdNode, "read", lambda _, read, reply: answer(read, reply), "stale read"),
+    "applies a proposal twice": (Machine, "advance", _applies_copies, "twice"),
+    "watchers skip a snapshot": (
+        Watches,
+        "replace",
+        lambda self, new: setattr(self, "keyspace", new),
+        "reliable|resum",
+    ),
+    "answers before the sync": (RaftLog, "sync", lambda _: None, "lost|log|stale"),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    *patch, finding = BUGS[bug]
+    monkeypatch.setattr(*patch)
+    with pytest.raises(Exception, match=finding):
+        for seed in range(100):
+            simulate(seed)
+
+
+def scenario(size: int = 3, **options: Any) -> Callable[[Any], Callable[[], None]]:
+    """The test runs in a cluster that is whole and has the key `k`."""
+
+    def decorate(steps: Any) -> Callable[[], None]:
+        async def prepared(world: World) -> None:
+            await world.whole()
+            await world.call(1, "Put", key=b"k", value=b"v")
+            await steps(world)
+
+        return lambda: World(0, size, **options).run(prepared)
+
+    return decorate
+
+
+async def value(world: World, node_id: int, key: bytes = b"k", **fields: Any) -> bytes | None:
+    return next((kv.value for kv in (await world.call(node_id, "Range", key=key, **fields)).kvs), None)
+
+
+async def refused(text: str, call: Any) -> None:
+    with pytest.raises(RpcError, match=text):
+        await call
+
+
+async def each(*requests: Any, pause_s: float = 0.0) -> Any:
+    for request in requests:
+        yield request
+        await asyncio.sleep(pause_s)
+
+
+@scenario(1)
+async def test_one_member_grows_to_three_and_shrinks_to_another_one(world: World) -> None:
+    assert (await world.call(1, "MemberAdd", peerURLs=["http://m2:2379"])).member.ID == 2
+    await refused("already exists", world.call(1, "MemberAdd", peerURLs=["http://m2:2379"]))
+    await refused("not enough started", world.call(1, "MemberRemove", ID=1))
+    await world.call(1, "MemberAdd", peerURLs=["http://elsewhere:1"], isLearner=True)
+    moved = await world.call(1, "MemberUpdate", ID=3, peerURLs=["http://m3:2379"])
+    assert moved.members[2] == pb.Member(ID=3, peerURLs=["http://m3:2379"], isLearner=True)
+    await refused("in sync with leader", world.call(1, "MemberPromote", ID=3))
+    for node_id in (2, 3):
+        world.machine(node_id, node_id, joins=True).start()
+    await asyncio.sleep(3)
+    assert await value(world, 3, serializable=True) == b"v"
+    await refused("not supported for learner", world.call(3, "Put", key=b"k"))
+    await refused("bad leader transferee", world.call(1, "MoveLeader", targetID=3))
+    await world.call(2, "MemberPromote", ID=3)
+    world.ids += [2, 3]
+    await world.whole()
+    for asked, leaving in ((1, 1), (3, 2)):
+        await world.call(asked, "MemberRemove", ID=leaving)
+        await world.until(lambda leaving=leaving: "was removed" in str(world.members[leaving].refusal))
+        world.ids.remove(leaving)
+    world.members[3].crash_mode = "drop"
+    world.members[3].kill()
+    await world.whole()
+    assert await value(world, 3) == b"v"
+    assert (await world.call(3, "MemberAdd", peerURLs=["http://m2:2379"])).member.ID == 4
+
+
+@scenario()
+async def test_a_removal_that_would_cost_the_majority_is_refused(world: World) -> None:
+    world.members[3].kill()
+    await refused("unhealthy", world.call(1, "MemberRemove", ID=2))
+    await world.call(1, "MemberRemove", ID=3)
+    world.members[3].start()
+    await world.until(lambda: "was removed" in str(world.members[3].refusal))
+
+
+@scenario()
+async def test_strangers_and_twins_are_refused(world: World) -> None:
+    stranger, twin, empty = world.machine(4, 4, joins=True), world.machine(5, 2), world.machine(6, 2)
+    twin.files = copied(world.members[2].files, 1)
+    for one, text in ((stranger, "and not 4"), (twin, "runs at m2:2379"), (empty, "runs at m2:2379")):
+        one.start()
+        await world.until(lambda one=one: one.refusal)
+        assert text in str(one.refusal) and world.is_whole()
+
+
+@scenario()
+async def test_an_old_copy_and_a_lagging_member_do_not_outvote_a_write(world: World) -> None:
+    old = copied(world.members[2].files, 1)
+    world.members[3].kill()
+    await world.call(1, "Put", key=b"k", value=b"new")
+    world.members[1].kill()
+    world.members[2].kill()
+    world.members[2].files = old
+    world.members[2].start()
+    world.members[3].start()
+    await asyncio.sleep(1)
+    await refused("timed out", value(world, 3))
+    await world.whole()
+    assert [await value(world, node_id) for node_id in world.ids] == [b"new"] * 3
+
+
+@scenario()
+async def test_two_empty_disks_found_no_new_cluster(world: World) -> None:
+    for node_id in (1, 2, 3):
+        world.members[node_id].kill()
+    for node_id in (2, 3):
+        world.members[node_id].files = CrashFiles()
+    for node_id in (2, 3, 1):
+        world.members[node_id].start()
+        await asyncio.sleep(2)
+    await refused("timed out", value(world, 2))
+    assert await value(world, 1, serializable=True) == b"v"
+
+
+@scenario()
+async def test_all_directories_are_moved_together(world: World) -> None:
+    for member in world.members.values():
+        member.kill()
+        member.files = copied(member.files, member.node_id)
+    await world.whole()
+    assert await value(world, 3) == b"v"
+
+
+@scenario()
+async def test_a_write_at_a_follower_survives_the_leader(world: World) -> None:
+    leader = world.leader()
+    world.members[leader].kill()
+    assert (await world.call(leader % 3 + 1, "Put", key=b"k")).header.revision == 3
+
+
+@scenario()
+async def test_a_stalled_leader_revokes_no_lease_that_is_renewed(world: World) -> None:
+    leader, answers = world.leader(), []
+    await world.call(1, "LeaseGrant", ID=7, TTL=2)
+    await world.call(1, "Put", key=b"k", value=b"held", lease=7)
+    world.members[leader].life.pause()
+    world.loop.call_later(6, world.members[leader].life.resume)
+    renewals = each(*[pb.LeaseKeepAliveRequest(ID=7)] * 15, pb.LeaseKeepAliveRequest(ID=8), pause_s=0.6)
+    await world.watch(leader % 3 + 1, renewals, answers.append, "LeaseKeepAlive")
+    assert [one.TTL for one in answers] == [2] * 15 + [0] and await value(world, leader) == b"held"
+    await asyncio.sleep(1)
+    assert await value(world, leader) is None
+
+
+@scenario(progress_interval_s=1.0)
+async def test_a_watch_that_needs_a_leader_ends_without_one(world: World) -> None:
+    caller, responses = Caller(needs_leader=True), []
+    world.loop.call_later(2, world.isolate, 1)
+    request = pb.WatchRequest(create_request={"key": b"k", "progress_notify": True})
+    await refused("no leader", world.watch(1, each(request), responses.append, caller=caller))
+    assert [(one.created, one.header.revision) for one in responses[:2]] == [(True, 2), (False, 2)]
+    await refused("no leader", world.call(1, "Put", caller=caller, key=b"k"))
+    assert not world.members[1].server.node.watches.streams
+
+
+@scenario(quota_bytes=50_000)
+async def test_the_quota_raises_an_alarm_until_space_is_freed(world: World) -> None:
+    for _ in range(4):
+        await world.call(1, "Put", key=b"large", value=bytes(10_000))
+    await refused("space exceeded", world.call(1, "Put", key=b"large", value=bytes(10_000)))
+    await refused("space exceeded", world.call(2, "Put", key=b"small"))
+    await world.call(2, "Compact", revision=(await world.call(2, "DeleteRange", key=b"large")).header.revision)
+    await world.call(2, "Defragment")
+    status = await world.call(2, "Status")
+    assert status.dbSizeInUse < 200 and status.errors == ["memberID:1 alarm:NOSPACE "]
+    await world.call(2, "Alarm", action="DEACTIVATE", memberID=1, alarm="NOSPACE")
+    await world.call(2, "Put", key=b"large", value=bytes(40_000))
+
+
+@scenario(1, keep_revisions=10)
+async def test_old_revisions_are_compacted_if_asked(world: World) -> None:
+    await asyncio.gather(*(world.call(1, "Put", key=b"k", value=b"v") for _ in range(28)))
+    await asyncio.sleep(3)
+    assert await value(world, 1, revision=20) == b"v"
+    await refused("compacted", value(world, 1, revision=19))
+
+
+@scenario()
+async def test_tokens_hold_at_every_member_and_guard_watches(world: World) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(auth, "BCRYPT_COST", 4)
+        await world.call(1, "UserAdd", name="root", password="secret")
+    await world.call(1, "UserGrantRole", user="root", role="root")
+    await world.call(1, "AuthEnable")
+    world.isolate(3)
+    root = Caller((await world.call(1, "Authenticate", name="root", password="secret")).token)
+    world.network.heal()
+    assert await value(world, 3, caller=root) == b"v"
+    await refused("invalid auth token", value(world, 3, caller=Caller("guessed")))
+    for method in ("Range", "Compact", "MemberRemove", "Defragment", "LeaseLeases", "UserList", "AuthDisable"):
+        await refused("user name is empty", world.call(2, method, **({"key": b"k"} if method == "Range" else {})))
+    for caller in (root, Caller(), Caller(common_name="nobody")):
+        responses: list[Any] = []
+        requests = each(pb.WatchRequest(create_request={"key": b"k"}))
+        watching = asyncio.ensure_future(world.watch(2, requests, responses.append, caller=caller))
+        await world.until(responses.__len__)
+        watching.cancel()
+        assert responses[0].canceled == (caller is not root)

@@ -1,0 +1,159 @@
+"""The state machine on a real engine: what a comparison with etcd cannot show."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nokv.env.files import OsFiles
+from nokv.gateway.etcd.core import watches as limits
+from nokv.gateway.etcd.core.auth import TOKEN_IDLE_S, Tokens
+from nokv.gateway.etcd.core.commands import Op, Proposal, arguments
+from nokv.gateway.etcd.core.dump import hash_all
+from nokv.gateway.etcd.core.encoding import nested, number
+from nokv.gateway.etcd.core.watches import Watches, WatchStream
+from nokv.gateway.etcd.member.directory import Directory, dump_directory, load_directory
+from nokv.pb import etcd_pb2 as pb
+
+ALL = {"key": b"\0", "range_end": b"\0"}
+
+
+class Store:
+    def __init__(self, path: Path) -> None:
+        self.directory = Directory(str(path), 1, OsFiles(), None, {})
+        self.close = self.directory.close
+        self.machine, self.keyspace = self.directory.machine, self.directory.machine.keyspace
+        self.watches = Watches(self.keyspace, lambda: nested(1, number(3, self.keyspace.revision)))
+
+    def apply(self, *commands: tuple[Op, bytes]) -> list[Any]:
+        index = self.machine.applied.index + 1
+        self.machine.advance(index, 1)
+        outcomes = self.machine.apply(Proposal(1, index, 1, [(op, "", data) for op, data in commands]), answers=True)
+        self.directory.write()
+        self.watches.publish()
+        return [one if isinstance(one, tuple) else str(one) for one in outcomes]
+
+    def sweep(self) -> None:
+        while not self.keyspace.is_swept(self.keyspace.compacted):
+            self.keyspace.sweep(3, 1 << 20)
+            self.directory.write()
+
+    def hash(self) -> int:
+        with self.directory.dump() as dump:
+            return hash_all(dump)
+
+    def watch(self, **fields: Any) -> WatchStream:
+        stream = WatchStream(self.watches, lambda: None)
+        stream.create(pb.WatchCreateRequest(**ALL, **fields))
+        assert pb.WatchResponse.FromString(stream.take()).created
+        return stream
+
+
+def put(key: bytes, value: bytes = b"", **fields: Any) -> tuple[Op, bytes]:
+    return Op.PUT, pb.PutRequest(key=key, value=value, **fields).SerializeToString()
+
+
+def delete(**fields: Any) -> tuple[Op, bytes]:
+    return Op.DELETE, pb.DeleteRangeRequest(**fields).SerializeToString()
+
+
+def txn(*operations: Any) -> tuple[Op, bytes]:
+    return Op.TXN, pb.TxnRequest(success=operations).SerializeToString()
+
+
+def drain(stream: WatchStream) -> list[Any]:
+    found = []
+    while True:
+        found += map(pb.WatchResponse.FromString, iter(stream.take, None))
+        if not stream.behind:
+            return found
+        stream.catch_up()
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    with closing(Store(tmp_path / "store")) as made:
+        yield made
+
+
+def test_batches_and_sweeps_change_no_answer_and_leave_no_row(store: Store, tmp_path: Path) -> None:
+    dice = random.Random(0)
+
+    def command() -> tuple[Op, bytes]:
+        key, past = b"%d" % dice.randrange(8), store.keyspace.revision - dice.randrange(10)
+        rewrite = [{"request_delete_range": ALL}, {"request_put": {"key": key, "ignore_value": True}}]
+        return dice.choice(
+            [
+                *[put(key, dice.randbytes(3), lease=dice.randrange(2), prev_kv=True)] * 8,
+                *[txn({"request_range": {**ALL, "revision": past}})] * 4,
+                delete(key=key, range_end=dice.choice([b"", b"5"]), prev_kv=True),
+                txn(*dice.sample(rewrite, 2)),
+                (dice.choice([Op.GRANT, Op.GRANT, Op.REVOKE]), arguments(1, 100)),
+                (Op.COMPACT, arguments(past)),
+            ]
+        )
+
+    with closing(Store(tmp_path / "never-swept")) as other:
+        for _ in range(120):
+            commands = [command() for _ in range(10)]
+            assert other.apply(*commands) == [store.apply(one)[0] for one in commands]
+            store.sweep()
+            start = {"start_revision": max(1, store.keyspace.compacted), "prev_kv": True}
+            with closing(store.watch(**start)) as one, closing(other.watch(**start)) as two:
+                assert drain(one) == drain(two)
+        with other.directory.dump() as dump:
+            load_directory(str(tmp_path / "loaded"), dump)
+        with dump_directory(str(tmp_path / "loaded")) as dump:
+            assert store.hash() == other.hash() == hash_all(dump)
+    store.apply(delete(**ALL), (Op.REVOKE, arguments(1, 0)), put(b"last"))
+    store.apply((Op.COMPACT, arguments(store.keyspace.revision)))
+    store.sweep()
+    rows = [(key[:1], len(value)) for key, value in store.directory.db.scan() if not key.startswith(b"m")]
+    assert rows == [(b"k", 36), (b"r", store.keyspace.size_bytes)] and store.keyspace.key_count == 1
+
+
+def test_a_slow_watcher_holds_little_and_misses_nothing(store: Store) -> None:
+    slow, too_slow = store.watch(), store.watch()
+    for _ in range(80):
+        store.apply(put(b"k", bytes(100_000)))
+    slow.request_progress()
+    assert sum(map(len, iter(too_slow.take, None))) < limits.WAITING_BYTES_MAX + 110_000
+    *responses, progress = drain(slow)
+    assert [event.kv.mod_revision for one in responses for event in one.events] == list(range(2, 82))
+    assert (progress.watch_id, progress.header.revision) == (-1, 81)
+    store.apply((Op.COMPACT, arguments(70)))
+    assert [(one.canceled, one.compact_revision) for one in drain(too_slow)] == [(True, 70)]
+
+
+def test_a_revision_is_divided_only_into_fragments(store: Store) -> None:
+    store.apply(*(put(b"%d" % number, bytes(400_000)) for number in range(5)))
+    whole, divided = store.watch(prev_kv=True), store.watch(prev_kv=True, fragment=True)
+    store.apply(delete(**ALL))
+    assert [(len(one.events), one.fragment) for one in drain(whole)] == [(5, False)]
+    assert [(len(one.events), one.fragment) for one in drain(divided)] == [(2, True), (2, True), (1, False)]
+
+
+def test_a_deletion_at_the_compacted_revision_can_be_watched(store: Store) -> None:
+    store.apply(put(b"k"), delete(key=b"k"), (Op.COMPACT, arguments(3)))
+    store.sweep()
+    (response,) = drain(store.watch(start_revision=3, prev_kv=True))
+    assert list(response.events) == [pb.Event(type="DELETE", kv={"key": b"k", "mod_revision": 3})]
+
+
+def test_a_renewal_defeats_an_expiry_that_is_on_its_way(store: Store) -> None:
+    store.apply((Op.GRANT, arguments(1, 5)), put(b"k", lease=1))
+    store.machine.leases.now_s = 5
+    (expiry,) = store.machine.leases.due(10)
+    store.apply((Op.RENEW, arguments(1, 0)), (Op.EXPIRE, arguments(*expiry)))
+    assert store.keyspace.head(b"k")
+
+
+def test_a_token_lasts_while_it_is_used() -> None:
+    tokens = Tokens()
+    tokens.add(b"t", "ann", 0)
+    assert [tokens.use(b"t", TOKEN_IDLE_S * share) for share in (0.9, 1.8, 2.9)] == ["ann", "ann", None]
