@@ -1,7 +1,7 @@
 """Clients of an etcd cluster under faults, and the checks of what they saw. For the simulator and for real processes.
 
-Every write is a transaction that also creates a key `log/NAME`. At the end these keys tell which writes took effect, how
-often, and at which revision, even those whose answer was lost. A plain dict replays them. The history is linearizable
+Every write is a transaction that also creates a key `log/NAME`. At the end these keys tell which writes took effect,
+how often, and at which revision, even those whose answer was lost. A dict replays them. The history is linearizable
 if every answer equals the dict at its revision, and revisions follow real time.
 """
 

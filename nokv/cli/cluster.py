@@ -105,6 +105,8 @@ def up(
         from nokv.local.first_start import first_start
         from nokv.local.plan import plan_cluster
 
+        if dashboard or drills:
+            given.discard("etcd")  # the page shows the three planes, so they run too
         found, members = plan_cluster(directory, given=given, **wishes)
         with found.locked():
             try:

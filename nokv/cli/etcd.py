@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -66,6 +65,7 @@ def etcd(
         return
     from nokv.cli.server import DaemonOptions
     from nokv.gateway.etcd.config import EtcdConfig
+    from nokv.local.daemon import run_loop
 
     if not workdir:
         raise UsageError("nokv etcd needs a directory", hint="--workdir DIR")
@@ -73,7 +73,7 @@ def etcd(
     addr = addr or members.get(node_id, "127.0.0.1:2379")
     common = {name: options.pop(name) for name in ("metrics_addr", "tls_dir", "insecure_listen", "log_level")}
     config = EtcdConfig(node_id, addr, workdir, members, tick_interval_s=tick_ms / 1000, **options)
-    asyncio.run(_serve(config, DaemonOptions.settle(addr, **common)))
+    run_loop(_serve(config, DaemonOptions.settle(addr, **common)))
 
 
 async def _serve(config: EtcdConfig, options: DaemonOptions) -> None:

@@ -2,7 +2,7 @@
 
     python -m tests.e2e.test_etcd_bounded PACE
 
-20 nodes renew their Lease object every 10 s, and 3 controllers theirs every 2 s. Each second there is an event that lives
+20 nodes renew their Lease object every 10 s, and 3 controllers theirs every 2 s. Each second brings an event that lives
 for an hour. Every 2 s a pod is created, updated or deleted. A compaction every 5 minutes keeps the last 5 minutes. One
 watcher reads everything, and another one never reads.
 """

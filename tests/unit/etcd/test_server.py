@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import runpy
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -149,3 +150,10 @@ async def test_certificates_give_roles_and_user_names(tmp_path: Path) -> None:
             await writer.Put(PUT)
         with pytest.raises(RpcError, match="authentication failed"):
             await writer.Authenticate(pb.AuthenticateRequest(name="root"))
+
+
+def test_the_example_of_the_manual(nokv_etcd: EtcdThread, tmp_path: Path) -> None:
+    page = (Path(__file__).resolve().parents[3] / "docs" / "etcd.md").read_text()
+    example = tmp_path / "example.py"
+    example.write_text(page.split("## Inside a test")[1].split("```")[1].removeprefix("python"))
+    runpy.run_path(str(example))["test_greeting"](nokv_etcd)
