@@ -65,7 +65,7 @@ def etcd(
         return
     from nokv.cli.server import DaemonOptions
     from nokv.gateway.etcd.config import EtcdConfig
-    from nokv.local.daemon import run_loop
+    from nokv.local.daemon import check_listen, run_loop
 
     if not workdir:
         raise UsageError("nokv etcd needs a directory", hint="--workdir DIR")
@@ -73,6 +73,8 @@ def etcd(
     addr = addr or members.get(node_id, "127.0.0.1:2379")
     common = {name: options.pop(name) for name in ("metrics_addr", "tls_dir", "insecure_listen", "log_level")}
     config = EtcdConfig(node_id, addr, workdir, members, tick_interval_s=tick_ms / 1000, **options)
+    if node_id in members and common["tls_dir"] is None:
+        check_listen(members[node_id], common["insecure_listen"])
     run_loop(_serve(config, DaemonOptions.settle(addr, **common)))
 
 

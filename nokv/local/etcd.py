@@ -27,8 +27,9 @@ class EtcdThread:
     def __init__(
         self, workdir: str | os.PathLike[str], *, address: str = "127.0.0.1:0", node_id: int = 1, **options: Any
     ) -> None:
-        check_listen(address, insecure=False)
         config = EtcdConfig(node_id, address, os.fspath(workdir), **options)
+        for place in (address, *config.peers.values()):
+            check_listen(place, insecure=False)
         self._started: Future[str] = Future()
         self._closing: Future[None] = Future()
         self._failure: BaseException | None = None

@@ -7,7 +7,9 @@ import math
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
+from nokv.errors import UsageError
 from nokv.gateway.etcd.config import EtcdConfig
+from nokv.gateway.etcd.core.members import Roster
 from nokv.gateway.etcd.front.site import serve_clients
 from nokv.gateway.etcd.member.directory import Directory
 from nokv.gateway.etcd.member.membership import Membership
@@ -62,7 +64,7 @@ class EtcdServer:
         config, ports, parts, loop = self.config, self._ports, self._parts, asyncio.get_running_loop()
         directory = Directory(config.workdir, config.node_id, ports.files, ports.executor, config.engine_options)
         parts.callback(directory.close)
-        server, peer_server, peer_address, client_address = self._listen()
+        server, peer_server, peer_address, client_address = self._listen(directory.machine.roster)
         peers = Peers(directory, config.peers, ports.dial)
         transport = ports.transport(config.node_id, peers.resolve)
         parts.push_async_callback(transport.close)
@@ -99,15 +101,20 @@ class EtcdServer:
         task.add_done_callback(self._ended)
         parts.push_async_callback(self._resign, task)
 
-    def _listen(self) -> tuple[Any, Any, str, str]:
+    def _listen(self, roster: Roster) -> tuple[Any, Any, str, str]:
         """The servers for clients and for members, and the addresses at which members and clients reach them."""
         config = self.config
         server, self.address = self._open_server(config.address)
         host, _, port = self.address.rpartition(":")
+        everywhere = split_address(self.address)[0] in ("0.0.0.0", "::")
+        if everywhere and not config.peers and len(roster.members) > 1:
+            hint = f"add --peer {config.node_id}=HOST:PORT"
+            raise UsageError(f"the other members cannot reach this one at {self.address}", hint=hint)
         peer_address = config.peers.get(config.node_id, self.address)
         peer_host, _, peer_port = peer_address.rpartition(":")
-        everywhere = split_address(self.address)[0] in ("0.0.0.0", "::")
-        peer_server = server if peer_port == port else self._open_server(f"{host}:{peer_port}")[0]
+        peer_server = server
+        if peer_port != port:
+            peer_server, _ = self._open_server(f"{host}:{peer_port}" if everywhere else peer_address)
         return server, peer_server, peer_address, f"{peer_host}:{port}" if everywhere else self.address
 
     def _open_server(self, address: str) -> tuple[Any, str]:

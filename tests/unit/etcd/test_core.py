@@ -18,6 +18,7 @@ from nokv.gateway.etcd.core.dump import hash_all
 from nokv.gateway.etcd.core.encoding import nested, number
 from nokv.gateway.etcd.core.watches import Watches, WatchStream
 from nokv.gateway.etcd.member.directory import Directory, dump_directory, load_directory
+from nokv.gateway.etcd.member.requests import Reads
 from nokv.pb import etcd_pb2 as pb
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -115,6 +116,34 @@ def test_batches_and_sweeps_change_no_answer_and_leave_no_row(store: Store, tmp_
     store.sweep()
     rows = [(key[:1], len(value)) for key, value in store.directory.db.scan() if not key.startswith(b"m")]
     assert rows == [(b"k", 36), (b"r", store.keyspace.size_bytes)] and store.keyspace.key_count == 1
+
+
+def test_a_page_is_the_start_of_the_whole_range(store: Store) -> None:
+    dice, keys = random.Random(1), [b"%03d" % number for number in range(120)]
+    store.apply(*map(put, keys[::2]))
+    for _ in range(300):
+        key = dice.choice(keys)
+        store.apply(dice.choice([put(key), delete(key=key)]))
+        asked = dice.choice(keys[:40]), dice.choice([b"\0", b"090"]), store.keyspace.revision - dice.randrange(12)
+        heads, limit = store.keyspace.heads(*asked), dice.randrange(30)
+        assert store.keyspace.page(*asked, limit) == (heads[:limit], len(heads))
+
+
+def test_a_deletion_beyond_the_size_of_a_batch(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    store.apply(*(put(b"%d" % number) for number in range(200)))
+    monkeypatch.setattr("nokv.gateway.etcd.member.directory.BATCH_BYTES_MAX", 1000)
+    store.apply(delete(**ALL))
+    assert store.directory.flushed_index() == 2
+    assert [len(store.keyspace.heads(b"\0", b"\0", revision)) for revision in (201, 202)] == [200, 0]
+
+
+def test_slow_reads_give_the_loop_back() -> None:
+    reads, answers = Reads(1), []
+    for _ in range(3):
+        reads.add(bytes, answers.append)
+    reads.confirm(reads.question(0), 5)
+    turns = [(reads.run(index, lambda: len(answers) * 10**9), len(answers)) for index in (4, 5, 5, 5)]
+    assert turns == [(True, 0), (False, 1), (False, 2), (True, 3)]
 
 
 def test_a_slow_watcher_holds_little_and_misses_nothing(store: Store) -> None:

@@ -33,6 +33,8 @@ _LEASE = Struct(">q")
 _NOWHERE = bytes(PLACE.size)
 _NO_VERSION = bytes(8)
 
+CHANGE_COST = 4
+"""Reading one change from the history costs about as much as reading so many heads."""
 OPEN_END = b"\0"
 """As the end of a range: all keys from its start on. An empty end means the start alone."""
 
@@ -46,6 +48,10 @@ def is_deletion(record: bytes) -> bool:
 
 def value_of(key: bytes, record: bytes) -> bytes:
     return record[RECORD.size + len(key) :]
+
+
+def _bounds(kind: bytes, key: bytes, end: bytes) -> tuple[bytes, bytes]:
+    return kind + key, bytes([kind[0] + 1]) if end == OPEN_END else kind + end
 
 
 def _replaced(key: bytes, place: bytes) -> bytes:
@@ -99,17 +105,34 @@ class Keyspace:
         if not end:
             head = self.head_at(key, revision) if past else self.head(key)
             return [] if head is None else [(b"k" + key, head)]
-        found = list(self.rows.scan(b"k" + key, b"l" if end == OPEN_END else b"k" + end))
+        found = list(self.rows.scan(*_bounds(b"k", key, end)))
         if not past:
             return found
         later = PLACE.pack(revision + 1, 0)
-        deleted = self.rows.scan(b"d" + key, b"e" if end == OPEN_END else b"d" + end)
+        deleted = self.rows.scan(*_bounds(b"d", key, end))
         changed = {row[1:] for rows in (found, deleted) for row, place in rows if place >= later}
         if changed:
             found = [pair for pair in found if pair[1] < later]
             found += [(b"k" + name, old) for name in changed if (old := self.head_at(name, revision))]
             found.sort()
         return found
+
+    def page(self, key: bytes, end: bytes, revision: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
+        """The first `limit` of `heads`, and the number of all. Each page of a list needs that number, so the engine
+        counts the keys of today, and the few changes since `revision` correct the result."""
+        first, last = _bounds(b"k", key, end)
+        count = self.rows.source.count(first, last) if end and first < last and not self.rows.pending else 0
+        revision = revision if revision > 0 else self.revision + bool(self.changes)
+        if count <= limit or self.revision - revision > count // CHANGE_COST:
+            heads = self.heads(key, end, revision)
+            return heads[:limit], len(heads)
+        changed = {
+            b"k" + name for _, name, _ in self.history(PLACE.pack(revision + 1, 0)) if first <= b"k" + name < last
+        }
+        heads = [(row, old) for row in changed if (old := self.head_at(row[1:], revision))]
+        count += len(heads) - sum(self.rows.get(row) is not None for row in changed)
+        heads += [pair for pair in self.rows.scan(first, last, limit + len(changed)) if pair[0] not in changed]
+        return sorted(heads)[:limit], count
 
     def record(self, head: bytes) -> bytes:
         """The record at the place that `head` starts with."""

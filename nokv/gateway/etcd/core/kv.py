@@ -27,6 +27,7 @@ _Plan = tuple[bool, list[tuple[str, Any]]]
 _MODIFIED, _CREATED, _VERSION, _LEASE = 0, 2, 3, 4  # fields of a head
 _SORT_FIELDS = {1: _VERSION, 2: _CREATED, 3: _MODIFIED}
 _SORT_BY_VALUE, _DESCEND = 4, 2
+_BY_KEY = (1, 0)  # the sort order and target in which keys are stored
 _COMPARED = {
     0: (_VERSION, "version"),
     1: (_CREATED, "create_revision"),
@@ -47,20 +48,27 @@ class KeyValues:
         keyspace, revision, limit = self._keyspace, request.revision, request.limit
         if revision > 0:
             keyspace.check_revision(revision)
-        heads = keyspace.heads(request.key, request.range_end, revision)
-        end = number(4, len(heads))
         if request.count_only:
-            return end
+            return number(4, keyspace.page(request.key, request.range_end, revision, 0)[1])
         filters = (
             request.min_mod_revision,
             request.max_mod_revision,
             request.min_create_revision,
             request.max_create_revision,
         )
+        # Without a sort order etcd cuts before it sorts, even if it then sorts by another target than the key.
+        if (
+            limit > 0
+            and not any(filters)
+            and (not request.sort_order or (request.sort_order, request.sort_target) == _BY_KEY)
+        ):
+            heads, count = keyspace.page(request.key, request.range_end, revision, limit + 1)
+        else:
+            heads = keyspace.heads(request.key, request.range_end, revision)
+            count = len(heads)
+        end = number(4, count)
         if any(filters):
             heads = _between(_between(heads, _MODIFIED, *filters[:2]), _CREATED, *filters[2:])
-        elif limit > 0 and not request.sort_order:
-            del heads[limit + 1 :]  # etcd cuts here too, even if it then sorts by another target than the key
         if len(heads) > 1:
             self._sort(heads, request.sort_target, reverse=request.sort_order == _DESCEND)
         if 0 < limit < len(heads):

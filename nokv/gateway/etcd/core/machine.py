@@ -85,8 +85,7 @@ class Machine:
         """The changed rows. The caller must write them to the source as one batch before the next call."""
         self.keyspace.save()
         self.rows.pending[APPLIED_ROW] = encode(self.applied)
-        changed, self.rows.pending = self.rows.pending, {}
-        return changed
+        return self.rows.take()
 
     def save_roster(self) -> None:
         self.rows.pending[_ROSTER_ROW] = encode(self.roster)

@@ -2,27 +2,49 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Iterable
+from itertools import islice
 from typing import Protocol
 
 __all__ = ["Rows", "Source"]
+
+INSERTS_MAX = 100
+"""More new keys than this are cheaper to sort than to insert."""
 
 
 class Source(Protocol):
     """A database, or a snapshot of one."""
 
     def get(self, key: bytes, /) -> bytes | None: ...
+    def count(self, start: bytes, end: bytes, /) -> int: ...
     def scan(self, start: bytes, end: bytes, /, *, limit: int | None = None) -> Iterable[tuple[bytes, bytes]]: ...
 
 
 class Rows:
-    """Reads see `pending`, where None is a deleted row. The owner writes `pending` as one batch and then clears it."""
+    """Reads see `pending`, where None is a deleted row. Only `take` removes keys from it."""
 
-    __slots__ = ("pending", "source")
+    __slots__ = ("_ordered", "pending", "source")
 
     def __init__(self, source: Source) -> None:
         self.source = source
         self.pending: dict[bytes, bytes | None] = {}
+        self._ordered: list[bytes] = []  # the keys that `pending` had at the last scan
+
+    def take(self) -> dict[bytes, bytes | None]:
+        taken, self.pending, self._ordered = self.pending, {}, []
+        return taken
+
+    def _pending_between(self, start: bytes, end: bytes) -> list[bytes]:
+        ordered = self._ordered
+        new = list(islice(reversed(self.pending), len(self.pending) - len(ordered)))
+        if len(new) > INSERTS_MAX:
+            ordered += new
+            ordered.sort()
+        else:
+            for key in new:
+                insort(ordered, key)
+        return ordered[bisect_left(ordered, start) : bisect_left(ordered, end)]
 
     def get(self, key: bytes) -> bytes | None:
         pending = self.pending
@@ -31,7 +53,7 @@ class Rows:
     def scan(self, start: bytes, end: bytes, limit: int | None = None) -> Iterable[tuple[bytes, bytes]]:
         if start >= end:
             return ()
-        changed = {key: value for key, value in self.pending.items() if start <= key < end}
+        changed = self.pending and {key: self.pending[key] for key in self._pending_between(start, end)}
         if not changed:
             return self.source.scan(start, end, limit=limit)
         stored = self.source.scan(start, end, limit=None if limit is None else limit + len(changed))

@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager
 import nokv
 from nokv.engine.mode import CLUSTER, MODE_FILE, STANDALONE, ModeRecord, read_mode, write_mode
 from nokv.engine.options import Options
+from nokv.engine.sst.external import write_external
 from nokv.env.files import OsFiles
 from nokv.env.ports import Executor, Files
 from nokv.errors import ModeError, NotFound, PreconditionFailed
@@ -27,6 +28,7 @@ __all__ = ["GROUP_ID", "PARSERS", "SHARED_ROWS", "Directory", "dump_directory", 
 
 ROLE = "etcd"
 GROUP_ID = 1
+BATCH_BYTES_MAX = 128 << 20
 PARSERS: Parsers = {
     Op.PUT: pb.PutRequest.FromString,
     Op.DELETE: pb.DeleteRangeRequest.FromString,
@@ -55,10 +57,18 @@ def _open_database(workdir: str, node_id: int, files: Files, executor: Executor 
     return nokv.open(workdir, mode="cluster", files=files, executor=executor, **options)
 
 
-def _write_rows(db: nokv.DB, machine: Machine) -> None:
+def _write_rows(db: nokv.DB, machine: Machine, files: Files) -> None:
+    rows = machine.take_rows()
+    if sum(map(len, rows)) + sum(map(len, filter(None, rows.values()))) > BATCH_BYTES_MAX:
+        # A batch of the engine has a limit, and one deletion can exceed any. A table is atomic too, and has none.
+        path = f"{db.path}/large-batch.tmp"
+        write_external(files, path, [(0, *row) for row in sorted(rows.items())], families=db.families())
+        db.ingest_sst([path])
+        files.remove(path)
+        return
     batch = nokv.WriteBatch()
     put, delete = batch.put, batch.delete
-    for key, value in machine.take_rows().items():
+    for key, value in rows.items():
         if value is None:
             delete(key)
         else:
@@ -70,6 +80,7 @@ class Directory:
     """When it is open, `machine` has applied all entries that the log knows to be committed."""
 
     def __init__(self, workdir: str, node_id: int, files: Files, executor: Executor | None, options: Options) -> None:
+        self._files = files
         self.db = _open_database(workdir, node_id, files, executor, options)
         try:
             if read_mode(workdir, files).store_id == _NO_MEMBER:
@@ -115,7 +126,7 @@ class Directory:
 
     def write(self) -> None:
         """Give the machine's changed rows to the engine."""
-        _write_rows(self.db, self.machine)
+        _write_rows(self.db, self.machine, self._files)
 
     def flushed_index(self) -> int:
         """The applied index that a crash would leave."""
@@ -145,22 +156,23 @@ class Directory:
     @contextmanager
     def dump(self) -> Iterator[Dump]:
         """The state of this moment. Any thread may read it."""
-        with self.db.snapshot() as snapshot:
+        with closing(self.db.snapshot()) as snapshot:
             yield dump_of(Machine(snapshot, PARSERS))
 
 
 def load_directory(workdir: str, dump: Dump) -> None:
     """Make a directory on which any member can found a new cluster. After an interrupt the same call starts over."""
-    with _open_database(workdir, _NO_MEMBER, OsFiles(), None, {}) as db:
+    files = OsFiles()
+    with _open_database(workdir, _NO_MEMBER, files, None, {}) as db:
         if db.get(_IMPORTED_ROW) is not None:
             raise PreconditionFailed(f"{workdir} holds imported data already", hint="use a new directory")
         if any(db.scan(limit=1)):
             db.delete_range(None, None)
         machine = Machine(db, PARSERS)
         for _ in load(machine, dump):
-            _write_rows(db, machine)
+            _write_rows(db, machine, files)
         machine.rows.pending[_IMPORTED_ROW] = b""
-        _write_rows(db, machine)
+        _write_rows(db, machine, files)
         db.flush()
 
 

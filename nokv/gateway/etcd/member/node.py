@@ -83,12 +83,15 @@ class EtcdNode(GroupCallbacks):
         self.stopped = False
         self.leader_changes = 0
         self.ranges = 0
+        self.streams: dict[Callable[[], None], bool] = {}
+        """How to wake each open stream when it has to end, and whether it needs a leader."""
         self._loop = asyncio.get_running_loop()
         session = ports.dice.getrandbits(63)
         self._writes, self._reads = Writes(session), Reads(session)
         self._now_s = self._leader_changed_s = ports.clock.monotonic_ns() / 1e9
         self._flush_scheduled = False
         self._sweeping = False
+        self._reads_resume = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._identity = (-1, -1)
         self._header_start = self._header_end = b""
@@ -124,6 +127,8 @@ class EtcdNode(GroupCallbacks):
         self._timer.cancel()
         self.leave()
         self._flush()
+        for wake in self.streams:
+            wake()
         if self._tasks:
             await asyncio.wait(self._tasks)
 
@@ -213,7 +218,7 @@ class EtcdNode(GroupCallbacks):
         self.watches.publish()
         for reply, outcome in done:
             reply(self.header(outcome[0]) + outcome[1] if isinstance(outcome, tuple) else outcome)
-        self._reads.run(machine.applied.index)
+        self._run_reads()
         writes.void_before(machine.applied.term)
         if writes.queue:
             self._flush_soon()
@@ -231,7 +236,16 @@ class EtcdNode(GroupCallbacks):
     def on_read_states(self, states: list[ReadState]) -> None:
         for state in states:
             self._reads.confirm(state.context, state.index)
-        self._reads.run(self.machine.applied.index)
+        self._run_reads()
+
+    def _run_reads(self) -> None:
+        if not self._reads_resume and not self._reads.run(self.machine.applied.index, self.ports.clock.monotonic_ns):
+            self._reads_resume = True
+            self._loop.call_soon(self._guarded, self._resume_reads)
+
+    def _resume_reads(self) -> None:
+        self._reads_resume = False
+        self._run_reads()
 
     def on_soft_state(self, state: SoftState) -> None:
         self.read_clock()
@@ -262,7 +276,7 @@ class EtcdNode(GroupCallbacks):
             self.machine = self.directory.machine
             self._follow_state()
             self.watches.replace(self.machine.keyspace)
-            self._reads.run(index)
+            self._run_reads()
             self.host.snapshot_installed(GROUP_ID)
         self.installing = False
 
@@ -284,6 +298,9 @@ class EtcdNode(GroupCallbacks):
         self.read_clock()
         self._writes.fail_older(self._now_s - TIMEOUT_S, errors.TIMEOUT)
         self._reads.fail_older(self._now_s - TIMEOUT_S, errors.TIMEOUT)
+        if self.orphaned:
+            for wake in filter(self.streams.get, self.streams):
+                wake()
         if self.raft is None or self.installing:
             return
         if self.leads and self._now_s > self._leader_changed_s + LEASE_GRACE_S:

@@ -7,7 +7,7 @@ proposal that can no longer take effect (`commands.Proposal`) is made again, and
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from nokv.gateway.etcd import errors
@@ -19,6 +19,7 @@ __all__ = ["TIMEOUT_S", "Reads", "Writes", "answer"]
 
 TIMEOUT_S = 7.0
 RETRY_S = 0.3
+READING_NS = 20_000_000
 ENTRY_BYTES = 1 << 20
 ENTRY_COMMANDS_MAX = 1024
 WAITING_MAX = 50_000
@@ -122,7 +123,7 @@ class Writes:
 @dataclass(slots=True)
 class _Round:
     context: bytes
-    reads: list[_Read]
+    reads: deque[_Read]
     arrived_s: float
     index: int | None = None
 
@@ -132,7 +133,7 @@ class Reads:
     however late it comes."""
 
     def __init__(self, session: int) -> None:
-        self.queue: list[_Read] = []
+        self.queue: deque[_Read] = deque()
         self._session = session.to_bytes(8)
         self._rounds: deque[_Round] = deque()
         self._count = 0
@@ -150,7 +151,7 @@ class Reads:
         if self.queue:
             self._count += 1
             self._rounds.append(_Round(self._session + self._count.to_bytes(8), self.queue, now_s))
-            self.queue = []
+            self.queue = deque()
         elif not self._rounds or self._rounds[-1].index is not None or now_s < self._asked_s + RETRY_S:
             return None
         self._asked_s = now_s
@@ -167,17 +168,21 @@ class Reads:
                 if one.index is None:
                     one.index = index
 
-    def run(self, applied_index: int) -> None:
+    def run(self, applied_index: int, clock_ns: Callable[[], int]) -> bool:
+        """Answer the reads whose index is applied. False if it stopped early, so that heartbeats get their turn."""
+        end_ns = clock_ns() + READING_NS
         while self._rounds and (index := self._rounds[0].index) is not None and index <= applied_index:
-            for read, reply in self._release():
-                answer(read, reply)
+            reads = self._rounds[0].reads
+            while reads:
+                if clock_ns() > end_ns:
+                    return False
+                self._waiting -= 1
+                answer(*reads.popleft())
+            self._rounds.popleft()
+        return True
 
     def fail_older(self, arrived_s: float, error: Callable[[], RpcError]) -> None:
         while self._rounds and self._rounds[0].arrived_s < arrived_s:
-            for _, reply in self._release():
+            for _, reply in self._rounds.popleft().reads:
+                self._waiting -= 1
                 reply(error())
-
-    def _release(self) -> Iterable[_Read]:
-        reads = self._rounds.popleft().reads
-        self._waiting -= len(reads)
-        return reads

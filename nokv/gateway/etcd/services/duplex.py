@@ -11,8 +11,6 @@ from nokv.gateway.etcd.member.node import EtcdNode
 
 __all__ = ["Duplex"]
 
-CHECK_S = 0.5
-
 
 class Duplex:
     """Calls `handle` for each request on a task of its own. It reads no request while `full()`, so a client that takes
@@ -29,9 +27,8 @@ class Duplex:
         self._node = node
         self._caller = caller
         self._news, self._room = asyncio.Event(), asyncio.Event()
-        self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(CHECK_S, self._check)
-        self._reader = self._loop.create_task(self._read(requests, handle, full))
+        node.streams[self.wake] = caller.needs_leader
+        self._reader = asyncio.create_task(self._read(requests, handle, full))
         self._reader.add_done_callback(lambda _: self.wake())
 
     async def _read(
@@ -43,10 +40,6 @@ class Duplex:
                 self._room.clear()
                 await self._room.wait()
 
-    def _check(self) -> None:
-        self._timer = self._loop.call_later(CHECK_S, self._check)
-        self.wake()
-
     def wake(self) -> None:
         self._news.set()
 
@@ -57,7 +50,7 @@ class Duplex:
         return self._reader.done()
 
     async def wait(self) -> None:
-        """Call it when all responses are out. Returns after `wake`, or after CHECK_S. Raises why the call must end."""
+        """Call it when all responses are out. Returns after `wake`. Raises why the call must end."""
         self.requests_ended()
         if self._node.stopped:
             raise errors.STOPPED()
@@ -68,5 +61,5 @@ class Duplex:
         self._news.clear()
 
     def close(self) -> None:
-        self._timer.cancel()
+        del self._node.streams[self.wake]
         self._reader.cancel()

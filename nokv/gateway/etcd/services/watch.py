@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import closing
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 
 from nokv.gateway.etcd.calls import Caller
@@ -30,23 +30,35 @@ class WatchService:
 
     async def watch(self, requests: AsyncIterator[bytes], caller: Caller) -> AsyncGenerator[bytes, None]:
         """Events go on after the client has sent its last request."""
-        node, loop = self._node, asyncio.get_running_loop()
+        node = self._node
         require(caller, Role.READER)
         await self._gate.ready(caller)
         stream = WatchStream(node.watches, lambda: duplex.wake(), caller.push)
         duplex: Duplex = Duplex(node, caller, requests, partial(self._handle, stream, caller), lambda: stream.full)
-        notified_s = loop.time()
-        with closing(stream), closing(duplex):
+        with closing(stream), closing(duplex), self._notifying(stream):
             while True:
                 await duplex.wait()
                 if stream.behind:
                     await asyncio.sleep(0)  # a long history must not hold the loop
                     stream.catch_up()
-                if loop.time() >= notified_s + node.config.progress_interval_s:
-                    notified_s = loop.time()
-                    stream.notify_idle()
                 while (response := stream.take()) is not None:
                     yield response
+
+    @contextmanager
+    def _notifying(self, stream: WatchStream) -> Iterator[None]:
+        timer: asyncio.TimerHandle
+
+        def notify() -> None:
+            nonlocal timer
+            timer = later()
+            stream.notify_idle()
+
+        later = partial(asyncio.get_running_loop().call_later, self._node.config.progress_interval_s, notify)
+        timer = later()
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     async def _handle(self, stream: WatchStream, caller: Caller, data: bytes) -> None:
         request: pb.WatchRequest = self._gate.parse(pb.WatchRequest, data)
