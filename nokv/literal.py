@@ -16,11 +16,21 @@ import re
 
 from nokv.errors import UsageError
 
-__all__ = ["format_literal", "json_bytes", "parse_literal"]
+__all__ = ["format_literal", "has_form", "json_bytes", "parse_literal"]
 
 _BARE = re.compile(r"[^\s\"'\\|>;$@\-][^\s\"'\\|>;]*")
 _SIMPLE_ESCAPES = {"n": 0x0A, "t": 0x09, "r": 0x0D, "\\": 0x5C, '"': 0x22, "0": 0x00}
 _PRINTED_ESCAPES = {0x0A: "\\n", 0x09: "\\t", 0x0D: "\\r", 0x5C: "\\\\", 0x22: '\\"'}
+_FORM = (
+    r"hex:(?:[0-9a-fA-F]{2})+"
+    r"|b64:(?=.)(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?"
+    r"|text:(?:hex:|b64:|text:|0[xX]|[@-]).*"
+)
+
+
+def has_form(word: str) -> bool:
+    """Is this bare word well-formed hex:..., b64:..., or text: before something that needs it?"""
+    return word.startswith(("hex:", "b64:", "text:")) and re.fullmatch(_FORM, word) is not None
 
 
 def parse_literal(text: str) -> bytes:
@@ -77,12 +87,19 @@ def format_literal(value: bytes, *, limit: int = 0) -> str:
         text = shown.decode("utf-8") if not mark else _decode_prefix(shown)
     except UnicodeDecodeError:
         return 'b"' + "".join(_escape_byte(byte) for byte in shown) + '"' + mark
-    if _BARE.fullmatch(text) and text.isprintable() and not text.startswith(("0x", "0X", 'b"')):
+    if _is_bare(text):
         return text + mark
     if all(char.isprintable() or ord(char) < 0x80 for char in text):
         quoted = "".join(c if c.isprintable() and c not in '\\"' else _escape_byte(ord(c)) for c in text)
         return f'"{quoted}"{mark}'
     return 'b"' + "".join(_escape_byte(byte) for byte in shown) + '"' + mark
+
+
+def _is_bare(text: str) -> bool:
+    if not _BARE.fullmatch(text) or not text.isprintable() or text.startswith(("0x", "0X")) or has_form(text):
+        return False
+    # an open bracket could begin JSON that takes in the next word
+    return text[0] not in "[{" or text.count("[") + text.count("{") <= text.count("]") + text.count("}")
 
 
 def _decode_prefix(data: bytes) -> str:

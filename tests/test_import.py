@@ -82,6 +82,9 @@ async def test_one_call_to_a_cluster_loads_the_client_alone() -> None:
                 _loaded, *arguments, "--coordinator", cluster.coordinator_address
             )
             assert "grpc" not in modules, arguments
+            if arguments[0] == "get":
+                assert "asyncio" not in modules and "engine" not in folders
+                continue
             light = {"_ext", "_source", "cli", "engine", "errors", "literal"}
             assert folders == light | {"client", "gateway", "pb", "region", "rpc"}, arguments
     finally:

@@ -101,6 +101,7 @@ NETWORK_FILES = frozenset(
         "nokv/operator/client.py",
         "nokv/raftstore/client.py",
         "nokv/raftstore/enroller.py",
+        "nokv/raftstore/explain.py",
         "nokv/raftstore/heartbeats.py",
         "nokv/raftstore/inquiries.py",
         "nokv/raftstore/node.py",

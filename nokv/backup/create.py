@@ -50,10 +50,10 @@ class Created:
     copied_bytes: int
 
 
-def create_from_database(db: DB, place: str, *, say: Say = lambda _line: None) -> Created:
+def create_from_database(db: DB, place: str, *, full: bool = False, say: Say = lambda _line: None) -> Created:
     """Everything that was written to `db` before this call. Raises what `db.checkpoint` does, and OSError of the
-    place."""
-    return _create(db, place, "directory", None, say)
+    place. With `full` it uses no file of an earlier backup."""
+    return _create(db, place, "directory", None, full, say)
 
 
 def create_from_cluster(
@@ -62,6 +62,7 @@ def create_from_cluster(
     *,
     at: int = 0,
     scratch: str | None = None,
+    full: bool = False,
     timeout_s: float = 30.0,
     tls_dir: str | None = None,
     say: Say = lambda _line: None,
@@ -76,11 +77,11 @@ def create_from_cluster(
         os.mkdir(directory)
         copy = copy_cluster(coordinators, directory, at=at, timeout_s=timeout_s, tls_dir=tls_dir, say=say)
         with nokv.open(directory, create=False) as db:
-            return _create(db, place, "cluster", copy, say)
+            return _create(db, place, "cluster", copy, full, say)
 
 
 def create_from_open_directory(
-    workdir: str, place: str, *, scratch: str | None = None, say: Say = lambda _line: None
+    workdir: str, place: str, *, scratch: str | None = None, full: bool = False, say: Say = lambda _line: None
 ) -> Created:
     """One moment of a directory that another program has open for writing. `scratch` as of `create_from_cluster`."""
     os.makedirs(place, exist_ok=True)
@@ -90,7 +91,7 @@ def create_from_open_directory(
         with nokv.open(workdir, create=False, read_only=True) as source:
             write_database(OsFiles(), directory, source.families(), _rows(source))
         with nokv.open(directory, create=False) as db:
-            return _create(db, place, "directory", None, say)
+            return _create(db, place, "directory", None, full, say)
 
 
 def _rows(source: DB) -> Iterator[FamilyRow]:
@@ -101,9 +102,10 @@ def _rows(source: DB) -> Iterator[FamilyRow]:
             yield number, key, value, expires_at_ms
 
 
-def _create(db: DB, place: str, source: str, copy: ClusterCopy | None, say: Say) -> Created:
+def _create(db: DB, place: str, source: str, copy: ClusterCopy | None, full: bool, say: Say) -> Created:
     os.makedirs(place, exist_ok=True)
-    known = {(file.size, file.sha256): file.path for backup in read_place(place)[0] for file in backup.files}
+    earlier = [] if full else read_place(place)[0]
+    known = {(file.size, file.sha256): file.path for backup in earlier for file in backup.files}
     now_ms = time.time_ns() // 1_000_000
     second = time.strftime("%Y%m%dT%H%M%S", time.gmtime(now_ms // 1000))
     backup_id = f"{second}{now_ms % 1000:03d}Z-{secrets.token_hex(2)}"

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
-
 import click
 
+from nokv.cli.confirm import ask_name, name_of
 from nokv.cli.migrate import failpoints, lines, workdir_option
 from nokv.cli.output import emit, note, output_option
 from nokv.cli.target import at_option, coordinator_option, coordinators_of, current_tls_dir, tls_option
-from nokv.errors import PreconditionFailed, UsageError
+from nokv.errors import UsageError
 
 __all__ = ["collapse", "rollback"]
 
@@ -34,11 +33,7 @@ def rollback(workdir: str, confirm: str, dry_run: bool, output: str) -> None:
         emit("migrate-rollback", payload, output, lambda p: f"would do: {p['effect']}")
         return
     if not effect.startswith("nothing"):
-        name = os.path.basename(os.path.abspath(workdir))
-        note(effect)
-        typed = confirm or click.prompt(f"Type {name} to go on", default="", show_default=False, err=True)
-        if typed != name:
-            raise PreconditionFailed("not confirmed: nothing was changed", hint=f"--confirm {name}")
+        ask_name(name_of(workdir), confirm, effect)
     result = go_back(workdir, failpoints=failpoints(), say=note)
     emit("migrate-rollback", result.as_dict(), output, lambda p: lines(p, "outcome", "workdir", "mode", "next"))
 

@@ -7,27 +7,46 @@ from typing import Any
 import click
 
 from nokv.cli.output import counted, emit, output_option, table
-from nokv.cli.target import current_tls, tls_option
+from nokv.cli.target import coordinator_option, coordinators_of, current_tls, tls_option
+from nokv.errors import Unavailable, UsageError
 
 __all__ = ["execution"]
 
 
 @click.command()
-@click.option("--addr", required=True, metavar="HOST:PORT", help="The store.")
+@click.argument("store", metavar="[STORE_ADDRESS]", required=False)
+@click.option("--addr", metavar="HOST:PORT", help="The same as STORE_ADDRESS.")
+@coordinator_option
+@click.option("--dir", "directory", type=click.Path(), help="A local cluster.")
 @click.option("--region", "region_id", type=click.IntRange(0), default=0, help="Only this region.")
 @click.option("--transition", default="", help="Only this transition.")
 @click.option("--timeout", "timeout_s", type=float, default=5.0, show_default=True, help="Seconds.")
 @tls_option
 @output_option
-def execution(addr: str, region_id: int, transition: str, timeout_s: float, output: str) -> None:
-    """What is wrong with the store at --addr, its last admissions, topology transitions and restart posture."""
+def execution(
+    store: str | None, addr: str | None, coordinator: tuple[str, ...], directory: str | None, output: str, **wishes: Any
+) -> None:
+    """What is wrong with one store or with each of a cluster: last admissions, changes of regions, the last start."""
     from nokv.operator import views
 
-    found = views.execution(addr, current_tls(), region_id=region_id, transition=transition, timeout_s=timeout_s)
-    emit("execution", found, output, _text)
+    coordinators = coordinators_of(coordinator, directory)
+    if address := store or addr:
+        emit("execution", views.execution(address, current_tls(), **wishes), output, _text)
+        return
+    if not coordinators:
+        raise UsageError("which store?", hint="--addr HOST:PORT, or --coordinator HOST:PORT or --dir DIR for all")
+    found = []
+    for address in filter(None, (one["address"] for one in views.stores(coordinators, current_tls())["stores"])):
+        try:
+            found.append(views.execution(address, current_tls(), **wishes))
+        except Unavailable as error:
+            found.append({"address": address, "error": str(error)})
+    emit("execution", {"stores": found}, output, lambda _: "\n\n".join(map(_text, found)))
 
 
 def _text(payload: dict[str, Any]) -> str:
+    if "error" in payload:
+        return f"PROBLEM  {payload['error']}"
     restart = payload["restart"]
     missing = restart["missing_raft_pointers"]
     lines = [

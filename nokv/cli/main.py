@@ -13,6 +13,7 @@ import importlib
 import io
 import os
 import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
 try:
@@ -21,12 +22,13 @@ except ImportError:  # the one extra without which nothing here works
     sys.stderr.write("nokv: error: the command line needs the server extra\n  next: pip install 'nokv[server]'\n")
     raise SystemExit(2) from None
 
-from nokv.errors import NoKVError, NotFound
+from nokv.cli.examples import epilog_of
+from nokv.errors import NoKVError, NotFound, UsageError
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-__all__ = ["LazyGroup", "cli", "main", "run", "run_command"]
+__all__ = ["Interrupted", "LazyGroup", "cli", "explained", "main", "report_error", "run", "run_command"]
 
 
 class LazyGroup(click.Group):
@@ -41,6 +43,8 @@ class LazyGroup(click.Group):
         super().__init__(*args, **kwargs)
         self.lazy = lazy
         self.hidden_names = hidden
+        if self.epilog is None and "Example" not in (self.help or "") and not self.invoke_without_command:
+            self.epilog = next(filter(None, (epilog_of(home) for home, _ in lazy.values())), None)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [name for name in self.lazy if name not in self.hidden_names]
@@ -51,12 +55,14 @@ class LazyGroup(click.Group):
         module, attribute = self.lazy[cmd_name][0].split(":")
         command = getattr(importlib.import_module(module), attribute)
         assert isinstance(command, click.Command)
+        if command.epilog is None:
+            command.epilog = epilog_of(self.lazy[cmd_name][0])
         return command
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args and args[0] not in self.lazy and not args[0].startswith("-"):
+        if args and args[0] not in self.lazy and not args[0].startswith("-") and not ctx.resilient_parsing:
             import difflib
 
             near = difflib.get_close_matches(args[0], self.lazy, n=1)
@@ -77,6 +83,12 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, self.lazy[name][1]) for name in self.list_commands(ctx)])
 
 
+class Interrupted(NoKVError):
+    """Ctrl-C ended a command."""
+
+    exit_code = 130
+
+
 _OS_HINTS = {
     errno.ENOENT: "check the path",
     errno.ENOSPC: "free some space, then run the same command again",
@@ -92,6 +104,13 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "put": ("nokv.cli.data:put", "Write one key."),
     "del": ("nokv.cli.data:delete", "Delete one key."),
     "scan": ("nokv.cli.data:scan", "List keys and values in order."),
+    "count": ("nokv.cli.data:count", "How many keys a range holds."),
+    "txn": ("nokv.cli.txn:txn", "Several reads and writes as one transaction."),
+    "status": ("nokv.cli.status:status", "What a directory or a cluster is, and how it is."),
+    "watch": ("nokv.cli.watch:watch", "Run a command again and again."),
+    "top": ("nokv.cli.top:top", "Health, load and leaders, live."),
+    "explain": ("nokv.cli.explain:explain", "The way of one get, with the time of each step."),
+    "doctor": ("nokv.cli.doctor:doctor", "Check limits, ports, clock, disk, versions, certificates."),
     "stats": ("nokv.cli.data:stats", "Figures of a directory or of a running process."),
     "check": ("nokv.cli.repair:check", "Read every byte of a directory; say what is damaged."),
     "repair": ("nokv.cli.repair:repair", "Make a damaged directory open again; nothing is deleted."),
@@ -102,8 +121,9 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "backup": ("nokv.cli.backup:backup", "Copies of a directory or a cluster: create, list, verify, restore."),
     "regions": ("nokv.cli.regions:regions", "Regions of a cluster, or of one store's directory."),
     "stores": ("nokv.cli.stores:stores", "Stores of a cluster: do they answer, what is wrong with them."),
-    "store": ("nokv.cli.stores:store", "One store: retire it for good."),
-    "region": ("nokv.cli.region:region", "One region: recover it from the replica that is left."),
+    "store": ("nokv.cli.stores:store", "One store: drain it, or retire it for good."),
+    "region": ("nokv.cli.region:region", "One region: show, split, merge, check, recover."),
+    "lease": ("nokv.cli.coordinator:status", "Which coordinator holds the lease."),
     "execution": ("nokv.cli.execution:execution", "What a store admitted, changed and restarted with."),
     "root": ("nokv.cli.root:root", "The rooted log: log, snapshot, status, verify, audit."),
     "serve": ("nokv.cli.server:serve", "Run a store."),
@@ -120,6 +140,8 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "sst": ("nokv.cli.files:sst", "Look into a table."),
     "blob": ("nokv.cli.files:blob", "Look into a value file."),
     "config": ("nokv.cli.config:config", "Check and show a topology file."),
+    "completion": ("nokv.cli.manual:completion", "Tab completion for bash, zsh or fish."),
+    "man": ("nokv.cli.manual:man", "Show or install the man pages."),
     "version": ("nokv.cli.version:version", "Versions of NoKV and what it runs on."),
     "pd": ("nokv.cli.server:coordinator", "Alias of coordinator."),
 }
@@ -163,8 +185,14 @@ def run(argv: list[str] | None = None) -> int:
     return run_command(cli, argv, "nokv")
 
 
-def run_command(command: click.Command, argv: list[str] | None = None, name: str | None = None) -> int:
-    """Run any click command with the manners of this module."""
+def run_command(
+    command: click.Command,
+    argv: list[str] | None = None,
+    name: str | None = None,
+    *,
+    report: Callable[[NoKVError, str], None] | None = None,
+) -> int:
+    """Run any click command with the manners of this module. `report(error, why)` takes the place of printing."""
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # its own lines about failed handshakes; we say why ourselves
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # a terminal of another encoding shows what it can
@@ -174,24 +202,9 @@ def run_command(command: click.Command, argv: list[str] | None = None, name: str
         return result if isinstance(result, int) else 0
     except click.exceptions.Exit as stop:
         return stop.exit_code
-    except (click.Abort, KeyboardInterrupt) as stop:
-        _say("interrupted", _why(stop), "")
-        return 130
-    except click.exceptions.NoArgsIsHelpError as error:  # a group without a command: its help, as it stands
-        sys.stderr.write(f"{error.format_message()}\n")
-        return 2
-    except click.ClickException as error:
-        context = getattr(error, "ctx", None)
-        hint = f"{context.command_path} --help" if context is not None else ""
-        pasted = [word for word in (sys.argv[1:] if argv is None else argv) if word.startswith(("–", "—"))]
-        if pasted:
-            hint = f"type the dashes of {pasted[0]} anew: a page or a mail made them typographic"
-        _say(error.format_message(), "", hint)
-        return 2
-    except NoKVError as error:
-        _debug()
-        _say(str(error), _why(error), error.hint or (_OS_HINTS[errno.ENOSPC] if _full_disk(error) else ""))
-        return error.exit_code
+    except click.exceptions.NoArgsIsHelpError as error:  # a group without a command: the same as --help
+        click.echo(error.format_message())
+        return 0
     except (BrokenPipeError, SystemExit) as stop:
         # click makes SystemExit(1) of a broken pipe, and leaves a stdout behind that bears one
         if isinstance(stop, SystemExit) and "PacifyFlush" not in type(sys.stdout).__name__:
@@ -199,26 +212,41 @@ def run_command(command: click.Command, argv: list[str] | None = None, name: str
         # The reader went away: say nothing, like every other filter, also not when the rest is flushed.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.__stdout__.fileno() if sys.__stdout__ is not None else 1)
         return 0
-    except ModuleNotFoundError as error:
-        _debug()
+    except (Exception, KeyboardInterrupt) as error:  # the outermost loop
+        ours, why = explained(error, sys.argv[1:] if argv is None else argv)
+        (report or report_error)(ours, why)
+        return ours.exit_code
+
+
+def explained(error: BaseException, words: list[str]) -> tuple[NoKVError, str]:
+    """Whatever a command with these words has raised, as an error with an exit code and a hint; and its cause."""
+    if isinstance(error, click.Abort | KeyboardInterrupt):
+        return Interrupted("interrupted"), _why(error)
+    if isinstance(error, click.ClickException):
+        context = getattr(error, "ctx", None)
+        hint = f"{context.command_path} --help" if context is not None else ""
+        if pasted := [word for word in words if word.startswith(("–", "—"))]:
+            hint = f"type the dashes of {pasted[0]} anew: a page or a mail made them typographic"
+        return UsageError(error.format_message(), hint=hint), ""
+    _debug()
+    full = _full_disk(error)
+    if isinstance(error, NoKVError):
+        error.hint = error.hint or (_OS_HINTS[errno.ENOSPC] if full else "")
+        return error, _why(error)
+    if isinstance(error, ModuleNotFoundError):
         if (error.name or "").partition(".")[0] == "nokv":
-            _say(f"this build of nokv has no module {error.name}", "", "reinstall nokv, or build its extensions")
+            what, hint = f"this build of nokv has no module {error.name}", "reinstall nokv, or build its extensions"
         else:
-            _say(f"this command needs the package {error.name}", "", f"pip install 'nokv[{_extra(error.name)}]'")
-        return 2
-    except OSError as error:
-        _debug()
+            what, hint = f"this command needs the package {error.name}", f"pip install 'nokv[{_extra(error.name)}]'"
+        return UsageError(what, hint=hint), ""
+    if isinstance(error, OSError):
         where = f"{error.filename}: " if error.filename else ""
-        _say(f"{where}{error.strerror or error}", _why(error), _OS_HINTS.get(error.errno or 0, ""))
-        return NotFound.exit_code if error.errno == errno.ENOENT else 1
-    except Exception as error:  # the outermost loop: our own bug, said in one line
-        _debug()
-        full = _full_disk(error)
-        if full is not None:
-            _say(f"{full.strerror}: {full.filename or 'the disk'}", str(error), _OS_HINTS[errno.ENOSPC])
-            return 1
-        _say(f"{type(error).__name__}: {error}", "this is a bug in nokv", "run again with --debug and report it")
-        return 1
+        kind = NotFound if error.errno == errno.ENOENT else NoKVError
+        return kind(f"{where}{error.strerror or error}", hint=_OS_HINTS.get(error.errno or 0, "")), _why(error)
+    if full is not None:
+        return NoKVError(f"{full.strerror}: {full.filename or 'the disk'}", hint=_OS_HINTS[errno.ENOSPC]), str(error)
+    bug = NoKVError(f"{type(error).__name__}: {error}", hint="run again with --debug and report it")
+    return bug, "this is a bug in nokv"
 
 
 def _full_disk(error: BaseException | None) -> OSError | None:
@@ -253,7 +281,8 @@ def _why(error: BaseException) -> str:
     return "; ".join([*([text] if text and text not in str(error) else []), *notes])
 
 
-def _say(what: str, why: str, hint: str) -> None:
+def report_error(error: NoKVError, why: str) -> None:
+    what, hint = str(error), error.hint
     lines = [f"nokv: error: {' '.join(what.split())}"]
     if why:
         lines.append(f"  why:  {' '.join(why.split())}")

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option, table
 from nokv.cli.root import addresses_of, root_options
@@ -21,7 +22,6 @@ COMMANDS = {
     "replace": ("nokv.cli.member:replace", "Let another directory or machine take a member's place."),
     "remove": ("nokv.cli.member:remove", "Take a member out."),
 }
-dry_run_option = click.option("--dry-run", is_flag=True, help="Say what would be refused; change nothing.")
 
 
 @click.group(cls=LazyGroup, lazy=COMMANDS)
@@ -30,7 +30,13 @@ def member() -> None:
 
 
 def _run(
-    addr: tuple[str, ...], directory: str | None, output: str, action: str, place: str = "", dry_run: bool = False
+    addr: tuple[str, ...],
+    directory: str | None,
+    output: str,
+    action: str,
+    place: str = "",
+    dry_run: bool = False,
+    confirm: str = "",
 ) -> None:
     node_id, address = 0, ""
     if "=" in place:
@@ -40,6 +46,9 @@ def _run(
     elif place:
         raise UsageError(f"{place!r} is not ID=HOST:PORT")
     addresses, tls, done = addresses_of(addr, directory), current_tls(), ""
+    if action in ("replace", "remove") and not dry_run and wants_name(confirm):
+        effect = change_member(addresses, action, node_id, address, dry_run=True, tls=tls)
+        ask_name(f"meta-root-{node_id}", confirm, effect)
     if action != "list":
         done = change_member(addresses, action, node_id, address, dry_run=dry_run, tls=tls)
     expected = (node_id, address) if action in ("add", "replace") and not dry_run else None
@@ -88,12 +97,13 @@ def add(place: str, addr: tuple[str, ...], directory: str | None, dry_run: bool,
 @root_options
 @dry_run_option
 @output_option
-def replace(place: str, addr: tuple[str, ...], directory: str | None, dry_run: bool, output: str) -> None:
+@confirm_option
+def replace(place: str, confirm: str, addr: tuple[str, ...], directory: str | None, dry_run: bool, output: str) -> None:
     """Let another directory take the place of a member, at the same address or another one.
 
     A member whose disk was lost needs no command: start it with an empty directory, and it is filled again.
     """
-    _run(addr, directory, output, "replace", place, dry_run)
+    _run(addr, directory, output, "replace", place, dry_run, confirm)
 
 
 @click.command()
@@ -101,6 +111,9 @@ def replace(place: str, addr: tuple[str, ...], directory: str | None, dry_run: b
 @root_options
 @dry_run_option
 @output_option
-def remove(node_id: int, addr: tuple[str, ...], directory: str | None, dry_run: bool, output: str) -> None:
+@confirm_option
+def remove(
+    node_id: int, confirm: str, addr: tuple[str, ...], directory: str | None, dry_run: bool, output: str
+) -> None:
     """Take a member out. Refused if those that are alive would be no majority without it."""
-    _run(addr, directory, output, "remove", str(node_id), dry_run)
+    _run(addr, directory, output, "remove", str(node_id), dry_run, confirm)

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import click
 
+from nokv.cli.confirm import ask_name, confirm_option, wants_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, note, output_option, table
 from nokv.cli.target import POSITIVE, coordinators_of, current_tls, current_tls_dir, tls_option
@@ -21,6 +22,7 @@ __all__ = ["migrate"]
 
 COMMANDS = {
     "plan": ("nokv.cli.migrate:plan", "May this directory be promoted? Changes nothing."),
+    "guide": ("nokv.cli.guide:guide", "Step by step to a running cluster on this machine."),
     "init": ("nokv.cli.migrate:init", "Promote a standalone directory into a seed."),
     "status": ("nokv.cli.migrate:status", "Mode, checkpoint, what to run next."),
     "report": ("nokv.cli.migrate:report", "Status, plan and the cluster's view in one document."),
@@ -359,9 +361,15 @@ def transfer_leader(**given: Any) -> None:
 @click.command("remove-peer")
 @rollout_options
 @peer_options("The peer to remove.")
-def remove_peer(**given: Any) -> None:
+@confirm_option
+def remove_peer(confirm: str, **given: Any) -> None:
     """Take --peer out of a region. Refused for the leader, for the only replica, and if a majority of those that stay
     is not there."""
     from nokv.migrate.remove_peer import remove_peer as act
 
+    if wants_name(confirm) and not given["dry_run"]:
+        tools = _tools(None, given["wait_s"], given["poll_s"])
+        effect = act(given["addr"], given["region_id"], given["peer_id"], command="", dry_run=True, **tools)["effect"]
+        if not effect.startswith("nothing"):
+            ask_name(f"peer-{given['peer_id']}", confirm, f"{effect}. That store deletes its copy of the region.")
     _peer_verb("remove-peer", act, ("outcome", "region_id", "peer_id"), **given)

@@ -2,33 +2,37 @@
 
 JSON always carries `schema_version` and `kind`. Bytes are as `nokv.literal` has them: `{"b64": "...", "text": "..."}`
 in JSON, literals in tables, so that no control character reaches a terminal. Results go to stdout, everything else to
-stderr. No colour, so NO_COLOR has nothing to turn off.
+stderr. On a terminal, text has colours (`theme.py`) and fits its width (`layout.py`).
 """
 
 from __future__ import annotations
 
 import json
 import shlex
-import shutil
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any, TextIO, TypeVar
 
 import click
 
+from nokv.cli.host import current_host
 from nokv.literal import format_literal, json_bytes
 
 __all__ = [
     "SCHEMA_VERSION",
     "bound",
     "counted",
+    "duration_text",
     "emit",
     "emit_rows",
+    "fitted",
     "json_text",
     "note",
     "output_option",
     "quoted",
+    "size_text",
     "table",
+    "to_json",
 ]
 
 SCHEMA_VERSION = 1
@@ -66,10 +70,10 @@ def _default(value: object) -> object:
 
 def json_text(kind: str, payload: dict[str, Any], indent: int | None = None) -> str:
     """A whole document."""
-    return _json({"schema_version": SCHEMA_VERSION, "kind": kind, **payload}, indent)
+    return to_json({"schema_version": SCHEMA_VERSION, "kind": kind, **payload}, indent)
 
 
-def _json(value: dict[str, Any], indent: int | None = None) -> str:
+def to_json(value: dict[str, Any], indent: int | None = None) -> str:
     """Text as it is, or with escapes if standard output takes another encoding."""
     plain = (sys.stdout.encoding or "utf-8").lower().startswith("utf")
     return json.dumps(value, indent=indent, default=_default, ensure_ascii=not plain)
@@ -77,8 +81,10 @@ def _json(value: dict[str, Any], indent: int | None = None) -> str:
 
 def emit(kind: str, payload: dict[str, Any], output: str, human: Callable[[dict[str, Any]], str]) -> None:
     """One result: JSON with `schema_version` and `kind`, or what `human` makes of it."""
+    if (host := current_host()) is not None and host.show(kind, payload, output):
+        return
     if output == "table":
-        click.echo(human(payload))
+        click.echo(fitted(human(payload), sys.stdout))
         return
     click.echo(json_text(kind, payload, 2 if output == "json" else None))
 
@@ -88,8 +94,13 @@ def emit_rows(
     rows: Iterable[dict[str, Any]],
     output: str,
     human: Callable[[dict[str, Any]], str],
+    tail: dict[str, Any] | None = None,
 ) -> int:
-    """Many results, printed as they come; returns how many. `jsonl`: one document a line; `json`: one document."""
+    """Many results, printed as they come; returns how many. `jsonl`: one document a line; `json`: one document,
+    which ends with the fields that `tail` has after the last row. 0 if a host prints them."""
+    tail = {} if tail is None else tail
+    if (host := current_host()) is not None and host.show_rows(kind, rows, output, tail):
+        return 0
     count = 0
     write = sys.stdout.write
     if output == "table":
@@ -100,27 +111,35 @@ def emit_rows(
     head = {"schema_version": SCHEMA_VERSION, "kind": kind}
     if output == "jsonl":
         for row in rows:
-            write(_json({**head, **row}) + "\n")
+            write(to_json({**head, **row}) + "\n")
             count += 1
         return count
     write(json.dumps(head)[:-1] + ', "rows": [')
     for row in rows:
-        write(("," if count else "") + "\n  " + _json(row))
+        write(("," if count else "") + "\n  " + to_json(row))
         count += 1
-    write("\n]}\n")
+    write("\n]" + (", " + to_json(tail)[1:] if tail else "}") + "\n")
     return count
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """A plain aligned table. The last column is cut to the terminal's width when stdout is a terminal."""
+    """An aligned table."""
     cells = [[str(c) for c in columns], *([str(c) for c in row] for row in rows)]
+    if sys.stdout.isatty():
+        from nokv.cli import layout
+
+        return layout.fit_table(cells, layout.columns())
     widths = [max(len(row[i]) for row in cells) for i in range(len(columns))]
-    width_max = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
-    lines = []
-    for row in cells:
-        line = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
-        lines.append(line[: width_max - 1] + "…" if width_max and len(line) > width_max else line)
-    return "\n".join(lines)
+    return "\n".join("  ".join(c.ljust(width) for c, width in zip(row, widths, strict=True)).rstrip() for row in cells)
+
+
+def fitted(text: str, stream: TextIO) -> str:
+    """The text as it is, unless the stream is a terminal."""
+    if not stream.isatty():
+        return text
+    from nokv.cli import layout
+
+    return layout.fit_text(text, layout.columns())
 
 
 def bound(key: bytes) -> str:
@@ -132,6 +151,21 @@ def counted(number: int, noun: str) -> str:
     return f"{number:,} {noun}" + ("" if number == 1 else "s")
 
 
+def size_text(size: float) -> str:
+    for unit, factor in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if size >= factor:
+            return f"{size / factor:,.1f} {unit}"
+    return f"{size:.0f} B"
+
+
+def duration_text(nanoseconds: float) -> str:
+    """With three digits."""
+    for unit, factor in (("µs", 1e3), ("ms", 1e6)):
+        if nanoseconds < 999.5 * factor:
+            return f"{nanoseconds / factor:.3g} {unit}"
+    return f"{nanoseconds / 1e9:,.2f} s"
+
+
 def quoted(path: object) -> str:
     """A path in a command that somebody may copy."""
     return shlex.quote(str(path))
@@ -139,4 +173,4 @@ def quoted(path: object) -> str:
 
 def note(text: str) -> None:
     """Progress for people: stderr, at once."""
-    click.echo(text, err=True)
+    click.echo(fitted(text, sys.stderr), err=True)

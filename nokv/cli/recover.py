@@ -8,9 +8,10 @@ from typing import Any
 
 import click
 
+from nokv.cli.confirm import ask_name
 from nokv.cli.output import emit, output_option
 from nokv.cli.target import POSITIVE, current_tls, parse_peers, tls_option
-from nokv.errors import PreconditionFailed, UsageError
+from nokv.errors import UsageError
 
 __all__ = ["recover"]
 
@@ -99,6 +100,4 @@ def _confirm(plan: dict[str, Any], confirm: str, dry_run: bool, output: str) -> 
         if output != "table":
             emit("root-recover", {"plan": plan}, output, str)
         return
-    typed = confirm or click.prompt(f"No majority can come back? Type {name} to go on", default="", show_default=False)
-    if typed != name:
-        raise PreconditionFailed("not confirmed: nothing was changed", hint=f"--confirm {name}")
+    ask_name(name, confirm, "" if confirm else "Go on only if no majority can come back.")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from nokv.cli.confirm import ask_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import bound, emit, output_option
 from nokv.cli.target import POSITIVE, coordinator_option, coordinators_of, current_tls, parse_bytes, tls_option
@@ -238,11 +239,7 @@ def recover(workdir: str, region_ids: tuple[int, ...], confirm: str, dry_run: bo
         if output == "table" or not (dry_run or confirm):
             click.echo("\n".join(line for item in plan for line in _text(item)), err=output != "table")
         if not dry_run:
-            typed = confirm or click.prompt(
-                f"No majority can come back? Type {words} to go on", default="", show_default=False
-            )
-            if typed != words:
-                raise PreconditionFailed("not confirmed: nothing was changed", hint=f"--confirm '{words}'")
+            ask_name(words, confirm, "" if confirm else "Go on only if no majority can come back.")
             for one in chosen:
                 recover_region(db, record.store_id, one.region.region_id)
     done = (

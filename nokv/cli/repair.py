@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, wants_name
 from nokv.cli.output import emit, output_option
 from nokv.errors import Corruption
 
@@ -43,21 +44,32 @@ def check(workdir: str, output: str) -> None:
 @click.command()
 @workdir_option
 @output_option
-def repair(workdir: str, output: str) -> None:
+@confirm_option
+@dry_run_option
+def repair(workdir: str, confirm: str, dry_run: bool, output: str) -> None:
     """Make a damaged directory open again with what can still be read.
 
     Nothing is deleted: damaged files are moved to lost/ inside the directory. What they alone held is gone from the
     database; the report says what that means. A healthy directory is left alone.
+
+    --dry-run repairs a temporary view of the directory in TMPDIR, and reports on that.
     """
     import nokv
+    from nokv.engine.rehearsal import rehearse_repair
 
-    report = nokv.repair(workdir)
+    if dry_run or wants_name(confirm):
+        plan = {**dataclasses.asdict(rehearse_repair(workdir)), "dry_run": True}
+        if dry_run or not plan["changed"]:
+            emit("repair", {**plan, "dry_run": dry_run}, output, _repair_text)
+            return
+        ask_name(name_of(workdir), confirm, _repair_text(plan))
+    emit("repair", {**dataclasses.asdict(nokv.repair(workdir)), "dry_run": False}, output, _repair_text)
 
-    def human(p: dict[str, Any]) -> str:
-        if not p["changed"]:
-            return f"{workdir}: healthy, nothing was changed"
-        head = f"{workdir}: repaired, {p['tables_kept']} tables, {p['batches_recovered']} batches from the damaged log"
-        lines = [f"found: {line}" for line in p["problems"]] + [f"moved: {name}" for name in p["lost"]]
-        return "\n".join([head, *lines, *(f"note:  {note}" for note in p["notes"])])
 
-    emit("repair", dataclasses.asdict(report), output, human)
+def _repair_text(p: dict[str, Any]) -> str:
+    if not p["changed"]:
+        return f"{p['path']}: healthy, nothing was changed"
+    repaired, moved = ("would be repaired", "would move") if p["dry_run"] else ("repaired", "moved")
+    head = f"{p['path']}: {repaired}, {p['tables_kept']} tables, {p['batches_recovered']} batches from the damaged log"
+    lines = [f"found: {line}" for line in p["problems"]] + [f"{moved}: {name}" for name in p["lost"]]
+    return "\n".join([head, *lines, *(f"note:  {note}" for note in p["notes"])])

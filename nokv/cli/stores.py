@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import counted, emit, output_option, table
 from nokv.cli.target import POSITIVE, coordinator_option, coordinators_of, current_tls, tls_option
@@ -109,9 +110,22 @@ def _drain_text(payload: dict[str, Any]) -> str:
 @click.option("--dir", "directory", type=click.Path(), help="A local cluster.")
 @tls_option
 @output_option
-def remove(store_id: int, coordinator: tuple[str, ...], directory: str | None, output: str) -> None:
+@confirm_option
+@dry_run_option
+def remove(
+    store_id: int, confirm: str, dry_run: bool, coordinator: tuple[str, ...], directory: str | None, output: str
+) -> None:
     """Retire a store that has no replicas any more and does not run. It leaves every list; its id is not used again."""
     from nokv.operator.retire import retire_store
 
-    retire_store(_addresses(coordinator, directory), store_id, current_tls())
+    addresses = _addresses(coordinator, directory)
+    if dry_run or wants_name(confirm):
+        retire_store(addresses, store_id, current_tls(), dry_run=True)
+        effect = f"retire store {store_id} for good; its directory can never join again"
+        if dry_run:
+            payload = {"store_id": store_id, "dry_run": True, "effect": effect}
+            emit("store-remove", payload, output, lambda _: f"would do: {effect}")
+            return
+        ask_name(f"store-{store_id}", confirm, effect)
+    retire_store(addresses, store_id, current_tls())
     emit("store-remove", {"store_id": store_id}, output, lambda p: f"store {p['store_id']} has left the cluster")

@@ -46,9 +46,13 @@ POSITIVE = click.IntRange(1, (1 << 64) - 1)
 
 
 class Target:
-    """Exactly one of `workdir` and `coordinators` is set; `family` only with a directory."""
+    """Exactly one of `workdir` and `coordinators` is set; `family` only with a directory, `directory` only with a
+    local cluster."""
 
-    def __init__(self, workdir: str | None, coordinators: list[str], family: str | None = None) -> None:
+    def __init__(
+        self, workdir: str | None, coordinators: list[str], family: str | None = None, directory: str | None = None
+    ) -> None:
+        self.directory = directory
         self.workdir = workdir
         self.coordinators = coordinators
         self.family = family
@@ -124,7 +128,7 @@ at_option = click.option(
     "--at",
     "timestamp",
     type=POSITIVE,
-    help="Of a cluster: as of this timestamp, which is at most ten minutes old.  [default: now]",
+    help="Of a cluster: as of this timestamp, which `nokv backup mark` has printed.  [default: now]",
 )
 coordinator_option = click.option(
     "--coordinator",
@@ -151,7 +155,7 @@ def _choose(
         raise UsageError(
             "nothing to work on", hint="--workdir DIRECTORY, or --coordinator HOST:PORT, or --dir CLUSTER_DIRECTORY"
         )
-    return Target(None, found)
+    return Target(None, found, directory=directory)
 
 
 def coordinators_of(coordinators: tuple[str, ...], directory: str | None = None) -> list[str]:

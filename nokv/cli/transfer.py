@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
+from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, wants_name
 from nokv.cli.output import emit, note, output_option
 from nokv.cli.target import Target, open_target, parse_bytes, target_options
 from nokv.env.text import beginning, open_text, packed_errors
-from nokv.errors import UsageError
+from nokv.errors import NotFound, UsageError
 from nokv.gateway.destination import writing
 from nokv.gateway.foreign import KINDS as FOREIGN
 from nokv.gateway.foreign import foreign_kind, open_foreign
@@ -131,10 +132,36 @@ def _check_source(file: str | None, foreign: dict[str, str]) -> None:
     raise UsageError(f"{file} is a directory", hint="import its files one by one")
 
 
+class _Rehearsal:
+    """Takes rows in the place of the target, and counts those that would replace another value."""
+
+    def __init__(self, opened: ExitStack, target: Target, timeout_s: float) -> None:
+        self.replaced = 0
+        self._db: BlockingStore | None = None
+        if target.workdir is not None:
+            from nokv.gateway.directory import require_readable
+
+            require_readable(target.workdir, write=True)
+            if not os.path.exists(target.workdir) or not os.listdir(target.workdir):
+                return
+        try:
+            self._db = opened.enter_context(open_target(target, write=False, timeout_s=timeout_s))
+        except NotFound:
+            if target.family is None:  # else the import would make the family
+                raise
+
+    def put_many(self, rows: list[Row]) -> None:
+        if self._db is not None:
+            self.replaced += sum(self._db.get(key) not in (None, value) for key, value, _ in rows)
+
+    def sync(self) -> None:
+        """Nothing was written."""
+
+
 class _Loader:
     """Puts rows in batches, in order, and knows how many are stored."""
 
-    def __init__(self, db: BlockingStore, progress: _Progress, position: Any) -> None:
+    def __init__(self, db: BlockingStore | _Rehearsal, progress: _Progress, position: Any) -> None:
         self.rows = 0
         self._db = db
         self._progress = progress
@@ -148,7 +175,7 @@ class _Loader:
                 self._progress.update(self.rows, self._position())
 
     def so_far(self) -> str:
-        if not self.rows:
+        if not self.rows or isinstance(self._db, _Rehearsal):
             return "nothing was stored"
         return f"the first {self.rows:,} rows are stored; importing them again does no harm"
 
@@ -189,6 +216,8 @@ def _said_how_far(store: _Loader) -> Iterator[None]:
     show_default=True,
     help="Of CSV: how long a cell with line breaks may be.",
 )
+@confirm_option
+@dry_run_option
 @timeout_option
 @output_option
 def import_(
@@ -204,6 +233,8 @@ def import_(
     skip_lines: int,
     verbatim: bool,
     cell_mib: int,
+    confirm: str,
+    dry_run: bool,
     timeout_s: float,
     output: str,
 ) -> None:
@@ -226,8 +257,8 @@ def import_(
         for kind, directory in foreign.items():
             scratch = None if target.workdir is None else _existing_folder(target.workdir)
             pairs = opened.enter_context(open_foreign(kind, directory, scratch, column_family))
-        db = opened.enter_context(open_target(target, write=True, timeout_s=timeout_s, create_family=True, create=True))
-        if made:
+        db = _Rehearsal(opened, target, timeout_s) if dry_run else _destination(opened, target, timeout_s, confirm)
+        if made and not dry_run:
             note(f"{target.workdir} is a new directory")
         try:
             if pairs is not None:
@@ -238,7 +269,19 @@ def import_(
         finally:
             db.sync()
     source = file if file is not None else directory
-    emit("import", {"file": source, "format": kind, "rows": rows}, output, lambda p: f"{p['rows']} rows imported")
+    payload, text = {"file": source, "format": kind, "rows": rows}, f"{rows} rows imported"
+    if isinstance(db, _Rehearsal):
+        payload |= {"dry_run": True, "replaced": db.replaced}
+        text = f"would import {rows} rows; {db.replaced} of them differ from a stored value, which would be lost"
+    emit("import", payload, output, lambda _: text)
+
+
+def _destination(opened: ExitStack, target: Target, timeout_s: float, confirm: str) -> BlockingStore:
+    db = opened.enter_context(open_target(target, write=True, timeout_s=timeout_s, create_family=True, create=True))
+    if wants_name(confirm) and list(db.scan(limit=1)):
+        name = name_of(target.workdir or target.directory or "cluster")
+        ask_name(name, confirm, f"{name} is not empty: rows replace the values of their keys. --dry-run counts them.")
+    return db
 
 
 def _existing_folder(workdir: str) -> str:
@@ -250,11 +293,11 @@ def _existing_folder(workdir: str) -> str:
 
 
 def _import_file(
-    db: BlockingStore, file: str, kind: str | None, encoding: str | None, layout: Layout
+    db: BlockingStore | _Rehearsal, file: str, kind: str | None, encoding: str | None, layout: Layout
 ) -> tuple[int, str]:
     """How many rows, and the format."""
     with _reading(file) as (raw, size):
-        progress = _Progress("imported", size)
+        progress = _Progress("checked" if isinstance(db, _Rehearsal) else "imported", size)
 
         def position() -> int | None:
             return None if size is None else raw.tell()
@@ -284,9 +327,9 @@ def _batches(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Row]]:
     yield batch
 
 
-def _import_pairs(db: BlockingStore, pairs: Iterable[tuple[bytes, bytes]]) -> int:
+def _import_pairs(db: BlockingStore | _Rehearsal, pairs: Iterable[tuple[bytes, bytes]]) -> int:
     """How many."""
-    progress = _Progress("imported", None)
+    progress = _Progress("checked" if isinstance(db, _Rehearsal) else "imported", None)
     store = _Loader(db, progress, lambda: None)
     try:
         with _said_how_far(store):

@@ -295,6 +295,12 @@ class AdminClient(_Plane):
         answer = self._call(self._stub.Expiries, request, 30.0)
         return {found.key: found.expires_at_ms for found in answer.found}, answer.next_key
 
+    def explain_get(self, region_id: int, key: bytes) -> admin_pb2.ExplainGetResponse:
+        """NotSupported by a store of an earlier release."""
+        answer = self._call(self._stub.ExplainGet, admin_pb2.ExplainGetRequest(region_id=region_id, key=key))
+        assert isinstance(answer, admin_pb2.ExplainGetResponse)
+        return answer
+
     def measure(self, for_s: float) -> None:
         """Have the store look at the clocks while operations pass. NotSupported by a store of an earlier release."""
         self._call(self._stub.Measure, admin_pb2.MeasureRequest(for_ms=int(for_s * 1000)))

@@ -46,7 +46,7 @@ def drain_store(
     }
 
 
-def retire_store(coordinators: list[str], store_id: int, tls: Tls | None = None) -> None:
+def retire_store(coordinators: list[str], store_id: int, tls: Tls | None = None, *, dry_run: bool = False) -> None:
     """It leaves every list, and its id is not used again. PreconditionFailed while it runs or has replicas."""
 
     def publish(address: str) -> None:
@@ -54,7 +54,8 @@ def retire_store(coordinators: list[str], store_id: int, tls: Tls | None = None)
             admin.publish(StoreLeft(store_id))
 
     Waiter(10.0).until(lambda: _keeps(gather(coordinators, tls=tls), store_id))
-    first_answer(coordinators, publish)
+    if not dry_run:
+        first_answer(coordinators, publish)
 
 
 def _keeps(facts: Facts, store_id: int) -> str:

@@ -375,3 +375,33 @@ class MeasureResponse(_message.Message):
     STAGES_FIELD_NUMBER: _ClassVar[int]
     stages: _containers.RepeatedCompositeFieldContainer[MeasuredStage]
     def __init__(self, stages: _Optional[_Iterable[_Union[MeasuredStage, _Mapping]]] = ...) -> None: ...
+
+class ExplainGetRequest(_message.Message):
+    __slots__ = ("region_id", "key")
+    REGION_ID_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    region_id: int
+    key: bytes
+    def __init__(self, region_id: _Optional[int] = ..., key: _Optional[bytes] = ...) -> None: ...
+
+class ExplainedStep(_message.Message):
+    __slots__ = ("name", "elapsed_ns", "detail")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ELAPSED_NS_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    elapsed_ns: int
+    detail: str
+    def __init__(self, name: _Optional[str] = ..., elapsed_ns: _Optional[int] = ..., detail: _Optional[str] = ...) -> None: ...
+
+class ExplainGetResponse(_message.Message):
+    __slots__ = ("steps", "found", "value_bytes", "elapsed_ns")
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    FOUND_FIELD_NUMBER: _ClassVar[int]
+    VALUE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ELAPSED_NS_FIELD_NUMBER: _ClassVar[int]
+    steps: _containers.RepeatedCompositeFieldContainer[ExplainedStep]
+    found: bool
+    value_bytes: int
+    elapsed_ns: int
+    def __init__(self, steps: _Optional[_Iterable[_Union[ExplainedStep, _Mapping]]] = ..., found: bool = ..., value_bytes: _Optional[int] = ..., elapsed_ns: _Optional[int] = ...) -> None: ...

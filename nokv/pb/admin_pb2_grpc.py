@@ -100,6 +100,11 @@ class AdminStub(object):
                 request_serializer=nokv_dot_pb_dot_admin__pb2.ExecutionStatusRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_admin__pb2.ExecutionStatusResponse.FromString,
                 _registered_method=True)
+        self.ExplainGet = channel.unary_unary(
+                '/nokv.v1.Admin/ExplainGet',
+                request_serializer=nokv_dot_pb_dot_admin__pb2.ExplainGetRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_admin__pb2.ExplainGetResponse.FromString,
+                _registered_method=True)
         self.Measure = channel.unary_unary(
                 '/nokv.v1.Admin/Measure',
                 request_serializer=nokv_dot_pb_dot_admin__pb2.MeasureRequest.SerializeToString,
@@ -188,6 +193,12 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExplainGet(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Measure(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -261,6 +272,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ExecutionStatus,
                     request_deserializer=nokv_dot_pb_dot_admin__pb2.ExecutionStatusRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_admin__pb2.ExecutionStatusResponse.SerializeToString,
+            ),
+            'ExplainGet': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExplainGet,
+                    request_deserializer=nokv_dot_pb_dot_admin__pb2.ExplainGetRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_admin__pb2.ExplainGetResponse.SerializeToString,
             ),
             'Measure': grpc.unary_unary_rpc_method_handler(
                     servicer.Measure,
@@ -619,6 +635,33 @@ class Admin(object):
             '/nokv.v1.Admin/ExecutionStatus',
             nokv_dot_pb_dot_admin__pb2.ExecutionStatusRequest.SerializeToString,
             nokv_dot_pb_dot_admin__pb2.ExecutionStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExplainGet(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Admin/ExplainGet',
+            nokv_dot_pb_dot_admin__pb2.ExplainGetRequest.SerializeToString,
+            nokv_dot_pb_dot_admin__pb2.ExplainGetResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -26,6 +26,7 @@ from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc, raft_pb2
 from nokv.raftstore.changes import CHANGE_TIMEOUT_S
 from nokv.raftstore.digest import region_digest
 from nokv.raftstore.expiries import expiries
+from nokv.raftstore.explain import explain_get
 from nokv.raftstore.figures import store_figures
 from nokv.raftstore.neighbours import Ability
 from nokv.raftstore.parts import WHOLE_BYTES_MAX
@@ -469,6 +470,12 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return admin_pb2.ExpiriesResponse(
             found=[admin_pb2.Expiry(key=key, expires_at_ms=moment) for key, moment in found], next_key=next_key
         )
+
+    async def ExplainGet(self, request: admin_pb2.ExplainGetRequest, context: Any) -> admin_pb2.ExplainGetResponse:
+        try:
+            return await explain_get(self._store, request.region_id, request.key)
+        except NoKVError as error:
+            await abort(context, error)
 
     async def Measure(self, request: admin_pb2.MeasureRequest, context: Any) -> admin_pb2.MeasureResponse:
         if request.for_ms:

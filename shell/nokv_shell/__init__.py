@@ -1,5 +1,5 @@
-"""The interactive shell: one language for bytes, completion, highlighting, over a directory or a cluster.
+"""The interactive shell: the commands of `nokv` on one target, with completion, a pager and transactions.
 
-Owns: what is typed and what is shown. Does not own: data, routes, retries. Read `session.py` first (no terminal in it);
-`grammar.py` and `verbs.py` are pure; only `terminal.py` knows a prompt, only `client.py` knows gRPC.
+Owns: what is typed and what is shown. Does not own: the commands, which it finds in `nokv.cli`. Read `session.py`
+first. Only `terminal.py` and `completer.py` know a prompt.
 """

@@ -1,62 +1,103 @@
-"""A cluster as the shell's target, by its coordinators: data through the port, the planes through their services."""
+"""A cluster as the shell's target, by its coordinators or by the directory of a local one."""
 
 from __future__ import annotations
 
 from typing import Any
 
+import nokv
+from nokv.client.address import parse_address
 from nokv.client.host import LoopThread
+from nokv.errors import NotFound, Unavailable
 from nokv.gateway.blocking import BlockingStore
 from nokv.gateway.cluster import ClusterStore
-from nokv.operator.client import CoordinatorAdmin, first_answer
-from nokv.operator.views import stores
 from nokv.rpc.tls import load_tls
-from nokv_shell.verbs import Verb
+from nokv_shell.grammar import Command
+from nokv_shell.target import Transaction, target_options
 
 __all__ = ["ClusterTarget"]
 
+OF_A_REGION = frozenset({"migrate expand", "migrate transfer-leader", "migrate remove-peer"})
+
 
 class ClusterTarget:
-    """`directory`: of a local cluster. Its commands then say what they know of its processes, too."""
+    def __init__(self, text: str, tls_dir: str | None = None) -> None:
+        self.name = self.label = text
+        self._directory = "" if "://" in text else text
+        if self._directory:
+            from nokv.local.cluster import LocalCluster
 
-    def __init__(
-        self, coordinators: list[str], *, directory: str = "", timeout_s: float = 5.0, tls_dir: str | None = None
-    ) -> None:
-        cluster = ClusterStore(coordinators, timeout_s=timeout_s, tls_dir=tls_dir)
-        self.store = BlockingStore(cluster, LoopThread.shared().run)
-        self.coordinators = list(cluster.client.coordinators)
-        self.name = f"nokv://{','.join(self.coordinators)}"
-        self.mode = "cluster"
-        self._directory = directory
-        self._client_stats = cluster.client.stats
-        self._tls = load_tls(tls_dir)
+            local = LocalCluster.load(text)
+            self.name, tls_dir = f"nokv://{','.join(local.coordinator_addresses)}", tls_dir or local.client_tls_dir
+        self._coordinators = [part for part in self.name.removeprefix("nokv://").rstrip("/").split(",") if part]
+        if not self.name.startswith("nokv://"):
+            self._coordinators = [text]
+        self._tls_dir = tls_dir
+        self._cluster = ClusterStore(self._coordinators, tls_dir=tls_dir)
+        self.mode: str = self._cluster.client.mode
+        if self.mode != "cluster":
+            self.name = self.label = str(parse_address(text))  # without its password
+        self._store = BlockingStore(self._cluster, LoopThread.shared().run)
+        self._transactions: Any = None  # a blocking client, made for the first transaction
+
+    def data(self) -> BlockingStore:
+        return self._store
+
+    def begin(self) -> Transaction:
+        if self._transactions is None:
+            self._transactions = nokv.connect(self._coordinators, tls_dir=self._tls_dir)
+        begun: Transaction = self._transactions.transaction()
+        return begun
 
     def set_writable(self, writable: bool) -> None:
         """Nothing to reopen: the session itself refuses writes until they are allowed."""
 
-    def refresh(self) -> None:
-        """Every read is of now."""
-
-    def status(self) -> dict[str, Any]:
-        return {}  # `nokv cluster status` answers
-
     def stats(self) -> dict[str, Any]:
-        def ask(address: str) -> dict[str, Any]:
-            with CoordinatorAdmin(address, tls=self._tls) as coordinator:
-                status = coordinator.status()
-            return {"id_next": status.id_next, "tso_last": status.tso_last, "reads_served": status.reads_served}
+        return {"client": dict(self._cluster.client.stats)}
 
-        return {"coordinator": first_answer(self.coordinators, ask), "client": dict(self._client_stats)}
+    def view(self) -> dict[str, Any] | None:
+        from nokv.local.cluster import LocalCluster
+        from nokv.local.status import cluster_status
+        from nokv.operator import views
 
-    def words(self, verb: Verb, words: list[str]) -> list[str]:
-        if not verb.names_target or "--help" in words:
-            return [*verb.command, *words]
-        named = ["--dir", self._directory]
-        if not self._directory:
-            named = [word for address in self.coordinators for word in (verb.names_target, address)]
-        return [*verb.command, *words, *named]
+        if self._directory:
+            return cluster_status(LocalCluster.load(self._directory))
+        return views.cluster(self._coordinators, load_tls(self._tls_dir)) if self.mode == "cluster" else None
 
-    def store_addresses(self) -> list[str]:
-        return [store["address"] for store in stores(self.coordinators, self._tls)["stores"] if store["address"]]
+    def naming(self, command: Command) -> list[str]:
+        options = target_options(command)
+        if self._directory and "--dir" in options:
+            return ["--dir", self._directory]
+        words = _each("--coordinator", self._coordinators) if "--coordinator" in options else []
+        if command.name in ("lease", "coordinator status", "pd status"):
+            words = _each("--addr", self._coordinators)
+        elif command.path[0] == "root" and "--dir" in options:
+            words = _each("--addr", [root["address"] for root in (self.view() or {}).get("meta_roots", ())])
+        elif command.name in OF_A_REGION:
+            words += ["--addr", self._store_of(command.option("--region", "1"))]
+        tls = command.options.get("--tls-dir")
+        if words and self._tls_dir and tls is not None and tls.envvar and "--tls-dir" not in command.given:
+            words += ["--tls-dir", self._tls_dir]
+        return words
+
+    def _store_of(self, region_id: str) -> str:
+        """The address of a store that hosts the region and answers."""
+        view = self.view() or {"regions": []}
+        peers = next((region["peers"] for region in view["regions"] if str(region["id"]) == region_id), None)
+        if peers is None:
+            raise NotFound(f"the cluster has no region {region_id}", hint="regions")
+        for store in view["stores"]:
+            if store["state"] == "up" and any(peer["store_id"] == store["id"] for peer in peers):
+                return str(store["address"])
+        raise Unavailable(f"no store of region {region_id} answers", hint="status")
+
+    def release(self) -> None:
+        """A cluster serves many at once."""
 
     def close(self) -> None:
-        self.store.close()
+        if self._transactions is not None:
+            self._transactions.close()
+        self._store.close()
+
+
+def _each(option: str, values: list[str]) -> list[str]:
+    return [word for value in values for word in (option, value)]

@@ -1,72 +1,96 @@
-"""What Tab offers: verbs, options of the verb, then keys of the store (a bounded scan, kept for two seconds)."""
+"""What Tab offers: verbs, options, choices and paths; and from the target keys, regions, stores and processes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
+from itertools import islice
 
-from prompt_toolkit.completion import CompleteEvent, Completer, Completion
+import click
+from prompt_toolkit.completion import CompleteEvent, Completer, Completion, PathCompleter
 from prompt_toolkit.document import Document
 
-from nokv.errors import NoKVError
-from nokv.literal import format_literal, parse_literal
-from nokv_shell.grammar import tokenize
-from nokv_shell.verbs import VERBS
+from nokv.cli.output import bound
+from nokv.cli.tree import summaries
+from nokv.cli.words import Token, tokenize
+from nokv.errors import UsageError
+from nokv.literal import format_literal
+from nokv_shell.grammar import Command, read, takes_bytes
+from nokv_shell.lookup import Offers
+from nokv_shell.results import readable
+from nokv_shell.session import SETTINGS, Session
+from nokv_shell.verbs import all_verbs
 
 __all__ = ["ShellCompleter"]
 
-KEYS_MAX = 50
-KEEP_NS = 2_000_000_000
+OFFERS_MAX = 100
+KEYS_MAX = 20
+OF_THE_CLUSTER = frozenset({"region_id", "neighbour_id", "store_id", "peer_id", "name"})
 
 
 class ShellCompleter(Completer):
-    """`keys(prefix, limit)` answers at once. While it does not know yet it raises a NoKVError (`lookup.py`)."""
+    """`lookup(question, ask)` answers at once, with nothing while it does not know yet."""
 
-    def __init__(self, keys: Callable[[bytes, int], list[bytes]], monotonic_ns: Callable[[], int]) -> None:
-        self._keys = keys
-        self._monotonic_ns = monotonic_ns
-        self._kept: dict[bytes, tuple[int, list[bytes]]] = {}
+    def __init__(self, session: Session, lookup: Callable[[Hashable, Callable[[], Offers]], Offers]) -> None:
+        self._session = session
+        self._lookup = lookup
 
     def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterable[Completion]:
         line = document.text_before_cursor
         tokens = tokenize(line)
-        typing = tokens[-1] if tokens and not line.endswith((" ", "\n")) else None
-        if not tokens or (typing and len(tokens) == 1):
-            word = typing.text if typing else ""
-            for name, candidate in VERBS.items():
-                if name.startswith(word):
-                    yield Completion(name, start_position=-len(word), display_meta=candidate.summary)
-            return
-        verb = VERBS.get(tokens[0].text)
-        if verb is None:
-            return
-        word = typing.text if typing else ""
-        if word.startswith("-"):
-            for option in verb.options:
-                if f"--{option}".startswith(word):
-                    yield Completion(f"--{option}", start_position=-len(word))
-            return
-        if verb.subcommands and len(tokens) - (typing is not None) == 1:
-            yield from (Completion(n, start_position=-len(word)) for n in verb.subcommands if n.startswith(word))
-            return
-        if verb.name == "help":
-            yield from (Completion(n, start_position=-len(word)) for n in VERBS if n.startswith(word))
-            return
-        if verb.key_argument and len(tokens) - (typing is not None) == 1:
-            for key in self._matching_keys(word):
-                yield Completion(format_literal(key), start_position=-len(word))
+        if not tokens and not complete_event.completion_requested:
+            return []
+        typing = Token("bare", "", len(line))
+        if tokens and tokens[-1].start + len(tokens[-1].text) == len(line):
+            typing = tokens.pop()
+        try:
+            command = read(tokens[1:] if tokens and tokens[0].text == "help" else tokens)
+            command = command.inner or command
+            word, expected = typing.text, command.expected
+            is_path = expected is not None and isinstance(expected.type, click.Path | click.File)
+            if word.startswith("@") or (is_path and not word.startswith("-")):
+                return PathCompleter(expanduser=True).get_completions(Document(word.removeprefix("@")), complete_event)
+            offers = {} if typing.kind == "onward" else self._offers(command, typing)
+        except (UsageError, ImportError):
+            return []  # the verb itself will say what is wrong
+        return [Completion(text, -len(word), display_meta=meta) for text, meta in islice(offers.items(), OFFERS_MAX)]
 
-    def _matching_keys(self, word: str) -> list[bytes]:
-        try:
-            prefix = parse_literal(word + '"' if word.startswith(('"', 'b"')) and not word.endswith('"') else word)
-        except NoKVError:
-            return []  # half-typed: nothing to offer yet
-        now = self._monotonic_ns()
-        kept = self._kept.get(prefix)
-        if kept and now - kept[0] < KEEP_NS:
-            return kept[1]
-        try:
-            keys = self._keys(prefix, KEYS_MAX)
-        except NoKVError:
-            return []  # the target does not answer; typing must go on, and the verb itself will say so
-        self._kept = {prefix: (now, keys)}
-        return keys
+    def _offers(self, command: Command, typing: Token) -> Offers:
+        word, expected, target = typing.text, command.expected, self._session.target
+        name = "" if expected is None else expected.name or ""
+        found: Offers = {}
+        if word.startswith("-"):
+            found = {
+                o.opts[-1 if len(o.opts[0]) == 2 else 0]: o.help or "" for o in command.options.values() if not o.hidden
+            }
+        elif not command.path or (command.name == "watch" and command.waiting is None):
+            found = all_verbs()
+        elif expected is None:
+            found = summaries(command.verb)
+        elif isinstance(expected.type, click.Choice):
+            found = dict.fromkeys(map(str, expected.type.choices), "")
+        elif command.name == "\\set":
+            found = dict.fromkeys(SETTINGS.get(command.parts[0][0].text, ()), "")
+        elif takes_bytes(expected) and name != "value":
+            closed = tokenize(word + ("'" if word[0] == "'" else '"'))[0] if typing.kind == "open" else typing
+            prefix = closed.value()
+            return self._lookup((target, prefix), lambda: self._keys(prefix))
+        elif name in OF_THE_CLUSTER and (name != "name" or command.path[0] == "cluster"):
+            found = self._lookup((target, name), lambda: self._members(name))
+        return {text: meta for text, meta in found.items() if text.startswith(word)}
+
+    def _keys(self, prefix: bytes) -> Offers:
+        pairs = self._session.target.data().scan(prefix=prefix, limit=KEYS_MAX)
+        return {format_literal(key): readable(value, 40)[:40] for key, value in pairs}
+
+    def _members(self, name: str) -> Offers:
+        view = self._session.target.view()
+        if view is None:
+            return {}
+        if name == "name":
+            return {process["name"]: process["state"] for process in view.get("processes", ())}
+        if name == "store_id":
+            return {str(store["id"]): f"{store['address']} {store['state']}" for store in view["stores"]}
+        if name == "peer_id":
+            peers = [(region, peer) for region in view["regions"] for peer in region["peers"]]
+            return {str(peer["peer_id"]): f"region {region['id']}, store {peer['store_id']}" for region, peer in peers}
+        return {str(r["id"]): f"[{bound(r['start_key'])}, {bound(r['end_key'])})" for r in view["regions"]}

@@ -2,76 +2,93 @@
 
 from __future__ import annotations
 
+import threading
 from typing import Any
 
 import nokv
+from nokv.cli.output import note
+from nokv.engine.contents import require_directory
 from nokv.engine.mode import read_mode
 from nokv.env.files import OsFiles
-from nokv.errors import NotSupported
+from nokv.errors import Corruption, NotSupported
 from nokv.gateway.blocking import BlockingStore, run_at_once
-from nokv.gateway.directory import DirectoryStore
-from nokv_shell.verbs import Verb
+from nokv.gateway.directory import DirectoryStore, open_directory
+from nokv_shell.grammar import Command
+from nokv_shell.target import Transaction, target_options
 
 __all__ = ["DirectoryTarget"]
 
-OF_A_DIRECTORY = frozenset({"plan", "init", "status", "report", "run", "rollback"})
-"""The verbs of `nokv migrate` that work on one directory."""
+OF_A_DIRECTORY = frozenset({"check", "repair", "migrate"})
+"""Their --workdir is a database, although they cannot take a cluster instead."""
 
 
 class DirectoryTarget:
     def __init__(self, path: str) -> None:
-        self.name = path
-        self.path = path
-        self.writable = False
-        self.mode = read_mode(path, OsFiles()).mode
-        self._open(read_only=True)
+        require_directory(OsFiles(), path)
+        self.name = self.label = path
+        self.mode: str = read_mode(path, OsFiles()).mode
+        self._writable = False
+        self._db: nokv.DB | None = None
+        self._opening = threading.RLock()  # completion reads on a thread of its own
 
-    def _open(self, *, read_only: bool) -> None:
-        self._db = nokv.open(self.path, create=False, read_only=read_only, mode=self.mode)
-        self.store = BlockingStore(DirectoryStore(self._db), run_at_once)
+    def _open(self) -> nokv.DB:
+        with self._opening:
+            if self._db is not None and self._writable and self.mode == "standalone":
+                return self._db
+            mode = read_mode(self.name, OsFiles()).mode
+            if self._db is not None and mode == self.mode:
+                self._db.refresh()
+                return self._db
+            self.release()
+            self._db = open_directory(self.name, write=self._writable and mode == "standalone", join=True)
+            self.mode = mode
+            return self._db
+
+    def data(self) -> BlockingStore:
+        return BlockingStore(DirectoryStore(self._open()), run_at_once)
+
+    def begin(self) -> Transaction:
+        return self._open().transaction(sync=True)
 
     def set_writable(self, writable: bool) -> None:
-        """Reopen for writing or for reading. A promoted directory is written through the cluster only."""
-        if writable and self.mode != "standalone":
-            raise NotSupported(
-                f"{self.path} is in mode {self.mode}: its writes go through the cluster",
-                hint="nokv-shell nokv://COORDINATOR",
-            )
-        self.close()
-        try:
-            self._open(read_only=not writable)
-            self.writable = writable
-        except Exception:
-            self.writable = False
-            self._open(read_only=True)  # stay usable: somebody else may hold the write lock
-            raise
-
-    def status(self) -> dict[str, Any]:
-        return {"target": self.path, "mode": self.mode, "version": nokv.__version__}
+        """Locked if another program writes to the directory."""
+        with self._opening:
+            self.release()
+            self._writable = writable
+            try:
+                self._open()
+            except Corruption as error:
+                note(f"warning  {error}")  # repair needs the write mode
+            except BaseException:
+                self._writable = False
+                raise
 
     def stats(self) -> dict[str, Any]:
-        return self._db.stats()
+        return self._open().stats()
 
-    def refresh(self) -> None:
-        """What the writer of this directory has done until now; its shape may have changed too."""
-        if self.writable:
-            return
-        mode = read_mode(self.path, OsFiles()).mode
-        if mode != self.mode:
-            self.close()
-            self.mode = mode
-            self._open(read_only=True)
-        self._db.refresh()
+    def view(self) -> None:
+        return None
 
-    def words(self, verb: Verb, words: list[str]) -> list[str]:
-        if verb.command not in (("regions",), ("migrate",)):
-            raise NotSupported(f"a directory has no {verb.name}", hint="nokv-shell nokv://COORDINATOR")
-        named = verb.command == ("migrate",) and (not words or words[0] not in OF_A_DIRECTORY)
-        place = [] if named or {"--workdir", "--help"} & set(words) else ["--workdir", self.path]
-        return [*verb.command, *words, *place]
+    def naming(self, command: Command) -> list[str]:
+        options = target_options(command)
+        if "--workdir" in options and ("--coordinator" in options or command.path[0] in OF_A_DIRECTORY):
+            return ["--workdir", self.name]
+        if command.name in ("wal dump", "manifest show") and not command.arguments:
+            return [self.name]
+        if "--dir" in options and command.path[0] not in ("bench", "cluster") and command.name != "execution":
+            raise self._no_cluster(command)
+        if command.name == "execution" and not command.arguments:
+            raise self._no_cluster(command)
+        return []
 
-    def store_addresses(self) -> list[str]:
-        raise NotSupported("a directory executes nothing", hint="nokv-shell nokv://COORDINATOR")
+    def _no_cluster(self, command: Command) -> NotSupported:
+        hint = "`migrate` makes one of it, and \\connect goes to another"
+        return NotSupported(f"{command.name} needs a cluster, and {self.name} is a directory", hint=hint)
 
-    def close(self) -> None:
-        self.store.close()
+    def release(self) -> None:
+        with self._opening:
+            db, self._db = self._db, None
+            if db is not None:
+                db.close()
+
+    close = release

@@ -1,133 +1,179 @@
-"""The shell's language, pure: one line of text -> a `Command`, or a UsageError that says what is wrong and where.
+"""One line of text becomes a `Command`, or a UsageError that says what is wrong.
 
-    line    := [ "\\" ] verb { argument | option }
-    option  := "--" name [ "=" literal ] | "--" name literal        (which options take a value: `verbs.py`)
-    literal := "'" { any character but "'" } "'" | see nokv.literal
+    line := [ "nokv" ] verb { subcommand } { option | argument } [ "|" program | ">" file | ">>" file ]
 
-A line whose quotes are not closed is incomplete: the prompt then asks for more (`is_complete`).
+`nokv.cli.words` cuts the words. The commands themselves say which options and arguments they take.
 """
 
 from __future__ import annotations
 
 import difflib
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+import click
+
+from nokv.cli.main import cli
+from nokv.cli.tree import subcommand, summaries
+from nokv.cli.words import Token, require_closed, tokenize
 from nokv.errors import UsageError
-from nokv.literal import parse_literal
-from nokv_shell.verbs import VERBS, Verb
+from nokv_shell.verbs import ALIASES, DATA, OWN, all_verbs
 
-__all__ = ["Command", "Token", "is_complete", "parse", "tokenize"]
+__all__ = ["Command", "parse", "read", "takes_bytes"]
 
-_TOKEN = re.compile(
-    r"""(?P<blank>\s+)|(?P<option>--[a-z][a-z-]*=?)|(?P<single>'[^']*'(?=\s|\Z))
-    |(?P<literal>b?"(?:[^"\\]|\\.)*"|[^\s"'][^\s"]*)|(?P<open>'.*|b?"(?:[^"\\]|\\.)*\\?)""",
-    re.DOTALL | re.VERBOSE,
-)
+_PLAIN = re.compile(rb"(?!hex:|b64:|text:|0[xX])[\w/][\w/:. -]*")
 
 
-@dataclass(frozen=True, slots=True)
-class Token:
-    kind: str  # literal, single (in single quotes), option, open
-    text: str
-    start: int
+def takes_bytes(parameter: click.Parameter | None) -> bool:
+    if parameter is None or parameter.type is not click.STRING:
+        return False
+    return parameter.name in ("key", "value", "prefix", "start", "end")
 
 
 @dataclass(slots=True)
 class Command:
-    verb: Verb
-    arguments: list[bytes] = field(default_factory=list)
-    options: dict[str, bytes | bool] = field(default_factory=dict)
-    words: list[str] = field(default_factory=list)  # for the `nokv` command of the verb
+    """What the words of a line have said so far."""
 
-    def number(self, name: str, default: int) -> int:
-        """The option as a whole number >= 0. UsageError otherwise."""
-        value = self.options.get(name)
-        if value is None or isinstance(value, bool):
-            return default
-        if not value.isdigit():
-            raise UsageError(f"--{name} takes a whole number, not {value.decode('utf-8', 'replace')!r}")
-        return int(value)
+    path: tuple[str, ...] = ()
+    verb: click.Command = cli
+    parts: list[tuple[Token, click.Parameter | None]] = field(default_factory=list)  # each with what it is a value of
+    given: dict[str, Token | None] = field(default_factory=dict)  # by the first long name of the option
+    arguments: int = 0
+    waiting: click.Option | None = None  # for its value
+    inner: Command | None = None  # of watch
+    onward: str = ""
 
-    def literal(self, name: str) -> bytes | None:
-        value = self.options.get(name)
-        return value if isinstance(value, bytes) else None
+    @property
+    def name(self) -> str:
+        return " ".join(self.path)
+
+    @property
+    def options(self) -> dict[str, click.Option]:
+        found = [p for p in self.verb.params if isinstance(p, click.Option)]
+        return {name: option for option in found for name in (*option.opts, *option.secondary_opts)}
+
+    @property
+    def expected(self) -> click.Parameter | None:
+        """What the next word would be a value of."""
+        if self.waiting is not None:
+            return self.waiting
+        found = [p for p in self.verb.params if isinstance(p, click.Argument)]
+        if self.arguments < len(found):
+            return found[self.arguments]
+        return found[-1] if found and found[-1].nargs < 0 else None
+
+    def option(self, name: str, default: str = "") -> str:
+        token = self.given.get(name)
+        return default if token is None else token.word()
+
+    def words(self, *, forms: bool = True) -> list[str]:
+        """What follows the path, as `nokv` takes it."""
+        words = []
+        for token, parameter in self.parts:
+            if takes_bytes(parameter):
+                value = token.value(forms=forms)
+                words.append(value.decode() if _PLAIN.fullmatch(value) else f"hex:{value.hex()}")
+            else:
+                words.append(token.text.rstrip("=") if token.kind == "option" else token.word())
+        return words
 
 
-def tokenize(line: str) -> list[Token]:
-    """The tokens of a line, blanks dropped. An unclosed quote is one token of kind `open`."""
-    tokens, position = [], 0
-    while position < len(line):
-        match = _TOKEN.match(line, position)
-        assert match is not None, "the pattern covers every character"
-        kind = match.lastgroup or ""
-        if kind != "blank":
-            tokens.append(Token(kind, match.group(), position))
-        position = match.end()
-    return tokens
-
-
-def _bytes(token: Token) -> bytes:
-    """In single quotes everything stands for itself, as in other shells."""
-    return token.text[1:-1].encode("utf-8", "surrogateescape") if token.kind == "single" else parse_literal(token.text)
-
-
-def _words(tokens: list[Token]) -> list[str]:
-    """As a shell would hand them over."""
-    words: list[str] = []
-    joins = False
-    for token in tokens:
-        word = token.text if token.kind == "option" else _bytes(token).decode("utf-8", "surrogateescape")
-        if joins:
-            words[-1] += word
+def read(tokens: list[Token]) -> Command:
+    """Of a line that may be unfinished. UsageError for a verb or an option that does not exist."""
+    command = Command()
+    for at, token in enumerate(tokens):
+        short = command.name not in DATA and (token.text == "-h" or token.text in command.options)
+        if token.kind == "onward":
+            command.onward = token.text
+        elif command.waiting is not None:
+            if token.kind == "option":
+                break
+            command.given[_long_name(command.waiting)] = token
+            command.parts.append((token, command.waiting))
+            command.waiting = None
+        elif token.kind == "option" or short:
+            _take_option(command, token)
+        elif isinstance(command.verb, click.Group) and not command.parts:
+            if at or token.text != "nokv":  # hints can be pasted as they are
+                _take_verb(command, token.text)
+        elif command.name == "watch":
+            command.inner = read(tokens[at:])
+            command.onward = command.inner.onward
+            break
         else:
-            words.append(word)
-        joins = token.kind == "option" and word.endswith("=")
-    return words
+            command.parts.append((token, command.expected))
+            command.arguments += 1
+    return command
 
 
-def is_complete(line: str) -> bool:
-    return line.lstrip().startswith("#") or all(token.kind != "open" for token in tokenize(line))
+def _long_name(option: click.Option) -> str:
+    return next((name for name in option.opts if name.startswith("--")), option.opts[0])
+
+
+def _nearest(word: str, known: Iterable[str], otherwise: str) -> str:
+    close = difflib.get_close_matches(word[:80], list(known), n=1)
+    return f"did you mean {close[0]}?" if close else otherwise
+
+
+def _take_verb(command: Command, name: str) -> None:
+    if command.path:
+        found = subcommand(command.verb, name)
+        if found is None:
+            hint = _nearest(name, summaries(command.verb), f"help {command.name}")
+            raise UsageError(f"{command.name} has no command {name[:80]!r}", hint=hint)
+    else:
+        name = ALIASES.get(name, name)
+        found = OWN.get(name) or subcommand(cli, name)
+        if found is None:
+            hint = _nearest({"set": "put"}.get(name.lower(), name.lower()), all_verbs(), "help lists the verbs")
+            raise UsageError(
+                f"unknown verb {name[:80]!r}", hint="| needs a blank on each side" if "|" in name else hint
+            )
+    command.path, command.verb = (*command.path, name), found
+
+
+def _take_option(command: Command, token: Token) -> None:
+    name = token.text.rstrip("=")
+    option = command.options.get(name)
+    if option is None and name not in ("-h", "--help"):
+        hint = _nearest(name, command.options, f"help {command.name}")
+        raise UsageError(f"{command.name or 'nokv'} has no option {name}", hint=hint)
+    command.parts.append((token, None))
+    command.given["--help" if option is None else _long_name(option)] = None
+    if option is not None and not (option.is_flag or option.count):
+        command.waiting = option
 
 
 def parse(line: str) -> Command | None:
-    """The command of a line; None if it is blank or a `#` comment. UsageError names the verb, option or literal."""
+    """None if the line is blank or a `#` comment."""
     tokens = tokenize(line)
     if not tokens or tokens[0].text.startswith("#"):
         return None
-    if tokens[-1].kind == "open":
-        hint = """text with a ' in it goes into "..." """.rstrip() if tokens[-1].text[0] == "'" else ""
-        raise UsageError(f"a quote opened at column {tokens[-1].start + 1} is not closed", hint=hint)
-    name = tokens[0].text
-    verb = VERBS.get(name)
-    if verb is None:
-        close = difflib.get_close_matches(name, VERBS, n=1)
-        hint = f"did you mean {close[0]}?" if close else "help lists the verbs"
-        raise UsageError(f"unknown verb {name!r}", hint=hint)
-    command = Command(verb)
-    if verb.command:
-        command.words = _words(tokens[1:])
+    require_closed(tokens)
+    command = read(tokens)
+    last = command.inner or command
+    if "--help" in last.given:
         return command
-    rest = iter(tokens[1:])
-    for token in rest:
-        if token.kind != "option":
-            command.arguments.append(_bytes(token))
-            continue
-        option = token.text[2:].rstrip("=")
-        if option not in verb.options:
-            close = difflib.get_close_matches(option, verb.options, n=1)
-            hint = f"did you mean --{close[0]}?" if close else f"usage: {verb.usage}"
-            raise UsageError(f"{verb.name} has no option --{option}", hint=hint)
-        if not verb.options[option]:
-            command.options[option] = True
-            continue
-        value = next(rest, None)
-        if value is None or value.kind == "option":
-            raise UsageError(f"--{option} needs a value", hint=f"usage: {verb.usage}")
-        command.options[option] = _bytes(value)
-    low, high = verb.arguments
-    if not low <= len(command.arguments) <= high:
-        typographic = any(token.text[0] in "“”„«‘’" for token in tokens)
-        hint = 'quotes are straight here: "two words"' if typographic else verb.usage
-        raise UsageError(f"{verb.name} takes {verb.arguments_text}, not {len(command.arguments)}", hint=hint)
+    if last.waiting is not None:
+        raise UsageError(f"{_long_name(last.waiting)} needs a value", hint=f"help {last.name}")
+    if last.name in DATA:
+        _check_arguments(last)
     return command
+
+
+def _check_arguments(command: Command) -> None:
+    wanted = [p for p in command.verb.params if isinstance(p, click.Argument)]
+    least = sum(p.required for p in wanted)
+    if least <= command.arguments <= len(wanted):
+        return
+    hint = " ".join([command.name, *(p.human_readable_name for p in wanted)])
+    firsts = {token.text[0] for token, _ in command.parts if token.kind == "bare"}
+    if firsts & set("“”„«‘’"):
+        hint = 'quotes are straight here: "two words"'
+    elif firsts & set("{["):
+        hint = "this is not valid JSON; other text with blanks goes into quotes"
+    elif command.arguments > len(wanted):
+        hint += "; text with blanks goes into quotes"
+    count = f"{'' if least else 'at most '}{len(wanted)} argument{'s' * (len(wanted) > 1)}"
+    raise UsageError(f"{command.name} takes {count}, not {command.arguments}", hint=hint)

@@ -1,41 +1,37 @@
-"""Pygments lexer of the shell's language (also for documentation: entry point `nokv`)."""
+"""Pygments lexer of the shell's language. It cuts the words as the shell does."""
 
 from __future__ import annotations
 
-from typing import ClassVar
+from collections.abc import Iterator
+from typing import Any, ClassVar
 
-from pygments.lexer import RegexLexer, words
-from pygments.token import Comment, Error, Keyword, Name, Number, String, Text, Whitespace
+from pygments.lexer import Lexer
+from pygments.token import Comment, Error, Keyword, Name, String, Text
 
-from nokv_shell.verbs import VERBS
+from nokv.cli.words import Token, commands_of, tokenize
+from nokv_shell.verbs import ALIASES, all_verbs
 
 __all__ = ["NoKVLexer"]
 
-_PLAIN = tuple(name for name in VERBS if not name.startswith("\\"))
+_KINDS = {"option": Name.Attribute, "bare": Text, "onward": Comment}
 
 
-class NoKVLexer(RegexLexer):
+class NoKVLexer(Lexer):
     name = "NoKV shell"
     aliases: ClassVar[list[str]] = ["nokv"]
     filenames: ClassVar[list[str]] = ["*.nokv"]
 
-    tokens: ClassVar[dict[str, list[object]]] = {
-        "root": [
-            (r"\s+", Whitespace),
-            (r"#.*$", Comment.Single),
-            (r"\\[a-z]+", Keyword.Pseudo, "arguments"),
-            (words(_PLAIN, suffix=r"(?=\s|$)"), Keyword, "arguments"),
-            (r"\S+", Error, "arguments"),
-        ],
-        "arguments": [
-            (r"\n", Whitespace, "#pop"),
-            (r"\s+", Whitespace),
-            (r"--[a-z][a-z-]*", Name.Attribute),
-            (r"=", Text),
-            (r'b?"(?:[^"\\]|\\.)*"?', String),
-            (r"'[^']*'?", String.Single),
-            (r"0[xX][0-9a-fA-F]+(?=\s|$)", Number.Hex),
-            (r"\d+(?=\s|$)", Number.Integer),
-            (r'[^\s"]+', Text),
-        ],
-    }
+    def get_tokens_unprocessed(self, text: str) -> Iterator[tuple[int, Any, str]]:
+        verbs, begin, done = {*all_verbs(), *ALIASES, "nokv"}, 0, 0
+        for line in commands_of(text):
+            tokens = [Token("onward", line, 0)] if line.lstrip().startswith("#") else tokenize(line)
+            for token in tokens:
+                kind = _KINDS.get(token.kind, String)
+                if token is tokens[0] and token.kind == "bare":
+                    may_become = len(tokens) == 1 and any(verb.startswith(token.text) for verb in verbs)
+                    kind = Keyword if token.text in verbs else Text if may_become else Error
+                yield done, Text, text[done : begin + token.start]
+                yield begin + token.start, kind, token.text
+                done = begin + token.start + len(token.text)
+            begin += len(line) + 1
+        yield done, Text, text[done:]

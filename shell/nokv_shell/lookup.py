@@ -1,4 +1,4 @@
-"""Keys for completion, looked up on a thread that nobody waits for: no key that is typed is ever held.
+"""What completion asks a target, on a thread that nobody waits for: no key that is typed is ever held.
 
 (prompt-toolkit's own ThreadedCompleter holds the Enter key until a slow target has answered.)
 """
@@ -6,40 +6,42 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Hashable
 
-from nokv.errors import Busy, NoKVError
+from nokv.errors import NoKVError
 
-__all__ = ["KeyLookup"]
+__all__ = ["Lookup", "Offers"]
+
+KEEP_S = 2.0
+Offers = dict[str, str]
+"""A word -> what is shown beside it."""
 
 
-class KeyLookup:
-    """Called where the prompt runs. `arrival()` is called there too, and what it returns when the keys have come."""
+class Lookup:
+    """Called where the prompt runs. `arrived()` is called on another thread when an answer has come."""
 
-    def __init__(self, keys: Callable[[bytes, int], list[bytes]], arrival: Callable[[], Callable[[], object]]) -> None:
-        self._keys = keys
-        self._arrival = arrival
-        self._found: tuple[bytes, list[bytes]] | None = None
+    def __init__(self, arrived: Callable[[], object], monotonic: Callable[[], float] = time.monotonic) -> None:
+        self._arrived = arrived
+        self._monotonic = monotonic
+        self._found: tuple[Hashable, float, Offers] = (None, 0.0, {})
         self._looking = threading.Lock()
 
-    def __call__(self, prefix: bytes, limit: int) -> list[bytes]:
-        """The keys, if they have come. Busy: not yet; one look-up at a time is under way."""
-        found, self._found = self._found, None
-        if found is not None and found[0] == prefix:
-            return found[1]
+    def __call__(self, question: Hashable, ask: Callable[[], Offers]) -> Offers:
+        """The answer if it has come, else nothing. One look-up at a time is under way."""
+        asked, moment, offers = self._found
+        if asked == question and self._monotonic() - moment < KEEP_S:
+            return offers
         if self._looking.acquire(blocking=False):
-            arrived = self._arrival()
-            threading.Thread(target=self._look, args=(prefix, limit, arrived), name="completion", daemon=True).start()
-        raise Busy("still looking")
+            threading.Thread(target=self._look, args=(question, ask), name="completion", daemon=True).start()
+        return offers if asked == question else {}
 
-    def _look(self, prefix: bytes, limit: int, arrived: Callable[[], object]) -> None:
+    def _look(self, question: Hashable, ask: Callable[[], Offers]) -> None:
         try:
-            self._found = (prefix, self._keys(prefix, limit))
-        except NoKVError:
-            self._found = (prefix, [])  # typing goes on; the verb itself will say what is wrong
+            offers = ask()
+            self._found = (question, self._monotonic(), offers)
+        except (NoKVError, OSError):
+            self._found = (question, self._monotonic(), {})  # typing goes on; the verb itself will say what is wrong
         finally:
             self._looking.release()
-        try:
-            arrived()
-        except RuntimeError:
-            return  # the prompt has ended, and its loop with it
+        self._arrived()

@@ -7,15 +7,15 @@ import importlib.util
 import io
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from nokv.env.text import decode_text
-from nokv.errors import Indeterminate, NoKVError, UsageError
+from nokv.errors import Indeterminate, NoKVError, PreconditionFailed, UsageError
 
 if TYPE_CHECKING:
-    from nokv_shell.session import Session, Target
+    from nokv_shell.session import Session
 
 __all__ = ["main"]
 
@@ -35,60 +35,37 @@ def main() -> int:
     return int(program(standalone_mode=True) or 0)
 
 
-def open_target(text: str, tls_dir: str | None = None) -> Target:
-    """`nokv://HOST:PORT[,HOST:PORT]` is a cluster by its coordinators, a directory with a cluster.json is a local
-    cluster, and any other directory a store without a server."""
-    directory = ""
-    if not text.startswith("nokv://") and os.path.isfile(os.path.join(text, "cluster.json")):
-        from nokv.local.cluster import LocalCluster
+def report(error: NoKVError, where: str = "", cause: str = "") -> None:
+    """One line what, one line why, one line what next, on stderr. Never a raw control character."""
+    from nokv.cli.output import fitted
+    from nokv.cli.theme import paint
+    from nokv_shell.why import printable
 
-        local, directory = LocalCluster.load(text), text
-        text, tls_dir = f"nokv://{','.join(local.coordinator_addresses)}", tls_dir or local.client_tls_dir
-    if text.startswith("nokv://"):
-        try:
-            from nokv_shell.cluster import ClusterTarget
-        except ModuleNotFoundError as error:
-            raise UsageError(f"a cluster target needs {error.name}", hint="pip install 'nokv[shell]'") from None
-        coordinators = [part for part in text.removeprefix("nokv://").rstrip("/").split(",") if part]
-        return ClusterTarget(coordinators, directory=directory, tls_dir=tls_dir)
-    from nokv_shell.directory import DirectoryTarget
-
-    return DirectoryTarget(text)
-
-
-def report(error: NoKVError, where: str = "") -> None:
-    """One line what, one line what next, on stderr. Never a raw control character."""
-    kind = "uncertain: it may have happened, or may happen yet: " if isinstance(error, Indeterminate) else "error: "
-    for prefix, text in ((kind, f"{where}{error}"), ("hint: ", error.hint)):
+    first = ("error:", f"{where}{error}", "bad")
+    if isinstance(error, Indeterminate):
+        first = ("uncertain:", f"it may have happened, or may happen yet: {where}{error}", "warning")
+    for label, text, role in (first, ("why:", cause, "faint"), ("hint:", error.hint, "faint")):
         if text:
-            shown = "".join(c if c.isprintable() else f"\\x{ord(c):02x}" for c in text)
-            print(prefix + shown, file=sys.stderr)
+            rest = fitted(f"{label} {printable(text)}", sys.stderr).removeprefix(label)
+            print((paint(label, role) if sys.stderr.isatty() else label) + rest, file=sys.stderr)
 
 
-def run_lines(
-    session: Session,
-    lines: Iterable[str],
-    *,
-    stop_on_error: bool = True,
-    name: str = "",
-    run: Callable[[str], bool] | None = None,
-) -> int:
-    """Run lines without a terminal, each by `run` (default: `session.run`).
-
-    The exit code is that of the first error (and the last line run, if that stops).
-
-    Errors name the line if `name` says what the lines come from.
-    """
+def run_lines(session: Session, lines: Iterable[str], *, stop_on_error: bool = True, name: str = "") -> int:
+    """Run lines without a prompt. The exit code is that of the first error. Errors name the line if `name` says what
+    the lines come from."""
     code = 0
     for number, line in enumerate(lines, 1):
         try:
-            if not (run or session.run)(line.rstrip("\r\n")):
+            if not session.run(line.rstrip("\r\n")):
                 break
         except NoKVError as error:
-            report(error, f"{name}:{number}: " if name else "")
+            report(error, f"{name}:{number}: " if name else "", session.failure.cause if session.failure else "")
             code = code or error.exit_code
             if stop_on_error:
                 break
+    if session.transaction is not None:
+        report(PreconditionFailed("the transaction was not committed: nothing of it was written"))
+        return code or PreconditionFailed.exit_code
     return code
 
 

@@ -1,235 +1,295 @@
-"""One session: runs commands against a target and prints what they answer. No terminal in here: text in, text out."""
+"""One session: runs lines against a target and prints what they answer. No prompt in here: text in, text out."""
 
 from __future__ import annotations
 
+import os
+import sys
+import time
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, TypeVar
 
-from nokv.cli.output import json_text
-from nokv.errors import NotFound, ReadOnly, UsageError
-from nokv.gateway.blocking import BlockingStore
-from nokv.literal import format_literal
-from nokv_shell.commands import run_nokv
-from nokv_shell.grammar import Command, parse
-from nokv_shell.verbs import VERBS, Verb
+import click
 
-__all__ = ["Session", "Target"]
+from nokv.cli.main import explained
+from nokv.cli.output import counted, fitted, note
+from nokv.cli.theme import THEMES, current_theme
+from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
+from nokv_shell.commands import routed
+from nokv_shell.grammar import Command, parse, takes_bytes
+from nokv_shell.help import help_text
+from nokv_shell.results import Results
+from nokv_shell.runner import run_interruptibly
+from nokv_shell.sinks import Pager, ReaderGone, Sink, onward_sink, pager_command
+from nokv_shell.target import Target, Transaction, names_target, open_target
+from nokv_shell.verbs import DATA, OWN, QUICK, only_looks
+from nokv_shell.why import Failure, why_text
+
+__all__ = ["SETTINGS", "Session"]
 
 SCAN_LIMIT = 20
-VALUE_CHARACTERS = 200
-CLUSTER_STATUS = Verb("status", "", "", (), command=("cluster", "status"), names_target="--coordinator")
-EXECUTION = Verb("execution", "", "", (), command=("execution",))
-ROOT_LOG = Verb("root-log", "", "", (), command=("root", "log"))
-
-
-class Target(Protocol):
-    """What the shell talks to: a directory or a cluster. Errors are `nokv.errors`."""
-
-    name: str
-    mode: str
-    store: BlockingStore  # its data
-
-    def set_writable(self, writable: bool) -> None: ...
-    def status(self) -> dict[str, Any]: ...
-    def stats(self) -> dict[str, Any]: ...
-    def refresh(self) -> None:
-        """See what others have written until now."""
-        ...
-
-    def words(self, verb: Verb, words: list[str]) -> list[str]:
-        """The verb's `nokv` command, `words`, and the options that name this target. NotSupported if it has no such."""
-        ...
-
-    def store_addresses(self) -> list[str]: ...
-    def close(self) -> None: ...
+SETTINGS = {
+    "output": ("table", "json", "jsonl"),
+    "theme": tuple(THEMES),
+    "pager": ("on", "off"),
+    "timing": ("on", "off"),
+}
+_T = TypeVar("_T")
 
 
 class Session:
-    """`write(text)` prints one chunk of output. `run(line)` returns False when the session should end."""
+    """`write(text)` prints one chunk of output. `run` belongs to the main thread."""
 
     def __init__(self, target: Target, write: Callable[[str], None], *, output: str = "table") -> None:
         self.target = target
-        self.output = output
+        self.settings = {"output": output, "theme": current_theme(), "pager": "on", "timing": "off"}
         self.writable = False
+        self.terminal = False  # `write` goes to one
+        self.interactive = False  # a person reads each answer before the next line
+        self.reads_input = False  # commands may read standard input, because the script does not come from there
+        self.forms = True  # hex:, b64:, text: and @file
+        self.transaction: Transaction | None = None
+        self.writes = 0  # of the transaction
+        self.failure: Failure | None = None
+        self.just_failed = False
+        self._spoiled = False  # a line of a script's transaction has failed
         self._write = write
-        self._actions: dict[str, Callable[[Command], None]] = {
-            "get": self._get,
-            "put": self._put,
-            "del": self._delete,
-            "scan": self._scan,
-            "count": self._count,
-            "status": self._status,
-            "stats": lambda c: self._emit(c, "stats", self.target.stats()),
-            "execution": self._execution,
-            "root-log": self._root_log,
-            "help": self._help,
+        self._own: dict[str, Callable[..., str]] = {
+            "begin": self._begin,
+            "commit": self._commit,
+            "rollback": self._rollback,
+            "help": lambda verb: help_text(verb),
+            "\\why": lambda: why_text(self.failure, self.target),
             "\\writemode": self._writemode,
             "\\set": self._set,
+            "\\connect": self.connect,
         }
 
     def run(self, line: str) -> bool:
-        """Run one command. NoKVError if it fails; nothing has been written then, except as the error says."""
-        command = parse(line)
-        if command is None:
-            return True
-        if command.verb.name in ("\\quit", "\\q"):
-            return False
-        if command.verb.writes and not self.writable:
-            raise ReadOnly("this session does not write", hint="\\writemode on")
-        self.target.refresh()
-        if command.verb.command:
-            self._nokv(command.verb, command.words)
-        else:
-            self._actions[command.verb.name](command)
+        """Run one line; False if the session should end. NoKVError if it fails. KeyboardInterrupt after Ctrl-C, with a
+        text if that leaves something to know."""
+        began, command = time.perf_counter(), None
+        self.just_failed = False
+        try:
+            command = parse(line)
+            if command is None or command.name == "exit":
+                return command is None
+            self._run(self._expanded(command))
+        except BrokenPipeError:
+            raise  # of the session's own output
+        except Exception as raised:  # the outermost loop: no command ends the session
+            error, why = explained(raised, line.split())
+            if command is not None and isinstance(raised, click.ClickException):
+                error.hint = f"help {command.name}"
+            name = "" if command is None else command.name
+            within = self.transaction is not None and not (name == "get" and isinstance(error, NotFound))
+            self._spoiled |= not self.interactive and (within or name == "begin")
+            self.failure, self.just_failed = Failure(line, command, error, why), True
+            raise error from error.__cause__
+        if self.settings["timing"] == "on":
+            note(f"({(time.perf_counter() - began) * 1000:,.1f} ms)")
         return True
 
-    # -- data ---------------------------------------------------------------------------------------------------------
-    def _get(self, command: Command) -> None:
-        key = command.arguments[0]
-        value = self.target.store.get(key)
-        if value is None:
-            raise NotFound(f"no key {format_literal(key, limit=VALUE_CHARACTERS)}")
-        if self._json(command):
-            self._document("get", {"key": key, "value": value})
-        else:
-            self._write(format_literal(value) + "\n")
+    def close(self) -> None:
+        if self.transaction is not None:
+            self._rollback()
+        self.target.close()
 
-    def _put(self, command: Command) -> None:
-        self.target.store.put(*command.arguments)
-        self._write("ok\n")
+    def _expanded(self, command: Command) -> Command:
+        """The command that a short form stands for."""
+        if command.name == "migrate" and not command.parts and self.interactive and "://" not in self.target.name:
+            return parse("migrate guide") or command
+        if command.name == "root-log" and "--help" not in command.given:
+            with command.verb.make_context("root-log", command.words()) as context:
+                line = "root log --addr '{address}' --from '{first}' --limit '{limit}'".format(**context.params)
+                if command.given.keys() & {"--json", "--output"}:
+                    line += f" --output {context.params['output']}"
+            return parse(f"{line} {command.onward}") or command
+        return command
 
-    def _delete(self, command: Command) -> None:
-        self.target.store.delete(command.arguments[0])
-        self._write("ok\n")
-
-    def _range(self, command: Command) -> dict[str, Any]:
-        prefix = command.arguments[0] if command.arguments else command.literal("prefix")
-        start, end = command.literal("start"), command.literal("end")
-        if prefix is not None and (start is not None or end is not None):
-            raise UsageError("a prefix and --start / --end exclude each other", hint=command.verb.usage)
-        return {"start": start, "end": end, "prefix": prefix}
-
-    def _scan(self, command: Command) -> None:
-        limit = command.number("limit", SCAN_LIMIT)
-        pairs = self.target.store.scan(**self._range(command), reverse="reverse" in command.options, limit=limit + 1)
-        rows: list[tuple[bytes, bytes]] = []
-        more = False
-        for pair in pairs:
-            if len(rows) == limit:
-                more = True
-                break
-            rows.append(pair)
-        keys_only = "keys" in command.options
-        if self._json(command):
-            shown = [{"key": k} if keys_only else {"key": k, "value": v} for k, v in rows]
-            self._document("scan", {"rows": shown, "more": more})
-            return
-        width = max((len(format_literal(k, limit=60)) for k, _ in rows), default=0)
-        for key, value in rows:
-            name = format_literal(key, limit=60)
-            self._write(name + "\n" if keys_only else f"{name.ljust(width)}  {format_literal(value, limit=80)}\n")
-        self._write(f"({len(rows)} shown{', more follow: --limit' if more else ''})\n")
-
-    def _count(self, command: Command) -> None:
-        count = sum(1 for _ in self.target.store.scan(**self._range(command)))
-        if self._json(command):
-            self._document("count", {"count": count})
-        else:
-            self._write(f"{count:,}\n")
-
-    # -- cluster ------------------------------------------------------------------------------------------------------
-    def _nokv(self, verb: Verb, words: list[str]) -> None:
-        """The answer of the `nokv` command, in the session's form."""
-        words = self.target.words(verb, words)
-        if self.output == "json" and not {"--json", "--output", "--help"} & set(words):
-            words = [*words, "--output", "jsonl"]
-        run_nokv(words, self._write)
-
-    def _status(self, command: Command) -> None:
-        found = self.target.status()
-        if found:
-            self._emit(command, "status", found)
-        else:
-            self._nokv(CLUSTER_STATUS, self._shared(command))
-
-    def _execution(self, command: Command) -> None:
-        addresses = [argument.decode("utf-8", "replace") for argument in command.arguments]
-        for address in addresses or self.target.store_addresses():
-            self._nokv(EXECUTION, ["--addr", address, *self._shared(command)])
-
-    def _root_log(self, command: Command) -> None:
-        address = command.arguments[0].decode("utf-8", "replace")
-        self._nokv(ROOT_LOG, ["--addr", address, *self._shared(command)])
-
-    def _shared(self, command: Command) -> list[str]:
-        """The verb's options as those of the command."""
-        self._json(command)  # refuses other forms
-        pairs = [(f"--{name}", value.decode()) for name, value in command.options.items() if isinstance(value, bytes)]
-        return [word for name, value in pairs for word in (name, "jsonl" if value == "json" else value)]
-
-    # -- session ------------------------------------------------------------------------------------------------------
-    def _help(self, command: Command) -> None:
-        if not command.arguments:
-            width = max(len(v.usage) for v in VERBS.values() if len(v.usage) < 40)
-            for verb in VERBS.values():
-                self._write(f"  {verb.usage.ljust(width)}  {verb.summary}\n")
-            return
-        name = command.arguments[0].decode("utf-8", "replace")
-        found = VERBS.get(name) or VERBS.get("\\" + name)
-        if found is None:
-            raise UsageError(f"unknown verb {name!r}", hint="help lists the verbs")
-        self._write(f"{found.usage}\n  {found.summary}\n" + "".join(f"  > {example}\n" for example in found.examples))
-
-    def _writemode(self, command: Command) -> None:
-        if command.arguments:
-            wanted = command.arguments[0]
-            if wanted not in (b"on", b"off"):
-                raise UsageError("\\writemode takes on or off")
-            self.target.set_writable(wanted == b"on")
-            self.writable = wanted == b"on"
-        self._write(f"writemode {'on' if self.writable else 'off'}\n")
-
-    def _set(self, command: Command) -> None:
-        if command.arguments:
-            if len(command.arguments) != 2 or command.arguments[0] != b"output":
-                raise UsageError("unknown setting", hint="\\set output table|json")
-            if command.arguments[1] not in (b"table", b"json"):
-                raise UsageError("output is table or json")
-            self.output = command.arguments[1].decode()
-        self._write(f"output {self.output}\n")
-
-    # -- printing -----------------------------------------------------------------------------------------------------
-    def _json(self, command: Command) -> bool:
-        wanted = command.literal("output")
-        if wanted is not None and wanted not in (b"json", b"table"):
-            raise UsageError("--output is table or json")
-        return (wanted or self.output.encode()) == b"json"
-
-    def _document(self, kind: str, payload: dict[str, Any]) -> None:
-        self._write(json_text(kind, payload) + "\n")
-
-    def _emit(self, command: Command, kind: str, payload: dict[str, Any]) -> None:
-        if self._json(command):
-            self._document(kind, payload)
-        else:
-            self._tree(payload, 0)
-
-    def _tree(self, value: dict[str, Any], depth: int) -> None:
-        for name, item in value.items():
-            indent = "  " * depth
-            if isinstance(item, dict):
-                self._write(f"{indent}{name}\n")
-                self._tree(item, depth + 1)
+    def _run(self, command: Command) -> None:
+        helps = "--help" in command.given or (isinstance(command.verb, click.Group) and not command.parts)
+        helps = helps or not command.path
+        here = helps or command.name in QUICK or command.name in OWN
+        changes = not helps and self._admit(command.inner or command)
+        sink, succeeded = self._sink(command, paged=here), False
+        try:
+            if helps:
+                self._here(sink, lambda: _print(help_text(command.path)))
+            elif here:
+                self._here(sink, lambda: self._own_verb(command) if command.name in OWN else self._quick(command, sink))
             else:
-                self._write(f"{indent}{name}: {_cell(item)}\n")
+                self._in_child(command, sink)
+            succeeded = True
+        except ReaderGone:
+            succeeded = True
+        except KeyboardInterrupt as stop:
+            if not str(stop) and self.transaction is None and (changes or command.name == "commit"):
+                raise KeyboardInterrupt("uncertain, it may have happened or may happen yet") from None
+            raise
+        finally:
+            sink.close(succeeded=succeeded)
+
+    def _admit(self, command: Command) -> bool:
+        """Does the command change something? Raises if it may not run now."""
+        name = command.name
+        joins = name in DATA and self._lends(command)
+        if self.transaction is not None and not joins:
+            beside = name in QUICK - DATA or name in OWN.keys() - {"begin", "\\writemode", "\\connect"}
+            if not beside:
+                raise PreconditionFailed(f"this {name} cannot be part of the transaction", hint="commit or rollback")
+        if (name in OWN and name != "begin") or only_looks(name) or "--dry-run" in command.given:
+            return False
+        asks_itself = name == "migrate guide" and self.interactive and "--confirm" not in command.given
+        if not self.writable and not asks_itself:
+            raise ReadOnly("this session does not write", hint="\\writemode on")
+        if self._spoiled:
+            raise PreconditionFailed("an earlier line of the transaction has failed", hint="rollback")
+        return name not in ("begin", "migrate guide")
+
+    def _sink(self, command: Command, *, paged: bool) -> Sink:
+        if command.onward:
+            return onward_sink(command.onward)
+        if (
+            paged
+            and self.interactive
+            and self.terminal
+            and self.settings["pager"] == "on"
+            and (pager := pager_command())
+        ):
+            return Pager(self._write, pager)
+        return Sink(self._write, terminal=self.terminal)
+
+    def _here(self, sink: Sink, work: Callable[[], _T]) -> _T:
+        return run_interruptibly(lambda: routed(sink, work))
+
+    # -- commands of nokv ---------------------------------------------------------------------------------------------
+    def _words(self, command: Command) -> list[str]:
+        """What follows the command's name, with the session's target and form of output."""
+        words = command.words(forms=self.forms)
+        if command.inner is not None:
+            if command.inner.name in OWN:
+                raise UsageError(f"{command.inner.name} cannot be watched")
+            return [*words, *command.inner.path, *self._words(command.inner)]
+        if command.path and not names_target(command):
+            words += self.target.naming(command)
+        chosen = command.given.keys() & {"--json", "--output"}
+        if self.settings["output"] != "table" and "--json" in command.options and not chosen:
+            words += ["--output", "jsonl"]
+        return words
+
+    def _lends(self, command: Command) -> bool:
+        return not names_target(command) and not command.given.keys() & {"--family", "--timeout"}
+
+    def _quick(self, command: Command, sink: Sink) -> None:
+        words, data = self._words(command), None
+        writes = command.name in ("put", "del") and "--dry-run" not in command.given
+        if command.name in DATA and self._lends(command):
+            data = self.transaction if self.transaction is not None else self.target.data()
+            self._check_data(command, writes=writes)
+        elif writes:
+            self.target.release()
+        released = "--json" not in command.given and command.option("--output", self.settings["output"]) == "json"
+        host = Results(sink, None if names_target(command) else self.target, data, released=released)
+        defaults = {"limit": 0 if sink.whole else SCAN_LIMIT} if command.name == "scan" else None
+        with command.verb.make_context(command.name, words, obj={"host": host}, default_map=defaults) as context:
+            _check_code(command, command.verb.invoke(context))
+        if writes:
+            self.writes += 1
+            sink.write("ok\n")
+
+    def _check_data(self, command: Command, *, writes: bool) -> None:
+        name, mode = self.target.name, self.target.mode
+        if "://" not in name and mode != "standalone":
+            if writes:
+                hint = "\\connect nokv://COORDINATOR"
+                raise NotSupported(f"{name} is in mode {mode}: its writes go through the cluster", hint=hint)
+            if mode == "cluster":
+                note(f"warning  {name} is part of a cluster, whose writes are not shown here")
+        for token, parameter in command.parts if writes and self.forms else ():
+            odd = takes_bytes(parameter) and token.kind == "bare" and token.text.startswith(("@", "hex:", "b64:"))
+            if odd and token.value() == token.value(forms=False):
+                why = "names no file" if token.text[0] == "@" else "is not well-formed"
+                note(f"warning  {token.text[:80]!r} {why}, so it is taken as text")
+
+    def _in_child(self, command: Command, sink: Sink) -> None:
+        from nokv_shell.child import run_child
+
+        if self.transaction is not None:
+            raise PreconditionFailed(f"{command.name} cannot be part of the transaction", hint="commit or rollback")
+        words = self._here(sink, lambda: [*command.path, *self._words(command)])
+        if "-" in words and command.name == "import" and not self.reads_input:
+            raise UsageError("standard input holds the script", hint="name a file, or give the command with -c")
+        self.target.release()
+        _check_code(command, run_child(words, sink, reads_input=self.reads_input))
+        if command.name == "migrate guide" and "--dry-run" not in command.given and not names_target(command):
+            from nokv.cli.guide import cluster_beside
+
+            writable = self.writable  # it is the same data
+            note(self.connect(command.option("--dir", cluster_beside(self.target.name))))
+            self.writable = writable
+
+    # -- the session's own verbs --------------------------------------------------------------------------------------
+    def _own_verb(self, command: Command) -> None:
+        with command.verb.make_context(command.name, command.words()) as context:
+            _print(self._own[command.name](**context.params))
+
+    def _begin(self) -> str:
+        self.transaction, self.writes = self.target.begin(), 0
+        return "transaction begun"
+
+    def _commit(self) -> str:
+        if self._spoiled:
+            self._rollback()
+            raise PreconditionFailed("a line of the transaction has failed: nothing was written")
+        self._ended().commit()
+        return f"committed {counted(self.writes, 'write')}"
+
+    def _rollback(self) -> str:
+        spoiled, self._spoiled = self._spoiled, False
+        if self.transaction is not None or not spoiled:
+            self._ended().rollback()
+        return "rolled back: nothing was written"
+
+    def _ended(self) -> Transaction:
+        transaction, self.transaction = self.transaction, None
+        if transaction is None:
+            raise UsageError("no transaction is open", hint="begin")
+        return transaction
+
+    def allow_writes(self, writable: bool) -> None:
+        self.target.set_writable(writable)
+        self.writable = writable
+
+    def _writemode(self, switch: str | None) -> str:
+        if switch is not None:
+            self.allow_writes(switch == "on")
+        return f"writemode {'on' if self.writable else 'off'}"
+
+    def _set(self, setting: str | None, choice: str | None) -> str:
+        if setting is None:
+            return "\n".join(f"{name} {value}" for name, value in self.settings.items())
+        if choice is not None:
+            if choice not in SETTINGS[setting]:
+                raise UsageError(f"{setting} is one of: {', '.join(SETTINGS[setting])}")
+            self.settings[setting] = choice
+            if setting == "theme":
+                os.environ["NOKV_THEME"] = choice  # commands look there, also in processes of their own
+        return f"{setting} {self.settings[setting]}"
+
+    def connect(self, place: str) -> str:
+        """Writes have to be allowed anew."""
+        target = open_target(place, os.environ.get("NOKV_TLS_DIR") or None)
+        before, self.target, self.writable = self.target, target, False
+        before.close()
+        return f"connected to {target.label}"
 
 
-def _cell(value: object) -> str:
-    if isinstance(value, dict) and "b64" in value:
-        return str(value.get("text", value["b64"])) or '""'
-    if isinstance(value, (list, tuple)):
-        return ", ".join(_cell(item) for item in value) or "-"
-    if isinstance(value, dict):
-        return " ".join(f"{name}={_cell(item)}" for name, item in value.items())
-    text = "-" if value is None else str(value)
-    return "".join(c if c.isprintable() else f"\\x{ord(c):02x}" for c in text)
+def _print(text: str) -> None:
+    sys.stdout.write(fitted(text, sys.stdout) + "\n")
+
+
+def _check_code(command: Command, code: Any) -> None:
+    if isinstance(code, int) and code:
+        error = NoKVError(f"{command.name} ended with exit code {code}: see above")
+        error.exit_code = code  # type: ignore[misc]
+        raise error

@@ -3,25 +3,32 @@
 from __future__ import annotations
 
 import hashlib
-import os
-import time
-from collections.abc import Callable
+import re
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
+import click
 from prompt_toolkit import PromptSession
-from prompt_toolkit.application import get_app
-from prompt_toolkit.formatted_text import HTML
+from prompt_toolkit.auto_suggest import AutoSuggestFromHistory
+from prompt_toolkit.filters import has_focus
+from prompt_toolkit.formatted_text import StyleAndTextTuples
 from prompt_toolkit.history import FileHistory, History, InMemoryHistory
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 from prompt_toolkit.lexers import PygmentsLexer
+from prompt_toolkit.styles import DynamicStyle, Style
 
 import nokv
-from nokv.errors import NoKVError
+from nokv.cli.layout import columns, cut, width_of
+from nokv.cli.output import counted, note
+from nokv.cli.theme import THEMES, paint
+from nokv.cli.words import commands_of, is_complete, tokenize
+from nokv.errors import NoKVError, UsageError
 from nokv_shell.completer import ShellCompleter
-from nokv_shell.grammar import is_complete, parse
+from nokv_shell.grammar import read
 from nokv_shell.lexer import NoKVLexer
-from nokv_shell.lookup import KeyLookup
+from nokv_shell.lookup import Lookup
 from nokv_shell.main import report
 from nokv_shell.session import Session
 
@@ -39,105 +46,145 @@ def history_path(target: str) -> Path:
     return path
 
 
+class _History(FileHistory):
+    def store_string(self, string: str) -> None:
+        """A line that begins with a blank, or has an address with a password, is not written to the file."""
+        if not string.startswith(" ") and not re.search(r"://\S*@", string):
+            super().store_string(string)
+
+
 def open_history(target: str) -> History:
     """In memory if the home directory cannot be written: nobody is kept from his data by that."""
     try:
-        return FileHistory(str(history_path(target)))
+        return _History(str(history_path(target)))
     except OSError as error:
         print(f"no history is kept: {error.filename}: {error.strerror}")
         return InMemoryHistory()
 
 
+@cache
+def _style(theme: str) -> Style:
+    colours = {role: _rgb(number) for role, number in THEMES[theme].items()}
+    panel = {"dark": "bg:#303030 #d0d0d0", "light": "bg:#e4e4e4 #262626", "mono": "bg:default fg:default"}[theme]
+    roles = {
+        "reads": "good",
+        "writes": "bad",
+        "auto-suggestion": "faint",
+        "pygments.keyword": "accent",
+        "pygments.literal.string": "text",
+        "pygments.name.attribute": "option",
+        "pygments.comment": "faint",
+        "pygments.error": "bad",
+    }
+    rules = {name: colours.get(role, "fg:default") for name, role in roles.items()}
+    rules["auto-suggestion"] += " italic"
+    rules |= dict.fromkeys(("completion-menu", "completion-menu.meta.completion", "scrollbar.background"), panel)
+    chosen = ("completion-menu.completion.current", "completion-menu.meta.completion.current", "scrollbar.button")
+    rules |= dict.fromkeys(chosen, f"{panel} reverse")
+    return Style.from_dict({**rules, "bottom-toolbar": f"{panel} {'noreverse' if colours else 'reverse'}"})
+
+
+def _rgb(number: int) -> str:
+    """Of a colour in the terminal's cube."""
+    return "#" + "".join(("00", "5f", "87", "af", "d7", "ff")[(number - 16) // step % 6] for step in (36, 6, 1))
+
+
+def _toolbar(session: Session, typed: str) -> str:
+    """The target, whether it can be changed, and how the command that is being typed goes on."""
+    state = "WRITE" if session.writable else "read-only"
+    if session.transaction is not None:
+        state = f"TRANSACTION, {counted(session.writes, 'write')}"
+    hint = "help, Tab, Ctrl-D" if not session.just_failed else "\\why explains the error"
+    with suppress(UsageError, ImportError):  # no verb yet
+        command = read(tokenize(typed[:200].rpartition(" ")[0]))
+        if command.path:
+            hint = " ".join([command.name, *command.verb.collect_usage_pieces(click.Context(command.verb))])
+    rest = f" | {state} | {hint}"
+    return cut(" " + cut(session.target.label, max(columns() - width_of(rest) - 2, 14)) + rest, columns() - 1)
+
+
 def make_prompt(session: Session, **overrides: Any) -> PromptSession[str]:
     """The prompt of a session. `overrides` (input, output, history) are for tests."""
 
-    def keys(prefix: bytes, limit: int) -> list[bytes]:
-        return [key for key, _ in session.target.store.scan(prefix=prefix, limit=limit)]
+    def offer() -> None:
+        buffer = prompt.default_buffer
+        if prompt.app.is_running and buffer.text and buffer.complete_state is None:
+            buffer.start_completion()
 
-    def complete_again() -> Callable[[], object]:
-        """Called where the prompt runs; what it returns, from any thread: the keys are there, offer them."""
-        app = get_app()
-        buffer, text = app.current_buffer, app.current_buffer.text
+    def arrived() -> None:
+        if (loop := prompt.app.loop) is not None:
+            with suppress(RuntimeError):  # the prompt has ended, and its loop with it
+                loop.call_soon_threadsafe(offer)
 
-        def offer() -> None:
-            if buffer.text == text and app.is_running:
-                buffer.start_completion()
-
-        loop = app.loop
-        return lambda: loop.call_soon_threadsafe(offer) if loop is not None else None
+    def message() -> StyleAndTextTuples:
+        text = "nokv*# " if session.transaction is not None else "nokv# " if session.writable else "nokv> "
+        return [("class:writes" if session.writable else "class:reads", text)]
 
     bindings = KeyBindings()
 
-    @bindings.add("enter")
+    @bindings.add("enter", filter=has_focus("DEFAULT_BUFFER"))
     def _(event: KeyPressEvent) -> None:
         buffer = event.current_buffer
-        if is_complete(buffer.text):
+        if is_complete(commands_of(buffer.text)[-1]):
             buffer.validate_and_handle()
         else:
-            buffer.insert_text("\n")  # an open quote: the value goes on
-
-    def toolbar() -> HTML:
-        mode = "WRITE" if session.writable else "read-only"
-        return HTML(" {} | <b>{}</b> | output {} | help, Tab, Ctrl-D ").format(
-            session.target.name, mode, session.output
-        )
+            buffer.insert_text("\n")  # the value goes on
 
     settings: dict[str, Any] = {
-        "completer": ShellCompleter(KeyLookup(keys, complete_again), time.monotonic_ns),
+        "completer": ShellCompleter(session, Lookup(arrived)),
         "complete_while_typing": True,
+        "reserve_space_for_menu": 6,
+        "auto_suggest": AutoSuggestFromHistory(),
         "lexer": PygmentsLexer(NoKVLexer),
-        "bottom_toolbar": toolbar,
+        "style": DynamicStyle(lambda: _style(session.settings["theme"])),
+        "include_default_pygments_style": False,
+        "bottom_toolbar": lambda: _toolbar(session, prompt.default_buffer.text),
         "key_bindings": bindings,
+        "enable_open_in_editor": True,
+        "enable_suspend": True,
         "multiline": True,
-        "prompt_continuation": "  ... ",
+        "prompt_continuation": lambda _width, _line, wraps: "" if wraps else "  ... ",
     }
     if "history" not in overrides:
         settings["history"] = open_history(session.target.name)
-    return PromptSession(**{**settings, **overrides})
+    prompt: PromptSession[str] = PromptSession(message, **{**settings, **overrides})
+    return prompt
 
 
-def interact(session: Session, run: Callable[[str], bool]) -> int:
+def interact(session: Session) -> int:
     """Prompt until the user leaves. Errors are printed and the prompt comes back. Returns the exit code."""
+    session.interactive = True
     prompt = make_prompt(session)
-    print(f"nokv-shell {nokv.__version__}  {session.target.name}  {session.target.mode}")
-    print("help lists the verbs; writes need \\writemode on")
+    click.echo(f"{paint('nokv-shell', 'accent')} {nokv.__version__}  {session.target.label}  {session.target.mode}")
+    click.echo(paint("help lists the verbs" + ("" if session.writable else "; writes need \\writemode on"), "faint"))
+    warned = False
     while True:
-        colour = "ansired" if session.writable else "ansigreen"
-        text = "nokv# " if session.writable else "nokv> "
         try:
-            typed = prompt.prompt(
-                text if os.environ.get("NO_COLOR") else HTML(f"<{colour}>{{}}</{colour}>").format(text)
-            )
+            goes_on = _run_typed(session, prompt.prompt())
         except KeyboardInterrupt:
             continue  # Ctrl-C drops the line
         except EOFError:
-            return 0
-        for line in commands_of(typed):  # several if they were pasted
-            try:
-                if not run(line):
-                    return 0
-            except NoKVError as error:
-                report(error)
-            except KeyboardInterrupt:
-                print(_cancelled(line))
-                break
+            goes_on = False
+        if not goes_on:
+            if warned or session.transaction is None or not session.writes:
+                return 0
+            note("warning  a transaction is open: commit it, or leave again to forget it")
+        warned = not goes_on
 
 
-def commands_of(text: str) -> list[str]:
-    """The commands of a text with several lines. A line whose quote is open goes on in the next one."""
-    found: list[str] = []
-    for line in text.split("\n"):
-        if found and not is_complete(found[-1]):
-            found[-1] += f"\n{line}"
-        else:
-            found.append(line)
-    return found
-
-
-def _cancelled(line: str) -> str:
-    try:
-        command = parse(line)
-    except NoKVError:
-        command = None
-    writes = command is not None and (command.verb.writes or command.verb.name == "migrate")
-    return "cancelled: uncertain, it may have happened or may happen yet" if writes else "cancelled"
+def _run_typed(session: Session, typed: str) -> bool:
+    """There are several commands if they were pasted. The first error ends them, as it ends a script."""
+    lines = [line for line in commands_of(typed) if line.strip()]
+    for done, line in enumerate(lines, 1):
+        try:
+            if not session.run(line):
+                return False
+            continue
+        except NoKVError as error:
+            report(error, cause=session.failure.cause if session.failure else "")
+        except KeyboardInterrupt as stop:
+            note(f"cancelled: {stop}" if str(stop) else "cancelled")
+        if done < len(lines):
+            note(f"{counted(len(lines) - done, 'more line')} did not run")
+        break
+    return True

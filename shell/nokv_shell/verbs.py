@@ -1,148 +1,88 @@
-"""The table of verbs: names, arguments, options, help, examples. The parser, completer, lexer and help all read it."""
+"""The shell's verbs: every command of `nokv`, and those of a session.
+
+A command that is not named here works too. It runs in a process of its own, and it needs `\\writemode on`.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import click
 
-__all__ = ["VERBS", "Verb"]
+from nokv.cli.main import cli
+from nokv.cli.output import output_option
+from nokv.cli.tree import summaries
 
-_OUTPUT = {"output": True}
+__all__ = ["ALIASES", "DATA", "OWN", "QUICK", "all_verbs", "only_looks"]
 
+DATA = frozenset({"get", "put", "del", "scan", "count"})
+"""They use the session's open data, or its transaction."""
 
-@dataclass(frozen=True, slots=True)
-class Verb:
-    name: str
-    usage: str
-    summary: str
-    examples: tuple[str, ...]
-    arguments: tuple[int, int] = (0, 0)
-    options: dict[str, bool] = field(default_factory=dict)  # name -> takes a value
-    writes: bool = False
-    key_argument: bool = False  # the first argument is a key: complete it from the store
-    command: tuple[str, ...] = ()  # the `nokv` command that answers; all words behind the verb go to it
-    names_target: str = ""  # the option by which that command is told the coordinators
-    subcommands: tuple[str, ...] = ()  # for completion
-
-    @property
-    def arguments_text(self) -> str:
-        low, high = self.arguments
-        count = str(low) if low == high else f"{low} to {high}"
-        return f"{count} argument" + ("" if count == "1" else "s")
-
-
-_RANGE = {"prefix": True, "start": True, "end": True}
-
-VERBS: dict[str, Verb] = {
-    verb.name: verb
-    for verb in (
-        Verb("get", "get KEY", "the value of a key", ("get user:1", "get 0x00ff"), (1, 1), _OUTPUT, key_argument=True),
-        Verb(
-            "put",
-            "put KEY VALUE",
-            "store a value",
-            ("put user:1 Ada", 'put "a key" b"\\x00\\x01"'),
-            (2, 2),
-            writes=True,
-            key_argument=True,
-        ),
-        Verb("del", "del KEY", "delete a key", ("del user:1", 'del "a key"'), (1, 1), writes=True, key_argument=True),
-        Verb(
-            "scan",
-            "scan [PREFIX] [--start K] [--end K] [--limit N] [--reverse] [--keys]",
-            "pairs in key order (20 unless --limit says otherwise)",
-            ("scan user: --limit 5", "scan --start a --end m --reverse"),
-            (0, 1),
-            {**_RANGE, "limit": True, "reverse": False, "keys": False, **_OUTPUT},
-            key_argument=True,
-        ),
-        Verb(
-            "count",
-            "count [PREFIX] [--start K] [--end K]",
-            "how many keys a range holds",
-            ("count", "count user:"),
-            (0, 1),
-            {**_RANGE, **_OUTPUT},
-            key_argument=True,
-        ),
-        Verb(
-            "status", "status", "what this target is and how it is", ("status", "status --output json"), options=_OUTPUT
-        ),
-        Verb("stats", "stats", "counters of the engine", ("stats", "stats --output json"), options=_OUTPUT),
-        Verb(
-            "regions",
-            "regions",
-            "regions, their peers and leaders, and what is wrong",
-            ("regions", "regions --output json"),
-            options=_OUTPUT,
-            command=("regions",),
-            names_target="--coordinator",
-        ),
-        Verb(
-            "stores",
-            "stores",
-            "stores of the cluster, and which are silent",
-            ("stores", "stores --output json"),
-            options=_OUTPUT,
-            command=("stores",),
-            names_target="--coordinator",
-        ),
-        Verb(
-            "lease",
-            "lease",
-            "each coordinator: who holds the lease, how far its view lags",
-            ("lease", "lease --output json"),
-            options=_OUTPUT,
-            command=("coordinator", "status"),
-            names_target="--addr",
-        ),
-        Verb(
-            "execution",
-            "execution [STORE_ADDRESS] [--region N]",
-            "admission, topology and restart posture of one store, or of all",
-            ("execution", "execution 127.0.0.1:20160 --region 1"),
-            (0, 1),
-            {"region": True, **_OUTPUT},
-        ),
-        Verb(
-            "root-log",
-            "root-log ROOT_ADDRESS [--from REVISION] [--limit N]",
-            "events of the rooted log, oldest first, as one meta-root has them",
-            ("root-log 127.0.0.1:2380", "root-log 127.0.0.1:2380 --from 10 --limit 5"),
-            (1, 1),
-            {"from": True, "limit": True, **_OUTPUT},
-        ),
-        Verb(
-            "root",
-            "root status|log|snapshot|... [OPTIONS]",
-            "the truth, as `nokv root` shows it",
-            ("root status --addr 127.0.0.1:2380", "root --help"),
-            command=("root",),
-            subcommands=("log", "snapshot", "status", "member", "verify", "audit", "transitions"),
-        ),
-        Verb(
-            "migrate",
-            "migrate plan|init|status|expand|... [OPTIONS]",
-            "every verb of `nokv migrate`",
-            ("migrate plan", "migrate remove-peer --region 1 --peer 301 --dry-run"),
-            command=("migrate",),
-            subcommands=("plan", "init", "status", "report", "expand", "transfer-leader", "remove-peer", "run"),
-        ),
-        Verb("help", "help [VERB]", "this list, or one verb with examples", ("help", "help scan"), (0, 1)),
-        Verb(
-            "\\writemode",
-            "\\writemode [on|off]",
-            "allow or refuse writes in this session (off at the start)",
-            ("\\writemode on", "\\writemode"),
-            (0, 1),
-        ),
-        Verb(
-            "\\set",
-            "\\set [output table|json]",
-            "session settings",
-            ("\\set output json", "\\set"),
-            (0, 2),
-        ),
-        Verb("\\quit", "\\quit", "leave (Ctrl-D does too)", ("\\quit", "\\q")),
-        Verb("\\q", "\\q", "leave", ("\\q", "\\quit")),
-    )
+QUICK = DATA | {
+    *("status", "stats", "regions", "stores", "lease", "execution", "explain get", "version", "cluster status"),
+    *("region list", "region show", "store list", "root log", "root status", "root snapshot", "root transitions"),
 }
+"""They run inside the shell's process, because they ask nothing and an interrupt leaves nothing to clean up."""
+
+_LOOKING = frozenset(
+    {
+        *("status", "list", "show", "dump", "check", "verify", "audit", "plan", "report", "digest", "export"),
+        *("check-history", "doctor", "top", "watch", "man", "completion", "collapse", "mark", "locks"),
+    }
+)
+
+ALIASES = {
+    **dict.fromkeys(("quit", "\\quit", "\\q"), "exit"),
+    **dict.fromkeys(("?", "\\?", "\\help"), "help"),
+    "\\top": "top",
+    "\\watch": "watch",
+    "\\c": "\\connect",
+}
+
+
+def only_looks(name: str) -> bool:
+    """Does this command leave its target as it is?"""
+    return name in QUICK - {"put", "del"} or name == "backup create" or name.rpartition(" ")[2] in _LOOKING
+
+
+def _own(example: str, text: str, *parameters: click.Parameter) -> tuple[str, click.Command]:
+    name = example.split()[0]
+    epilog = f"\b\nExample:\n  {example}"
+    return name, click.Command(name, params=list(parameters), help=text, epilog=epilog, options_metavar="")
+
+
+def _optional(name: str, *choices: str) -> click.Argument:
+    return click.Argument([name], type=click.Choice(choices) if choices else None, required=False)
+
+
+OWN = dict(
+    [
+        _own("begin", "Begin a transaction. Until commit, only this session sees what put and del write."),
+        _own("commit", "Write the transaction: all of it, or nothing."),
+        _own("rollback", "Forget the transaction."),
+        _own("help region split", "List the verbs, or explain one.", click.Argument(["verb"], nargs=-1)),
+        _own("\\why", "Explain the last error, and say what to do next."),
+        _own("\\writemode on", "Allow or refuse changes in this session.", _optional("switch", "on", "off")),
+        _own(
+            "\\set theme light",
+            "Show the settings, or change one. output: table, json, jsonl. theme: dark, light, mono. pager and timing:"
+            " on, off.",
+            _optional("setting", "output", "theme", "pager", "timing"),
+            _optional("choice"),
+        ),
+        _own("\\connect nokv://10.0.0.1:2379", "Go to another target.", click.Argument(["place"], type=click.Path())),
+        _own(
+            "root-log 127.0.0.1:2380 --limit 5",
+            "The same as `root log --addr ADDRESS`.",
+            click.Argument(["address"]),
+            click.Option(["--from", "first"], default="0", help="First revision."),
+            click.Option(["--limit"], default="20", help="At most so many events."),
+        ),
+        _own("exit", "Leave; quit and Ctrl-D do the same."),
+    ]
+)
+output_option(OWN["root-log"])
+
+
+def all_verbs() -> dict[str, str]:
+    """Name and one line of help."""
+    found = summaries(cli)
+    return {**found, "\\top": found["top"], **{name: verb.get_short_help_str(70) for name, verb in OWN.items()}}

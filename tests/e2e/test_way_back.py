@@ -132,15 +132,12 @@ def test_a_grown_cluster_becomes_a_directory_and_a_backup(tmp_path: Path) -> Non
     ok("backup", "restore", tmp_path / "place", "--workdir", restored)
     assert json.loads(ok("digest", "--workdir", restored, "--json"))["digest"] == saved["digest"]
 
-    init(str(restored), store_id=5, region_id=6, peer_id=7)  # a new cluster, of another size
-    smaller = LocalCluster.create(tmp_path / "smaller", meta_roots=1, coordinators=1, stores=0)
-    smaller.add_store(workdir=restored, store_id=5)
+    smaller = ["--dir", tmp_path / "smaller"]  # a new cluster, of another size
+    ok("backup", "restore", tmp_path / "place", *smaller, "--stores", 1, "--meta-roots", 1)
     try:
-        smaller.start_all()
-        at = ["--coordinator", smaller.coordinator_addresses[0]]
-        assert json.loads(ok("digest", *at, "--json"))["digest"] == saved["digest"]
+        assert json.loads(ok("digest", *smaller, "--json"))["digest"] == saved["digest"]
     finally:
-        smaller.stop_all()
+        ok("cluster", "down", *smaller)
 
 
 def _write_until(stop: threading.Event, client: nokv.ClusterClient) -> None:

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from typing import Any
 
 from nokv.rpc.http2.core import Core, Headers, encode_headers
+from nokv.rpc.http2.keepalive import watch
 from nokv.rpc.http2.metadata import Metadata, from_headers, opening, status_of, to_headers
-from nokv.rpc.http2.wire import watch
 
 __all__ = ["Line", "LineBroken"]
 
@@ -62,10 +62,10 @@ class Line:
             self._socket.close()
             raise
 
-    def send(self, message: bytes, deadline: float) -> None:
+    def send(self, message: bytes, deadline: float, *, last: bool = False) -> None:
         """`deadline` is one of `time.monotonic`."""
         self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
-        sent = self._core.send_message(self._stream, message)
+        sent = self._core.send_message(self._stream, message, last=last)
         self._flush()
         while not sent:
             self._read(deadline)

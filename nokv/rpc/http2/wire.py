@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Callable
 from typing import Any, cast
 
 from nokv.rpc.http2.core import PREFACE, Core
+from nokv.rpc.http2.keepalive import watch
 
-__all__ = ["GOODBYE_S", "Wire", "watch"]
+__all__ = ["GOODBYE_S", "Wire"]
 
-UNACKNOWLEDGED_MS_MAX = 5_000
-"""What was sent and is not acknowledged by the other machine for so long: the connection is gone."""
-SILENT_S_MAX = 60
 GOODBYE_S = 1.0
 WRITE_BUFFER_BYTES = 256 << 10
 FORGIVE_S = 1.0
@@ -165,20 +162,6 @@ class Wire(asyncio.Protocol):
     def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
-
-
-def watch(connection: Any) -> None:
-    """Have the kernel notice a machine that is gone."""
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (
-        ("TCP_USER_TIMEOUT", UNACKNOWLEDGED_MS_MAX),
-        ("TCP_KEEPIDLE", SILENT_S_MAX),
-        ("TCP_KEEPALIVE", SILENT_S_MAX),  # macOS's name for it
-        ("TCP_KEEPINTVL", 5),
-        ("TCP_KEEPCNT", 3),
-    ):
-        if hasattr(socket, option):
-            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
 
 def _name(address: Any) -> str:

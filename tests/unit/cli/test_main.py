@@ -48,6 +48,7 @@ def test_every_command_has_help(
     shown = capsys.readouterr().out
     assert shown.startswith("Usage:")
     assert command.help, path
+    assert re.search(r"Examples?:\s+.*nokv ", shown), path
     for parameter in command.params:
         if isinstance(parameter, click.Option) and not parameter.hidden and parameter.opts[0] != "--help":
             assert parameter.help or parameter.name in ("coordinators", "stores", "region_id", "replicas"), (
@@ -128,8 +129,8 @@ def test_missing_extra_prints_the_pip_line(monkeypatch: pytest.MonkeyPatch, caps
 
 @pytest.mark.parametrize("arguments", [[], ["migrate"], ["config"]])
 def test_a_group_without_a_command_shows_its_help(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(arguments) == 2
-    found = capsys.readouterr().err
+    assert run(arguments) == 0
+    found = capsys.readouterr().out
     assert found.startswith("Usage: ") and "\nCommands:\n" in found
 
 

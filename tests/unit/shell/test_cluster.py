@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-import pexpect
 import pytest
 from prompt_toolkit.history import InMemoryHistory
 from prompt_toolkit.input import create_pipe_input
@@ -32,9 +31,11 @@ from nokv.pb import (
     root_pb2,
     root_pb2_grpc,
 )
-from nokv_shell.main import open_target, run_lines
+from nokv_shell.main import run_lines
 from nokv_shell.session import Session
+from nokv_shell.target import open_target
 from nokv_shell.terminal import history_path, make_prompt
+from tests.terminal import Terminal
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -151,11 +152,13 @@ def test_data_verbs(planes: FakePlanes) -> None:
 
 def test_plane_verbs_answer_as_nokv_does(planes: FakePlanes, capsys: pytest.CaptureFixture[str]) -> None:
     verbs = {
-        "status": ["cluster", "status", "--coordinator", planes.address],
+        "status": ["status", "--coordinator", planes.address],
+        "cluster status": ["cluster", "status", "--coordinator", planes.address],
         "regions": ["regions", "--coordinator", planes.address],
         "stores": ["stores", "--coordinator", planes.address],
         "lease": ["coordinator", "status", "--addr", planes.address],
-        "execution": ["execution", "--addr", planes.address],
+        "execution": ["execution", "--coordinator", planes.address],
+        f"execution {planes.address}": ["execution", "--addr", planes.address],
         f"root-log {planes.address} --from 3 --limit 1": [
             "root",
             "log",
@@ -167,15 +170,30 @@ def test_plane_verbs_answer_as_nokv_does(planes: FakePlanes, capsys: pytest.Capt
             "1",
         ],
     }
-    for output, option in (("table", "table"), ("json", "jsonl")):
+    for output in ("table", "jsonl"):
         for line, command in verbs.items():
-            assert nokv_run([*command, "--output", option]) == 0
+            assert nokv_run([*command, "--output", output]) == 0
             assert run(planes, line, output=output) == (0, capsys.readouterr().out), line
     code, shown = run(planes, "stats", "regions", output="json")
     assert code == 0
     stats, regions = map(json.loads, shown.splitlines())
     assert stats["client"]["attempts"] == 0
     assert regions["regions"][0]["peers"][0]["peer_id"] == 11
+
+
+def test_the_json_of_the_first_release_is_still_there(planes: FakePlanes) -> None:
+    planes.data.update({b"a": b"1", b"b": b"2"})
+    lines = ["get a", "scan --limit 1", "status", "stats", "regions", "stores", "execution"]
+    code, shown = run(planes, *lines, f"root-log {planes.address} --limit 1", output="json")
+    get, scan, status, stats, regions, stores, execution, log = documents = list(map(json.loads, shown.splitlines()))
+    assert code == 0 and [one["kind"] for one in documents] == [*(line.split()[0] for line in lines), "root-log"]
+    assert scan["rows"] == [{"key": get["key"], "value": get["value"]}] and scan["more"]
+    assert (status["coordinator_id"], status["lease_holder"], status["regions"]) == ("c1", True, 1)
+    assert stats["coordinator"].keys() == {"id_next", "tso_last", "reads_served"}
+    assert regions["rows"][0].items() >= {"id": 1, "epoch": "1/1", "leader": 1}.items()
+    assert regions["rows"][0]["peers"] == ["11@1"] and stores["rows"][0]["liveness"] == "up"
+    assert execution["rows"][0]["leads"] == [1] and execution["rows"][0]["restart"]["raft_groups"] == 1
+    assert log["rows"][0].items() >= {"revision": 1, "term": 1, "kind": "store-joined"}.items()
 
 
 def test_a_region_has_one_form(planes: FakePlanes, capsys: pytest.CaptureFixture[str]) -> None:
@@ -247,35 +265,24 @@ def environment(tmp_path: Path) -> dict[str, str]:
 
 def test_on_a_terminal(planes: FakePlanes, tmp_path: Path) -> None:
     planes.data[b"user:1"] = b"\x1b]0;pwned\x07"
-    child = pexpect.spawn(
-        sys.executable,
-        ["-m", "nokv_shell.main", f"nokv://{planes.address}"],
-        env=environment(tmp_path),  # type: ignore[arg-type]
-        encoding="utf-8",
-        timeout=30,
-        dimensions=(24, 100),
-    )
-    try:
-        child.expect("writes need")
-        child.expect("nokv>")
-        child.send("get user:1\r")
-        child.expect(r"\\x1b\]0;pwned\\x07")
-        child.send("put k v\r")
-        child.expect("error: this session does not write")
-        child.send("\\writemode on\r")
-        child.expect("nokv#")
-        child.send("put k v\r")
-        child.expect("ok")
-        child.send("nonsense\x03")  # Ctrl-C drops the line
-        child.send("get k\r")
-        child.expect(r"\bv\b")
-        child.send("\x04")
-        child.expect(pexpect.EOF)
-        child.close()
-        assert child.exitstatus == 0
-        assert planes.data[b"k"] == b"v"
-    finally:
-        child.close(force=True)
+    planes.data.update({b"row:%03d" % n: b"v" * 100 for n in range(100)})
+    with Terminal(tmp_path, "nokv_shell.main", f"nokv://{planes.address}", columns=60, PAGER="sed -n '$='") as terminal:
+        assert "\\x1b]0;pwned\\x07" in terminal.run("get user:1")
+        assert terminal.run("scan row:").endswith("\n101"), "the pager got every row, and the line below them"
+        assert terminal.run("scan row: --limit 1").split("\n")[1] == f"row:000  {'v' * 50}…"
+        colours = set()
+        for theme in ("dark", "light", "mono"):
+            terminal.run(f"\\set theme {theme}")
+            assert "error: this session does not write" in terminal.run("put k v")
+            colours.add(terminal.screen.buffer[1][0].fg)
+        assert len(colours) == 3 and "default" in colours
+        for line in ("\\writemode on", "put k v", " put secret 1"):
+            terminal.run(line)
+        assert "error" not in terminal.run("nonsense\x03")  # Ctrl-C drops the line
+        terminal.press("quit\r")
+        assert terminal.exit_code() == 0 and planes.data[b"k"] == b"v"
+    history = next(tmp_path.rglob("*.history")).read_text()
+    assert "put k v" in history and "secret" not in history
 
 
 def test_off_a_terminal_there_is_no_prompt_and_no_colour(planes: FakePlanes, tmp_path: Path) -> None:

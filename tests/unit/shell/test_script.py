@@ -13,8 +13,9 @@ from prompt_toolkit.history import InMemoryHistory
 import nokv
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
-from nokv_shell.main import open_target, run_lines
+from nokv_shell.main import run_lines
 from nokv_shell.session import Session
+from nokv_shell.target import open_target
 from nokv_shell.terminal import open_history
 
 ROOT = Path(__file__).parents[3]
@@ -101,7 +102,6 @@ def test_a_target_answers_as_nokv_does_on_the_same_directory(
     nokv.open(tmp_path / "db").close()
     LocalCluster.create(tmp_path / "c", meta_roots=1, stores=1)
     commands = {
-        "status": ["cluster", "status", "--dir", str(tmp_path / "c")],
         "lease": ["coordinator", "status", "--dir", str(tmp_path / "c")],
     }
     cases = [(tmp_path / "c", commands.get(line, [line, "--dir", str(tmp_path / "c")]))]
@@ -111,7 +111,7 @@ def test_a_target_answers_as_nokv_does_on_the_same_directory(
         target = open_target(str(place))
         try:
             said: list[str] = []
-            code = run_lines(Session(target, said.append, output="json"), [line])
+            code = run_lines(Session(target, said.append, output="jsonl"), [line])
             assert run([*command, "--output", "jsonl"]) == code
             assert "".join(said) == capsys.readouterr().out
         finally:

@@ -6,6 +6,8 @@ import json
 import signal
 import sys
 import threading
+from collections.abc import Iterator
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -15,58 +17,30 @@ from hypothesis import strategies as st
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
 
-from nokv.cli.main import run
-from nokv.errors import Busy, NotFound, ReadOnly, UsageError
-from nokv.gateway.blocking import BlockingStore, run_at_once
+import nokv
+from nokv.cli.main import COMMANDS, run
+from nokv.cli.target import parse_bytes
+from nokv.cli.tree import every_command
+from nokv.cli.words import commands_of, is_complete
+from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv.literal import format_literal
 from nokv_shell.completer import ShellCompleter
-from nokv_shell.grammar import is_complete, parse, tokenize
-from nokv_shell.lookup import KeyLookup
-from nokv_shell.runner import Runner
+from nokv_shell.grammar import parse
+from nokv_shell.lexer import NoKVLexer
+from nokv_shell.lookup import Lookup
+from nokv_shell.main import run_lines
+from nokv_shell.results import readable
+from nokv_shell.runner import run_interruptibly
 from nokv_shell.session import Session
-from nokv_shell.terminal import commands_of
-from nokv_shell.verbs import VERBS, Verb
-from tests.unit.gateway.dict_store import DictStore
-
-
-class DictTarget:
-    """The slow, obvious target."""
-
-    name = "dict"
-    mode = "standalone"
-
-    def __init__(self) -> None:
-        stored = DictStore()
-        self.data = stored.data
-        self.store = BlockingStore(stored, run_at_once)
-
-    def set_writable(self, writable: bool) -> None:
-        pass
-
-    def status(self) -> dict[str, Any]:
-        return {"target": self.name, "nested": {"a": 1}}
-
-    def stats(self) -> dict[str, Any]:
-        return {"entries": len(self.data)}
-
-    def refresh(self) -> None:
-        pass
-
-    def words(self, verb: Verb, words: list[str]) -> list[str]:
-        return ["version", *words]
-
-    def store_addresses(self) -> list[str]:
-        return []
-
-    def close(self) -> None:
-        pass
+from nokv_shell.sinks import Sink
+from nokv_shell.target import open_target
+from nokv_shell.verbs import OWN, all_verbs
 
 
 class Shell:
     def __init__(self) -> None:
         self.printed: list[str] = []
-        self.target = DictTarget()
-        self.session = Session(self.target, self.printed.append)
+        self.session = Session(open_target("data"), self.printed.append)
 
     def __call__(self, line: str) -> str:
         self.printed.clear()
@@ -75,22 +49,58 @@ class Shell:
 
 
 @pytest.fixture
-def shell() -> Shell:
+def shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shell]:
+    root = Path(__file__).parents[3]
+    monkeypatch.setenv("PYTHONPATH", f"{root}:{root / 'shell'}")
+    monkeypatch.chdir(tmp_path)
+    nokv.open("data").close()
     made = Shell()
     made("\\writemode on")
-    return made
+    yield made
+    made.session.close()
 
 
-@given(key=st.binary(min_size=1, max_size=40), value=st.binary(max_size=40))
+def stored() -> dict[bytes, bytes]:
+    with nokv.open("data", read_only=True) as db:
+        return dict(db.scan())
+
+
+PIECES = [*"[]{}\"'|>@-, 1:#\\", "hex:", "b64:", "text:", "0x", "ab", "AP8=", '{"a": 1}']
+BYTES = st.binary(max_size=40) | st.lists(st.sampled_from(PIECES), max_size=4).map(
+    lambda parts: "".join(parts).encode()
+)
+
+
+@given(key=BYTES, value=BYTES)
 def test_what_is_printed_can_be_typed(key: bytes, value: bytes) -> None:
-    command = parse(f"put {format_literal(key)} {format_literal(value)}")
-    assert command is not None
-    assert command.arguments == [key, value]
+    for shown in (format_literal, readable):
+        command = parse(f"put {shown(key)} {shown(value)}")
+        assert command is not None
+        assert [parse_bytes(word, "word") for word in command.words()] == [key, value]
+
+
+@pytest.mark.parametrize(
+    "word", ["0x00ff", "hex:00ff", "b64:AP8=", 'b"\\x00"', "@file", "text:@file", '{"a": [1, "} | b"]}']
+)
+def test_both_programs_read_a_value_alike(shell: Shell, word: str) -> None:
+    Path("file").write_bytes(b"\xff\n")
+    shell(f"put k {word}")
+    assert stored() == {b"k": parse_bytes(word, "value")}
+
+
+def test_words_of_the_first_release_are_still_text(shell: Shell) -> None:
+    for word in ("@alice", "text:1", "hex:red", "a|b", "|", ">", "-5", "-", "-h", "{user}:1", "[1]x", "{", "it's", "~"):
+        shell(f"put {word} {word}")
+        assert stored()[word.encode()] == word.encode()
+    shell("put quoted 'hex:00'")
+    shell.session.forms = False
+    shell("put verbatim hex:00")
+    assert stored()[b"quoted"] == stored()[b"verbatim"] == b"hex:00"
 
 
 @given(st.text(max_size=60))
 def test_any_line_is_parsed_or_refused(line: str) -> None:
-    assert "".join(t.text for t in tokenize(line)).replace(" ", "") is not None
+    assert "".join(text for _, _, text in NoKVLexer().get_tokens_unprocessed(line)) == line
     try:
         parse(line)
     except UsageError:
@@ -110,12 +120,13 @@ def test_put_get_scan_count_delete(shell: Shell) -> None:
         shell("get user:03")
 
 
-def test_writes_are_refused_until_allowed() -> None:
-    shell = Shell()
+@pytest.mark.parametrize("line", ["put a b", "watch put a b", "txn 'put a b'", "migrate init", "repair", "begin"])
+def test_writes_are_refused_until_allowed(shell: Shell, line: str) -> None:
+    shell("\\writemode off")
     with pytest.raises(ReadOnly) as refused:
-        shell("put a b")
+        shell(line)
     assert "\\writemode on" in refused.value.hint
-    assert shell.target.data == {}
+    assert stored() == {}
 
 
 def test_json_output(shell: Shell) -> None:
@@ -128,7 +139,7 @@ def test_json_output(shell: Shell) -> None:
 
 
 def test_hostile_bytes_never_reach_the_terminal_raw(shell: Shell) -> None:
-    shell.target.data[b"\x1b]0;owned\x07"] = b"\x1b[2J\xff"
+    shell('put "\\x1b]0;owned\\x07" b"\\x1b[2J\\xff"')
     assert "\x1b" not in shell("scan") + shell('get b"\\x1b]0;owned\\x07"')
 
 
@@ -138,7 +149,9 @@ def test_hostile_bytes_never_reach_the_terminal_raw(shell: Shell) -> None:
         ("gett a", "did you mean get?"),
         ("scan --limti 3", "did you mean --limit?"),
         ("get", "get KEY"),
-        ("scan --limit", "usage"),
+        ("scan --limit", "help scan"),
+        ("put a {'b': 1}", "not valid JSON"),
+        ("region splt", "did you mean split?"),
         ('put a "open', ""),
         ("put a “two words”", "straight"),
         ("put a 'tis", '"..."'),
@@ -154,31 +167,75 @@ def test_mistakes_are_explained(shell: Shell, line: str, hint: str) -> None:
 
 
 def test_every_verb_has_help_whose_examples_parse(shell: Shell) -> None:
-    listing = shell("help")
-    for name, verb in VERBS.items():
-        assert verb.usage in listing
-        assert len(verb.examples) >= 2
-        assert verb.summary in shell(f"help {name}")
-        for example in verb.examples:
-            command = parse(example)
-            assert command is not None
+    assert set(all_verbs()) - {"top"} <= set(shell("help").split())
+    for name in [*OWN, *(" ".join(path) for path, _ in every_command())]:
+        examples = shell(f"help {name}").partition("Example")[2].splitlines()[1:]
+        assert examples and all(parse(line) for line in examples if line.strip().startswith(name)), name
 
 
-def test_trees_print_and_commands_answer_as_nokv_does(shell: Shell, capsys: pytest.CaptureFixture[str]) -> None:
-    assert "  a: 1" in shell("status")
-    assert run(["version"]) == 0
-    assert shell("regions") == capsys.readouterr().out
-    assert json.loads(shell("regions --json"))["kind"] == "version"
-    shell("\\set output json")
-    assert json.loads(shell("regions"))["kind"] == "version"
-    with pytest.raises(UsageError, match="--nonsense"):
-        shell("regions --nonsense")
+def test_a_new_command_is_a_verb(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(COMMANDS, "tally", ("nokv.cli.data:count", "A new one."))
+    assert "tally" in shell("help") and offered(shell, "tal") == ["tally"]
+    assert offered(shell, "tally --pre") == ["--prefix"]
+
+
+def test_commands_answer_as_nokv_does(shell: Shell, capsys: pytest.CaptureFixture[str]) -> None:
+    shell("put a 0xff")
+    for line in ("get a", "scan", "count", "status", "regions", "digest"):
+        assert run([*line.split(), "--workdir", "data", "--json"]) == 0
+        assert shell(f"{line} --json") == capsys.readouterr().out
+    with pytest.raises(NotSupported):
+        shell("stores")
+
+
+def test_a_command_of_its_own_gets_the_directory_and_gives_its_error_back(shell: Shell) -> None:
+    with pytest.raises(PreconditionFailed, match="nothing was written"):
+        shell("txn 'put b 1' 'expect a 1'")
+    shell("put a 1")
+    assert stored() == {b"a": b"1"}
+
+
+def test_a_transaction_is_seen_by_others_when_it_commits(shell: Shell) -> None:
+    for end, expected in (("rollback", {}), ("commit", {b"a": b"1"})):
+        for line in ("begin", "put a 1", "put b 2", "del b"):
+            shell(line)
+        assert (shell("get a"), shell("count"), stored()) == ("1\n", "1\n", {})
+        shell(end)
+        assert stored() == expected
+
+
+@pytest.mark.parametrize("rest", [[], ["put b", "commit"], ["put b 1 --workdir data", "commit"], ["repair", "commit"]])
+def test_a_script_never_commits_half_a_transaction(shell: Shell, rest: list[str]) -> None:
+    assert run_lines(shell.session, ["begin", "put a 1", *rest], stop_on_error=False) != 0
+    assert stored() == {}
+
+
+def test_scans_stream_into_programs_and_files(shell: Shell) -> None:
+    shell.session.target.data().put_many([(b"%05d" % n, b"v" * 200, None) for n in range(5000)])
+    shell("scan | head -1 > first")
+    shell("scan --keys > 'all keys'")
+    shell("put raw 0xff00")
+    shell("get raw --raw > raw")
+    with pytest.raises(NotFound):
+        shell("get missing > raw")
+    assert Path("first").read_text() == f"00000  {'v' * 200}\n"
+    assert len(Path("all keys").read_text().split()) == 5000 and Path("raw").read_bytes() == b"\xff\0"
+    with pytest.raises(NoKVError, match="exit code 9"):
+        shell("count | exit 9")
+
+
+def test_why_looks_at_the_target(shell: Shell) -> None:
+    assert "nothing has failed" in shell("\\why")
+    shell("put user:01 Ada")
+    with pytest.raises(NotFound):
+        shell("get user:1")
+    assert "the nearest keys are user:01" in shell("\\why")
 
 
 def test_words_of_a_command_are_those_of_a_shell() -> None:
-    command = parse("migrate expand --target=2:201@h:1 --workdir 'a b' \"c\"")
+    command = parse("nokv migrate expand --target=2:201@h:1 --workdir 'a b' --addr 0xford:1")
     assert command is not None
-    assert command.words == ["expand", "--target=2:201@h:1", "--workdir", "a b", "c"]
+    assert command.words() == ["--target", "2:201@h:1", "--workdir", "a b", "--addr", "0xford:1"]
 
 
 def test_pasted_lines_are_commands_of_their_own() -> None:
@@ -188,34 +245,34 @@ def test_pasted_lines_are_commands_of_their_own() -> None:
 def test_a_command_is_left_alone_at_once() -> None:
     """It waits for something that does not listen; nothing that it says later is shown."""
     said: list[str] = []
-    runner, silenced = Runner(said.append), threading.Event()
+    sink, silenced = Sink(said.append), threading.Event()
     gate = threading.Lock()  # not an Event: an exception from another thread may leave its inner lock taken
     gate.acquire()
 
     def command() -> None:
-        runner.write("begun")
+        sink.write("begun")
         try:
             signal.raise_signal(signal.SIGINT)
             gate.acquire()
-            runner.write("too late")
+            sink.write("too late")
         finally:
             silenced.set()
 
     with pytest.raises(KeyboardInterrupt):
-        runner.run(command)
+        run_interruptibly(command)
+    sink.close(succeeded=False)
     gate.release()
     assert silenced.wait(10) and said == ["begun"]
-    assert runner.run(lambda: 7) == 7
+    assert run_interruptibly(lambda: 7) == 7
 
 
 def test_an_interrupt_at_any_line_leaves_the_shell_usable() -> None:
     said: list[str] = []
-    runner = Runner(said.append)
     left = 0
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
         nonlocal left
-        if frame.f_code is not Runner.run.__code__:
+        if frame.f_code is not run_interruptibly.__code__:
             return None
         left -= event == "line"
         if left == 0:
@@ -227,53 +284,56 @@ def test_an_interrupt_at_any_line_leaves_the_shell_usable() -> None:
         left = len(said) + 1
         sys.settrace(trace)
         try:
-            runner.run(lambda: None)
+            run_interruptibly(lambda: None)
             interrupted = False
         except KeyboardInterrupt:
             pass
         finally:
             sys.settrace(before)
-        runner.write("ready")
-        assert runner.run(lambda: 7) == 7
-    assert len(said) > 8
+        said.append("ready")
+        assert run_interruptibly(lambda: 7) == 7
+    assert len(said) > 6
 
 
 def test_a_slow_target_holds_no_key() -> None:
     came, goes = threading.Event(), threading.Event()
 
-    def keys(prefix: bytes, limit: int) -> list[bytes]:
+    def ask() -> dict[str, str]:
         goes.wait()
-        return [prefix + b"1"]
+        return {"user:1": ""}
 
-    lookup = KeyLookup(keys, lambda: came.set)
+    lookup = Lookup(came.set, lambda: 0.0)
     for _ in range(3):  # asked again while the first answer is under way
-        with pytest.raises(Busy):
-            lookup(b"user:", 5)
+        assert lookup("user:", ask) == {}
     goes.set()
     assert came.wait(10)
-    assert lookup(b"user:", 5) == [b"user:1"]
+    assert lookup("user:", dict) == {"user:1": ""}
 
 
-def test_completion_offers_verbs_options_and_keys() -> None:
-    asked = []
+def offered(shell: Shell, text: str) -> list[str]:
+    completer = ShellCompleter(shell.session, lambda _question, ask: ask())
+    return [c.text for c in completer.get_completions(Document(text), CompleteEvent())]
 
-    def keys(prefix: bytes, limit: int) -> list[bytes]:
-        asked.append(prefix)
-        return [b"user:1", b"user 2"]
 
-    completer = ShellCompleter(keys, lambda: 0)
-
-    def offered(text: str) -> list[str]:
-        return [c.text for c in completer.get_completions(Document(text), CompleteEvent())]
-
-    assert "get" in offered("ge")
-    assert "--limit" in offered("scan --l")
-    assert offered("get us") == ["user:1", '"user 2"']
-    assert offered("get us") and asked == [b"us"]  # kept for two seconds of the clock
-    assert "scan" in offered("help sc")
-    assert offered("put key val") == []
+def test_completion_offers_verbs_options_and_keys(shell: Shell) -> None:
+    shell("put user:1 a")
+    shell("put 'user 2' b")
+    for text, words in {
+        "ge": ["get"],
+        "scan --l": ["--limit"],
+        "get us": ['"user 2"', "user:1"],
+        "watch explain get 'user ": ['"user 2"'],
+        "help region sp": ["split"],
+        "scan --output j": ["json", "jsonl"],
+        "\\set theme l": ["light"],
+        "backup create da": ["ta"],
+        "put key us": [],
+        "nonsense ": [],
+    }.items():
+        assert offered(shell, text) == words, text
 
 
 def test_an_open_quote_is_incomplete() -> None:
     assert not is_complete('put a "b')
     assert is_complete('put a "b c"')
+    assert not is_complete('put a {"b": [1,\n2]') and is_complete('put a {"b": [1,\n2]}')

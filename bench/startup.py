@@ -1,0 +1,88 @@
+"""How long commands take from their start to their end, and the shell to its prompt: python -m bench.startup
+
+Each run is a new process. The commands take turns, so that a busy moment of the machine hits all of them alike.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import nokv
+from nokv.local.cluster import LocalCluster
+from nokv.local.first_start import first_start
+
+PROGRAMS = Path(sys.executable).parent
+COMPLETING = {"_NOKV_COMPLETE": "bash_complete", "COMP_WORDS": "nokv clu", "COMP_CWORD": "1"}
+GOALS_MS = {
+    "python -c pass": None,
+    "nokv --version": 60,
+    "nokv clu<Tab>": 60,
+    "nokv get k --workdir data": 120,
+    "nokv get k --coordinator ADDRESS": 150,
+    "nokv-shell data -c 'get k'": 300,
+    "nokv-shell nokv://ADDRESS -c 'get k'": 300,
+    "nokv-shell data": 400,
+    "nokv-shell nokv://ADDRESS": 400,
+}
+
+
+def milliseconds(line: str, folder: str) -> float:
+    program, *words = shlex.split(line)
+    # Compiled modules are kept, as they are after an installation.
+    environment = {**os.environ, "XDG_STATE_HOME": folder, "TERM": "xterm", "PYTHONDONTWRITEBYTECODE": ""}
+    environment |= COMPLETING if "<Tab>" in line else {}
+    start = partial(subprocess.Popen, [PROGRAMS / program, *words], cwd=folder, env=environment)
+    began = time.perf_counter()
+    if program == "nokv-shell" and "-c" not in words:
+        return (_prompt_at(start) - began) * 1000
+    if start(stdout=subprocess.DEVNULL).wait():
+        raise SystemExit(f"{line} failed")
+    return (time.perf_counter() - began) * 1000
+
+
+def _prompt_at(start: Callable[..., subprocess.Popen[bytes]]) -> float:
+    ours, theirs = os.openpty()
+    with start(stdin=theirs, stdout=theirs, stderr=theirs) as shell:
+        os.close(theirs)
+        try:
+            shown = b""
+            while b"nokv>" not in shown:
+                shown += os.read(ours, 4096) or sys.exit(f"the shell ended: {shown!r}")
+            return time.perf_counter()
+        finally:
+            shell.kill()
+            os.close(ours)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--runs", type=int, default=15)
+    runs = parser.parse_args().runs
+    with tempfile.TemporaryDirectory() as folder:
+        cluster = LocalCluster.create(f"{folder}/c", meta_roots=1)
+        try:
+            first_start(cluster, [(1, 101), (2, 201), (3, 301)])
+            address = cluster.coordinator_addresses[0]
+            with nokv.open(f"{folder}/data") as db, nokv.connect(address) as client:
+                db[b"k"] = client[b"k"] = b"v"
+            lines = [line.replace("ADDRESS", address) for line in GOALS_MS]
+            rounds = [[milliseconds(line, folder) for line in lines] for _ in range(runs + 1)][1:]
+        finally:
+            cluster.stop_all()
+    print("| command | median, ms | best, ms | goal, ms |\n|---|---|---|---|")
+    for (line, goal), times in zip(GOALS_MS.items(), zip(*rounds, strict=True), strict=True):
+        print(f"| `{line}` | {statistics.median(times):.0f} | {min(times):.0f} | {goal or ''} |")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,29 @@
+"""A moment of a running cluster that can still be copied later."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import nokv
+from nokv.operator import views
+from nokv.rpc.tls import load_tls
+
+__all__ = ["mark"]
+
+
+def mark(coordinators: Sequence[str], *, tls_dir: str | None = None) -> int:
+    """A timestamp that the safe point does not pass for ten minutes. It sees every write that returned before this
+    call, and none that begins after it."""
+    with nokv.connect(coordinators, timeout_s=30.0, tls_dir=tls_dir) as client:
+        timestamp = client.timestamp()
+        moment = client.at(timestamp)
+        # A leader dates plain writes by the last timestamp that it has heard, which may be older than this one. A read
+        # makes it date them later. A region that splits off before its parent is read is found by the next round.
+        read: set[bytes] = set()
+        while True:
+            regions = views.regions(list(coordinators), load_tls(tls_dir))["regions"]
+            starts = {key for region in regions for key in (region["start_key"], region["end_key"])} - read
+            if not starts:
+                return timestamp
+            moment.get_many(sorted(starts))
+            read |= starts

@@ -1,0 +1,91 @@
+"""`nokv doctor`: what would get in the way on this machine, and what to do about it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import click
+
+from nokv.cli.output import counted, emit, output_option, table
+from nokv.cli.status import cluster_view
+from nokv.cli.target import Target, coordinator_option, coordinators_of, current_tls_dir, load_cluster, tls_option
+from nokv.errors import NoKVError
+from nokv.local import checkup
+from nokv.local.checkup import OK, PROBLEM, Finding
+
+__all__ = ["doctor"]
+
+USUAL_ADDRESSES = ("127.0.0.1:2379", "127.0.0.1:2380", "127.0.0.1:20160")
+
+
+@click.command()
+@click.option("--workdir", type=click.Path(), help="Measure the disk of this directory  [default: the current one].")
+@coordinator_option
+@click.option("--dir", "directory", type=click.Path(), help="A local cluster.")
+@click.option("--addr", multiple=True, metavar="HOST:PORT", help="A server is to listen here (repeatable).")
+@tls_option
+@output_option
+def doctor(
+    workdir: str | None, coordinator: tuple[str, ...], directory: str | None, addr: tuple[str, ...], output: str
+) -> int:
+    """Check versions, limits, ports, the clock, the disk's room and sync speed, and certificates. Of a cluster also its
+    health and its clock. Exit code 1 if there is a problem; warnings do not count."""
+    target = Target(workdir, coordinators_of(coordinator, directory), directory=directory)
+    checks = [
+        {"check": subject, **finding._asdict()}
+        for subject, findings in _subjects(target, addr)
+        for finding in _to_the_end(findings)
+    ]
+    fit = all(check["state"] != PROBLEM for check in checks)
+    emit("doctor", {"ok": fit, "checks": checks}, output, _text)
+    return 0 if fit else 1
+
+
+def _subjects(target: Target, addresses: tuple[str, ...]) -> Iterator[tuple[str, Iterable[Finding]]]:
+    local = None if target.directory is None else load_cluster(target.directory)
+    identities = list(filter(None, [current_tls_dir()]))
+    yield "versions", checkup.versions()
+    yield "limits", checkup.limits()
+    if local is not None:
+        resting = [record for record in local.records if record.state != "running"]
+        addresses += tuple(address for record in resting for address in (record.address, record.metrics_address))
+        identities += [os.path.join(local.tls_dir, record.name) for record in local.records if local.tls_dir]
+    if addresses or not target.coordinators:
+        yield "ports", checkup.ports(addresses or USUAL_ADDRESSES, needed=bool(addresses))
+    else:
+        yield "ports", [Finding(OK, "no server is about to start; --addr checks one")]
+    yield "clock", checkup.clock()
+    if target.coordinators:
+        yield "cluster", _health(target)
+    yield "disk", checkup.disk(target.workdir or target.directory or ".")
+    for identity in identities:
+        yield "certificates", checkup.certificates(identity)
+    if not identities:
+        yield "certificates", [Finding(OK, "none in use; --tls-dir checks one")]
+
+
+def _health(target: Target) -> Iterator[Finding]:
+    view = cluster_view(target)
+    for number, problem in enumerate(view["problems"], 1):
+        yield Finding(PROBLEM, problem, "; ".join(view["next"]) if number == len(view["problems"]) else "")
+    if view["healthy"]:
+        yield Finding(OK, f"every process answers; {counted(len(view['regions']), 'region')}")
+    if view["lease_holder"]:
+        yield from checkup.cluster_clock(target.coordinators, current_tls_dir())
+
+
+def _to_the_end(findings: Iterable[Finding]) -> Iterator[Finding]:
+    """A check that fails has found a problem, and the others still run."""
+    try:
+        yield from findings
+    except (NoKVError, OSError, ImportError) as error:
+        yield Finding(PROBLEM, str(error), getattr(error, "hint", ""))
+
+
+def _text(payload: dict[str, Any]) -> str:
+    checks = payload["checks"]
+    rows = [(c["check"], "PROBLEM" if c["state"] == PROBLEM else c["state"], c["detail"]) for c in checks]
+    steps = dict.fromkeys(f"next  {check['next']}" for check in checks if check["next"])
+    return "\n".join([table(["check", "state", "found"], rows), *steps])

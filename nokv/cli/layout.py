@@ -1,0 +1,87 @@
+"""Text and tables that fit the width of a terminal, with nothing left out."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import textwrap
+import unicodedata
+from collections.abc import Sequence
+
+import click
+
+from nokv.cli.theme import paint, paint_states
+
+__all__ = ["columns", "cut", "fit_table", "fit_text", "padded", "width_of"]
+
+LAST_COLUMN_MIN = 18
+_LABEL = re.compile(r" *(?:\S.{0,14}?  +|[a-z]+: )?")
+
+
+def columns() -> int:
+    return max(shutil.get_terminal_size().columns, 20)
+
+
+def width_of(text: str) -> int:
+    """How many cells of a terminal the text takes."""
+    text = click.unstyle(text) if "\x1b" in text else text
+    if text.isascii():
+        return len(text)
+    return sum(0 if unicodedata.combining(c) else 1 + (unicodedata.east_asian_width(c) in "WF") for c in text)
+
+
+def padded(text: str, width: int) -> str:
+    return text + " " * (width - width_of(text))
+
+
+def cut(text: str, width: int) -> str:
+    """Plain text, with a mark at its end if it was too wide."""
+    if width_of(text) <= width:
+        return text
+    text = text[:width]
+    while text and width_of(text) >= width:
+        text = text[:-1]
+    return text + "…"
+
+
+def _wrapped(text: str, width: int, indent: int = 0) -> list[str]:
+    return textwrap.wrap(text, width, subsequent_indent=" " * indent, break_long_words=False, break_on_hyphens=False)
+
+
+def fit_text(text: str, width: int) -> str:
+    """Long lines go on below their label. A line with a command stays whole, so that it can be copied."""
+    lines = []
+    for line in text.split("\n"):
+        if width_of(line) <= width or "\x1b" in line or re.search(r"\bnokv [a-z].* --", line):
+            lines.append(line)
+        else:
+            label = _LABEL.match(line)
+            lines += _wrapped(line, width, label.end() if label else 0)
+    return paint_states("\n".join(lines))
+
+
+def fit_table(cells: Sequence[Sequence[str]], width: int) -> str:
+    """The first row has the names. The last column wraps; if that is not enough, each row becomes a record."""
+    widths = [max(map(width_of, column)) for column in zip(*cells, strict=True)]
+    before = sum(widths[:-1]) + 2 * len(widths[:-1])
+    if before + min(widths[-1], LAST_COLUMN_MIN) > width and len(cells) > 1:
+        return "\n".join(line for row in cells[1:] for line in _record(cells[0], row, width))
+    lines = []
+    for row in cells:
+        head = "".join(padded(cell, room + 2) for cell, room in zip(row[:-1], widths, strict=False))
+        lines.append((head + ("\n" + " " * before).join(_wrapped(row[-1], max(width - before, 1)))).rstrip())
+    return "\n".join([paint(lines[0], "faint"), *lines[1:]])
+
+
+def _record(names: Sequence[str], row: Sequence[str], width: int) -> list[str]:
+    lines = [paint(f"{names[0]} {row[0]}", "accent")]
+    for name, cell in zip(names[1:], row[1:], strict=True):
+        if not cell:
+            continue
+        first, *rest = _wrapped(f"{name} {cell}", width - 2, 2)
+        field = paint(name, "faint") + first[len(name) :]
+        if rest or width_of(lines[-1]) + 2 + width_of(field) > width:
+            lines += [f"  {line}" for line in (field, *rest)]
+        else:
+            lines[-1] += f"  {field}"
+    return lines

@@ -1,0 +1,135 @@
+"""`nokv completion` and `nokv man`. Both are made from the commands themselves, so they know every one of them."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import click
+from click.shell_completion import get_completion_class
+
+import nokv
+from nokv.cli.main import cli
+from nokv.cli.output import counted
+from nokv.cli.tree import context_of, every_command, summaries
+from nokv.errors import NotFound
+
+__all__ = ["completion", "man", "man_page"]
+
+EXIT_CODES = {
+    "0": "Done.",
+    "1": "Failed.",
+    "2": "Wrong use, or a package is missing.",
+    "3": "Not found.",
+    "4": "Refused because of a mode, a lock or a condition.",
+    "5": "Unavailable, or timed out.",
+    "6": "Damaged data.",
+    "7": "A certificate is missing or refused.",
+    "130": "Interrupted.",
+}
+
+
+@click.command()
+@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
+def completion(shell: str) -> None:
+    """Print the script that makes Tab complete commands, options and paths.
+
+    \b
+    In ~/.bashrc, or with zsh in ~/.zshrc after compinit:
+      eval "$(nokv completion bash)"
+    In ~/.config/fish/config.fish:
+      nokv completion fish | source
+    """
+    kind = get_completion_class(shell)
+    assert kind is not None
+    click.echo(kind(cli, {}, "nokv", "_NOKV_COMPLETE").source())
+
+
+@click.command()
+@click.argument("words", metavar="[COMMAND]...", nargs=-1)
+@click.option("--install", "folder", type=click.Path(file_okay=False), help="Write all pages into man1 in this folder.")
+def man(words: tuple[str, ...], folder: str | None) -> int:
+    """Show the man page of a command, or install all pages. Without a terminal it prints the page's source."""
+    pages = _pages()
+    if folder is not None:
+        section = Path(folder, "man1")
+        section.mkdir(parents=True, exist_ok=True)
+        for name, page in pages.items():
+            (section / f"{name}.1").write_text(man_page(*page), "ascii")
+        click.echo(f"wrote {counted(len(pages), 'page')} to {section}")
+        return 0
+    name = "-".join(("nokv", *words))
+    if name not in pages:
+        raise NotFound(f"no command `{' '.join(words)}`", hint="nokv --help")
+    if not sys.stdout.isatty():
+        click.echo(man_page(*pages[name]), nl=False)
+    elif shutil.which("man") is None:
+        click.echo(pages[name][0].get_help())
+    else:
+        with tempfile.TemporaryDirectory(prefix="nokv-man-") as scratch:
+            Path(scratch, f"{name}.1").write_text(man_page(*pages[name]), "ascii")
+            return subprocess.call(["man", f"{scratch}/{name}.1"])
+    return 0
+
+
+def _pages() -> dict[str, tuple[click.Context, str]]:
+    from nokv.cli.config_query import config_query
+    from nokv.cli.shell_options import shell_command
+
+    found = [(context_of(()), "A key-value store that grows from a library into a cluster.")]
+    found += [(context_of(path), summary) for path, summary in every_command()]
+    found.append((click.Context(shell_command(None), info_name="nokv-shell"), "The interactive shell."))
+    pages = {context.command_path.replace(" ", "-"): (context, summary) for context, summary in found}
+    # `nokv config` has the name of this program's page
+    return {
+        **pages,
+        "nokv-config-query": (click.Context(config_query, info_name="nokv-config"), "Parts of a topology file."),
+    }
+
+
+def man_page(context: click.Context, summary: str) -> str:
+    command, name = context.command, context.command_path.replace(" ", "-")
+    description, *examples = re.split(
+        r"\x08?\n*^Examples?:",
+        "\n\n".join(inspect.cleandoc(t or "") for t in (command.help, command.epilog)),
+        flags=re.M,
+    )
+    options = [p.get_help_record(context) for p in command.get_params(context) if isinstance(p, click.Option)]
+    sections = {
+        "NAME": [f"{_roff(name)} \\- {_roff(summary.rstrip('.'))}"],
+        "SYNOPSIS": [f".B {_roff(context.command_path)}", _roff(" ".join(command.collect_usage_pieces(context)))],
+        "DESCRIPTION": _paragraphs(description),
+        "OPTIONS": _terms(dict(filter(None, options))),
+        "COMMANDS": _terms(summaries(command)),
+        "EXAMPLES": _paragraphs("\n\n".join("\b" + inspect.cleandoc(text) for text in examples)),
+        "EXIT STATUS": _terms(EXIT_CODES) if context.parent is None else [],
+        "SEE ALSO": [".BR nokv\\-shell (1)" if name == "nokv" else ".BR nokv (1)"],
+    }
+    lines = [f'.TH "{_roff(name.upper())}" 1 "" "NoKV {nokv.__version__}" "NoKV"', ".nh", ".ad l"]
+    for title, body in sections.items():
+        lines += [f".SH {title}", *body] if body else []
+    return "\n".join(lines) + "\n"
+
+
+def _paragraphs(text: str) -> list[str]:
+    lines = []
+    for part in filter(str.strip, text.split("\n\n")):
+        body = _roff(part.strip("\b\n"))
+        lines += [".PP", ".nf", body, ".fi"] if "\b" in part else [".PP", body]
+    return lines[1:]
+
+
+def _terms(terms: dict[str, str]) -> list[str]:
+    return [line for term, text in terms.items() for line in (".TP", f"\\fB{_roff(term)}\\fR", _roff(text))]
+
+
+def _roff(text: str) -> str:
+    """Characters that a formatter would change or obey stay as they are, so that commands can be copied."""
+    special = {"\\": "\\e", "-": "\\-", "'": "\\(aq", "`": "\\(ga", "~": "\\(ti", "^": "\\(ha"}
+    escaped = "".join(special.get(c) or (c if c.isascii() else f"\\[u{ord(c):04X}]") for c in text)
+    return re.sub(r"(?m)^\.", r"\\&.", escaped)

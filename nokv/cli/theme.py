@@ -1,0 +1,41 @@
+"""Colours on a terminal. NOKV_THEME is dark, light or mono. NO_COLOR and TERM=dumb mean mono."""
+
+from __future__ import annotations
+
+import os
+import re
+
+__all__ = ["THEMES", "current_theme", "paint", "paint_states"]
+
+THEMES: dict[str, dict[str, int]] = {
+    "dark": {"good": 77, "warning": 214, "bad": 203, "accent": 75, "text": 179, "option": 176, "faint": 109},
+    "light": {"good": 22, "warning": 94, "bad": 124, "accent": 25, "text": 58, "option": 90, "faint": 59},
+    "mono": {},
+}
+"""Role -> one of the terminal's 256 colours, from the cube of 6 x 6 x 6."""
+
+_STATES = {
+    **dict.fromkeys(("healthy", "running", "up", "ok", "whole"), "good"),
+    **dict.fromkeys(("warning", "drains", "stopped"), "warning"),
+    **dict.fromkeys(("PROBLEM", "dead", "silent", "damaged", "blocker", "FAILED"), "bad"),
+}
+
+
+def current_theme() -> str:
+    chosen = os.environ.get("NOKV_THEME", "")
+    if chosen in THEMES:
+        return chosen
+    if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
+        return "mono"
+    return "light" if os.environ.get("COLORFGBG", "").rpartition(";")[2] in ("7", "15") else "dark"
+
+
+def paint(text: str, role: str) -> str:
+    colour = THEMES[current_theme()].get(role)
+    return text if colour is None or not text else f"\x1b[38;5;{colour}m{text}\x1b[0m"
+
+
+def paint_states(text: str) -> str:
+    """Colour the words that name a state, where they fill a cell."""
+    cell = rf"(?m)(?:^|(?<=  )|(?<=\[0m ))({'|'.join(_STATES)})(?=  |$)"
+    return re.sub(cell, lambda found: paint(found[0], _STATES[found[0]]), text)

@@ -1,0 +1,47 @@
+"""The tree of commands, for whoever offers all of them: the shell and the man pages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import click
+
+from nokv.cli.main import LazyGroup, cli
+
+__all__ = ["context_of", "every_command", "subcommand", "summaries"]
+
+
+def subcommand(command: click.Command, name: str) -> click.Command | None:
+    return command.get_command(click.Context(command), name) if isinstance(command, click.Group) else None
+
+
+def summaries(command: click.Command) -> dict[str, str]:
+    """Name and one line of help of each command below this one. A lazy group imports nothing for it."""
+    if not isinstance(command, click.Group):
+        return {}
+    names = command.list_commands(click.Context(command))
+    if isinstance(command, LazyGroup):
+        return {name: command.lazy[name][1] for name in names}
+    return {name: command.commands[name].get_short_help_str(80) for name in names if not command.commands[name].hidden}
+
+
+def context_of(path: tuple[str, ...]) -> click.Context:
+    """What the command at `path` needs to print its help."""
+    context = click.Context(cli, info_name="nokv", **cli.context_settings)
+    for name in path:
+        assert isinstance(context.command, click.Group)
+        command = context.command.get_command(context, name)
+        assert command is not None, path
+        context = click.Context(command, context, name)
+    return context
+
+
+def every_command(path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Path and one line of help of everything below `path`. Commands whose extra is not installed are left out."""
+    for name, summary in summaries(context_of(path).command).items():
+        try:
+            context_of((*path, name))
+        except ModuleNotFoundError:
+            continue
+        yield (*path, name), summary
+        yield from every_command((*path, name))

@@ -1,0 +1,71 @@
+"""`nokv watch COMMAND`: the answer of any command, again and again."""
+
+from __future__ import annotations
+
+import io
+import re
+import shlex
+import sys
+from contextlib import redirect_stderr, redirect_stdout
+
+import click
+
+from nokv.cli.live import interval_option, show_live, times_option
+from nokv.cli.main import cli, report_error, run_command
+from nokv.errors import DeadlineExceeded, NoKVError, UsageError
+
+__all__ = ["watch"]
+
+INTERRUPTED = 130
+
+
+class _Frame(io.TextIOWrapper):
+    """Collects what a command prints, in the layout that it would have on standard output."""
+
+    def __init__(self) -> None:
+        self._bytes = io.BytesIO()
+        self._terminal = sys.stdout.isatty()
+        super().__init__(self._bytes, encoding="utf-8", write_through=True)
+
+    def isatty(self) -> bool:
+        return self._terminal
+
+    def text(self) -> str:
+        return self._bytes.getvalue().decode("utf-8", "backslashreplace").rstrip("\n")
+
+
+@click.command(context_settings={"allow_interspersed_args": False})
+@interval_option
+@times_option
+@click.option(
+    "--until", metavar="TEXT", help="End when the command succeeds and prints this. Exit code 5 if it never did."
+)
+@click.argument("words", metavar="COMMAND...", nargs=-1, required=True)
+def watch(interval_s: float, times: int | None, until: str | None, words: tuple[str, ...]) -> int:
+    """Run a command again and again, and show its newest answer. q or Ctrl-C ends it.
+
+    Its errors are shown like answers, so that you can watch a failure pass. Options of watch come before COMMAND.
+    """
+    if words[0] in ("watch", "top"):
+        raise UsageError(f"{words[0]} repeats by itself")
+    code = 0
+
+    def report(error: NoKVError, why: str) -> None:
+        if isinstance(error, UsageError):  # no repetition mends it
+            raise error
+        report_error(error, why)
+
+    def look() -> tuple[str, bool]:
+        nonlocal code
+        with _Frame() as frame, redirect_stdout(frame), redirect_stderr(frame):
+            code = run_command(cli, list(words), "nokv", report=report)
+            text = frame.text()
+        if code == INTERRUPTED:
+            code = 0
+            raise KeyboardInterrupt
+        return text, until is not None and code == 0 and until in click.unstyle(text)
+
+    title = re.sub(r"://\S*@", "://", shlex.join(words))  # without a password
+    if not show_live(f"every {interval_s:g} s: {title}", look, interval_s, times) and until is not None:
+        raise DeadlineExceeded(f"{words[0]} did not print {until!r}")
+    return code if times else 0

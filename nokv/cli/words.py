@@ -1,0 +1,124 @@
+"""A line of text as words: for the shell, and for the steps of `nokv txn`.
+
+    word := --option | 'any text' | {JSON} | [JSON] | a literal of `nokv.literal`
+
+JSON is one word with its blanks and quotes, exactly as it was typed. A `|`, `>` or `>>` between blanks takes the rest
+of the line.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from typing import NamedTuple
+
+from nokv.cli.target import parse_bytes
+from nokv.errors import UsageError
+from nokv.literal import has_form, parse_literal
+
+__all__ = ["Token", "commands_of", "is_complete", "require_closed", "tokenize"]
+
+_TOKEN = re.compile(
+    r"""(?P<blank>\s+)|(?P<option>--[a-z][a-z0-9-]*=?)|(?P<single>'[^']*'(?=\s|\Z))
+    |(?P<quoted>[b@]?"(?:[^"\\]|\\.)*+")|(?P<open>'.*|b?".*)|(?P<bare>[^\s"]+)""",
+    re.DOTALL | re.VERBOSE,
+)
+_ONWARD = re.compile(r"(?:\||>>?)\s+[^\s-].*", re.DOTALL)
+_JSON_BEGINS = re.compile(r"""\{\s*(?:["}]|\Z)|\[\s*(?:[-"\[\]{\dtfn]|\Z)""")
+_JSON_PART = re.compile(r""""(?:[^"\\]|\\.)*+"?|[][{}]""", re.DOTALL)
+JSON_TRIES_MAX = 16
+"""In one line. Each try may read to its end."""
+
+
+class Token(NamedTuple):
+    kind: str  # option, bare, quoted, single, json, onward (| or >), open (a quote), unfinished (JSON)
+    text: str
+    start: int
+
+    def value(self, *, forms: bool = True) -> bytes:
+        """The word as a key or value. With `forms`, a bare word may be hex:, b64:, text: or @file."""
+        text = self.text
+        if self.kind == "single":
+            return text[1:-1].encode("utf-8", "surrogateescape")
+        if text.startswith('@"'):
+            return parse_bytes("@" + os.path.expanduser(os.fsdecode(parse_literal(text[1:]))), "value")
+        if self.kind == "bare" and forms:
+            if has_form(text):
+                return parse_bytes(text, "value")
+            if text.startswith("@") and "\0" not in text and os.path.isfile(path := os.path.expanduser(text[1:])):
+                return parse_bytes("@" + path, "value")
+        return parse_literal(text)
+
+    def word(self) -> str:
+        """The word as a path, an address or a number."""
+        text = self.value().decode("utf-8", "surrogateescape") if self.kind in ("single", "quoted") else self.text
+        if "\0" in text:
+            raise UsageError("only keys and values may hold a zero byte")
+        return os.path.expanduser(text) if self.kind == "bare" else text
+
+
+def tokenize(line: str) -> list[Token]:
+    """The words of any text. A quote that is not closed takes the rest of it."""
+    tokens: list[Token] = []
+    position, tries = 0, 0
+    while position < len(line):
+        match = _TOKEN.match(line, position)
+        assert match is not None, "the pattern covers every character"
+        kind, end = match.lastgroup or "", match.end()
+        if kind == "bare" and tokens:
+            if _ONWARD.match(line, position) and (tokens[0].text != "put" or len(tokens) > 2):
+                kind, end = "onward", len(line)
+            elif tries < JSON_TRIES_MAX and _JSON_BEGINS.match(line, position):
+                tries += 1
+                kind, end = _json_word(line, position) or (kind, end)
+        if kind != "blank":
+            tokens.append(Token(kind, line[position:end], position))
+        position = end
+    return tokens
+
+
+def _json_word(line: str, start: int) -> tuple[str, int] | None:
+    """Kind and end. None if no JSON begins here: `[1]:name` is a bare word."""
+    depth = 0
+    for part in _JSON_PART.finditer(line, start):
+        depth += {"{": 1, "[": 1, "}": -1, "]": -1}.get(part[0], 0)
+        if depth == 0:
+            try:
+                json.loads(line[start : part.end()], parse_int=str)
+            except (ValueError, RecursionError):
+                return None
+            return None if line[part.end() : part.end() + 1].strip() else ("json", part.end())
+    rest = line[start:]
+    return ("unfinished", len(line)) if re.match(r'\{\s*"|\[\s*[{"]|.\s*\n', rest) else None
+
+
+def is_complete(line: str) -> bool:
+    """False while a prompt should ask for another line."""
+    tokens = tokenize(line)
+    if not tokens or tokens[0].text.startswith("#"):
+        return True
+    begins_json = tokens[0].text == "put" and tokens[-1].text in ("{", "[")
+    return not begins_json and tokens[-1].kind not in ("open", "unfinished")
+
+
+def commands_of(text: str) -> list[str]:
+    """The commands of a text with several lines. A line whose quote or JSON is open goes on in the next one."""
+    found: list[str] = []
+    for line in text.split("\n"):
+        if found and not is_complete(found[-1]):
+            found[-1] += f"\n{line}"
+        else:
+            found.append(line)
+    return found
+
+
+def require_closed(tokens: list[Token]) -> None:
+    if not tokens:
+        return
+    last = tokens[-1]
+    if last.kind == "unfinished":
+        raise UsageError(f"the JSON that begins at column {last.start + 1} is not closed")
+    if last.kind == "open":
+        hint = 'text with a \' in it goes into "..."' if last.text[0] == "'" else ""
+        raise UsageError(f"a quote opened at column {last.start + 1} is not closed", hint=hint)

@@ -1,0 +1,193 @@
+"""Is this machine fit to run NoKV? Each function looks at one subject, and changes nothing that stays."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import os
+import platform
+import re
+import resource
+import shutil
+import socket
+import ssl
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import nokv
+from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE, Tls, client_context, split_address
+
+__all__ = ["OK", "PROBLEM", "Finding", "certificates", "clock", "cluster_clock", "disk", "limits", "ports", "versions"]
+
+OK, WARNING, PROBLEM = "ok", "warning", "problem"
+SYNCS, SYNC_S_MAX, SLOW_SYNC_MS = 100, 1.0, 10.0
+RENEW_DAYS = 30
+UNSAFE_FILE_SYSTEMS = {
+    **dict.fromkeys(("tmpfs", "ramfs"), "it keeps nothing over a restart"),
+    **dict.fromkeys(("nfs", "nfs4", "cifs", "smb3"), "locks and mapped files are not reliable over a network"),
+}
+
+
+class Finding(NamedTuple):
+    state: str
+    detail: str
+    next: str = ""
+
+
+def versions() -> Iterator[Finding]:
+    with tempfile.TemporaryDirectory(prefix="nokv-doctor-") as scratch:
+        nokv.open(f"{scratch}/db").close()
+    yield Finding(OK, f"nokv {nokv.__version__} on Python {platform.python_version()}; the compiled engine works")
+    try:
+        required = metadata.requires("nokv") or []
+    except metadata.PackageNotFoundError:
+        yield Finding(WARNING, "nokv is not installed as a package, so its libraries were not checked")
+        return
+    needs = (re.fullmatch(r'([\w.-]+)>=([\d.]+)(?:; extra == "server")?', line) for line in required)
+    for name, least in (need.groups() for need in needs if need):
+        try:
+            if _numbers(found := metadata.version(name)) < _numbers(least):
+                yield Finding(PROBLEM, f"{name} {found} is too old", f"pip install '{name}>={least}'")
+        except metadata.PackageNotFoundError:
+            yield Finding(WARNING, f"{name} is missing", "pip install 'nokv[server]'")
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(part) for part in re.findall(r"\d+", version)]
+
+
+def limits() -> Iterator[Finding]:
+    files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    if files == resource.RLIM_INFINITY:
+        yield Finding(OK, "any number of open files")
+    elif files >= 4096:
+        yield Finding(OK, f"{files:,} open files")
+    else:
+        detail = f"only {files:,} open files; a server needs one for each connection"
+        yield Finding(WARNING if files >= 256 else PROBLEM, detail, "ulimit -n 65536")
+    for kind, flag, what in ((resource.RLIMIT_AS, "v", "the address space"), (resource.RLIMIT_FSIZE, "f", "a file")):
+        if (most := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+            yield Finding(WARNING, f"{what} is limited to {most >> 20:,} MiB", f"ulimit -{flag} unlimited")
+
+
+def ports(addresses: Sequence[str], *, needed: bool) -> Iterator[Finding]:
+    """Could servers listen there? Nothing is sent to whoever has a port."""
+    free = []
+    for address in addresses:
+        host, port = split_address(address, "--addr")
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as listener:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                listener.bind((host, port))
+                free.append(address)
+            except OSError as error:
+                hint = f"see who has it: lsof -i :{port}" if error.errno == errno.EADDRINUSE else ""
+                yield Finding(PROBLEM if needed else WARNING, f"{address}: {error.strerror}", hint)
+    if free:
+        yield Finding(OK, f"free: {', '.join(free)}")
+
+
+def clock() -> Iterator[Finding]:
+    now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
+    # A `struct timex` of zeros only asks. The answer is -1 if that is not allowed, and 5 without synchronisation.
+    state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512)) if sys.platform == "linux" else -1
+    if state == 5:
+        yield Finding(WARNING, f"{now}, not synchronised; values expire by this clock", "run an NTP client")
+    else:
+        yield Finding(OK, f"{now}, {'synchronised' if state >= 0 else 'synchronisation unknown'}")
+
+
+def cluster_clock(coordinators: list[str], tls_dir: str | None) -> Iterator[Finding]:
+    with nokv.connect(coordinators, tls_dir=tls_dir, timeout_s=3.0) as client:
+        before = time.time()
+        theirs = (client.timestamp() >> 18) / 1000
+        apart = max(before - theirs, theirs - time.time(), 0)
+    if apart > 5:  # a new holder of the lease begins some seconds ahead
+        yield Finding(WARNING, f"its clock is {apart:,.0f} s from ours", "run an NTP client on every machine")
+    else:
+        yield Finding(OK, f"its clock is {apart * 1000:,.0f} ms from ours")
+
+
+def disk(directory: str) -> Iterator[Finding]:
+    """Of the disk on which `directory` lies, or will lie."""
+    path = Path(directory).resolve()
+    path = next(folder for folder in (path, *path.parents) if folder.is_dir())
+    free, kind = shutil.disk_usage(path).free, _file_system(path)
+    state = OK if free >= 1 << 30 else WARNING if free >= 128 << 20 else PROBLEM
+    yield Finding(state, f"{free / 1e9:,.1f} GB free in {path}", "" if state == OK else "free some space")
+    if kind in UNSAFE_FILE_SYSTEMS:
+        yield Finding(WARNING, f"it is {kind}: {UNSAFE_FILE_SYSTEMS[kind]}", "keep data on a local disk")
+    times = _sync_times_ms(path)
+    usual = statistics.median(times)
+    detail = f"a sync takes {usual:.2f} ms, the slowest of {len(times)} took {max(times):.2f} ms"
+    if usual > SLOW_SYNC_MS:
+        yield Finding(WARNING, detail, "use a faster disk: every write of a cluster waits for a sync")
+    else:
+        yield Finding(OK, detail)
+
+
+def _sync_times_ms(folder: Path) -> list[float]:
+    """Overwrites of a file that has its room already, as in the write-ahead log."""
+    times: list[float] = []
+    with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+        file.write(bytes(SYNCS * 4096))
+        os.fsync(file.fileno())
+        while len(times) < SYNCS and sum(times) < SYNC_S_MAX * 1000:
+            os.pwrite(file.fileno(), os.urandom(4096), len(times) * 4096)
+            began = time.perf_counter()
+            if sys.platform == "darwin":
+                fcntl.fcntl(file, fcntl.F_FULLFSYNC)
+            else:
+                os.fdatasync(file.fileno())
+            times.append((time.perf_counter() - began) * 1000)
+    return times
+
+
+def _file_system(path: Path) -> str:
+    """Empty where the system does not tell."""
+    table = Path("/proc/self/mounts")
+    mounts = [line.split() for line in os.fsdecode(table.read_bytes()).splitlines()] if table.exists() else []
+    kinds = {Path(mount[1].replace("\\040", " ")): mount[2] for mount in mounts}
+    return next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")
+
+
+def certificates(directory: str) -> Iterator[Finding]:
+    """UsageError if the files cannot be used together."""
+    tls = Tls(directory)
+    renew = "make a new one: nokv cert issue CA NAME --renew"
+    try:
+        own = _shown_to_itself(tls)
+    except ssl.SSLCertVerificationError as error:
+        yield Finding(PROBLEM, f"{tls.directory / CERTIFICATE_FILE}: {error.verify_message}", renew)
+        return
+    authority = max(map(_days_left, tls.client_context().get_ca_certs()), default=RENEW_DAYS)
+    if authority < RENEW_DAYS:
+        yield Finding(WARNING, f"{tls.directory / CA_FILE} ends in {authority} days", "make a new authority")
+    days = _days_left(own)
+    soon = days < RENEW_DAYS
+    yield Finding(WARNING if soon else OK, f"{directory} is valid for {days:,} more days", renew if soon else "")
+
+
+def _days_left(certificate: Any) -> int:
+    return round((ssl.cert_time_to_seconds(certificate["notAfter"]) - time.time()) / 86400)
+
+
+def _shown_to_itself(tls: Tls) -> Any:
+    """The certificate after a handshake in memory, in which a server with the same CA checks it."""
+    calling = client_context(tls)
+    calling.check_hostname = False
+    calling.verify_mode = ssl.CERT_NONE  # a client's certificate is not meant for the server's part
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = calling.wrap_bio(back, there), tls.server_context().wrap_bio(there, back, server_side=True)
+    for side in (client, server) * 3:
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return server.getpeercert()

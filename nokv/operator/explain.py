@@ -1,0 +1,74 @@
+"""One get of a cluster from the route to the block, with the time of each step."""
+
+from __future__ import annotations
+
+from time import perf_counter_ns
+
+from nokv.engine.explain import Step
+from nokv.errors import NotLeader, RetryError, Unavailable
+from nokv.operator.client import AdminClient, CoordinatorAdmin, first_answer
+from nokv.operator.leader import Waiter
+from nokv.pb.coordinator_pb2 import Route
+from nokv.rpc.tls import Tls
+
+__all__ = ["explain_get"]
+
+
+def explain_get(
+    coordinators: list[str], key: bytes, tls: Tls | None, timeout_s: float
+) -> tuple[list[Step], int | None]:
+    """The steps, and the size of the value if there is one. It tries again during an election, as a client does."""
+    began = perf_counter_ns()
+    answers: list[tuple[list[Step], int | None]] = []
+    causes: list[str] = []
+
+    def attempt() -> str:
+        steps = [Step("retries", perf_counter_ns() - began, causes[-1])] if causes else []
+        route = _route(coordinators, key, tls, steps)
+        try:
+            answers.append((steps, _ask_leader(route, key, tls, steps)))
+        except RetryError as error:
+            causes.append(str(error))
+            return causes[-1]
+        return ""
+
+    if attempt():  # the first one raises at once if no coordinator answers
+        Waiter(timeout_s, 0.1).until(attempt)
+    return answers[0]
+
+
+def _route(coordinators: list[str], key: bytes, tls: Tls | None, steps: list[Step]) -> Route:
+    def ask(address: str) -> Route:
+        with CoordinatorAdmin(address, tls=tls) as coordinator:
+            routes = coordinator.routes(key, 1).routes
+            if not routes:
+                raise Unavailable("no region serves this key yet")
+            detail = f"region {routes[0].region.region_id}, says {address}"
+            steps.append(Step("route", perf_counter_ns() - began, detail))
+            return routes[0]
+
+    began = perf_counter_ns()
+    return first_answer(coordinators, ask)
+
+
+def _ask_leader(route: Route, key: bytes, tls: Tls | None, steps: list[Step]) -> int | None:
+    region_id = route.region.region_id
+    for store in sorted(route.stores, key=lambda store: store.store_id != route.leader.store_id):
+        began, name = perf_counter_ns(), f"store {store.store_id}"
+        with AdminClient(store.address, tls=tls) as admin:
+            try:
+                status = admin.region_status(region_id)
+            except Unavailable:
+                steps.append(Step("leader", perf_counter_ns() - began, f"{name} does not answer"))
+                continue
+            if not status.is_leader:
+                steps.append(Step("leader", perf_counter_ns() - began, f"{name} does not lead"))
+                continue
+            asked = perf_counter_ns()
+            answer = admin.explain_get(region_id, key)
+            network_ns = max(perf_counter_ns() - asked - answer.elapsed_ns, 0)
+        steps.append(Step("leader", asked - began, f"{name} at {store.address}, term {status.term}"))
+        steps.append(Step("network", network_ns, "to the store and back"))
+        steps += [Step(step.name, step.elapsed_ns, step.detail) for step in answer.steps]
+        return answer.value_bytes if answer.found else None
+    raise NotLeader(f"region {region_id} has no leader")

@@ -1,0 +1,93 @@
+"""Record the session in docs/shell.md: type into `nokv-shell` on a terminal, and keep what its screen shows.
+
+python -m scripts.dev.record_shell            print the session
+python -m scripts.dev.record_shell --write    and put it into the page
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import nokv
+from nokv.local.cluster import LocalCluster
+from tests.terminal import PROMPT, ROOT, Terminal
+
+PAGE = ROOT / "docs" / "shell.md"
+BLOCK = re.compile(r"(?<=```console\n).*?(?=\n```)", re.DOTALL)
+NAMES = ("Ada", "Grace", "Edsger", "Barbara")
+
+
+@contextmanager
+def shell_on_data(folder: Path, columns: int) -> Iterator[Terminal]:
+    """The shell on a directory with 10,000 users. A cluster that grows from it is stopped at the end."""
+    with nokv.open(folder / "data") as db:
+        db.put_many(
+            {b"user:%04d" % n: json.dumps({"name": NAMES[n % 4], "credit": 100}).encode() for n in range(10_000)}
+        )
+    try:
+        with Terminal(folder, "nokv_shell.main", "data", columns=columns, rows=50) as terminal:
+            yield terminal
+    finally:
+        if (folder / "data.cluster" / "cluster.json").exists():
+            LocalCluster.load(folder / "data.cluster").stop_all()
+
+
+def record(terminal: Terminal) -> list[str]:
+    """One text for each block of the page."""
+    run = terminal.run
+    banner = terminal.expect(rf"{PROMPT}\Z").rpartition("\n")[0]
+    directory = ["$ nokv-shell data", banner]
+    directory += map(run, ("scan user: --limit 3", "scan | grep -c Grace", "get user:42", "\\why"))
+    promotion = [
+        run("migrate plan"),
+        run("migrate", ("How many", "3\r"), ("Make a backup", "y\r"), ("Type data", "data\r")),
+        run("status"),
+    ]
+    split = [
+        run("\\writemode on"),
+        run("region split --key user:5000"),
+        run("begin"),
+        run('put user:0000 {"name": "Ada", "credit": 70}'),
+        run('put user:9999 {"name": "Barbara", "credit": 130}'),
+        run("commit"),
+        run("explain get user:0042"),
+    ]
+    leader = re.findall(r"store (\d) at", split[-1])[-1]
+    loss = [
+        run(f"cluster kill store-{leader}"),
+        run("get user:0000"),
+        run("put user:0001 'written while a store was dead'"),
+        run("status"),
+    ]
+    recovery = [
+        run(f"cluster start store-{leader}"),
+        run("watch --until healthy status"),
+        run("region check"),
+        run("get user:0001"),
+    ]
+    terminal.begin("\\top")
+    top = terminal.expect(r"\Atop.*user:5000")
+    terminal.press("q")
+    return ["\n".join(part) for part in (directory, promotion, split, loss, recovery, [top])]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--write", action="store_true")
+    parser.add_argument("--columns", type=int, default=80)
+    wishes = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="") as folder, shell_on_data(Path(folder), wishes.columns) as terminal:
+        blocks = record(terminal)
+    print("\n\n".join(blocks))
+    if wishes.write:
+        PAGE.write_text(BLOCK.sub(lambda _: blocks.pop(0), PAGE.read_text("utf-8")), "utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,72 @@
+"""A `nokv` command in a process of its own. It has the terminal and its signals as if the user had started it, so it
+can ask questions, serve, and clean up after Ctrl-C. Its error comes back to the session through a file."""
+
+from __future__ import annotations
+
+import codecs
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+
+from nokv import errors
+from nokv.cli.main import Interrupted, cli, run_command
+from nokv_shell.sinks import ReaderGone, Sink
+
+__all__ = ["run_child"]
+
+
+def run_child(words: list[str], sink: Sink, *, reads_input: bool) -> int:
+    """The exit code, or the command's error. KeyboardInterrupt when it has ended after Ctrl-C."""
+    with tempfile.TemporaryFile() as report:
+        with subprocess.Popen(
+            [sys.executable, "-P", "-m", __name__, str(report.fileno()), *words],
+            stdin=None if reads_input else subprocess.DEVNULL,
+            stdout=None if sink.terminal else subprocess.PIPE,
+            pass_fds=[report.fileno()],
+        ) as child:
+            code = _follow(child, sink)
+        report.seek(0)
+        told = json.loads(report.read() or "{}")
+    if code in (Interrupted.exit_code, -signal.SIGINT):
+        raise KeyboardInterrupt(told.get("why", ""))
+    if not told:
+        return code if code >= 0 else 128 - code
+    kind = getattr(errors, told["kind"])
+    error = kind.__new__(kind)  # the classes take different arguments
+    errors.NoKVError.__init__(error, told["what"], hint=told["hint"])
+    if told["why"]:
+        error.add_note(told["why"])
+    raise error
+
+
+def _follow(child: subprocess.Popen[bytes], sink: Sink) -> int:
+    decode = codecs.getincrementaldecoder("utf-8")("surrogateescape").decode
+    output = child.stdout
+    while True:
+        try:
+            while output is not None and not output.closed:
+                chunk = os.read(output.fileno(), 1 << 16)
+                if text := decode(chunk, not chunk):
+                    sink.write(text)
+                if not chunk:
+                    output.close()
+            return child.wait()
+        except ReaderGone:
+            assert output is not None
+            output.close()
+        except KeyboardInterrupt:
+            if not sys.stderr.isatty():  # a terminal sends it to both processes
+                child.send_signal(signal.SIGINT)
+
+
+def _report(error: errors.NoKVError, why: str) -> None:
+    kind = next(base.__name__ for base in type(error).__mro__ if base.__module__ == errors.__name__)
+    with open(int(sys.argv[1]), "w", encoding="ascii") as file:
+        json.dump({"kind": kind, "what": str(error), "why": why, "hint": error.hint}, file)
+
+
+if __name__ == "__main__":
+    sys.exit(run_command(cli, sys.argv[2:], "nokv", report=_report))

@@ -1,0 +1,76 @@
+"""`help`: the list of verbs, and the help of one, without the options that the shell fills in."""
+
+from __future__ import annotations
+
+import re
+
+import click
+
+from nokv.cli.layout import columns
+from nokv.cli.tree import context_of, summaries
+from nokv.cli.words import tokenize
+from nokv_shell.grammar import read
+from nokv_shell.target import target_options
+from nokv_shell.verbs import OWN, all_verbs
+
+__all__ = ["help_text"]
+
+TOPICS = {
+    "data": "get put del scan count import export digest",
+    "transaction": "begin commit rollback txn",
+    "looking": "status \\top watch explain stats doctor",
+    "growing": "migrate backup check repair",
+    "cluster": "regions region stores store lease execution root cluster",
+    "session": "\\writemode \\why \\set \\connect help exit",
+}
+SCAN_LIMIT = "At most so many; 0 = all.  [default: all for a pager, a program or a file, else 20]"
+VALUES = """user:1           text
+'two words'      text, exactly as it stands
+"line\\n"         text with escapes
+{"json": 1}      JSON, exactly as it stands
+b"\\x00\\xff"      bytes; also 0x00ff, hex:00ff, b64:AP8=
+@photo.jpg       what the file holds
+
+scan | wc -l     output goes to a program
+scan > all.txt   or to a file"""
+
+
+def help_text(words: tuple[str, ...]) -> str:
+    formatter = click.HelpFormatter(width=min(columns(), 100) - 1)
+    if words == ("values",):
+        return VALUES
+    if words == ("all",):
+        formatter.write_dl(list(all_verbs().items()))
+    elif words:
+        _one(("\\" + words[0],) if "\\" + words[0] in OWN else words, formatter)
+    else:
+        named = {"top", *" ".join(TOPICS.values()).split()}
+        topics = {**TOPICS, "more": " ".join(name for name in all_verbs() if name not in named)}
+        rows = "\n".join(f"{topic:<11}  {names}" for topic, names in topics.items())
+        return (
+            f"{rows}\n\nhelp VERB    options and examples\nhelp all     one line for each verb\n"
+            "help values  quotes, JSON, bytes, files and pipes"
+        )
+    return formatter.getvalue().rstrip()
+
+
+def _one(words: tuple[str, ...], formatter: click.HelpFormatter) -> None:
+    command = read(tokenize(" ".join(words)))
+    verb = command.verb
+    context = click.Context(verb) if command.name in OWN else context_of(command.path)
+    options = target_options(command)
+    filled = options | {"--tls-dir"} if {"--dir", "--coordinator"} <= options else set()
+    formatter.write_usage(command.name, " ".join(verb.collect_usage_pieces(context)), prefix="")
+    verb.format_help_text(context, formatter)
+    shown = [p for p in verb.params if isinstance(p, click.Option) and p.opts[0] not in filled]
+    records = [record for option in shown if (record := option.get_help_record(context))]
+    if command.name == "scan":
+        records = [(name, SCAN_LIMIT if name.startswith("--limit") else text) for name, text in records]
+    for title, rows in (("Options", records), ("Commands", list(summaries(verb).items()))):
+        if rows:
+            with formatter.section(title):
+                formatter.write_dl(rows, col_max=18)
+    examples = click.HelpFormatter()
+    verb.format_epilog(context, examples)
+    text = examples.getvalue().replace("  nokv ", "  ")
+    formatter.write("\n" + re.sub(r" --(workdir data|dir c|coordinator \S+)(?=\s)", "", text))

@@ -1,0 +1,117 @@
+"""The session as the host of one command: it lends its data, and prints keys and values so that they can be typed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from nokv.cli.host import Data
+from nokv.cli.layout import columns, cut, padded, width_of
+from nokv.cli.output import json_text, to_json
+from nokv.cli.theme import paint
+from nokv.cli.words import tokenize
+from nokv.gateway.port import is_full
+from nokv.literal import format_literal
+from nokv_shell.released import ROW_KINDS, released_document, released_row
+from nokv_shell.sinks import Sink
+from nokv_shell.target import Target
+
+__all__ = ["Results", "readable"]
+
+Row = dict[str, Any]
+
+
+def readable(value: bytes, limit: int = 0, *, lines: bool = False) -> str:
+    """As `format_literal`, but JSON stays as it is, because the shell reads that back too. With `lines` it may
+    take several lines."""
+    if value[:1] in (b"{", b"[") and len(value) <= 1 << 16:
+        text = value.decode("utf-8", "surrogateescape")
+        if (text.replace("\n", "") if lines else text).isprintable() and tokenize(f"put {text}")[1][:2] == (
+            "json",
+            text,
+        ):
+            return text
+    return format_literal(value, limit=limit)
+
+
+class Results:
+    """With `released`, JSON is that of the shell's `--output json`."""
+
+    def __init__(self, sink: Sink, target: Target | None, data: Data | None, *, released: bool) -> None:
+        self.data = data
+        self._sink = sink
+        self._target = target
+        self._released = released
+        self._piped = sink.whole and not sink.terminal
+
+    def show(self, kind: str, payload: dict[str, Any], output: str) -> bool:
+        if kind == "stats" and self._target is not None and payload["source"] == "workdir":
+            payload["stats"] = self._target.stats()  # the counters of this session, not those of a new handle
+        if self._released:
+            if kind == "stats" and self._target is not None:
+                payload = {**payload, **self._target.stats()}
+            text = json_text(*released_document(kind, payload))
+        elif kind != "value" or output != "table":
+            return False
+        elif self._piped:
+            text = payload["value"].decode("utf-8", "surrogateescape")
+        else:
+            text = readable(payload["value"], lines=True) if self._sink.terminal else format_literal(payload["value"])
+        self._sink.write(text + "\n")
+        return True
+
+    def show_rows(self, kind: str, rows: Iterable[Row], output: str, tail: dict[str, Any]) -> bool:
+        if self._released and kind in ROW_KINDS:
+            self._document(kind, rows, tail)
+            return True
+        if kind != "entries" or output != "table":
+            return False
+        count = 0
+        for page in _pages(rows):
+            self._sink.write("\n".join(self._lines(page)) + "\n")
+            count += len(page)
+        if not self._piped:
+            end = f"({count} shown{', more follow: --limit' if tail['more'] else ''})"
+            self._sink.write((paint(end, "faint") if self._sink.terminal else end) + "\n")
+        return True
+
+    def _document(self, kind: str, rows: Iterable[Row], tail: dict[str, Any]) -> None:
+        """One line, written page by page. Nothing is written if the first page fails."""
+        before = head = json_text(ROW_KINDS[kind], {"rows": []})[:-2]
+        for page in _pages(rows):
+            self._sink.write(before + ", ".join(to_json(released_row(row)) for row in page))
+            before, head = ", ", ""
+        self._sink.write(head + "]" + (", " + to_json(tail)[1:] if tail else "}") + "\n")
+
+    def _lines(self, page: list[Row]) -> Iterable[str]:
+        keys = [format_literal(row["key"], limit=0 if self._sink.whole else 60) for row in page]
+        if "value" not in page[0]:
+            return keys
+        pairs = zip(keys, (row["value"] for row in page), strict=True)
+        if self._piped:
+            return (f"{key}  {readable(value)}" for key, value in pairs)
+        if not self._sink.terminal:
+            width = max(map(len, keys))
+            return (f"{key.ljust(width)}  {format_literal(value, limit=80)}" for key, value in pairs)
+        screen = columns()
+        width = min(max(map(width_of, keys)), screen // 2)
+        return (_fitted(padded(key, width), value, screen) for key, value in pairs)
+
+
+def _fitted(key: str, value: bytes, screen: int) -> str:
+    """The key is always whole, so that it can be copied."""
+    room = max(screen - width_of(key) - 2, 8)
+    return f"{paint(key, 'accent')}  {cut(readable(value, 4 * room), room)}"
+
+
+def _pages(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    page: list[Row] = []
+    size = 0
+    for row in rows:
+        page.append(row)
+        size += len(row.get("value", b""))
+        if is_full(len(page), size):
+            yield page
+            page, size = [], 0
+    if page:
+        yield page

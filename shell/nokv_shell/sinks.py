@@ -1,0 +1,150 @@
+"""Where the output of one command goes: the session's output, a pager, another program, or a file.
+
+Text stands for bytes here: what is not UTF-8 travels as surrogates.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Callable
+from typing import IO
+
+import click
+
+from nokv.cli.words import require_closed, tokenize
+from nokv.errors import NoKVError, UsageError
+
+__all__ = ["Pager", "ReaderGone", "Sink", "onward_sink", "pager_command"]
+
+
+class ReaderGone(BaseException):
+    """Nobody reads on. It ends the command, and is no error."""
+
+
+class Sink:
+    """The command's thread writes, and the session's thread closes."""
+
+    whole = False
+    """Does the reader take any amount? A scan then has no limit."""
+
+    def __init__(self, write: Callable[[str], None], *, terminal: bool = False) -> None:
+        self._write = write
+        self.terminal = terminal
+        self._closed = False
+
+    def write(self, text: str) -> None:
+        if self._closed:  # a command that was cancelled does not speak into the next one's answer
+            raise ReaderGone
+        self._write(text)
+
+    def close(self, *, succeeded: bool) -> None:
+        self._closed = True
+
+
+class _Program(Sink):
+    """Standard input of a command line of the user's."""
+
+    whole = True
+
+    def __init__(self, line: str, **defaults: str) -> None:
+        super().__init__(self._feed)
+        self._line = line
+        environment = {**defaults, **os.environ}
+        self._process = subprocess.Popen(["/bin/sh", "-c", line], stdin=subprocess.PIPE, bufsize=0, env=environment)
+
+    def _feed(self, text: str) -> None:
+        assert self._process.stdin is not None
+        rest = memoryview(text.encode("utf-8", "surrogateescape"))
+        try:
+            while rest:
+                rest = rest[self._process.stdin.write(rest) :]
+        except BrokenPipeError:
+            raise ReaderGone from None
+
+    def close(self, *, succeeded: bool) -> None:
+        super().close(succeeded=succeeded)
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        while self._process.returncode is None:
+            try:
+                self._process.wait()
+            except KeyboardInterrupt:  # the program got it too, and has the terminal until it ends
+                succeeded = False
+        if succeeded and self._process.returncode not in (0, -signal.SIGPIPE):
+            raise NoKVError(f"`{self._line}` ended with exit code {self._process.returncode}")
+
+
+class _File(Sink):
+    """It is opened by the first write, so a command that fails at once leaves the file as it was."""
+
+    whole = True
+
+    def __init__(self, path: str, mode: str) -> None:
+        super().__init__(self._append)
+        self._path, self._mode = path, mode
+        self._file: IO[bytes] | None = None
+
+    def _append(self, text: str) -> None:
+        self._file = self._file or open(self._path, self._mode)  # noqa: SIM115
+        self._file.write(text.encode("utf-8", "surrogateescape"))
+
+    def close(self, *, succeeded: bool) -> None:
+        super().close(succeeded=succeeded)
+        if succeeded:
+            self._append("")
+        if self._file is not None:
+            self._file.close()
+
+
+def onward_sink(text: str) -> Sink:
+    """Of `| program`, `> file` or `>> file`."""
+    sign, rest = text.split(None, 1)
+    if sign == "|":
+        return _Program(rest)
+    tokens = tokenize(rest)
+    require_closed(tokens)
+    if len(tokens) != 1:
+        raise UsageError(f"{sign} takes one file", hint="a name with blanks goes into quotes")
+    return _File(tokens[0].word(), "wb" if sign == ">" else "ab")
+
+
+def pager_command() -> str:
+    """Empty if there is none."""
+    named = os.environ.get("PAGER")
+    candidates = ["less", "more"] if named is None else [named] * (named.strip() not in ("", "cat"))
+    return next((line for line in candidates if shutil.which(line.split()[0])), "")
+
+
+class Pager(Sink):
+    """Holds output back until it is taller than the screen. From then on it streams into the pager."""
+
+    whole = True
+
+    def __init__(self, write: Callable[[str], None], command: str) -> None:
+        super().__init__(self._page, terminal=True)
+        self._screen = write
+        self._command = command
+        self._colours = "less" in command and "R" in os.environ.get("LESS", "R").upper()
+        self._held = ""
+        self._program: _Program | None = None
+
+    def _page(self, text: str) -> None:
+        if self._program is None:
+            self._held += text
+            width, height = shutil.get_terminal_size()
+            if self._held.count("\n") < height - 1 and len(self._held) < 2 * width * height:
+                return
+            # R: colours; X: the last page stays; K: Ctrl-C ends it
+            self._program = _Program(f"exec {self._command}", LESS="-FRXK -Psmore\\: space   search\\: /   back\\: q")
+            text, self._held = self._held, ""
+        self._program.write(text if self._colours else click.unstyle(text))
+
+    def close(self, *, succeeded: bool) -> None:
+        super().close(succeeded=succeeded)
+        if self._program is None:
+            self._screen(self._held)
+        else:
+            self._program.close(succeeded=succeeded)

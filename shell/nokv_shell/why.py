@@ -1,0 +1,89 @@
+"""`\\why`: what the last error means, what the target says about it now, and what to do next."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from nokv import errors
+from nokv.cli.layout import cut
+from nokv.literal import format_literal
+from nokv_shell.grammar import Command
+from nokv_shell.target import Target, names_target
+
+__all__ = ["Failure", "printable", "why_text"]
+
+MEANINGS: dict[type, tuple[str, str]] = {
+    errors.UsageError: ("The line was not understood.", "help"),
+    errors.NotFound: ("The target answered, and has nothing of this name.", ""),
+    errors.ReadOnly: ("Nothing was changed. A session only reads until you allow changes.", "\\writemode on"),
+    errors.Locked: ("One process at a time writes to a directory. Reading works beside it.", "\\writemode off"),
+    errors.ModeError: ("A promoted directory belongs to its cluster, which does the writing.", "migrate status"),
+    errors.NotSupported: ("This kind of target cannot do that. Nothing was changed.", "status"),
+    errors.PreconditionFailed: ("The command is not allowed in the present state.", ""),
+    errors.Conflict: (
+        "Somebody else changed a key of the transaction after it began. None of its writes happened.",
+        "begin, and repeat the steps",
+    ),
+    errors.RetryError: ("The target is busy or is changing. Nothing was done.", "repeat the command"),
+    errors.Unavailable: (
+        "No answer came. A key needs a coordinator for its route, and a majority of its replicas.",
+        "watch status",
+    ),
+    errors.Indeterminate: (
+        "The write was sent and not answered. It may have happened, or may happen yet.",
+        "get the key before you write it again",
+    ),
+    errors.NotTrusted: ("One side does not accept the other's certificate. Repeating does not help.", "doctor"),
+    errors.Corruption: ("Stored bytes are damaged. A backup loses less than a repair.", "repair --dry-run"),
+    errors.NoKVError: ("The command failed.", "doctor"),
+}
+"""Class -> what it means, and what to do if the error does not say."""
+
+
+class Failure(NamedTuple):
+    line: str
+    command: Command | None
+    error: errors.NoKVError
+    cause: str
+
+
+def printable(text: str) -> str:
+    return "".join(c if c.isprintable() else f"\\x{ord(c):02x}" for c in text)
+
+
+def why_text(failure: Failure | None, target: Target) -> str:
+    if failure is None:
+        return "nothing has failed in this session"
+    error = failure.error
+    meaning, otherwise = next(MEANINGS[kind] for kind in type(error).__mro__ if kind in MEANINGS)
+    if isinstance(error, errors.ReadOnly) and error.hint != otherwise:
+        meaning, otherwise = "The directory takes no writes now.", "doctor"
+    lines = [("line", cut(failure.line, 200)), ("error", str(error)), ("cause", failure.cause), ("means", meaning)]
+    if failure.command is not None and not names_target(failure.command):
+        try:
+            lines += _findings(failure.command, error, target)
+        except errors.NoKVError as another:
+            lines.append(("now", str(another)))
+    if lines[-1][0] != "next":
+        lines.append(("next", error.hint or otherwise))
+    return "\n".join(f"{label:<5}  {printable(text)}" for label, text in lines if text)
+
+
+def _findings(command: Command, error: errors.NoKVError, target: Target) -> Iterator[tuple[str, str]]:
+    if isinstance(error, errors.NotFound) and command.name == "get" and "--family" not in command.given:
+        key = next(token.value() for token, parameter in command.parts if parameter and parameter.name == "key")
+        data = target.data()
+        near = [*(data.scan(None, key, reverse=True, limit=2) if key else ()), *data.scan(key, limit=2)]
+        names = ", ".join(format_literal(found, limit=60) for found, _ in sorted(near))
+        yield "now", f"the nearest keys are {names}" if near else "there are no keys at all"
+    elif isinstance(error, errors.Unavailable | errors.RetryError) and not isinstance(error, errors.Conflict):
+        view = target.view()
+        if view is None:
+            return
+        yield from (("now", problem) for problem in view["problems"] or ["the cluster is healthy"])
+        yield from (("next", step.removeprefix("nokv ").partition(" --dir ")[0]) for step in view["next"])
+        if isinstance(error, errors.Indeterminate):
+            yield "next", MEANINGS[errors.Indeterminate][1]
+        elif view["healthy"]:
+            yield "next", "repeat the command"
