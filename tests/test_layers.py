@@ -16,7 +16,7 @@ ROWS: tuple[frozenset[str], ...] = (
     frozenset({"_source", "errors", "region", "literal", "rows"}),
     frozenset({"_ext.threads", "pb", "control"}),
     frozenset({"_ext.engine"}),
-    frozenset({"env", "_ext.rpc"}),  # the real files are compiled classes
+    frozenset({"env", "_ext.rpc", "_ext.redis"}),  # the real files are compiled classes
     frozenset({"engine", "raft", "rpc"}),
     frozenset({"_ext.cluster", "aio"}),
     frozenset({"multiraft", "mvcc"}),
@@ -72,6 +72,7 @@ NETWORK_FILES = frozenset(
         "nokv/dashboard/drills.py",
         "nokv/dashboard/server.py",
         "nokv/dashboard/service.py",
+        "nokv/gateway/atomic.py",
         "nokv/gateway/cluster.py",
         "nokv/gateway/etcd/front/snapshot.py",
         "nokv/gateway/etcd/member/membership.py",
@@ -86,6 +87,10 @@ NETWORK_FILES = frozenset(
         "nokv/gateway/etcd/services/maintenance.py",
         "nokv/gateway/etcd/services/watch.py",
         "nokv/local/cable.py",
+        "nokv/gateway/redis/connection.py",
+        "nokv/gateway/redis/database.py",
+        "nokv/gateway/redis/server.py",
+        "nokv/gateway/redis/upkeep.py",
         "nokv/local/daemon.py",
         "nokv/local/etcd.py",
         "nokv/local/etcd_status.py",

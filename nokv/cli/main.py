@@ -130,6 +130,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "coordinator": ("nokv.cli.server:coordinator", "Run a coordinator (alias: pd)."),
     "etcd": ("nokv.cli.etcd:etcd", "Run a store that speaks the etcd v3 API."),
     "meta-root": ("nokv.cli.server:meta_root", "Run one peer of the meta-root."),
+    "redis": ("nokv.cli.redis:redis", "Serve a directory or a cluster to clients of Redis."),
     "migrate": ("nokv.cli.migrate:migrate", "From a standalone directory to a replicated cluster."),
     "cluster": ("nokv.cli.cluster:cluster", "A local cluster of real processes: up, status, kill, start, down."),
     "dashboard": ("nokv.cli.dashboard:dashboard", "Serve a page that shows a cluster live."),
@@ -178,6 +179,11 @@ def main(argv: list[str] | None = None) -> NoReturn:
     code = run(argv)
     gc.freeze()  # Python looks through all objects once more when it ends, and a command has nothing left to find
     sys.exit(code)
+
+
+def redis_main() -> NoReturn:
+    """`nokv-redis` is `nokv redis`."""
+    main(["redis", *sys.argv[1:]])
 
 
 def run(argv: list[str] | None = None) -> int:

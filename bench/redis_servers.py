@@ -1,0 +1,58 @@
+"""Our gateway and a real redis-server as processes, for the bench and for the tests."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Self
+
+from nokv.local.cluster import free_ports
+
+
+class Server:
+    port: int
+
+    def __init__(self, command: list[str], ready: str) -> None:
+        self.process = subprocess.Popen(
+            command, stdout=subprocess.PIPE, text=True, env=os.environ | {"LC_COLLATE": "C"}
+        )
+        self.ready = next((line for line in self.process.stdout if ready in line), "")
+        if not self.ready:
+            raise RuntimeError(f"{command} has ended with {self.process.wait()}")
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.communicate()
+
+    def stop(self) -> int:
+        self.process.terminate()
+        return self.process.wait(60)
+
+    def memory_bytes(self, kind: str = "RssAnon") -> int:
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(status.partition(f"{kind}:")[2].split()[0]) << 10
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        if not self.process.stdout.closed:
+            self.kill()
+
+
+class Gateway(Server):
+    def __init__(self, *options: object) -> None:
+        super().__init__(
+            [sys.executable, "-m", "nokv.cli", "redis", "--addr", "127.0.0.1:0", *map(str, options)], "ready "
+        )
+        self.facts = dict(word.split("=") for word in self.ready.split()[2:])
+        self.port = int(self.facts["addr"].rpartition(":")[2])
+
+
+class RealRedis(Server):
+    def __init__(self, directory: Path, *options: str) -> None:
+        (self.port,) = free_ports(1)
+        fixed = ["--bind", "127.0.0.1", "--port", str(self.port), "--dir", str(directory), "--save", ""]
+        super().__init__(["redis-server", *fixed, *options], "Ready to accept")

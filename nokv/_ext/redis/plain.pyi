@@ -1,0 +1,15 @@
+from typing import Any
+
+from nokv._ext.engine.apply import WritableStore
+from nokv._ext.redis.parser import Parser
+from nokv._ext.redis.replies import Output
+
+NAME_BYTES_LIMIT: int
+SHORT_BYTES_LIMIT: int
+OUTPUT_BYTES_LIMIT: int
+
+class PlainStrings:
+    gets: int
+    sets: int
+    def __init__(self, db: WritableStore, stamp: int, watched: dict[bytes, Any]) -> None: ...
+    def serve(self, parser: Parser, output: Output, heads: bytes, counter: bytes) -> list[bytes] | None: ...

@@ -1,0 +1,12 @@
+from libc.stdint cimport int64_t
+
+from nokv._ext.engine.buffer cimport Buffer
+
+cdef class Output:
+    cdef Buffer buffer
+    cdef public int protocol
+    cdef int raw(self, const char* data, size_t size) except -1
+    cdef int header(self, char kind, int64_t number) except -1
+    cdef int bulk(self, char kind, const char* data, size_t size) except -1
+    cdef int line(self, bytes kind, bytes text) except -1
+    cdef int encode(self, object reply) except -1

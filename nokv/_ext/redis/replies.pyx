@@ -1,0 +1,128 @@
+"""Replies of the Redis protocol, in RESP2 and RESP3. The Python type of a reply says how it is sent.
+
+    bytes   bulk string      int     integer      list, tuple   array      None           null
+    str     simple string    float   double       dict          map        CommandError   error
+
+The text of a simple string or an error is Latin-1, so that it can quote any bytes of a request.
+"""
+
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdlib cimport free
+
+from nokv._ext.engine.buffer cimport Buffer, append
+
+cdef enum:
+    IDLE_BYTES_MAX = 16384
+    OUTPUT_BYTES_MAX = 553648128        # the longest string, and 16 MiB
+
+
+class CommandError(Exception):
+    """An error reply. Its text begins with a code, such as ERR."""
+
+
+class Members(list):
+    """A set in RESP3."""
+
+
+class Push(list):
+    """A message that no request has asked for."""
+
+
+class Verbatim(bytes):
+    """Text for people."""
+
+
+NULL_ARRAY = object()
+
+
+cdef class Output:
+    """The replies of one connection that were not sent yet."""
+
+    def __cinit__(self):
+        self.protocol = 2
+
+    def __dealloc__(self):
+        free(self.buffer.data)
+
+    def __len__(self):
+        return self.buffer.size
+
+    def add(self, reply):
+        cdef size_t before = self.buffer.size
+        try:
+            self.encode(reply)
+        except MemoryError:
+            self.buffer.size = before
+            self.encode(CommandError("ERR the command was run, but its reply is too large"))
+
+    def take(self):
+        cdef bytes data = self.buffer.data[:self.buffer.size]
+        self.buffer.size = 0
+        if self.buffer.room > IDLE_BYTES_MAX:
+            free(self.buffer.data)
+            self.buffer = Buffer(NULL, 0, 0)
+        return data
+
+    cdef int raw(self, const char* data, size_t size) except -1:
+        if not append(&self.buffer, <const uint8_t*>data, size):
+            raise MemoryError()
+        return 0
+
+    cdef int header(self, char kind, int64_t number) except -1:
+        cdef char[24] text
+        cdef int at = 21
+        cdef uint64_t rest = 0 - <uint64_t>number if number < 0 else <uint64_t>number
+        text[22], text[23] = c'\r', c'\n'
+        while rest or at == 21:
+            text[at] = c'0' + rest % 10
+            rest //= 10
+            at -= 1
+        if number < 0:
+            text[at] = c'-'
+            at -= 1
+        text[at] = kind
+        return self.raw(&text[at], 24 - at)
+
+    cdef int bulk(self, char kind, const char* data, size_t size) except -1:
+        if self.buffer.size + size > OUTPUT_BYTES_MAX:
+            raise MemoryError()
+        self.header(kind, size)
+        self.raw(data, size)
+        return self.raw(b"\r\n", 2)
+
+    cdef int line(self, bytes kind, bytes text) except -1:
+        text = kind + text.replace(b"\r", b" ").replace(b"\n", b" ") + b"\r\n"
+        return self.raw(text, len(text))
+
+    cdef int encode(self, object reply) except -1:
+        cdef bint resp3 = self.protocol == 3
+        cdef bytes text
+        kind = type(reply)
+        if kind is bytes:
+            return self.bulk(c'$', <bytes>reply, len(<bytes>reply))
+        if kind is int or kind is bool:
+            return self.header(c':', reply)
+        if kind is str:
+            return self.line(b"+", (<str>reply).encode("latin-1"))
+        if reply is None or reply is NULL_ARRAY:
+            return self.raw(b"_\r\n", 3) if resp3 else self.header(c'$' if reply is None else c'*', -1)
+        if isinstance(reply, (list, tuple)):
+            self.header(c'~' if resp3 and kind is Members else c'>' if resp3 and kind is Push else c'*', len(reply))
+            for item in reply:
+                self.encode(item)
+            return 0
+        if kind is dict:
+            self.header(c'%' if resp3 else c'*', len(reply) * (1 if resp3 else 2))
+            for name, item in (<dict>reply).items():
+                self.encode(name)
+                self.encode(item)
+            return 0
+        if kind is float:
+            text = format(reply, ".17g").encode()
+            return self.line(b",", text) if resp3 else self.encode(text)
+        if kind is Verbatim:
+            text = b"txt:" + bytes(reply) if resp3 else bytes(reply)
+            return self.bulk(c'=' if resp3 else c'$', text, len(text))
+        if isinstance(reply, CommandError):
+            return self.line(b"-", str(reply).encode("latin-1", "replace"))
+        raise TypeError(f"{kind.__name__} is no reply")

@@ -1,0 +1,170 @@
+"""Lua's values as replies, as JSON and as MessagePack, and the library `bit`.
+
+Tables are read without their metatables, so no code of a script runs in here.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import operator
+from collections.abc import Callable
+from functools import reduce
+from itertools import count, takewhile
+from typing import Any
+
+import msgpack
+from lupa.lua51 import lua_type
+
+from nokv._ext.redis.replies import NULL_ARRAY, CommandError, Members
+from nokv.gateway.redis.arguments import INT_MAX, INT_MIN
+from nokv.gateway.redis.call import Reply
+from nokv.gateway.redis.table import quoted
+
+DEPTH_MAX = 100
+CONVERTED_BYTES_MAX = 256 << 20
+"""A table can hold the same string or table many times, so it can be much larger outside of Lua."""
+ITEM_BYTES = 64
+_BITS = 0xFFFFFFFF
+
+
+class Values:
+    def __init__(self, lua: Any) -> None:
+        self._table = lua.table_from
+        self.null = lua.eval(b"newproxy()")
+        self._bytes_left = 0
+
+    @staticmethod
+    def word(value: Any) -> bytes | None:
+        return value if type(value) is bytes else b"%.17g" % value if type(value) in (int, float) else None
+
+    def from_reply(self, reply: Reply) -> Any:
+        if reply is None or reply is NULL_ARRAY:
+            return False
+        if isinstance(reply, int):
+            return float(reply)
+        if isinstance(reply, bytes | float):
+            return self.word(reply)
+        if isinstance(reply, str | CommandError):
+            return self._table({b"ok" if isinstance(reply, str) else b"err": str(reply).encode("latin-1", "replace")})
+        items = [item for pair in reply.items() for item in pair] if isinstance(reply, dict) else reply
+        return self._table([self.from_reply(item) for item in items])
+
+    def to_reply(self, value: Any) -> Reply:
+        return _reply(self._copied(value))
+
+    def to_json(self, value: Any) -> bytes:
+        return _json(self._copied(value)).encode("latin-1")
+
+    def from_json(self, text: Any) -> Any:
+        return self._to_lua(
+            json.loads((self.word(text) or b"").decode(errors="surrogateescape"), strict=False), self.null
+        )
+
+    def to_msgpack(self, *values: Any) -> bytes:
+        return b"".join(msgpack.packb(_with_arrays(self._copied(value)), use_bin_type=False) for value in values)
+
+    def from_msgpack(self, data: bytes) -> tuple[Any, ...]:
+        unpacker = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=len(data) or 1)
+        unpacker.feed(data)
+        values = []
+        while unpacker.tell() < len(data):
+            values.append(self._to_lua(unpacker.unpack(), None))
+        return tuple(values)
+
+    def _copied(self, value: Any, depth: int = 0) -> Any:
+        """A table becomes a dict, and a function or `cjson.null` becomes None."""
+        left = self._bytes_left if depth else CONVERTED_BYTES_MAX
+        self._bytes_left = left - ITEM_BYTES - (len(value) if type(value) is bytes else 0)
+        if depth > DEPTH_MAX or self._bytes_left < 0:
+            raise ValueError("the value is too large, or nested too deeply")
+        if (kind := lua_type(value)) != "table":
+            return None if kind else value
+        depth += 1
+        return {self._copied(key, depth): self._copied(item, depth) for key, item in value.items() if not lua_type(key)}
+
+    def _to_lua(self, value: Any, null: Any) -> Any:
+        if value is None:
+            return null
+        if type(value) is list:
+            value = dict(enumerate(value, 1))
+        if type(value) is dict:
+            if any(key is None or key != key for key in value):
+                raise ValueError("table index is nil or NaN")
+            return self._table({self._to_lua(key, null): self._to_lua(item, null) for key, item in value.items()})
+        if type(value) is str:
+            return value.encode(errors="surrogateescape")
+        return value if type(value) in (bytes, bool) else float(value)
+
+
+def _reply(value: Any) -> Reply:
+    if value is None or value is False:
+        return None
+    if isinstance(value, int | float):
+        return int(value) if INT_MIN <= value <= INT_MAX else INT_MIN
+    if isinstance(value, bytes):
+        return value
+    if type(value.get(b"err")) is bytes:
+        return CommandError(quoted(value[b"err"]))
+    if type(value.get(b"ok")) is bytes:
+        return quoted(value[b"ok"])
+    if type(value.get(b"double")) in (int, float):
+        return float(value[b"double"])
+    if type(value.get(b"map")) is dict:
+        return {_reply(key): _reply(item) for key, item in value[b"map"].items()}
+    if type(value.get(b"set")) is dict:
+        return Members(map(_reply, value[b"set"]))
+    return [_reply(value[index]) for index in takewhile(value.__contains__, count(1))]
+
+
+def _json(value: Any) -> str:
+    if isinstance(value, bytes):
+        return json.dumps(value.decode("latin-1"), ensure_ascii=False).replace("/", "\\/").replace("\x7f", "\\u007f")
+    if value is None or isinstance(value, bool):
+        return json.dumps(value)
+    if not isinstance(value, dict):
+        if not math.isfinite(value):
+            raise ValueError("Cannot serialise number: must not be NaN or Inf")
+        return f"{value:.14g}"
+    if value and all(type(key) is int and key > 0 for key in value):
+        if max(value) > max(2 * len(value), 10):
+            raise ValueError("Cannot serialise table: excessively sparse array")
+        return "[" + ",".join(_json(value.get(index + 1)) for index in range(max(value))) + "]"
+    names = (_json(key if type(key) is bytes else b"%.14g" % key) for key in value)
+    return "{" + ",".join(f"{name}:{_json(item)}" for name, item in zip(names, value.values(), strict=True)) + "}"
+
+
+def _with_arrays(value: Any) -> Any:
+    if not isinstance(value, dict):
+        return value
+    if all(index + 1 in value for index in range(len(value))):
+        return [_with_arrays(value[index + 1]) for index in range(len(value))]
+    return {key: _with_arrays(item) for key, item in value.items()}
+
+
+def _signed(bits: int) -> int:
+    return ((bits + (1 << 31)) & _BITS) - (1 << 31)
+
+
+def _to_hex(number: Any, digits: int = 8) -> bytes:
+    return ((b"%08X" if digits < 0 else b"%08x") % (round(float(number)) & _BITS))[max(8 - abs(digits), 0) :]
+
+
+def bit_library() -> dict[bytes, Callable[..., Any]]:
+    def on_32_bits(function: Callable[..., int]) -> Callable[..., int]:
+        return lambda *numbers: _signed(function(*(round(float(number)) & _BITS for number in numbers)))
+
+    functions: dict[bytes, Callable[..., int]] = {
+        b"tobit": operator.pos,
+        b"bnot": operator.invert,
+        b"band": lambda *numbers: reduce(operator.and_, numbers),
+        b"bor": lambda *numbers: reduce(operator.or_, numbers),
+        b"bxor": lambda *numbers: reduce(operator.xor, numbers),
+        b"lshift": lambda bits, by: bits << by % 32,
+        b"rshift": lambda bits, by: bits >> by % 32,
+        b"arshift": lambda bits, by: _signed(bits) >> by % 32,
+        b"rol": lambda bits, by: bits << by % 32 | bits >> -by % 32,
+        b"ror": lambda bits, by: bits >> by % 32 | bits << -by % 32,
+        b"bswap": lambda bits: int.from_bytes(bits.to_bytes(4), "little"),
+    }
+    return {b"bit.tohex": _to_hex, **{b"bit." + name: on_32_bits(function) for name, function in functions.items()}}
