@@ -200,7 +200,7 @@ def run(our_port: int, their_port: int, seed: int, commands: int) -> None:
     requests, context = Requests(seed), f"seed {seed}: "
     with Wire(our_port) as ours, Wire(their_port) as theirs, Wire(our_port) as we_hear, Wire(their_port) as they_hear:
         for wire, listener in ((ours, we_hear), (theirs, they_hear)):
-            wire.many("FLUSHALL", ["HELLO", 2 + seed % 2])
+            wire.many("SELECT 1", "FLUSHDB", "SELECT 0", "FLUSHDB", ["HELLO", 2 + seed % 2])
             assert wire("CONFIG SET notify-keyspace-events", "KEAn" if seed & 2 else "") == "+OK"
             listener("PSUBSCRIBE __key*")
         for _ in range(commands // 50):

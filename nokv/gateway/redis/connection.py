@@ -71,8 +71,8 @@ class Connection(asyncio.Protocol):
     # -- the socket ---------------------------------------------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        if not self.server.admit(self, transport):
-            self.output.add(CommandError("ERR max number of clients reached"))
+        if refusal := self.server.admit(self, transport):
+            self.output.add(CommandError(refusal))
             self.closing = True
             self.flush()
 

@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from importlib.resources import files
-from typing import Any
+from typing import Any, NamedTuple
 
 from lupa import lua51
 
@@ -33,6 +33,18 @@ def _no_attributes(*_arguments: object) -> str:
 
 def _digest(text: bytes) -> bytes:
     return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
+
+
+def _line_of_tail_call(source: bytes) -> int:
+    """Lua forgets the line of a `return redis.call(...)`. It is known if there is only one such line, and else 0."""
+    lines = [number for number, line in enumerate(source.split(b"\n"), 1) if b"return redis.call" in line]
+    return lines[0] if len(lines) == 1 else 0
+
+
+class _Script(NamedTuple):
+    function: Any
+    only_reads: bool
+    tail_line: int
 
 
 class Interpreter:
@@ -59,7 +71,7 @@ class Interpreter:
         }
         sandbox = files(__package__).joinpath("sandbox.lua").read_bytes()
         self._compile, self._run = self._lua.execute(sandbox, self._host, b" ".join(self._functions), values.null)
-        self.scripts: dict[bytes, tuple[Any, bool]] = {}  # the function, and whether it has declared to only read
+        self.scripts: dict[bytes, _Script] = {}
         self._failure: Exception | None = None
 
     def load(self, source: bytes) -> bytes:
@@ -71,13 +83,13 @@ class Interpreter:
                 raise CommandError(f"ERR Error compiling script (new function): {quoted(message)}")
             if len(self.scripts) == SCRIPTS_MAX:
                 del self.scripts[next(iter(self.scripts))]
-            self.scripts[digest] = function, b"no-writes" in shebang
+            self.scripts[digest] = _Script(function, b"no-writes" in shebang, _line_of_tail_call(source))
         return digest
 
     def run(self, call: Call, digest: bytes, keys: Sequence[bytes], words: Sequence[bytes], read_only: bool) -> Reply:
         if digest not in self.scripts:
             raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
-        function, only_reads = self.scripts[digest] = self.scripts.pop(digest)
+        function, only_reads, tail_line = self.scripts[digest] = self.scripts.pop(digest)
         self._call, self._read_only, self._failure = call, read_only or only_reads, None
         self._deadline_s = time.thread_time() + call.state.script_ms_max / 1000
         before = call.protocol, call.may_block
@@ -93,7 +105,8 @@ class Interpreter:
         if self._failure is not None:
             raise self._failure
         if not succeeded:
-            return CommandError(f"{quoted(result[1])} script: {digest.decode()}, on @user_script:{result[2]}.")
+            line = result[2] or tail_line
+            return CommandError(f"{quoted(result[1])} script: {digest.decode()}, on @user_script:{line}.")
         try:
             return self._values.to_reply(result)
         except ValueError as error:

@@ -20,6 +20,7 @@ from nokv.gateway.redis.database import Database
 from nokv.gateway.redis.settings import Settings
 from nokv.gateway.redis.upkeep import POLL_S, Peers, Sweeper, repeat
 from nokv.gateway.redis.waiting import Waiting
+from nokv.rpc.roles import Role, role_of_units
 from nokv.rpc.tls import Tls, server_context, split_address
 
 logger = logging.getLogger("nokv.redis")
@@ -108,14 +109,16 @@ class RedisServer:
             for client in list(self.clients.values()):
                 client.flush()
 
-    def admit(self, client: Connection, transport: asyncio.BaseTransport) -> bool:
-        if len(self.clients) >= self.settings.clients_max:
+    def admit(self, client: Connection, transport: asyncio.BaseTransport) -> str:
+        """Empty, or the error with which the client is refused."""
+        full = len(self.clients) >= self.settings.clients_max
+        if full or not _may_write(transport.get_extra_info("peercert") or {}):
             self.totals["connections_rejected"] += 1
-            return False
+            return "ERR max number of clients reached" if full else "NOPERM the certificate needs the role writer"
         self.totals["connections_accepted"] += 1
         self.clients[client.id] = client
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        return True
+        return ""
 
     async def close_idle(self) -> bool:
         self.now_s = time.monotonic()
@@ -174,6 +177,12 @@ class RedisServer:
             "connections_blocked": sum(client.wait is not None for client in self.clients.values()),
         }
         return {"redis": figures | {"commands_per_operation": dict(calls)}}
+
+
+def _may_write(certificate: dict[str, Any]) -> bool:
+    fields = (field for part in certificate.get("subject", ()) for field in part)
+    role = role_of_units(value for name, value in fields if name == "organizationalUnitName")
+    return role is not None and role.includes(Role.WRITER)
 
 
 def listening_context(tls: Tls, *, checks_clients: bool) -> ssl.SSLContext:

@@ -1,0 +1,54 @@
+"""Fuzz targets of the Redis gateway: requests, and the heads of keys."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nokv._ext.redis.parser import Parser, ProtocolError
+from nokv._ext.redis.text import add_floats, matches, to_float, to_integer
+from nokv.gateway.redis import layout
+from tests.fuzz.references import Refused
+from tests.fuzz.target import Target
+from tests.redis_gateway.wire import request
+
+
+def parse_requests(data: Any, piece: int = 1 << 20) -> list[list[bytes]]:
+    parser, found = Parser(), []
+    parser.logged_in = True
+    for at in range(0, len(data), piece):
+        parser.feed(bytes(data[at : at + piece]))
+        found += iter(parser.take, None)
+    for *_, word in found:
+        number = to_integer(word)
+        assert number is None or (b"%d" % number == word and to_float(word) == float(number))
+        assert add_floats(word, b"1") == add_floats(b"1", word)
+        assert matches(b"*" + word[:64], b"abc") >= matches(word[:64], b"abc")
+    return found
+
+
+def in_small_pieces(data: bytes) -> list[list[bytes]]:
+    try:
+        return parse_requests(data, 1 + len(data) // 200)
+    except ProtocolError as error:
+        raise Refused(str(error)) from None
+
+
+def requests() -> Target:
+    corpus = [
+        request("SET", "k", b"\r\n" * 20) + request("INCRBY", "", -(2**63)) + request("KEYS", "[^b-d\\]]?*"),
+        b"*0\r\n\r\nset \"a\\x41\\n\" 'it\\'s' 1.5e3\r\nPING\n",
+    ]
+    return Target(corpus, parse_requests, (2, 100, 3200), in_small_pieces)
+
+
+def heads() -> Target:
+    space = layout.Space(0)
+
+    def parse(data: Any) -> None:
+        assert layout.encode_head(layout.decode_head(space, b"k", bytes(data))) == bytes(data)
+
+    entries = [
+        layout.Entry(b"k", kind, 5, 5, 7, b"value", bytes(layout.ID_BYTES * bool(kind)), 5, list(fields))
+        for kind, fields in enumerate(layout.FIRST_FIELDS)
+    ]
+    return Target(list(map(layout.encode_head, entries)), parse, (2, 100, 3200))

@@ -1,0 +1,350 @@
+"""One suite for a directory and for a cluster, and what only a cluster has. The cluster is a promoted Redis directory."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+import socket
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from random import Random
+
+import pytest
+import redis
+
+from bench.redis_servers import Gateway, RealRedis
+from nokv.cli.main import run
+from nokv.gateway.redis.layout import Space
+from nokv.gateway.redis.table import UNSUPPORTED
+from nokv.histories import list_append, read_records
+from nokv.local.cluster import LocalCluster
+from tests.counts import count
+from tests.redis_gateway import differential, load
+from tests.redis_gateway.programs import PROGRAMS
+from tests.redis_gateway.wire import Wire, until
+
+pytestmark = pytest.mark.e2e
+
+BEFORE_PROMOTION = [
+    "SELECT 7",
+    "SET text hello PXAT 9000000000000",
+    "SETRANGE long 100000 end",
+    "HSET hash a 1 b 2",
+    "RPUSH list a b c",
+    "ZADD board " + " ".join(f"{number} p{number}" for number in range(300)),
+    "XADD stream 1-1 a b",
+    "XGROUP CREATE stream g 0",
+    "XREADGROUP GROUP g ann STREAMS stream >",
+]
+
+
+def nokv_command(*words):
+    assert run(list(map(str, words))) == 0
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("redis")
+    data, where = folder / "data", ("--dir", folder / "c")
+    with Gateway("--workdir", data) as gateway, Wire(gateway.port) as wire:
+        wire.many(*BEFORE_PROMOTION)
+        assert gateway.stop() == 0
+    nokv_command("migrate", "init", "--workdir", data, "--store", 1, "--region", 1, "--peer", 101)
+    nokv_command("cluster", "up", *where, "--seed", data, "--meta-roots", 1, "--detach")
+    local = LocalCluster.load(folder / "c")
+    try:
+        seed, *others = (store.address for store in local.role("store"))
+        targets = [f"--target={number}:{number}01@{address}" for number, address in enumerate(others, 2)]
+        nokv_command("migrate", "expand", "--workdir", data, "--addr", seed, "--region", 1, *targets)
+        for key in (Space(load.DB).heads + b"m", Space(load.DB).members):
+            nokv_command("region", "split", *where, "--key", f"hex:{key.hex()}")
+        yield local
+    finally:
+        local.stop_all()
+
+
+@pytest.fixture(scope="module")
+def ports(request, tmp_path_factory):
+    """The port of a server by its name. Each is started when it is first needed."""
+    running = {}
+
+    def start(name):
+        if name == "directory":
+            return Gateway("--workdir", tmp_path_factory.mktemp("redis"))
+        if name != "real":
+            return Gateway("--coordinator", request.getfixturevalue("cluster").coordinator_addresses[0])
+        if not shutil.which("redis-server") or b"v=7.0." not in subprocess.check_output(["redis-server", "-v"]):
+            pytest.skip("redis-server 7.0 is not installed")
+        return RealRedis(tmp_path_factory.mktemp("redis"), "--hz", "500")
+
+    def port(name):
+        if name not in running:
+            running[name] = stack.enter_context(start(name)).port
+        with Wire(running[name]) as wire:
+            assert wire("FLUSHDB") == "+OK"
+        return running[name]
+
+    with contextlib.ExitStack() as stack:
+        yield port
+
+
+@pytest.fixture(params=["directory", "cluster"])
+def port(request, ports):
+    return ports(request.param)
+
+
+@pytest.fixture(params=["real", "directory", "cluster", "two gateways"])
+def pair(request, ports):
+    """Two ports of the same data. The real Redis shows that the test expects the right thing."""
+    return ports(request.param), ports("cluster" if request.param == "two gateways" else request.param)
+
+
+def blocked(port, clients):
+    with Wire(port) as wire:
+        until(lambda: b"blocked_clients:%d\r" % clients in wire("INFO clients"))
+
+
+# -- beside Redis -----------------------------------------------------------------------------------------------------
+@pytest.mark.counted
+@pytest.mark.parametrize(("name", "commands"), [("directory", 2000), ("cluster", 250)])
+def test_random_commands_get_the_answers_of_redis(ports, name, commands):
+    for seed in range(count(4, 16, 128)):
+        differential.run(ports(name), ports("real"), seed, commands * count(1, 2, 2))
+
+
+SCRIPTS = [
+    "return {1, 2.9, -2.9, 'a', true, false, {KEYS[1], ARGV[1]}, {ok='fine'}, {err='MY fault'}, nil, 4}",
+    "redis.call('set', KEYS[1], 1.5) return redis.call('incr', KEYS[1])",
+    "return {redis.call('get', KEYS[1]), redis.pcall('lpop', KEYS[1]), redis.call('get', 'none') == false}",
+    "return {pcall(redis.call, 'incr', KEYS[1])}",
+    "redis.call('zadd', 'z', 1.5, 'a') return {redis.call('zrange', 'z', 0, -1, 'withscores'), redis.call('ping')}",
+    "redis.call('select', 1) return redis.call('exists', 'z')",
+    "return {redis.call('blpop', 'none', 0), redis.error_reply('x'), redis.status_reply('y'), redis.sha1hex('')}",
+    "return {redis.pcall('nosuch'), redis.pcall('get'), redis.pcall('multi'), redis.pcall('get', {}), redis.pcall()}",
+    """return cjson.encode(cjson.decode('{"a":[1,2.5,null,"\\\\u00e9/",true,{},1234567890123456]}'))""",
+    "return {cmsgpack.pack({1, 'a', {b=-300}}), cmsgpack.unpack(cmsgpack.pack({1, {'\\255'}}, 7))}",
+    "return {bit.band(255, 60), bit.bnot(0), bit.lshift(1, 31), bit.arshift(-8, 1), bit.tohex(255), unpack({1, 2})}",
+    "return {{double=1.5}, {map={a=1}}, {set={a=true}}}",
+    "leak = 1",
+    "redis.call = nil",
+    "return os",
+    "return python",
+    "error('mine')",
+    "\nreturn 1 + nil",
+    "return (",
+]
+SESSION = """
+EXEC; DISCARD; MULTI; MULTI; WATCH a; SET a 1; CLIENT SETNAME me; SELECT 1; PING; EXEC; CLIENT GETNAME; SELECT 0; GET a
+MULTI; SET a; EXEC; MULTI; EXEC now; EXEC; WATCH a; SET a 1; MULTI; EXEC; WATCH b; SET b 1; DEL b; MULTI; EXEC
+WATCH a; FLUSHDB; MULTI; EXEC; SELECT 16; SELECT x; SWAPDB 0 x; AUTH x; AUTH default x; AUTH ann x; HELLO 4; HELLO 2 x
+CLIENT; CLIENT NOSUCH; CLIENT KILL 1.2.3.4:5; CLIENT UNBLOCK 99999; ACL WHOAMI; ACL USERS; CONFIG GET databases
+CONFIG SET nosuch 1; CONFIG SET databases 3; COMMAND GETKEYS MSET a 1 b 2; COMMAND GETKEYS ZUNIONSTORE a 2 b c; SCAN x
+SET n 12; OBJECT ENCODING n; SADD t 10 9; OBJECT ENCODING t; SMEMBERS t; SET a 1 EX 0; EXPIRE n 9223372036854775807
+SCRIPT LOAD return; SCRIPT EXISTS x; EVALSHA x 0; EVAL return 1; EVAL_RO redis.call('del','n') 0; SCRIPT FLUSH
+UNSUBSCRIBE; SUBSCRIBE a; PSUBSCRIBE b*; SSUBSCRIBE c; PING; GET a; PUBSUB NUMSUB a; UNSUBSCRIBE; RESET; PUBSUB NUMPAT
+"""
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_scripts_and_sessions_get_the_answers_of_redis(port, ports, protocol):
+    with Wire(port) as ours, Wire(ports("real")) as theirs:
+        ours("HELLO", protocol), theirs("HELLO", protocol)
+        session = [line.split() for line in SESSION.strip().replace("\n", ";").split(";")]
+        requests = [*(["EVAL", script, "1", "k", "v"] for script in SCRIPTS), *session]
+        replies = zip(requests, ours.many(*requests), theirs.many(*requests), strict=True)
+        wrong = [f"{words}\n  {our}\n  {their}" for words, our, their in replies if our != their]
+        assert not wrong, "\n".join(wrong)
+
+
+def test_each_command_of_redis_has_its_arity_and_keys_or_is_refused_by_name(ports):
+    with Wire(ports("directory")) as ours, Wire(ports("real")) as theirs:
+        our, their = (
+            {each[0]: (each[1], *each[3:6]) for top in wire("COMMAND") for each in (top, *top[9])}
+            for wire in (ours, theirs)
+        )
+        assert {name for name in their.keys() - our.keys() if b"|" not in name} == UNSUPPORTED
+        different = {name for name in our if our[name] != their.get(name)}
+        assert different == {b"client|setinfo", b"spublish", b"ssubscribe", b"sunsubscribe"}  # channels are no keys
+        for name in UNSUPPORTED:
+            assert ours(name.decode()) == f"-ERR unknown command '{name.decode()}': NoKV does not support it"
+
+
+# -- clients ----------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_programs_of_redis_py(port, program, protocol):
+    with redis.Redis("127.0.0.1", port, protocol=protocol, decode_responses=True, socket_timeout=90) as client:
+        program(client)
+
+
+def test_programs_of_ioredis(port):
+    if not shutil.which("node") or subprocess.run(["node", "-e", "require.resolve('ioredis')"]).returncode:
+        pytest.skip("node does not find ioredis: npm install ioredis, and set NODE_PATH")
+    done = subprocess.check_output(["node", Path(__file__).with_name("programs.js"), str(port)], timeout=100)
+    assert done.split() == b"sessions rateLimiter leaderboard workQueue lock".split()
+
+
+def test_blocked_clients_are_served_in_order_and_one_that_left_takes_nothing(pair):
+    with contextlib.ExitStack() as stack, Wire(pair[1]) as writer:
+        requests = ["BZPOPMIN q 0", "BLPOP q 0", "BLMOVE q moved LEFT LEFT 0", "BLPOP other q 0", "BLPOP moved 0"]
+        wires = other_type, gone, mover, second, chained = [stack.enter_context(Wire(pair[0])) for _ in requests]
+        for number, (wire, words) in enumerate(zip(wires, requests, strict=True), 1):
+            wire.send(words, "PING")
+            blocked(pair[0], number)
+        gone.close()
+        blocked(pair[0], 4)
+        assert writer("RPUSH q a b") == 2
+        assert [mover.read(), second.read(), chained.read()] == [b"a", [b"q", b"b"], [b"moved", b"a"]]
+        assert writer("ZADD q 1 z") == 1
+        assert [other_type.read(), other_type.read()] == [[b"q", b"z", b"1"], "+PONG"]
+
+
+def test_blocked_readers_of_a_stream(pair):
+    with Wire(pair[0]) as reader, Wire(pair[0]) as member, Wire(pair[1]) as writer:
+        writer.many("XADD s 1-0 old 1", "XGROUP CREATE s g $")
+        reader.send("XREAD BLOCK 0 STREAMS s $")
+        member.send(*["XREADGROUP GROUP g ann BLOCK 0 STREAMS s >"] * 2)
+        blocked(pair[0], 2)
+        writer("XADD s 2-0 new 1")
+        assert reader.read() == member.read() == [[b"s", [[b"2-0", [b"new", b"1"]]]]]
+        blocked(pair[0], 1)
+        writer("XGROUP DESTROY s g")
+        assert member.read() == "-NOGROUP the consumer group this client was blocked on no longer exists"
+
+
+def test_messages_arrive_in_order_and_are_counted(pair):
+    with Wire(pair[0]) as one, Wire(pair[0]) as every, Wire(pair[1]) as writer:
+        one("SUBSCRIBE news"), every("PSUBSCRIBE n*")
+        assert writer.many("PUBSUB CHANNELS n*", "PUBSUB NUMSUB news") == [[b"news"], [b"news", 1]]
+        assert writer.many(*(f"PUBLISH news {number}" for number in range(150))) == [2] * 150
+        for wire in (one, every):
+            assert [int(wire.read()[-1]) for _ in range(150)] == list(range(150))
+        one("UNSUBSCRIBE")
+        assert writer("PUBLISH news x") == 1
+        every.close()
+        until(lambda: writer("PUBLISH news x") == 0)
+
+
+def test_a_key_that_nobody_reads_expires_with_one_event(pair):
+    with Wire(pair[0]) as listener, Wire(pair[1]) as writer:
+        listener("CONFIG SET notify-keyspace-events Ex"), writer("CONFIG SET notify-keyspace-events Ex")
+        listener("SUBSCRIBE __keyevent@0__:expired")
+        writer.many("MULTI", "SADD brief a", "PEXPIRE brief 20", "SET kept 1 PX 20", "PERSIST kept", "EXEC")
+        assert listener.read()[-1] == b"brief" and writer.many("DBSIZE", "KEYS *") == [1, [b"kept"]]
+        writer("PUBLISH __keyevent@0__:expired end")
+        assert listener.read()[-1] == b"end"
+
+
+def test_watch_sees_a_write_of_the_same_value(pair):
+    with Wire(pair[0]) as watcher, Wire(pair[1]) as writer:
+        for write in ("SET k 1", "SET k 1", "HSET h a 1", "HSET h a 1"):
+            watcher("WATCH k h"), writer(write)
+            assert watcher.many("MULTI", "SET out 1", "EXEC", "EXISTS out")[2:] == ["*-1", 0]
+
+
+def test_a_scan_returns_every_key_that_stays(pair):
+    with Wire(pair[0]) as one, Wire(pair[1]) as other:
+        names = {b"k%d" % number for number in range(200)}
+        one.many(*(["SET", name, 1] for name in names), ["SADD", "set", *names])
+        for scan, remove in (("SCAN", "DEL"), ("SSCAN set", "SREM set")):
+            cursor, found = 0, set()
+            while cursor != b"0":
+                cursor, page = one(scan, cursor, "MATCH", "k*", "COUNT", 40)
+                found.update(page)
+                one(remove, "none", *page[::2])
+                one, other = other, one
+            assert found == names
+
+
+def test_requests_of_a_client_that_has_stopped_sending_still_run(port):
+    with Wire(port) as wire:
+        wire.send(*["INCR n"] * 600)
+        wire.socket.shutdown(socket.SHUT_WR)
+        assert wire.file.read().endswith(b":599\r\n:600\r\n")
+
+
+def test_the_largest_names_and_values_fit_and_larger_ones_change_nothing(port):
+    name, value = b"n" * 56_000, Random(1).randbytes(8_000_000)
+    with Wire(port) as wire:
+        assert wire.many(["ZADD", name, 1, name], ["EXPIRE", name, 99], ["HSET", "h", name, value]) == [1, 1, 1]
+        for words in (["MSET", "a", 1, name + b"n", 1], ["SET", name + b"n", 1], ["RPUSH", "l", "a", value + b"v"]):
+            assert "has at most" in wire(*words)
+        assert wire("HGET h", name) == value and wire("DBSIZE") == 2
+        assert wire.many("SETBIT bits 4294967295 1", "STRLEN bits", "BITCOUNT bits -9 -1") == [0, 512 << 20, 1]
+
+
+# -- crashes and clusters ---------------------------------------------------------------------------------------------
+@pytest.mark.counted
+@pytest.mark.parametrize("name", ["directory", "cluster"])
+def test_kill_9_of_the_gateway_loses_nothing_and_tears_nothing(request, tmp_path, name):
+    options = ["--workdir", tmp_path]
+    if name == "cluster":
+        options = ["--coordinator", request.getfixturevalue("cluster").coordinator_addresses[0]]
+    loads = [load.Load(f"kill{number}") for number in range(count(2, 12, 100))]
+    for each in loads:
+        with Gateway(*options) as gateway:
+            each.run(gateway.port, gateway.kill)
+    with Gateway(*options) as gateway:
+        for each in loads:
+            each.check(gateway.port)
+
+
+@pytest.mark.long
+def test_kill_9_of_each_store_and_of_the_coordinator_loses_nothing_and_tears_nothing(cluster, ports):
+    port, writers = ports("cluster"), load.Load("stores")
+
+    def faults():
+        for name in ("store-1", "store-2", "store-3", "coordinator-1"):
+            cluster.kill(name)
+            if name.startswith("store"):
+                writers.progress()
+            cluster.start(name)
+            writers.progress()
+
+    with Wire(ports("two gateways")) as waiter, Wire(port) as wire:
+        waiter.send("BLPOP afterwards 0")
+        writers.run(port, faults)
+        wire("RPUSH afterwards x")
+        assert waiter.read() == [b"afterwards", b"x"]
+    writers.check(port)
+
+
+def test_a_promoted_directory_keeps_all_its_types(ports):
+    expected = {
+        "SELECT 7": "+OK",
+        "PEXPIRETIME text": 9000000000000,
+        "GETRANGE long -4 -1": b"\0end",
+        "HDEL hash a": 1,
+        "HGETALL hash": [b"b", b"2"],
+        "RPOP list 3": [b"c", b"b", b"a"],
+        "ZREM board p0": 1,
+        "ZRANK board p200": 199,
+        "XACK stream g 1-1": 1,
+        "DBSIZE": 5,
+    }
+    with Wire(ports("cluster")) as wire:
+        assert wire.many(*expected) == list(expected.values())
+
+
+@pytest.mark.counted
+def test_transactions_of_two_gateways_are_strictly_serializable(ports):
+    """Each gateway appends to its own list and reads the other's, which snapshot isolation alone would get wrong."""
+    both, lists = [ports("cluster"), ports("two gateways")], ["a-skew", "z-skew"]
+
+    def client(process):
+        lines, mine, other = [], lists[process % 2], lists[1 - process % 2]
+        with Wire(both[process % 2]) as wire:
+            wire("SELECT", load.DB)
+            for value in range(process, 4 * count(12, 100, 500), 4):
+                called = time.monotonic()
+                seen, _ = wire.many("MULTI", f"LRANGE {other} 0 -1", f"RPUSH {mine} {value}", "EXEC")[-1]
+                steps = [["r", other, list(map(int, seen))], ["append", mine, value]]
+                lines.append(json.dumps({"process": process, "call": called, "return": time.monotonic(), "txn": steps}))
+        return lines
+
+    with ThreadPoolExecutor(4) as pool:
+        history = read_records(line for lines in pool.map(client, range(4)) for line in lines)
+    assert list_append.check(history, serializable=True) is None

@@ -1,0 +1,158 @@
+"""The rows below the commands, in one process: models, costs, what is left after a delete, and bad disks."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from random import Random
+
+import pytest
+
+import nokv
+from nokv.gateway.atomic import DirectorySteps
+from nokv.gateway.redis import layout, ranks
+from nokv.gateway.redis.browsing import CURSOR_PERIOD_MS
+from nokv.gateway.redis.database import Database
+from nokv.gateway.redis.server import RedisServer
+from nokv.gateway.redis.settings import Settings
+from nokv.gateway.redis.upkeep import Sweeper
+from nokv.gateway.step import Step
+from nokv.testing.files import CrashFiles
+from tests.redis_gateway.wire import Wire
+
+
+class CountedSteps(DirectorySteps):
+    """Counts the rows that are read and written, and has a clock that stands still."""
+
+    rows = 0
+    now_ms = 10**12
+
+    def begin(self):
+        return Step(self, self.now_ms)
+
+    def commit(self, step):
+        self.rows += len(step.writes)
+        super().commit(step)
+
+    def get(self, key):
+        return self.get_many([key])[0]
+
+    def get_many(self, keys):
+        self.rows += len(keys)
+        return self.db.get_many(keys)
+
+    def scan(self, *bounds, **options):
+        found = list(self.db.scan(*bounds, **options))
+        self.rows += len(found)
+        return found
+
+
+@pytest.fixture
+def steps(tmp_path):
+    with nokv.open(tmp_path) as db:
+        yield CountedSteps(db)
+
+
+async def command(database, *lines):
+    return (await database.run(lambda call: [call.run(*line.encode().split()) for line in lines]))[-1]
+
+
+async def filled(steps, size):
+    database = Database(steps)
+    database.state.random.seed(1)
+    single, double = " ".join(map(str, range(size))), " ".join(f"{number} {number}" for number in range(size))
+    await command(database, f"SADD t {single}", f"RPUSH l {single}", f"HSET h {double}", f"ZADD z {double}")
+    await command(database, *(f"XADD x {number}-1 a b" for number in range(size)), "XGROUP CREATE x g 0")
+    await command(database, "XREADGROUP GROUP g ann STREAMS x >", "SET s " + "s" * 40_000)
+    return database
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_step_reads_like_a_dict_with_its_own_writes(steps, seed):
+    random, model = Random(seed), {}
+    for _ in range(8):
+        step, saved = steps.begin(), (0, dict(model))
+        for _ in range(250):
+            key, chance = random.randbytes(1), random.random()
+            model[key] = random.choice([None, random.randbytes(2)])
+            step.put(key, model[key])
+            if chance < 0.1:
+                saved = step.savepoint(), dict(model)
+            elif chance < 0.13:
+                step.roll_back(saved[0])
+                model = dict(saved[1])
+            elif chance < 0.5:
+                end, reverse, limit = random.randbytes(1), random.random() < 0.5, random.choice([None, 1, 3, 20])
+                rows = sorted((row for row in model.items() if row[1] and key <= row[0] < end), reverse=reverse)
+                assert step.scan(key, end, reverse=reverse, limit=limit) == rows[:limit]
+                assert list(step.walk(key, end, reverse=reverse)) == rows
+        steps.commit(step)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_ranks_are_those_of_a_sorted_list_in_a_deep_tree(steps, monkeypatch, seed):
+    monkeypatch.setattr(ranks, "RUN_MAX", 3)
+    monkeypatch.setattr(ranks, "CHILDREN_MAX", 3)
+    random, model = Random(seed), []
+    entry = layout.Entry(b"k", layout.SET, 0, 0, 0, b"", b"rows", 0, [0])
+    for turn in range(301):
+        step, at = steps.begin(), random.randint(0, len(model))
+        removed = model if turn % 100 == 0 else model[at : at + random.choice([0, 1, 2, 12])]
+        drawn = {bytes(random.choices(b"\0a\xff", k=random.randrange(8))) for _ in range(12 * (turn < 300))}
+        ranks.Ranked(step, entry).change(added=drawn - (set(model) - set(removed)), removed=removed)
+        steps.commit(step)
+        model = sorted(set(model) - set(removed) | drawn)
+        ranked = ranks.Ranked(steps.begin(), entry)
+        assert ranked.slice(at, min(at + 9, len(model))) == model[at : at + 9]
+        assert all(ranked.rank(item) == bisect_left(model, item) for item in [*drawn, *removed])
+    assert len(steps.db) == 0
+
+
+async def test_one_member_never_costs_the_whole_collection(steps):
+    database = await filled(steps, 4000)
+    lines = """ZRANK z 2000; ZCOUNT z 9 3000; ZRANGE z 2000 2009; ZRANGEBYSCORE z 0 inf LIMIT 2000 5; ZINCRBY z 999 7
+    ZPOPMAX z; ZRANDMEMBER z; SPOP t; SADD few 1; SINTER t few; SDIFF few t; SSCAN t 0; HGET h 7; HDEL h 7; HRANDFIELD h
+    LINDEX l 2000; LREM l -1 3990; LINSERT l AFTER 5 a; LTRIM l 1 -1; LTRIM l 0 9; XRANGE x 2000 + COUNT 2; XPENDING x g
+    XADD x MAXLEN 4000 * a b; XACK x g 9-1; XAUTOCLAIM x g bob 0 0 COUNT 2; XGROUP DESTROY x g; EXPIRE z 9; RENAME z y
+    DEL y; SET h 1; DBSIZE; KEYS *; FLUSHALL"""
+    for line in lines.replace("\n", ";").split(";"):
+        steps.rows = 0
+        await command(database, line)
+        assert steps.rows < 400, line
+
+
+@pytest.mark.parametrize("size", [3, 1100])
+@pytest.mark.parametrize("lines", [["DEL {}"], ["EXPIRE {} 9"], ["SET a 1", "RENAME a {}", "DEL {}"], ["FLUSHDB"]])
+async def test_no_row_stays_of_what_is_gone(steps, size, lines):
+    database = await filled(steps, size)
+    await command(database, "SCAN 0 COUNT 1", *(line.format(key) for key in "tlhzxs" for line in lines))
+    sweeper = Sweeper(database)
+    for job in (sweeper.remove_expired, sweeper.empty_trash):
+        steps.now_ms += CURSOR_PERIOD_MS
+        while await job():
+            pass
+    assert set(steps.db) <= {layout.CATALOG, layout.Space(0).first_counter}
+    assert await command(database, "DBSIZE") == 0
+
+
+async def test_random_choices_reach_every_member(steps):
+    database = await filled(steps, 200)
+    assert sorted([int(await command(database, "SPOP t")) for _ in range(200)]) == list(range(200))
+    await command(database, "FLUSHDB", *(f"SET {number} 1" for number in range(40)))
+    assert len({await command(database, "RANDOMKEY") for _ in range(1500)}) == 40
+
+
+@pytest.mark.parametrize(("appendfsync", "survivors"), [("always", 2), ("everysec", 0)])
+async def test_with_always_an_answered_write_survives_power_loss(appendfsync, survivors):
+    files = CrashFiles()
+    db = nokv.open("/data", files=files, durability="process")
+    server = RedisServer(Database(DirectorySteps(db)), "127.0.0.1:0", Settings(appendfsync=appendfsync))
+    await server.start()
+    try:
+        with Wire(server.settings.port) as wire:
+            assert [await asyncio.to_thread(wire, line) for line in ("RPUSH l a", "SET k 1")] == [1, "+OK"]
+            crashed = files.crash_clone()
+    finally:
+        await server.stop()
+    with nokv.open("/data", files=crashed) as db:
+        assert await command(Database(DirectorySteps(db)), "EXISTS k l") == survivors
