@@ -134,8 +134,6 @@ def _cycle(
     edges: list[dict[int, str]] = [{} for _ in range(2 * len(there))]
     for at in range(len(there)):
         edges[2 * at][2 * at + 1] = ""
-        if serializable:
-            edges[2 * at + 1][2 * at] = ""
 
     def after(first: int, second: int, why: str) -> None:
         """What `first` appended is there before `second` reads."""
@@ -163,8 +161,11 @@ def _cycle(
             end = place[key][seen[-1]] + 1 if seen else 0
             following = [number[id(writers[key, order[end]])]] if end < len(order) else unseen.get(key, ())
             for other in following:
-                if other != at:
-                    edges[2 * at].setdefault(2 * other + 1, f"read {json.dumps(key)} without the append of")
+                why = f"read {json.dumps(key)} without the append of"
+                if serializable:
+                    after(at, other, why)
+                elif other != at:
+                    edges[2 * at].setdefault(2 * other + 1, why)
     _add_time(there, edges)
     found = cycle(edges)
     return None if found is None else _explained(there, edges, found, serializable)

@@ -153,6 +153,7 @@ def test_write_skew_is_snapshot_isolation_and_not_serializable() -> None:
     records = read_records([json.dumps(each) for each in skew])
     assert list_append.check(records) is None
     assert list_append.check(records, serializable=True) is not None
+    assert list_append.check(records[:1], serializable=True) is None
 
 
 @pytest.mark.parametrize(
