@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import logging
 import os
 import resource
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,7 +15,7 @@ from nokv.cli.output import emit, output_option
 from nokv.cli.server import DaemonOptions
 from nokv.cli.target import Target, coordinator_option, coordinators_of, current_tls_dir
 from nokv.errors import UsageError
-from nokv.local.daemon import run_daemon
+from nokv.local.daemon import run_daemon, run_loop
 
 if TYPE_CHECKING:
     from nokv.gateway.atomic import ClusterSteps, DirectorySteps
@@ -101,8 +99,7 @@ def redis(
         gc.freeze()
         await run_daemon(server, lambda: f"redis addr={server.address}", options.metrics_addr, refused=server.shutdown)
 
-    with asyncio.Runner(loop_factory=_fastest_loop()) as runner:
-        runner.run(serve())
+    run_loop(serve())
 
 
 @click.command()
@@ -176,11 +173,3 @@ def _room_for_clients(wanted: int) -> int:
     if allowed < wanted:
         logging.getLogger("nokv.redis").warning("the limit of open files (ulimit -n) allows only %d clients", allowed)
     return allowed
-
-
-def _fastest_loop() -> Callable[[], asyncio.AbstractEventLoop]:
-    try:
-        import uvloop
-    except ModuleNotFoundError:
-        return asyncio.new_event_loop
-    return uvloop.new_event_loop

@@ -59,7 +59,11 @@ def locks() -> dict[str, str]:
     groups = project["dependency-groups"]
     asked: dict[str, list[str]] = {
         "build": project["build-system"]["requires"],
-        "runtime": project["project"]["dependencies"] + extras["server"] + extras["shell"] + extras["redis"] + extras["dashboard"],
+        "runtime": project["project"]["dependencies"]
+        + extras["server"]
+        + extras["shell"]
+        + extras["redis"]
+        + extras["dashboard"],
         "test": groups["test"],
         "lint": groups["lint"] + groups["proto"],
         "bench": groups["bench"],

@@ -45,9 +45,7 @@ from nokv.raftstore.split import RegionSplit, decode_split, encode_split, is_adm
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
 from nokv.testing.files import CrashFiles
 from nokv.testing.sim.filelog import RECORD_BASE, RECORD_SYNCED, decode_file, encode_file
-from tests.fuzz import etcd_files, etcd_store, http2_parsers, references
-from tests.fuzz import etcd_files, http2_parsers, references
-from tests.fuzz import http2_parsers, redis_parsers, references
+from tests.fuzz import etcd_files, etcd_store, http2_parsers, redis_parsers, references
 from tests.fuzz.references import Pieces, Refused
 from tests.fuzz.target import Target, put32, seal_tail
 

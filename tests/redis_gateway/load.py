@@ -11,7 +11,7 @@ from threading import Event
 from tests.redis_gateway.wire import Wire, until
 
 DB = 5
-"""In the cluster of the tests, the keys `a...`, the keys `z...` and all members of this database lie in three regions."""
+"""In the tests' cluster the keys `a...`, the keys `z...` and all members of this database lie in three regions."""
 WRITERS = 4
 
 
@@ -59,7 +59,9 @@ class Load:
         with Wire(port) as wire:
             wire("SELECT", DB)
             for key in self.sent:
-                strings, element = wire.many(f"MGET plain:{key} a:{key} z:{key} a-count:{key}", f"LINDEX z-list:{key} 0")
+                strings, element = wire.many(
+                    f"MGET plain:{key} a:{key} z:{key} a-count:{key}", f"LINDEX z-list:{key} 0"
+                )
                 for name, found in {"SET": strings[:1], "MSET": strings[1:3], "EXEC": [strings[3], element]}.items():
                     assert set(found) in ({b"1"}, {"$-1"}), f"{name} {key} is there in part: {found}"
                     assert found[0] == b"1" or (name, key) not in self.acknowledged, f"{name} {key} is lost"

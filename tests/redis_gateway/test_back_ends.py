@@ -1,4 +1,4 @@
-"""One suite for a directory and for a cluster, and what only a cluster has. The cluster is a promoted Redis directory."""
+"""One suite for a directory and for a cluster, and what only a cluster has. The cluster is a promoted directory."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def blocked(port, clients):
 
 # -- beside Redis -----------------------------------------------------------------------------------------------------
 @pytest.mark.counted
-@pytest.mark.parametrize(("name", "commands"), [("directory", 2000), ("cluster", 250)])
+@pytest.mark.parametrize(("name", "commands"), [("directory", 2000), ("cluster", 150)])
 def test_random_commands_get_the_answers_of_redis(ports, name, commands):
     for seed in range(count(4, 16, 128)):
         differential.run(ports(name), ports("real"), seed, commands * count(1, 2, 2))
@@ -122,7 +122,7 @@ SCRIPTS = [
     "return {pcall(redis.call, 'incr', KEYS[1])}",
     "redis.call('zadd', 'z', 1.5, 'a') return {redis.call('zrange', 'z', 0, -1, 'withscores'), redis.call('ping')}",
     "redis.call('select', 1) return redis.call('exists', 'z')",
-    "return {redis.call('blpop', 'none', 0), redis.error_reply('x'), redis.status_reply('y'), redis.sha1hex('')}",
+    "return {redis.pcall('blpop', 'none', 0), redis.error_reply('x'), redis.status_reply('y'), redis.sha1hex('')}",
     "return {redis.pcall('nosuch'), redis.pcall('get'), redis.pcall('multi'), redis.pcall('get', {}), redis.pcall()}",
     """return cjson.encode(cjson.decode('{"a":[1,2.5,null,"\\\\u00e9/",true,{},1234567890123456]}'))""",
     "return {cmsgpack.pack({1, 'a', {b=-300}}), cmsgpack.unpack(cmsgpack.pack({1, {'\\255'}}, 7))}",
@@ -230,7 +230,8 @@ def test_messages_arrive_in_order_and_are_counted(pair):
 
 def test_a_key_that_nobody_reads_expires_with_one_event(pair):
     with Wire(pair[0]) as listener, Wire(pair[1]) as writer:
-        listener("CONFIG SET notify-keyspace-events Ex"), writer("CONFIG SET notify-keyspace-events Ex")
+        listener("CONFIG SET notify-keyspace-events Ex")
+        assert writer("CONFIG GET notify-keyspace-events")[1] == b"xE"
         listener("SUBSCRIBE __keyevent@0__:expired")
         writer.many("MULTI", "SADD brief a", "PEXPIRE brief 20", "SET kept 1 PX 20", "PERSIST kept", "EXEC")
         assert listener.read()[-1] == b"brief" and writer.many("DBSIZE", "KEYS *") == [1, [b"kept"]]

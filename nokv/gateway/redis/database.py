@@ -54,6 +54,8 @@ class Database:
         self.state = GatewayState(Random(), has_peers=isinstance(steps, ClusterSteps))
         self.spaces = layout.decode_catalog(None)
         self.committed: Callable[[Call], None] = lambda _call: None
+        self.answered: Callable[[Call], None] = lambda _call: None
+        """These two hear of each commit: one before its jobs get their results, and one after that."""
         self.conflicts = 0
         self._queues: tuple[deque[Job], ...] = deque(), deque()  # indexed by `Job.writes`
         self._rounds: dict[bool, asyncio.Task[None]] = {}
@@ -105,8 +107,9 @@ class Database:
             job.done(error, job.db)
             return
         self.spaces = call.spaces
-        job.done(result, call.db)
         self.committed(call)
+        job.done(result, call.db)
+        self.answered(call)
 
     # -- in a cluster -------------------------------------------------------------------------------------------------
     async def _run_rounds(self, steps: ClusterSteps, writes: bool) -> None:
@@ -130,9 +133,10 @@ class Database:
                 keys_max = min(keys_max + 1, ROUND_KEYS_MAX)
                 queue.extendleft(reversed(jobs[len(results) :]))
                 self.spaces = call.spaces
+                self.committed(call)
                 for job, result in zip(jobs, results, strict=False):
                     job.done(*result)
-                self.committed(call)
+                self.answered(call)
         finally:
             del self._rounds[writes]
 
@@ -142,7 +146,7 @@ class Database:
             space = self.spaces[job.db]
             wanted.update(space.heads + key for key in job.keys if len(key) <= NAME_BYTES_LIMIT)
             if job.writes:
-                wanted.update((layout.STARVING, space.counters + self.state.slot))
+                wanted.update((layout.STARVING, layout.EVENTS, space.counters + self.state.slot))
         if jobs[0].writes and self._pause_s:
             await asyncio.sleep(self._pause_s)
             self._pause_s = 0.0

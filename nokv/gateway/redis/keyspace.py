@@ -138,7 +138,7 @@ class Keyspace:
             self.changed.append((self.db, key))
             if entry.expires_ms != entry.stored_expiry:
                 self._account(entry, entry.expires_ms)
-        if event and self.state.events:
+        if event:
             self.notify(_EVENT_CLASSES[entry.kind], event, key)
         if emptied and entry.stored_expiry != NOT_STORED:
             self.remove_head(entry)
@@ -250,8 +250,16 @@ class Keyspace:
         elsewhere = Relay(self).send(topic, payload) if self.state.has_peers else 0
         return elsewhere + self.state.subscriptions.receivers(topic)
 
+    def events(self) -> str:
+        """Any gateway of a cluster may be the one that removes an expired key, so they share this setting."""
+        return (self.step.get(layout.EVENTS) or b"").decode("latin-1") if self.state.has_peers else self.state.events
+
+    def share_events(self, letters: str) -> None:
+        if self.state.has_peers:
+            self.step.put(layout.EVENTS, letters.encode() or None)
+
     def notify(self, event_class: str, event: bytes, key: bytes) -> None:
-        wanted = self.state.events
+        wanted = self.events()
         if event_class in wanted:
             if "K" in wanted:
                 self.publish(b"c__keyspace@%d__:%b" % (self.db, key), event)

@@ -146,7 +146,8 @@ class Interpreter:
             command = resolve(words)
         except CommandError:
             raise CommandError("ERR Wrong number of args calling Redis command from script") from None
-        if "noscript" in command.flags and command.name not in ("ping", "echo"):
+        waits = "blocking" in command.flags and command.group != "stream"
+        if waits or ("noscript" in command.flags and command.name not in ("ping", "echo")):
             raise CommandError("ERR This Redis command is not allowed from script")
         if self._read_only and command.writes:
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")

@@ -57,7 +57,7 @@ class RedisServer:
         self._synced = 0
         self.configure(settings)
         self.reset_stats()
-        database.committed = self._committed
+        database.committed, database.answered = self._committed, self._wake
 
     def configure(self, settings: Settings) -> None:
         self.settings = settings
@@ -70,6 +70,8 @@ class RedisServer:
     async def start(self) -> None:
         host, port = split_address(self.address, "--addr")
         await self.database.start()
+        if self.settings.events:
+            await self.database.run(lambda call: call.share_events(self.settings.events))
         try:
             self._listener = await self.loop.create_server(
                 lambda: Connection(self), host, port, ssl=self._tls, backlog=511
@@ -157,6 +159,8 @@ class RedisServer:
             for db, key in call.changed:
                 for watched_db, client in self.watchers.get(key, ()) if key is not None else ():
                     client.disturbed |= db == watched_db
+
+    def _wake(self, call: Call) -> None:
         if lines := self.waiting.lines:
             everything = any(key is None for _, key in call.changed)
             self.waiting.wake(list(lines) if everything else [(db, key) for db, key in call.changed if key is not None])

@@ -1,4 +1,4 @@
-"""What CONFIG shows and changes. A change holds for this gateway, until it stops. Pure."""
+"""What CONFIG shows and changes. Pure."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ class GatewayState:
         self.slot = bytes([random.randrange(256) if has_peers else 0])
         """Gateways count keys in different rows, so that they rarely conflict over a count."""
         self.events = ""
-        """The letters of `notify-keyspace-events`, with `A` spelled out."""
+        """The letters of `notify-keyspace-events`, with `A` spelled out. A cluster has them in a row instead."""
         self.script_ms_max = 5000
         self.subscriptions = Subscriptions()
 

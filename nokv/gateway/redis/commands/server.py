@@ -15,7 +15,7 @@ from nokv._ext.redis.replies import Verbatim
 from nokv._ext.redis.text import matches
 from nokv.gateway.redis.arguments import options, syntax_error
 from nokv.gateway.redis.call import NO_REPLY, OK, Call, Later, Reply
-from nokv.gateway.redis.settings import REDIS_VERSION
+from nokv.gateway.redis.settings import REDIS_VERSION, Settings
 from nokv.gateway.redis.subscriptions import CHANNEL, PATTERN
 from nokv.gateway.redis.table import Family, quoted
 
@@ -98,21 +98,33 @@ def _sections(server: RedisServer) -> dict[str, dict[str, Reply]]:
     }
 
 
-@family.on_connection("CONFIG|GET parameter [parameter ...]", "admin")
-def config_get(client: Connection, *patterns: bytes) -> Reply:
-    shown = client.server.settings.shown()
-    return {name: value for name, value in shown.items() if any(matches(each.lower(), name) for each in patterns)}
+@family.declare("CONFIG|GET parameter [parameter ...]", "admin noscript")
+def config_get(call: Call, *patterns: bytes) -> Reply:
+    events = call.events()
+
+    def show(client: Connection) -> Reply:
+        shown = dataclasses.replace(client.server.settings, events=events).shown()
+        return {name: value for name, value in shown.items() if any(matches(each.lower(), name) for each in patterns)}
+
+    return Later(show)
 
 
-@family.on_connection("CONFIG|SET parameter value [parameter value ...]", "admin")
-def config_set(client: Connection, *words: bytes) -> Reply:
+@family.declare("CONFIG|SET parameter value [parameter value ...]", "admin noscript may_replicate")
+def config_set(call: Call, *words: bytes) -> Reply:
     if len(words) % 2:
         raise syntax_error()
-    settings = dataclasses.replace(client.server.settings)
-    for name, value in zip(words[::2], words[1::2], strict=True):
-        settings.change(name.lower(), value)
-    client.server.configure(settings)
-    return OK
+
+    def changed(settings: Settings) -> Settings:
+        for name, value in zip(words[::2], words[1::2], strict=True):
+            settings.change(name.lower(), value)
+        return settings
+
+    def apply(client: Connection) -> Reply:
+        client.server.configure(changed(dataclasses.replace(client.server.settings)))
+        return OK
+
+    call.share_events(changed(Settings(events=call.events())).events)
+    return Later(apply)
 
 
 @family.on_connection("CONFIG|RESETSTAT", "admin")

@@ -1,0 +1,127 @@
+"""`nokv redis` beside redis-server, with redis-benchmark and 50 connections: python -m bench.redis_gateway [PART ...]
+
+The servers take turns, and each figure is the median of three runs. Processor time is that of the server's process.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+from statistics import median
+
+from bench.processor import total_ns
+from bench.redis_servers import Gateway, RealRedis, Server
+
+KEYS = 100_000
+LARGE_KEYS, LARGE_VALUE_BYTES = 2_000_000, 256
+SMALL_CACHE = "--cache-mib", 16
+
+
+def measure(server: Server, test: str, pipeline: int, requests: int, keys: int, size: int) -> tuple[float, float]:
+    """Requests a second, and microseconds of processor time for each."""
+    options = f"-h 127.0.0.1 -p {server.port} -c 50 -t {test} -P {pipeline} -n {requests} -r {keys} -d {size} --csv"
+    before = total_ns(server.process.pid)
+    lines = subprocess.check_output(["redis-benchmark", *options.split()], text=True).splitlines()
+    return float(lines[-1].split('","')[1]), (total_ns(server.process.pid) - before) / requests / 1000
+
+
+def row(
+    title: str,
+    both: list[Server],
+    test: str,
+    pipeline: int,
+    requests: int,
+    keys: int = KEYS,
+    size: int = 64,
+    runs: int = 3,
+) -> str:
+    results = [[measure(server, test, pipeline, requests, keys, size) for server in both] for _ in range(runs)]
+    (ours, our_us), (theirs, their_us) = (map(median, zip(*side, strict=True)) for side in zip(*results, strict=True))
+    rates = f"{ours / 1000:,.0f} | {theirs / 1000:,.0f} | {ours / theirs:.2f}"
+    return f"| {title} | {test} | {pipeline} | {rates} | {our_us:.1f} | {their_us:.1f} |"
+
+
+def real(folder: Path, appendfsync: str) -> RealRedis:
+    """Without rewrites of its log, which would take a processor from whoever is measured next."""
+    return RealRedis(folder, "--appendonly", "yes", "--appendfsync", appendfsync, "--auto-aof-rewrite-percentage", "0")
+
+
+def everysec(folder: Path) -> Iterator[str]:
+    with Gateway("--workdir", folder / "ours") as ours, real(folder, "everysec") as theirs:
+        for pipeline, requests in ((1, 80_000), (16, 500_000)):
+            for test in ("SET", "GET"):
+                yield row("everysec", [ours, theirs], test, pipeline, requests)
+        for test in ("INCR", "LPUSH", "HSET", "ZADD"):
+            yield row("everysec", [ours, theirs], test, 1, 20_000)
+
+
+def always(folder: Path) -> Iterator[str]:
+    with Gateway("--workdir", folder / "ours", "--appendfsync", "always") as ours, real(folder, "always") as theirs:
+        for pipeline, requests in ((1, 40_000), (16, 300_000)):
+            yield row("always", [ours, theirs], "SET", pipeline, requests)
+
+
+def large(folder: Path) -> Iterator[str]:
+    """Redis has all data in memory. The gateway reads files, first from the page cache and then from the disk."""
+    data, sizes = folder / "ours", (LARGE_KEYS, LARGE_VALUE_BYTES)
+    with real(folder, "everysec") as theirs:
+        fill(theirs)
+        with Gateway("--workdir", data, *SMALL_CACHE) as ours:
+            fill(ours)
+            for pipeline, requests in ((1, 50_000), (16, 150_000)):
+                for test in ("GET", "SET"):
+                    yield row("large, files cached", [ours, theirs], test, pipeline, requests, *sizes)
+            print(f"memory: {ours.memory_bytes() >> 20} MiB, Redis {theirs.memory_bytes() >> 20} MiB", file=sys.stderr)
+            ours.stop()
+        for path in filter(Path.is_file, data.rglob("*")):
+            with path.open("rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        with Gateway("--workdir", data, *SMALL_CACHE) as ours:
+            yield row("large, from the disk", [ours, theirs], "GET", 1, 5000, *sizes, runs=1)
+
+
+def fill(server: Server) -> None:
+    """With the keys of redis-benchmark, and values that cannot be compressed."""
+    random, request = Random(1), b"*3\r\n$3\r\nSET\r\n$16\r\nkey:%012d\r\n$%d\r\n%b\r\n"
+    command = ["redis-cli", "-h", "127.0.0.1", "-p", str(server.port), "--pipe"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as client:
+        for number in range(LARGE_KEYS):
+            client.stdin.write(request % (number, LARGE_VALUE_BYTES, random.randbytes(LARGE_VALUE_BYTES)))
+    if client.returncode:
+        raise RuntimeError("redis-cli --pipe has failed")
+
+
+def cluster(folder: Path) -> Iterator[str]:
+    """Three replicas on this machine, beside a single Redis that syncs before it answers."""
+    command, where = [sys.executable, "-m", "nokv.cli", "cluster"], ["--dir", folder / "c"]
+    subprocess.run([*command, "up", *where, "--meta-roots", "1", "--detach"], check=True, capture_output=True)
+    try:
+        with Gateway(*where) as ours, real(folder, "always") as theirs:
+            for pipeline, requests in ((1, 4000), (16, 16_000)):
+                for test in ("SET", "GET"):
+                    yield row("cluster of 3", [ours, theirs], test, pipeline, requests)
+    finally:
+        subprocess.run([*command, "down", *where], check=True, capture_output=True)
+
+
+def main() -> None:
+    parts = {part.__name__: part for part in (everysec, always, large, cluster)}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("parts", nargs="*", default=list(parts), help=", ".join(parts))
+    chosen = [parts[name] for name in parser.parse_args().parts]
+    print("| setting | command | pipeline | NoKV, 1000/s | Redis, 1000/s | ratio | NoKV, us | Redis, us |")
+    print("|---|---|--:|--:|--:|--:|--:|--:|")
+    for part in chosen:
+        with tempfile.TemporaryDirectory(prefix="nokv-redis-") as folder:
+            for line in part(Path(folder)):
+                print(line, flush=True)
+
+
+if __name__ == "__main__":
+    main()
