@@ -116,6 +116,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "repair": ("nokv.cli.repair:repair", "Make a damaged directory open again; nothing is deleted."),
     "check-history": ("nokv.cli.check_history:check_history", "Can a recorded history of an application be true?"),
     "import": ("nokv.cli.transfer:import_", "Load keys and values from JSON lines or CSV."),
+    "copy": ("nokv.cli.copy:copy", "Copy one moment of a directory, cluster, etcd or TiKV into another."),
     "export": ("nokv.cli.transfer:export", "Write keys and values as JSON lines or CSV."),
     "digest": ("nokv.cli.backup:digest", "One number for all keys and values, to compare copies."),
     "backup": ("nokv.cli.backup:backup", "Copies of a directory or a cluster: create, list, verify, restore."),

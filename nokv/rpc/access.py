@@ -109,6 +109,11 @@ def _shown(value: Any) -> str:
     if isinstance(value, (str, int, float)):
         return repr(value)[:REQUEST_CHARS_MAX]
     if hasattr(value, "ListFields"):
-        return f"({', '.join(f'{field.name}={_shown(inner)}' for field, inner in value.ListFields())})"
+        return f"({', '.join(_field(field, inner) for field, inner in value.ListFields())})"
     items = [_shown(item) for item, _ in zip(value, range(ITEMS_MAX), strict=False)]
     return f"[{', '.join(items)}{', ...' if len(value) > ITEMS_MAX else ''}]"
+
+
+def _field(field: Any, value: Any) -> str:
+    named = field.enum_type.values_by_number.get(value) if field.enum_type and isinstance(value, int) else None
+    return f"{field.name}={named.name if named else _shown(value)}"

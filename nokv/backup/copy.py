@@ -1,0 +1,175 @@
+"""`nokv copy`: one store becomes equal to one moment of another.
+
+Both stores are walked in key order, and only what differs is written. So an interrupted copy needs no record of how far
+it came: the target is that record. A first walk finds out whether anything in the target would be lost.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from nokv.errors import PreconditionFailed
+from nokv.gateway.blocking import BlockingStore
+from nokv.gateway.digest import ContentDigest
+from nokv.gateway.port import is_full
+from nokv.literal import format_literal
+
+if TYPE_CHECKING:
+    from nokv.rows import Row
+
+__all__ = ["Changes", "Copy"]
+
+SAY_EVERY_S = 2.0
+SLACK_MS = 10_000
+"""Two stores may let the same value expire so far apart: etcd counts whole seconds, and clocks differ."""
+
+Match = tuple["Row | None", "Row | None"]
+"""What the source and the target have under one key."""
+
+
+@dataclass(slots=True)
+class Changes:
+    """Numbers of keys. `first_loss` is the first key of the target that is overwritten or deleted."""
+
+    added: int = 0
+    unchanged: int = 0
+    overwritten: int = 0
+    deleted: int = 0
+    first_loss: bytes | None = None
+
+    def count(self, source: Row | None, target: Row | None) -> bool:
+        """True if the target has to change."""
+        if target is None:
+            self.added += 1
+            return True
+        if source is None:
+            if _about_to_expire(target):
+                return False
+            self.deleted += 1
+        elif source[1] != target[1] or (source[2] is None) != (target[2] is None):
+            self.overwritten += 1
+        else:
+            self.unchanged += 1
+            return abs((source[2] or 0) - (target[2] or 0)) > SLACK_MS
+        if self.first_loss is None:
+            self.first_loss = target[0]
+        return True
+
+
+class Copy:
+    """Every `source.rows()` must read the same moment. Only keys with `prefix` are looked at, in both stores."""
+
+    def __init__(
+        self, source: BlockingStore, *, prefix: bytes | None, drop_ttl: bool, say: Callable[[str], None]
+    ) -> None:
+        self._source = source
+        self._prefix = prefix
+        self._drop_ttl = drop_ttl
+        self._say = say
+
+    def losses(self, target: BlockingStore) -> Changes:
+        """What `run` would overwrite and delete. It reads only up to the last key of the target."""
+        changes = Changes()
+        there = self._told("compared", target.rows(prefix=self._prefix))
+        for match in _matches(self._rows(), there, whole_source=False):
+            changes.count(*match)
+        return changes
+
+    def plan(self, target: BlockingStore | None, check: Callable[[list[Row]], None]) -> Changes:
+        """All that `run` would do. None is a target that does not exist yet. `check` sees each row to be written."""
+        changes = Changes()
+        there = () if target is None else target.rows(prefix=self._prefix)
+        for row, present in _matches(self._told("compared", self._rows()), there):
+            if changes.count(row, present) and row is not None:
+                check([row])
+        return changes
+
+    def run(self, target: BlockingStore, *, replace: bool) -> tuple[Changes, ContentDigest]:
+        """Returns when the target is durable and was read back. The digest is that of all keys of the moment."""
+        changes, whole, lasting = Changes(), ContentDigest(), ContentDigest()
+        for page in _pages(_matches(self._told("copied", self._rows()), target.rows(prefix=self._prefix))):
+            todo = [match for match in page if changes.count(*match)]
+            if changes.first_loss is not None and not replace:
+                raise _disturbed(f"somebody has written {format_literal(changes.first_loss, limit=80)} in the target")
+            target.put_many([row for row, _ in todo if row is not None])
+            target.delete_many([present[0] for row, present in todo if row is None and present is not None])
+            whole.add([row[:2] for row, _ in page if row is not None])
+            lasting.add([row[:2] for row, _ in page if row is not None and row[2] is None])
+        target.sync()
+        self._read_back(target, lasting, expiring=whole.keys > lasting.keys)
+        return changes, whole
+
+    def _read_back(self, target: BlockingStore, expected: ContentDigest, *, expiring: bool) -> None:
+        """Values that expire would change a digest, so they are compared one by one."""
+        found = ContentDigest()
+        wanted = (row for row in self._rows() if row[2] is not None) if expiring else ()
+        for page in _pages(_matches(wanted, self._told("read back", target.rows(prefix=self._prefix)))):
+            found.add([present[:2] for _, present in page if present is not None and present[2] is None])
+            for row, present in page:
+                either = row or present
+                if either is None or either[2] is None or _about_to_expire(either):
+                    continue
+                if row is None or present is None or row[1] != present[1]:
+                    raise _disturbed(f"the target differs from the source at {format_literal(either[0], limit=80)}")
+        if found.digest != expected.digest:
+            raise _disturbed(
+                f"the target differs from the source: it has {found.keys:,} keys with {found.digest}, "
+                f"not {expected.keys:,} with {expected.digest}"
+            )
+
+    def _rows(self) -> Iterator[Row]:
+        rows = self._source.rows(prefix=self._prefix)
+        return ((key, value, None) for key, value, _ in rows) if self._drop_ttl else rows
+
+    def _told(self, verb: str, rows: Iterable[Row]) -> Iterator[Row]:
+        """The same rows, with a line of progress now and then."""
+        began = said = time.monotonic()
+        size = 0
+        for count, row in enumerate(rows, 1):
+            yield row
+            size += len(row[0]) + len(row[1])
+            if (now := time.monotonic()) - said > SAY_EVERY_S:
+                said = now
+                rate, where = count / (now - began), format_literal(row[0], limit=40)
+                self._say(f"{verb} {count:,} keys, {size / 2**20:,.1f} MiB, {rate:,.0f} keys a second, at {where}")
+
+
+def _matches(source: Iterable[Row], target: Iterable[Row], *, whole_source: bool = True) -> Iterator[Match]:
+    rows = iter(source)
+    row = next(rows, None)
+    for present in target:
+        while row is not None and row[0] < present[0]:
+            yield row, None
+            row = next(rows, None)
+        if row is not None and row[0] == present[0]:
+            yield row, present
+            row = next(rows, None)
+        else:
+            yield None, present
+    while row is not None and whole_source:
+        yield row, None
+        row = next(rows, None)
+
+
+def _pages(matches: Iterable[Match]) -> Iterator[list[Match]]:
+    page: list[Match] = []
+    size = 0
+    for row, present in matches:
+        page.append((row, present))
+        size += max(len(row[1]) if row else 0, len(present[1]) if present else 0)
+        if is_full(len(page), size):
+            yield page
+            page, size = [], 0
+    if page:
+        yield page
+
+
+def _about_to_expire(row: Row) -> bool:
+    return row[2] is not None and row[2] < time.time() * 1000 + SLACK_MS
+
+
+def _disturbed(message: str) -> PreconditionFailed:
+    return PreconditionFailed(message, hint="stop whatever else writes to the target, then copy with --replace")

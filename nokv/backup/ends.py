@@ -1,0 +1,123 @@
+"""The two ends of `nokv copy`: how each is opened, and which moment of the source an unfinished copy reads."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from nokv.client.address import directory_of, parse_address
+from nokv.client.host import LoopThread
+from nokv.errors import NotFound, UsageError
+from nokv.gateway.blocking import BlockingStore, run_at_once
+from nokv.gateway.cluster import ClusterStore
+from nokv.gateway.directory import DirectoryStore, open_directory, require_readable
+
+if TYPE_CHECKING:
+    from nokv.rows import Row
+
+__all__ = ["Bookmark", "DirectoryEnd", "End", "ServerEnd", "end_of"]
+
+
+class DirectoryEnd:
+    """`name` is for messages, and `short_name` is what the user types to confirm a loss."""
+
+    def __init__(self, path: str, family: str | None) -> None:
+        self.name = os.path.realpath(path)
+        self.short_name = os.path.basename(os.path.abspath(path))
+        self._path = path
+        self._family = family
+
+    def read(self) -> BlockingStore:
+        """A directory that is opened for reading stays at one moment, also while another process writes to it."""
+        return self._open(write=False, whole=self._family is None)
+
+    def look(self) -> BlockingStore | None:
+        """The target of a dry run. None if it does not exist yet."""
+        require_readable(self._path, write=True)
+        if not os.path.exists(self._path) or not os.listdir(self._path):
+            return None
+        open_directory(self._path, write=False).close()  # raises if it is no database
+        try:
+            return self._open(write=False)
+        except NotFound:  # the family
+            return None
+
+    def write(self) -> BlockingStore:
+        return self._open(write=True)
+
+    def check_rows(self, rows: list[Row]) -> None:
+        """A directory keeps times to live, and takes larger values than any server."""
+
+    def _open(self, *, write: bool, whole: bool = False) -> BlockingStore:
+        require_readable(self._path, write=write)
+        db = open_directory(self._path, write=write, create=write)
+        try:
+            if whole and len(families := db.families()) > 1:
+                raise UsageError(
+                    f"{self._path} has the families {', '.join(families)}, and a copy takes one",
+                    hint="name it with --family; nokv backup copies all of them",
+                )
+            return BlockingStore(DirectoryStore(db, self._family, create_family=write), run_at_once)
+        except BaseException:
+            db.close()
+            raise
+
+
+class ServerEnd:
+    """A cluster, an etcd or a TiKV. Its names have no password in them."""
+
+    def __init__(self, url: str, tls_dir: str | None, timeout_s: float) -> None:
+        address = parse_address(url)
+        self.name = str(address)
+        self.short_name = address.hosts[0]
+        self._store = ClusterStore([url], timeout_s=timeout_s, tls_dir=tls_dir)
+        self.check_rows = self._store.check_rows
+
+    def read(self) -> BlockingStore:
+        return BlockingStore(self._store, LoopThread.shared().run)
+
+    look = write = read
+
+    def pin(self, at: int, prefix: bytes | None) -> int:
+        """As `ClusterStore.pin`."""
+        return LoopThread.shared().run(self._store.pin(at, prefix))
+
+
+End = DirectoryEnd | ServerEnd
+
+
+def end_of(text: str, *, family: str | None, tls_dir: str | None, timeout_s: float) -> End:
+    """A URL is a server, and anything else a directory."""
+    path = directory_of(text)
+    if path is None and "://" in text:
+        return ServerEnd(text, tls_dir, timeout_s)
+    if path is None and ":" in text and text.rpartition(":")[2].isdigit() and "/" not in text:
+        raise UsageError(f"{text} looks like an address", hint=f"nokv://{text}, etcd://{text}, or ./{text}")
+    return DirectoryEnd(path or text, family)
+
+
+class Bookmark:
+    """The timestamp of an unfinished copy, as the name of an empty file. If it is lost, the copy takes a new moment."""
+
+    def __init__(self, source: End, target: End, prefix: bytes | None) -> None:
+        state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+        self._folder = Path(state, "nokv", "copy")
+        self._stem = hashlib.sha256(repr((source.name, target.name, prefix)).encode()).hexdigest()[:32]
+
+    def _files(self) -> list[Path]:
+        return list(self._folder.glob(f"{self._stem}.*")) if os.path.isdir(self._folder) else []
+
+    def read(self) -> int:
+        """0 if there is none."""
+        return max((int(file.suffix[1:]) for file in self._files() if file.suffix[1:].isdecimal()), default=0)
+
+    def write(self, timestamp: int) -> None:
+        self.remove()
+        self._folder.mkdir(parents=True, exist_ok=True)
+        (self._folder / f"{self._stem}.{timestamp}").touch()
+
+    def remove(self) -> None:
+        for file in self._files():
+            file.unlink(missing_ok=True)

@@ -1,0 +1,160 @@
+"""`nokv copy FROM TO`: between directories, clusters, etcd and TiKV."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from nokv.cli.confirm import ask_name, confirm_option
+from nokv.cli.output import counted, emit, note, output_option, table
+from nokv.cli.target import POSITIVE, current_tls_dir, parse_bytes, tls_option
+from nokv.errors import PreconditionFailed, Unavailable, UsageError
+from nokv.literal import format_literal
+
+if TYPE_CHECKING:
+    from nokv.backup.copy import Changes
+    from nokv.backup.ends import End
+
+__all__ = ["copy"]
+
+
+@dataclass(slots=True, frozen=True)
+class _Options:
+    prefix: bytes | None
+    at: int | None
+    drop_ttl: bool
+    replace: bool
+    confirm: str
+    dry_run: bool
+
+
+@click.command()
+@click.argument("source", metavar="FROM", type=click.Path())
+@click.argument("target", metavar="TO", type=click.Path())
+@click.option("--prefix", help="Only keys that begin with this, in both stores.")
+@click.option("--family", help="Of a directory: this family instead of the plain one.")
+@click.option("--at", type=POSITIVE, help="As of this timestamp of FROM; of etcd, this revision.  [default: now]")
+@click.option("--drop-ttl", is_flag=True, help="Values that expire in FROM stay for ever in TO.")
+@click.option("--replace", is_flag=True, help="Overwrite and delete what differs in TO.")
+@confirm_option
+@click.option("--dry-run", is_flag=True, help="Read both stores and say what would change; change nothing.")
+@click.option("--from-tls-dir", type=click.Path(), help="The certificate for FROM.  [default for nokv://: --tls-dir]")
+@click.option("--to-tls-dir", type=click.Path(), help="The certificate for TO.  [default for nokv://: --tls-dir]")
+@tls_option
+@click.option("--timeout", "timeout_s", type=float, default=30.0, show_default=True, help="Seconds for each request.")
+@output_option
+def copy(
+    source: str,
+    target: str,
+    prefix: str | None,
+    family: str | None,
+    from_tls_dir: str | None,
+    to_tls_dir: str | None,
+    timeout_s: float,
+    output: str,
+    **options: Any,
+) -> None:
+    """Copy one moment of FROM into TO, read it back, and print its digest.
+
+    Each is a directory, the directory of a local cluster, nokv://HOST:PORT, etcd://HOST:PORT or tikv://HOST:PORT.
+    FROM may be in use. After an interrupt the same command goes on. Nothing in TO is lost without --replace.
+
+    \b
+    Example:
+      nokv copy etcd://127.0.0.1:2379 data
+    """
+    from nokv.backup.ends import DirectoryEnd
+
+    ends = _end(source, family, from_tls_dir, timeout_s), _end(target, family, to_tls_dir, timeout_s)
+    if ends[0].name == ends[1].name:
+        raise UsageError(f"FROM and TO are both {ends[0].name}")
+    if family is not None and not any(isinstance(end, DirectoryEnd) for end in ends):
+        raise UsageError("--family is for a directory")
+    if options["at"] and isinstance(ends[0], DirectoryEnd):
+        raise UsageError("--at is for a server: a directory keeps no past")
+    done = _copy(*ends, _Options(parse_bytes(prefix, "prefix") if prefix else None, **options))
+    del done["first_loss"]
+    emit("copy", {"from": ends[0].name, "to": ends[1].name, **done}, output, _text)
+
+
+def _end(text: str, family: str | None, tls_dir: str | None, timeout_s: float) -> End:
+    from nokv.backup.ends import end_of
+
+    if os.path.isfile(os.path.join(text, "cluster.json")):
+        from nokv.local.cluster import LocalCluster
+
+        local = LocalCluster.load(text)
+        text = f"nokv://{','.join(local.coordinator_addresses)}"
+        tls_dir = tls_dir or (local.client_tls_dir and (current_tls_dir() or local.client_tls_dir))
+    elif text.startswith("nokv://"):
+        tls_dir = tls_dir or current_tls_dir()
+    return end_of(text, family=family, tls_dir=tls_dir, timeout_s=timeout_s)
+
+
+def _copy(source: End, target: End, options: _Options) -> dict[str, Any]:
+    from nokv.backup.copy import Copy
+    from nokv.backup.ends import Bookmark, ServerEnd
+
+    prefix, timestamp = options.prefix, None
+    bookmark = Bookmark(source, target, prefix)
+    with source.read() as reading, ExitStack() as opened:
+        if isinstance(source, ServerEnd):
+            timestamp = source.pin(options.at or 0, prefix)  # no target is made for a source that does not answer
+        writing = target.look() if options.dry_run else target.write()
+        if writing is not None:
+            opened.enter_context(writing)
+        if isinstance(source, ServerEnd):
+            earlier = 0 if options.at or options.replace else bookmark.read()
+            if earlier and writing is not None and list(writing.scan(prefix=prefix, limit=1)):
+                try:
+                    timestamp = source.pin(earlier, prefix)
+                    note("going on with an interrupted copy")
+                except PreconditionFailed:
+                    note("the source no longer has the moment of the interrupted copy")
+            note(f"reading {source.name} as of {timestamp}")
+        job = Copy(reading, prefix=prefix, drop_ttl=options.drop_ttl, say=note)
+        if options.dry_run or writing is None:
+            changes = job.plan(writing, target.check_rows)
+            _permit(changes, target, options)
+            return {"dry_run": True, "timestamp": timestamp, **asdict(changes)}
+        replace = _permit(job.losses(writing), target, options)
+        try:
+            if timestamp:
+                bookmark.write(timestamp)
+        except OSError as error:
+            note(f"if this copy is interrupted, go on with --at {timestamp} ({error})")
+        try:
+            changes, digest = job.run(writing, replace=replace)
+        except (KeyboardInterrupt, Unavailable):
+            note(f"{target.name} may be incomplete; the same command goes on from here")
+            raise
+        bookmark.remove()
+        if isinstance(source, ServerEnd):
+            for sentence in reading.left_out():
+                note(sentence)
+    totals = {"keys": digest.keys, "bytes": digest.bytes, "digest": digest.digest}
+    return {"timestamp": timestamp, **asdict(changes), **totals}
+
+
+def _permit(changes: Changes, target: End, options: _Options) -> bool:
+    """True if the user lets the target lose keys, False if it loses none. PreconditionFailed otherwise."""
+    if changes.first_loss is None:
+        return False
+    effect = (
+        f"the copy would overwrite {counted(changes.overwritten, 'key')} of {target.name} and delete "
+        f"{changes.deleted:,}; the first is {format_literal(changes.first_loss, limit=80)}"
+    )
+    if not options.replace:
+        raise PreconditionFailed(effect, hint="--replace allows that; --prefix leaves other keys alone")
+    if not options.dry_run:
+        ask_name(target.short_name, options.confirm, effect)
+    return True
+
+
+def _text(payload: dict[str, Any]) -> str:
+    first, *others = [(name, value) for name, value in payload.items() if value is not None and name != "dry_run"]
+    return ("dry run: nothing was changed\n" if "dry_run" in payload else "") + table(first, others)
