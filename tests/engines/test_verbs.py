@@ -16,7 +16,7 @@ import pytest
 
 import nokv
 from nokv.client import connect_async
-from tests.e2e.commands import ROOT, ok
+from tests.e2e.commands import ROOT, call_alone, ok
 from tests.engines.servers import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.e2e
@@ -180,3 +180,28 @@ def test_the_commands(address: str, tmp_path: Path) -> None:
     assert ok("scan", *there) == ""
     ok("import", tmp_path / "rows.jsonl", *there)
     assert ok("get", "k", *there) == "v\n"
+
+
+@pytest.mark.parametrize("address", ["etcd", "tikv"], indirect=True)
+def test_the_shell(address: str, db: Any) -> None:
+    db.put(b"k", b"stored")
+    done = call_alone("nokv_shell.main", address, "--write", "-cbegin", "-cget k", "-cput new v", "-ccommit")
+    assert done.returncode == 0 and "stored" in done.stdout, done.stderr
+    assert db[b"new"] == b"v"
+
+
+@pytest.mark.parametrize("address", ["etcd", "tikv"], indirect=True)
+def test_the_redis_gateway(address: str) -> None:
+    redis = pytest.importorskip("redis")
+    command = [sys.executable, "-m", "nokv.cli", "redis", "--addr", "127.0.0.1:0", "--coordinator", address]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT) as gateway:
+        try:
+            (host,) = re.findall(r"addr=(\S+)", gateway.stdout.readline())
+            with redis.from_url(f"redis://{host}", socket_timeout=TIMEOUT_S) as client:
+                steps = client.pipeline().set("n", 1, ex=3600).incr("n").zadd("board", {"ada": 2, "bob": 1})
+                assert steps.rpush("queue", "a", "b").execute() == [True, 2, 2, 2]
+                assert client.zrevrange("board", 0, -1) == [b"ada", b"bob"] and client.rpop("queue") == b"b"
+                assert 3000 < client.ttl("n") <= 3600 and sorted(client.scan_iter()) == [b"board", b"n", b"queue"]
+                assert client.flushdb() and client.dbsize() == 0
+        finally:
+            gateway.kill()
