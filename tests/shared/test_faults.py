@@ -156,6 +156,29 @@ def test_a_child_outlives_the_holder_that_forked_it(start, join):
     assert join().family("jobs")[b"child"] == b"3"
 
 
+def test_a_child_does_not_keep_the_tables_of_its_parent(start, join):
+    holder = start()
+    holder.run("db.put(b'a', b'1'); db.flush()")
+    assert not holder.run("if os.fork(): os._exit(0)\nanswer = '.sst' in open('/proc/self/maps').read()")
+
+
+def test_a_holder_that_gets_no_threads_still_answers(start, join):
+    holder, db = start(), join()
+    holder.run("import threading\ndef refuse(_): raise RuntimeError\nthreading.Thread.start = refuse")
+    db.put(b"large", bytes(1 << 20), sync=True)
+    assert db.stats()["shared"]["holder_pid"] == holder.pid
+
+
+def test_writes_go_on_when_a_full_disk_has_room_again(start, join):
+    holder, db = start(), join()
+    holder.run("import resource; resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 19, -1))")
+    with pytest.raises(nokv.ReadOnly, match="no new WAL segment"):
+        db.put(b"large", bytes(1 << 20))
+    holder.run("resource.setrlimit(resource.RLIMIT_FSIZE, (-1, -1))")
+    db.put(b"later", bytes(1 << 20))
+    assert list(db) == [b"later"]
+
+
 INTERRUPTED = """
 import random
 armed = False

@@ -187,10 +187,11 @@ cdef class SharedCore(Core):
     cdef int fits(self, uint64_t size) except -1:
         """The caller holds the lock. Whether a record of this size can be appended now."""
         cdef Page* page = self._board.page
-        if not self.is_seated() or self._writer is None or page.epoch != self._epoch or not page.open or page.failed:
+        cdef SegmentWriter writer = self._writer
+        if not self.is_seated() or writer is None or page.epoch != self._epoch or not page.open or page.failed:
             return 0
-        self._board.mend(self._writer)
-        return self._writer.has_room(size)
+        self._board.mend(writer)                # behind a writer that died, this may let other threads run
+        return writer is self._writer and writer.has_room(size)
 
     @cython.final
     cdef int lock_room(self, uint64_t size) except -1:

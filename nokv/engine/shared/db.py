@@ -291,7 +291,8 @@ class SharedDB(SharedCore, DB):
         """The holder's counters and gauges. Those of reads and writes count what this handle did."""
         found: dict[str, Any] = self._ask("stats")
         tail, (member, board) = self._fresh(), self._seat()
-        snapshots = sum(len(each.snapshot_sequences()) for each in list(self._tails.live))
+        with self._mutex:
+            snapshots = sum(len(each.snapshot_sequences()) for each in self._tails.live)
         found["entries"].update(memtable=len(tail.view.mem), sequence=tail.sequence, snapshots=snapshots)
         found["write"].update(puts=self.puts, deletes=self.deletes, range_deletes=self.range_deletes)
         found["write"].update(batches=self.batches, bytes=self.written_bytes)
@@ -342,6 +343,7 @@ class SharedDB(SharedCore, DB):
         """In the child of a fork. It has no seat, and takes one when it first uses the handle."""
         member, self._member, self._board = self._member, None, None
         self._mutex = threading.RLock()
+        self._forget_directory()
         self._tails.forked()
         self.dirty = False
         if member is not None and member.holder is not None:

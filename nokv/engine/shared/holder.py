@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from nokv._ext.engine.board import Board
+from nokv._ext.engine.view import View
 from nokv.engine.db import DB, _open_databases
 from nokv.engine.mode import STANDALONE, check_open, read_mode
 from nokv.engine.opening import check_new, typed_os_errors
@@ -24,7 +25,7 @@ from nokv.engine.shared.folder import Folder, Word
 from nokv.engine.shared.log import LentWal
 from nokv.engine.shared.requests import Server
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.steps import StepQueue
+from nokv.engine.steps import Step, StepQueue
 from nokv.env.executor import ThreadExecutor
 from nokv.env.files import OsFiles
 from nokv.env.ports import Clock
@@ -102,11 +103,15 @@ class Holder:
         if self._engine._access.refusal:
             board[Word.FAILED] = 1
         if board[Word.SEQUENCE] != self._engine.sequence:
-            self._reading.submit(self._engine, self._keep_up)
+            self._soon(self._reading, self._keep_up)
         if (wanted := board[Word.SYNC_WANTED]) != self._synced:
             self._synced = wanted
             with contextlib.suppress(ReadOnly):  # the board says so, and the next write raises it
                 self._wal.sync_all(background=True)
+
+    def _soon(self, steps: StepQueue, step: Step) -> None:
+        with contextlib.suppress(RuntimeError):  # there is no thread: `on_room` does the work when it is needed
+            steps.submit(self._engine, step)
 
     def _keep_up(self, _engine: object) -> None:
         with contextlib.suppress(OSError, ReadOnly):  # the member that runs out of room meets it again, and raises it
@@ -188,8 +193,8 @@ class Holder:
             except OSError as error:
                 message = f"{self._setup.path}: no new WAL segment: {error}"
                 raise ReadOnly(message, cause=str(error), hint="free some space, then retry") from error
-        self._preparing.submit(self._engine, self._prepare)
-        self._reading.submit(self._engine, self._keep_up)
+        self._soon(self._preparing, self._prepare)
+        self._soon(self._reading, self._keep_up)
 
     def on_sync(self) -> None:
         self._wal.sync_all(background=False)
@@ -254,7 +259,12 @@ class Holder:
     def forked(self) -> None:
         """In the child of a fork, which holds nothing."""
         self._server.listener.close()
-        self._engine._forked()
+        engine = self._engine
+        engine._forked()
+        # The frames of the parent's threads keep the engine alive here. It must not keep removed tables on the disk.
+        engine._versions.failure = "forked"  # so the close removes no file
+        engine._versions.close()
+        engine.view = View(engine.view.mem, engine.view.immutables, engine._versions.current)
 
 
 def _open_engine(setup: Setup) -> _Engine:

@@ -13,6 +13,7 @@ import socket
 import struct
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -124,15 +125,22 @@ class Server:
         while not self._stopping:
             try:
                 connection, _ = self.listener.accept()
-                thread = threading.Thread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)
-                thread.start()
-                self._serving = [*filter(threading.Thread.is_alive, self._serving), thread]
+                self._begin(connection)
             except TimeoutError:
                 pass
-            except (OSError, RuntimeError):  # no descriptor or no thread: without a beat, members report the holder
-                threading.Event().wait(BEAT_S)
+            except OSError:  # no descriptor is left: without a beat, members report the holder
+                time.sleep(BEAT_S)
                 continue
             self._folder.board.count(Word.BEAT)
+
+    def _begin(self, connection: socket.socket) -> None:
+        thread = threading.Thread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:  # Python 3.12 starts no thread while the functions of `atexit` run
+            self._serve(connection)
+        else:
+            self._serving = [*filter(threading.Thread.is_alive, self._serving), thread]
 
     def _serve(self, connection: socket.socket) -> None:
         def receive(size: int) -> bytes:
