@@ -47,6 +47,7 @@ NETWORK_FILES = frozenset(
         "nokv/aio/scan.py",
         "nokv/cli/bench_cluster.py",
         "nokv/cli/locks.py",
+        "nokv/cli/redis_transfer.py",
         "nokv/cli/stages.py",
         "nokv/client/attempt.py",
         "nokv/client/base.py",

@@ -269,7 +269,7 @@ def _extra(package: str | None) -> str:
     """The extra that brings a package."""
     if package in ("starlette", "uvicorn"):
         return "dashboard"
-    return {"cryptography": "tls", "prompt_toolkit": "shell", "pygments": "shell"}.get(
+    return {"anycrc": "redis", "cryptography": "tls", "prompt_toolkit": "shell", "pygments": "shell"}.get(
         (package or "").partition(".")[0], "server"
     )
 

@@ -25,6 +25,8 @@ __all__ = ["commands", "open_steps", "redis"]
 CLUSTER_TIMEOUT_S = 15.0
 OWN_FILES = 512
 SUBCOMMANDS = {
+    "import": ("nokv.cli.redis_transfer:import_", "Take in an RDB file, or all that a running Redis holds."),
+    "export": ("nokv.cli.redis_transfer:export", "Write an RDB file, or send all keys to a running Redis."),
     "commands": ("nokv.cli.redis:commands", "List the commands that are supported, and those that are refused."),
 }
 

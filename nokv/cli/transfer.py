@@ -41,7 +41,7 @@ from nokv.rows import (
 if TYPE_CHECKING:
     from nokv.gateway.blocking import BlockingStore
 
-__all__ = ["FORMATS", "export", "import_", "read_rows", "write_rows"]
+__all__ = ["FORMATS", "Progress", "export", "import_", "read_rows", "reading", "write_rows"]
 
 BATCH_ROWS = 1000
 BATCH_BYTES = 1 << 20
@@ -52,7 +52,7 @@ timeout_option = click.option("--timeout", "timeout_s", type=float, default=10.0
 
 
 # -- progress ---------------------------------------------------------------------------------------------------------
-class _Progress:
+class Progress:
     """One line on stderr, rewritten, only if that is a terminal. With a size it is a bar."""
 
     def __init__(self, verb: str, size: int | None) -> None:
@@ -110,7 +110,7 @@ def _columns(_ctx: click.Context, _param: click.Parameter, value: str | None) ->
 
 
 @contextmanager
-def _reading(path: str) -> Iterator[tuple[BinaryIO, int | None]]:
+def reading(path: str) -> Iterator[tuple[BinaryIO, int | None]]:
     """The bytes of a file, a named pipe or standard input, and how many there are if that is known."""
     if path == "-":
         yield sys.stdin.buffer, None
@@ -161,7 +161,7 @@ class _Rehearsal:
 class _Loader:
     """Puts rows in batches, in order, and knows how many are stored."""
 
-    def __init__(self, db: BlockingStore | _Rehearsal, progress: _Progress, position: Any) -> None:
+    def __init__(self, db: BlockingStore | _Rehearsal, progress: Progress, position: Any) -> None:
         self.rows = 0
         self._db = db
         self._progress = progress
@@ -296,8 +296,8 @@ def _import_file(
     db: BlockingStore | _Rehearsal, file: str, kind: str | None, encoding: str | None, layout: Layout
 ) -> tuple[int, str]:
     """How many rows, and the format."""
-    with _reading(file) as (raw, size):
-        progress = _Progress("checked" if isinstance(db, _Rehearsal) else "imported", size)
+    with reading(file) as (raw, size):
+        progress = Progress("checked" if isinstance(db, _Rehearsal) else "imported", size)
 
         def position() -> int | None:
             return None if size is None else raw.tell()
@@ -329,7 +329,7 @@ def _batches(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Row]]:
 
 def _import_pairs(db: BlockingStore | _Rehearsal, pairs: Iterable[tuple[bytes, bytes]]) -> int:
     """How many."""
-    progress = _Progress("checked" if isinstance(db, _Rehearsal) else "imported", None)
+    progress = Progress("checked" if isinstance(db, _Rehearsal) else "imported", None)
     store = _Loader(db, progress, lambda: None)
     try:
         with _said_how_far(store):
@@ -375,7 +375,7 @@ def export(
         if text is not None
     }
     kind = kind or kind_of(file)
-    progress = _Progress("exported", None)
+    progress = Progress("exported", None)
     rows = 0
     with open_target(target, write=False, timeout_s=timeout_s) as db:
         with writing(file, force=force) as stream:

@@ -46,6 +46,7 @@ from nokv.region import Peer, PeerRole, Region, RegionEpoch
 from nokv.testing.files import CrashFiles
 from nokv.testing.sim.filelog import RECORD_BASE, RECORD_SYNCED, decode_file, encode_file
 from tests.fuzz import etcd_files, etcd_store, http2_parsers, redis_parsers, references
+from tests.fuzz.rdb_parser import rdb
 from tests.fuzz.references import Pieces, Refused
 from tests.fuzz.target import Target, put32, seal_tail
 
@@ -550,6 +551,7 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # made when needed: a process fuzz
     "etcd_standing": etcd_store.standings,
     "etcd_txn": etcd_store.transactions,
     "resp": redis_parsers.requests,
+    "redis_rdb": rdb,
     "redis_head": redis_parsers.heads,
     "http2_calls": http2_parsers.calls,
     "http2_answers": http2_parsers.answers,

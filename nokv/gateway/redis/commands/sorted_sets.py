@@ -346,7 +346,7 @@ def scores(call: Call, entry: Entry, names: Sequence[bytes] | None = None) -> di
         return dict.fromkeys(items, 1.0) if entry.kind == SET else dict(_scored(items))
     if entry.kind == SET:
         return dict.fromkeys(call.present(entry, ITEMS, names), 1.0)
-    return {name: _score(row) for name, row in call.present(entry, SCORES, names).items()}
+    return {name: score_of(row) for name, row in call.present(entry, SCORES, names).items()}
 
 
 def _sortable(score: float) -> bytes:
@@ -354,7 +354,7 @@ def _sortable(score: float) -> bytes:
     return u64(bits ^ (_ALL if bits & _SIGN else _SIGN))
 
 
-def _score(item: bytes) -> float:
+def score_of(item: bytes) -> float:
     bits = int.from_bytes(item[:8])
     score: float = _DOUBLE.unpack(u64(bits ^ (_SIGN if bits & _SIGN else _ALL)))[0]
     return score
@@ -365,7 +365,7 @@ def _items(members: dict[bytes, float]) -> list[bytes]:
 
 
 def _scored(items: list[bytes]) -> list[tuple[bytes, float]]:
-    return [(item[8:], _score(item)) for item in items]
+    return [(item[8:], score_of(item)) for item in items]
 
 
 def _reply(call: Call, items: list[bytes], with_scores: bool) -> Reply:

@@ -1,0 +1,152 @@
+"""The packed strings of an RDB file: LZF, listpacks and ziplists. docs/formats/rdb.md says where they occur.
+
+All raise ValueError for bytes that are none. Integers come back as their decimal text, as Redis shows them.
+"""
+
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdio cimport snprintf
+from libc.string cimport memcpy
+
+cdef enum:
+    LZF_RATIO_MAX = 88              # three bytes stand for at most 264
+    ELEMENTS_MAX = 1 << 22          # Redis packs a few thousand at most, unless it is told otherwise
+    END = 0xFF
+
+cdef struct Input:
+    const uint8_t* at
+    uint64_t left
+
+
+cdef inline Input input_of(bytes data) noexcept:
+    return Input(<const uint8_t*>PyBytes_AS_STRING(data), <uint64_t>len(data))
+
+
+cdef inline const uint8_t* take(Input* source, uint64_t size) except NULL:
+    if size > source.left:
+        raise ValueError("a packed value ends too early")
+    source.at += size
+    source.left -= size
+    return source.at - size
+
+
+cdef inline uint64_t little(Input* source, int size) except? 1:
+    cdef const uint8_t* data = take(source, size)
+    cdef uint64_t value = 0
+    cdef int i
+    for i in range(size):
+        value |= <uint64_t>data[i] << 8 * i
+    return value
+
+
+cdef inline bytes text(Input* source, uint64_t size):
+    return PyBytes_FromStringAndSize(<const char*>take(source, size), <Py_ssize_t>size)
+
+
+cdef bytes decimal(uint64_t value, int bits):
+    """Of a signed number with so many bits."""
+    cdef char[24] digits
+    return digits[:snprintf(digits, 24, "%lld", <long long>(<int64_t>(value << (64 - bits)) >> (64 - bits)))]
+
+
+cdef list checked(Input* source, list items, uint64_t count):
+    if source.left or (count != 0xFFFF and count != <uint64_t>len(items)):
+        raise ValueError("a packed value has another size than it says")
+    return items
+
+
+def lzf_decompress(bytes data not None, uint64_t size):
+    cdef Input source = input_of(data)
+    cdef uint64_t made = 0, control, length, distance, i
+    if size > source.left * LZF_RATIO_MAX:
+        raise ValueError("a compressed string claims an impossible size")
+    cdef bytes result = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>size)
+    cdef char* out = PyBytes_AS_STRING(result)
+    while source.left:
+        control = little(&source, 1)
+        length, distance = control + 1, 0
+        if control >= 32:
+            length = (control >> 5) + 2
+            if length == 9:
+                length += little(&source, 1)
+            distance = ((control & 31) << 8 | little(&source, 1)) + 1
+        if length > size - made or distance > made:
+            raise ValueError("a compressed string points outside itself")
+        if distance:
+            for i in range(made, made + length):    # byte by byte: the copy may overlap its source
+                out[i] = out[i - distance]
+        else:
+            memcpy(out + made, take(&source, length), length)
+        made += length
+    if made != size:
+        raise ValueError("a compressed string is shorter than it says")
+    return result
+
+
+cpdef int back_length_bytes(uint64_t size) noexcept:
+    """Behind each element of a listpack stands its size, in so many bytes of 7 bits. This is the rule of Redis 7.0."""
+    return 1 if size <= 127 else 2 if size < 16383 else 3 if size < 2097151 else 4 if size < 268435455 else 5
+
+
+def read_listpack(bytes data not None):
+    cdef Input source = input_of(data)
+    cdef list items = []
+    cdef uint64_t count, first, before
+    cdef int size
+    take(&source, 4)
+    count = little(&source, 2)
+    while len(items) <= ELEMENTS_MAX:
+        before = source.left
+        first = little(&source, 1)
+        if first < 0x80:
+            items.append(decimal(first, 64))
+        elif first < 0xC0:
+            items.append(text(&source, first & 0x3F))
+        elif first < 0xE0:
+            items.append(decimal((first & 0x1F) << 8 | little(&source, 1), 13))
+        elif first < 0xF0:
+            items.append(text(&source, (first & 0x0F) << 8 | little(&source, 1)))
+        elif first == 0xF0:
+            items.append(text(&source, little(&source, 4)))
+        elif first <= 0xF4:
+            size = 8 if first == 0xF4 else <int>first - 0xEF
+            items.append(decimal(little(&source, size), 8 * size))
+        elif first == END:
+            return checked(&source, items, count)
+        else:
+            raise ValueError("a listpack has an unknown encoding")
+        size = back_length_bytes(before - source.left)
+        if before - source.left in (16383, 2097151, 268435455) and source.left and source.at[0] != 0:
+            size -= 1                               # Redis 8.8 and Valkey 9.1 write these sizes without a leading zero
+        take(&source, size)
+    raise ValueError(f"a listpack has more than {ELEMENTS_MAX} elements")
+
+
+def read_ziplist(bytes data not None):
+    cdef Input source = input_of(data)
+    cdef list items = []
+    cdef uint64_t count, first
+    cdef int size
+    take(&source, 8)
+    count = little(&source, 2)
+    while len(items) <= ELEMENTS_MAX:
+        first = little(&source, 1)                  # the size of the element before
+        if first == END:
+            return checked(&source, items, count)
+        if first == 0xFE:
+            take(&source, 4)
+        first = little(&source, 1)
+        size = 1 if first == 0xFE else 2 if first == 0xC0 else 3 if first == 0xF0 else 4 if first == 0xD0 else 8 * (first == 0xE0)
+        if size:
+            items.append(decimal(little(&source, size), 8 * size))
+        elif first < 0x40:
+            items.append(text(&source, first))
+        elif first < 0x80:
+            items.append(text(&source, (first & 0x3F) << 8 | little(&source, 1)))
+        elif first < 0xC0:
+            items.append(text(&source, int.from_bytes(text(&source, 4), "big")))
+        elif 0xF1 <= first <= 0xFD:
+            items.append(decimal(first - 0xF1, 64))
+        else:
+            raise ValueError("a ziplist has an unknown encoding")
+    raise ValueError(f"a ziplist has more than {ELEMENTS_MAX} elements")
