@@ -11,7 +11,20 @@ from dataclasses import dataclass, field
 
 from nokv.region import Peer, Region, Store
 
-__all__ = ["LeaderReport", "OperationOutcome", "ReplicaProblem", "StoreOperation", "StoreRecord", "StoreReport"]
+__all__ = [
+    "ENABLE_HINT",
+    "NEW_FORMAT",
+    "LeaderReport",
+    "OperationOutcome",
+    "ReplicaProblem",
+    "StoreOperation",
+    "StoreRecord",
+    "StoreReport",
+]
+
+NEW_FORMAT = "cluster-v2"
+"""The name for all that release 0.1.0 cannot read. It is on in a cluster that has an id."""
+ENABLE_HINT = f"when every process runs this release: nokv upgrade enable {NEW_FORMAT}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -135,6 +135,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "migrate": ("nokv.cli.migrate:migrate", "From a standalone directory to a replicated cluster."),
     "cluster": ("nokv.cli.cluster:cluster", "A local cluster of real processes: up, status, kill, start, down."),
     "dashboard": ("nokv.cli.dashboard:dashboard", "Serve a page that shows a cluster live."),
+    "upgrade": ("nokv.cli.upgrade:upgrade", "A rolling upgrade: status, prepare, restart, enable."),
     "cert": ("nokv.cli.cert:cert", "Certificates for --tls-dir: init, issue."),
     "bench": ("nokv.cli.bench:bench", "How fast the engine is on this machine, or a cluster."),
     "wal": ("nokv.cli.files:wal", "Look into a write-ahead log."),

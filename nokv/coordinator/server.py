@@ -121,7 +121,8 @@ class CoordinatorServer:
             scheduler=Scheduler(replicas=config.replicas, grace_ms=int(config.store_grace_s * 1000)),
             cluster=ports.cluster,
         )
-        coordinator_pb2_grpc.add_CoordinatorServicer_to_server(CoordinatorService(self.node, ports.clock), self._server)
+        service = CoordinatorService(self.node, ports.clock, config.root_peers or {1: self.address})
+        coordinator_pb2_grpc.add_CoordinatorServicer_to_server(service, self._server)
         await add_common_services(self._server, *names)
         await self._server.start()
         self.node.start()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from typing import Any, NoReturn
 
 import grpc
@@ -19,10 +19,11 @@ from nokv.coordinator.wire import (
 )
 from nokv.env.ports import Clock
 from nokv.errors import NoKVError, NotFound, UsageError
-from nokv.metaroot.events import TransitionPhase
+from nokv.metaroot.events import RootPeer, TransitionPhase
 from nokv.metaroot.service import abort_with
 from nokv.metaroot.wire import (
     EVENTS_PER_BATCH_MAX,
+    FORMAT_VERSION,
     assessment_to_pb,
     event_from_pb,
     lease_to_pb,
@@ -68,7 +69,9 @@ def _freshness(value: int) -> Freshness:
 
 
 class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
-    def __init__(self, node: CoordinatorNode, clock: Clock) -> None:
+    def __init__(self, node: CoordinatorNode, clock: Clock, roots: Mapping[int, str] | None = None) -> None:
+        """`roots` (id -> address) are told as the meta-roots while the truth names none, as in an upgraded cluster."""
+        self._roots = [RootPeer(number, number, address, "") for number, address in (roots or {}).items()]
         self._node = node
         self._clock = clock
 
@@ -292,7 +295,8 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             operations_issued=self._node.scheduler.issued,
             operations_ended=self._node.scheduler.ended,
             cluster_id=truth.cluster_id,
-            meta_roots=[root_peer_to_pb(root) for root in truth.roots.values() if root.address],
+            format=FORMAT_VERSION,
+            meta_roots=[root_peer_to_pb(root) for root in truth.roots.values() or self._roots if root.address],
             replicas=self._node.scheduler.replicas,
             operations=map(under_way_to_pb, self._node.scheduler.pending[:OPERATIONS_MAX]),
         )

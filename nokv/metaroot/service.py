@@ -165,6 +165,15 @@ class RootService(root_pb2_grpc.RootServicer):
             await abort_with(context, error)
         return root_pb2.RootJoinResponse(root=root_peer_to_pb(granted))
 
+    async def EnableFormat(
+        self, request: root_pb2.RootEnableRequest, context: grpc.aio.ServicerContext[Any, Any]
+    ) -> root_pb2.RootEnableResponse:
+        try:
+            await self._member.enable_format(request.name)
+        except NoKVError as error:
+            await abort_with(context, error)
+        return root_pb2.RootEnableResponse()
+
     async def ChangeMember(
         self, request: root_pb2.RootChangeRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> root_pb2.RootChangeResponse:

@@ -291,7 +291,7 @@ class RootState:
     def _apply(self, event: RootEvent, revision: int) -> bool:
         if not self.cluster_id and not isinstance(event, ClusterNamed) and event_kind(event) not in KINDS_OF_VERSION_1:
             raise PreconditionFailed(
-                "a meta-root of the older release takes part in the truth and cannot read this event",
+                "a meta-root of the older release may take part in the truth and cannot read this event",
                 hint="upgrade all meta-roots; go on as the older release does until the cluster has an id",
             )
         match event:

@@ -121,9 +121,10 @@ def gather(
         for _, view in answers:
             if view is not None and (view.stores or view.meta_roots):
                 facts.stores.update({store.store_id: store for store in view.stores})
-                facts.meta_roots = view.meta_roots or facts.meta_roots
                 facts.regions, facts.sizes, facts.loads = view.regions, view.sizes, view.loads
                 break
+        named = (view.meta_roots for _, view in answers if view is not None and view.meta_roots)
+        facts.meta_roots = next(named, facts.meta_roots)  # a coordinator of release 0.1.0 names none
         living = [store for store in facts.stores.values() if store.state != "tombstone"]
         asked = [
             *(partial(_ask_store, store, tls, timeout_s) for store in living),

@@ -14,7 +14,7 @@ from nokv.operator.messages import message_values
 from nokv.pb import root_pb2
 from nokv.rpc.tls import Tls
 
-__all__ = ["change_member", "members_now"]
+__all__ = ["change_member", "enable_format", "members_now"]
 
 CHANGE_S = 10.0
 WAIT_S = 20.0
@@ -29,6 +29,9 @@ class _Leader(RootAdmin):
         answer: root_pb2.RootChangeResponse = self._call(self._stub.ChangeMember, request, CHANGE_S)
         return answer.text
 
+    def enable(self, name: str) -> None:
+        self._call(self._stub.EnableFormat, root_pb2.RootEnableRequest(name=name), CHANGE_S)
+
     def leading_status(self) -> root_pb2.RootStatusResponse:
         status = self.status()
         if status.leader_id != status.node_id:
@@ -42,6 +45,11 @@ def change_member(
     """`action`: add, replace or remove. What was done, or would be; the refusal is raised."""
     request = root_pb2.RootChangeRequest(action=action, node_id=node_id, address=address, dry_run=dry_run)
     return _at_leader(addresses, tls, lambda leader: leader.change(request))
+
+
+def enable_format(addresses: list[str], name: str, tls: Tls | None = None) -> None:
+    """The leader checks the other meta-roots only. `upgrade.py` checks coordinators and stores."""
+    _at_leader(addresses, tls, lambda leader: leader.enable(name))
 
 
 def members_now(

@@ -492,3 +492,13 @@ class RootChangeResponse(_message.Message):
     members: _containers.RepeatedCompositeFieldContainer[RootMember]
     text: str
     def __init__(self, members: _Optional[_Iterable[_Union[RootMember, _Mapping]]] = ..., text: _Optional[str] = ...) -> None: ...
+
+class RootEnableRequest(_message.Message):
+    __slots__ = ("name",)
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class RootEnableResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

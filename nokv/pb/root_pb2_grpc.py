@@ -76,6 +76,11 @@ class RootStub(object):
                 request_serializer=nokv_dot_pb_dot_root__pb2.RootChangeRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_root__pb2.RootChangeResponse.FromString,
                 _registered_method=True)
+        self.EnableFormat = channel.unary_unary(
+                '/nokv.v1.Root/EnableFormat',
+                request_serializer=nokv_dot_pb_dot_root__pb2.RootEnableRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_root__pb2.RootEnableResponse.FromString,
+                _registered_method=True)
 
 
 class RootServicer(object):
@@ -131,6 +136,12 @@ class RootServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def EnableFormat(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RootServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -173,6 +184,11 @@ def add_RootServicer_to_server(servicer, server):
                     servicer.ChangeMember,
                     request_deserializer=nokv_dot_pb_dot_root__pb2.RootChangeRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_root__pb2.RootChangeResponse.SerializeToString,
+            ),
+            'EnableFormat': grpc.unary_unary_rpc_method_handler(
+                    servicer.EnableFormat,
+                    request_deserializer=nokv_dot_pb_dot_root__pb2.RootEnableRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_root__pb2.RootEnableResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -393,6 +409,33 @@ class Root(object):
             '/nokv.v1.Root/ChangeMember',
             nokv_dot_pb_dot_root__pb2.RootChangeRequest.SerializeToString,
             nokv_dot_pb_dot_root__pb2.RootChangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EnableFormat(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Root/EnableFormat',
+            nokv_dot_pb_dot_root__pb2.RootEnableRequest.SerializeToString,
+            nokv_dot_pb_dot_root__pb2.RootEnableResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -61,6 +61,7 @@ class PeerStores:
 
     async def require(self, ability: Ability, region: Region, neighbours: Neighbours, what: str) -> None:
         """Every store of the region has this ability, or the first one that has not is named. `what` they would do."""
+        neighbours.new_format.require(what)
         for store_id in neighbours.strangers_to(ability, region):
             address = neighbours.address_of(store_id)
             abilities = await self.abilities(address) if address else None

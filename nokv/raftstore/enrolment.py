@@ -53,6 +53,9 @@ class Enrolment:
         self._peers = peers
         self._make_token = make_token
         self.identity = store.meta.identity()
+        if not self.identity.cluster_id:
+            has_served = bool(store.waiting) or any(peer.applied.max_ts for peer in store.hosted())
+            store.new_format.begin_off(has_served=has_served)
         self.removed: list[Region] = []
         self.done = False
         self.allowed = False
@@ -66,6 +69,7 @@ class Enrolment:
         except NotSupported:
             record = StoreRecord("")
         if not record.cluster_id:
+            store.new_format.heard_off()
             self._go_without()
             return
         verdict = judge(self.identity, record)
@@ -111,6 +115,7 @@ class Enrolment:
             return
         self.identity = self.identity.granted(record.cluster_id, number)
         store.meta.save_identity(self.identity)
+        store.use_new_format()
         self.done = self.allowed = True
         self.waits_for = ""
         for replica in lost:

@@ -14,6 +14,7 @@ from nokv.region import Region
 
 if TYPE_CHECKING:
     from nokv._ext.engine.batch import WriteBatch
+    from nokv.raftstore.formats import FormatSwitch
     from nokv.raftstore.localmeta import LocalMeta
 
 __all__ = ["Ability", "Neighbours"]
@@ -39,7 +40,8 @@ class Ability(Enum):
 class Neighbours:
     """`store_id` and `address` are those of this store."""
 
-    def __init__(self, store_id: int, address: str, meta: LocalMeta) -> None:
+    def __init__(self, store_id: int, address: str, meta: LocalMeta, new_format: FormatSwitch) -> None:
+        self.new_format = new_format
         self.on_address: Callable[[int], None] = lambda store_id: None
         """The store with this id has another address than before."""
         self._store_id = store_id
@@ -98,10 +100,11 @@ class Neighbours:
         return [store_id for store_id in stores if store_id not in able]
 
     def joins_parts(self, region: Region) -> bool:
-        return not self.strangers_to(Ability.PARTS, region)
+        return self.new_format.on and not self.strangers_to(Ability.PARTS, region)
 
     def learn_abilities(self, store_id: int, abilities: Iterable[Ability]) -> None:
-        """Durably: nobody goes back to an older release, and the store may not be there when it matters."""
+        """Durably, because the store may not be there when it matters. Call it only while the new format is on: until
+        then a store may go back to an older release."""
         abilities = set(abilities)
         self.older[store_id] = set(Ability) - abilities
         news = [ability for ability in abilities if store_id not in self._able[ability]]

@@ -190,7 +190,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         """What do the other stores of the region understand? Each is asked until it has this ability, once in a
         while."""
         peer, stores = self._store.router.find(region_id), self._stores
-        if peer is None or not peer.hosted or stores is None:
+        if peer is None or not peer.hosted or stores is None or not self._store.new_format.on:
             return
         neighbours, now = self._store.neighbours, asyncio.get_running_loop().time()
         due = [

@@ -34,6 +34,7 @@ from nokv.raftstore.diagnostics import (
     TopologyOutcome,
     admission_outcome,
 )
+from nokv.raftstore.formats import FormatSwitch
 from nokv.raftstore.garbage import GarbageCollector
 from nokv.raftstore.leaders import Leaders
 from nokv.raftstore.loads import RegionLoads
@@ -172,7 +173,8 @@ class RegionStore:
         self.publisher = Publisher(self.diagnostics)
         self.timestamps = HeardTimestamps(self.clock)
         self.leaders = Leaders(self.clock)
-        self.neighbours = Neighbours(self.store_id, self.address, self.meta)
+        self.new_format = FormatSwitch(self.now_ns)
+        self.neighbours = Neighbours(self.store_id, self.address, self.meta, self.new_format)
         self.lost = LostReplicas(self.meta)
         self.removed = RemovedReplicas(self.store_id, self.db, self.meta)
         self.newcomers = Newcomers(self)
@@ -436,6 +438,13 @@ class RegionStore:
         if peer.hosted and self.neighbours.strangers_to(Ability.TRANSACTIONS, peer.region):
             self.on_stranger(peer.region_id)
 
+    def use_new_format(self) -> None:
+        """The cluster has an id, so no store goes back to an older release."""
+        if not self.new_format.on:
+            self.new_format.on = True
+            for peer in self.hosted():
+                self._meet_members(peer)
+
     def region_changed(self, peer: StorePeer) -> None:
         self._meet_members(peer)
         self.leaders.follow(peer)
@@ -498,6 +507,7 @@ class RegionStore:
 
     def _check_transactions(self, region: Region) -> None:
         """A store of an earlier release would skip what transactions write."""
+        self.new_format.require("serve transactions, versions or a time to live")
         strangers = self.neighbours.strangers_to(Ability.TRANSACTIONS, region)
         if not strangers:
             return
@@ -511,6 +521,7 @@ class RegionStore:
         raise Busy(f"store {strangers[0]} has not said yet whether it knows transactions")
 
     def _check_size(self, region: Region, size: int) -> None:
+        self.new_format.require(f"write more than {ENTRY_BYTES_MAX:,} bytes at once")
         joined = self.joins_parts(region)
         limit = BATCH_BYTES_MAX if joined else ENTRY_BYTES_MAX
         if size > limit:

@@ -102,6 +102,7 @@ RULES: Mapping[str, Rule] = {
     "Root/Assess": _READ,
     "Root/Status": _READ,  # the meta-root takes an address in the request from a node only
     "Root/ChangeMember": _ACT,
+    "Root/EnableFormat": _ACT,
     "Root/Append": _PEER,
     "Root/Join": _PEER,
 }

@@ -114,3 +114,8 @@ def test_a_cluster_starts_and_keeps_its_data(release: Path, name: str, want: dic
             assert digest(db.scan()) == want["plain"]
             db.put(b"zz", b"1")
             assert db.get(b"zz") == b"1"
+            if want["shape"] == "cluster":  # the release has founded it, so the new format waits for its operator
+                with pytest.raises(nokv.NotSupported, match="nokv upgrade enable cluster-v2"):
+                    db.put(b"zz", b"2", ttl=60)
+                ok("upgrade", "enable", "cluster-v2", "--confirm", "cluster-v2", "--coordinator", coordinators[0])
+            db.put(b"zz", b"2", ttl=60)

@@ -3,7 +3,7 @@
     start       ask the others, then found, run, rejoin or refuse (`decide.py`). Until then it votes for nobody.
     rejoin      the leader removes the old peer and adds a new one as a learner; its snapshot fills the log; once it has
                 caught up the leader makes it a voter again
-    lead        name the cluster, promote learners, answer `Join` and `ChangeMember`
+    lead        name a new cluster, promote learners, answer `Join`, `ChangeMember` and `EnableFormat`
 
 Everything on the event loop of the server, which does the rest behind `Seat`.
 """
@@ -18,6 +18,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Protocol
 
+from nokv.control import ENABLE_HINT, NEW_FORMAT
 from nokv.errors import Busy, MemberRefused, NoKVError, PreconditionFailed, UsageError, WrongCluster
 from nokv.metaroot.client import Dial, RootClient
 from nokv.metaroot.events import ClusterNamed, RootEvent, RootJoined, RootLeft, RootPeer
@@ -149,7 +150,8 @@ class MemberNode:
         peer_id = seat.record.peer_id or own
         founders = sorted((own, *seat.others())) if verdict is Verdict.FOUND else ()
         if seat.record.peer_id != peer_id or founders:
-            seat.keep(replace(seat.record, peer_id=peer_id))
+            alone = {own: seat.record.directory} if founders == [own] else {}
+            seat.keep(replace(seat.record, peer_id=peer_id, founders=seat.record.founders or alone))
         self._floor = floor
         seat.begin(peer_id, founders=founders, floor=floor)
         self.standing, self.reason = "member", ""
@@ -369,9 +371,15 @@ class MemberNode:
             change = [SingleChange(ConfChangeKind.ADD_VOTER, peer_id)]
             await self._change(change, lambda: peer_id in self._node.voters)
 
-    async def _name(self) -> None:
-        """Give the cluster its id and write down its members, as soon as every one of them can read that."""
+    async def _name(self, *, asked: bool = False) -> None:
+        """Give the cluster its id and write down its members, as soon as every one of them can read that.
+
+        A cluster that release 0.1.0 founded has no founders on record. It is named only when an operator has `asked`,
+        because the id ends its way back to that release.
+        """
         node, others = self._node, self._seat.others()
+        if not (asked or node.machine.state.cluster_id or self._seat.record.founders):
+            return
         answers = await self._statuses(others)
         if len(answers) < len(others) or any(answer.format < FORMAT_VERSION for answer in answers):
             return
@@ -391,12 +399,22 @@ class MemberNode:
             await self._name()
         return bool(self._node.machine.state.cluster_id)
 
+    async def enable_format(self, name: str) -> None:
+        """At the leader. Safe to repeat."""
+        if name != NEW_FORMAT:
+            raise UsageError(f"there is no format {name[:64]!r}", hint=f"this release has one: {NEW_FORMAT}")
+        await self._node.barrier()
+        async with self._changing:
+            await self._name(asked=True)
+        if not self._node.machine.state.cluster_id:
+            raise PreconditionFailed(f"{name} stays off: a meta-root is silent, or runs release 0.1.0")
+
     async def join(self, root: RootPeer, *, empty: bool) -> RootPeer:
         """At the leader: a place for a member that has moved, or that begins with an empty log."""
         node = self._node
         await node.barrier()
         if not await self._named():
-            raise Busy("the cluster has no id yet: a meta-root is silent, or is of the release before")
+            raise Busy(f"the format {NEW_FORMAT} is off, so no meta-root can be filled again", hint=ENABLE_HINT)
         async with self._changing:
             known = node.machine.state.roots.get(root.node_id)
             if known is None and not empty and root.peer_id in node.voters:
@@ -443,10 +461,7 @@ class MemberNode:
         node = self._node
         await node.barrier()
         if not await self._named():
-            raise PreconditionFailed(
-                "a meta-root is silent, or is of the release before: the members cannot change yet",
-                hint="start all of them, in this release",
-            )
+            raise PreconditionFailed(f"the format {NEW_FORMAT} is off: the members cannot change yet", hint=ENABLE_HINT)
         state = node.machine.state
         known = state.roots.get(node_id)
         here = known is not None and bool(known.address)

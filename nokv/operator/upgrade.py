@@ -1,0 +1,171 @@
+"""A rolling upgrade: which release each process runs, when one may be stopped, and the switch to the new format.
+
+Every call here works with processes of release 0.1.0. They tell no version, and are known by what their answers lack.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from nokv.control import NEW_FORMAT
+from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, UsageError
+from nokv.operator.client import AdminClient, CoordinatorAdmin, RegionStatus, RootAdmin
+from nokv.operator.facts import Facts, gather
+from nokv.operator.health import judge
+from nokv.operator.leader import Waiter
+from nokv.operator.root_members import enable_format
+from nokv.region import PeerRole
+from nokv.rpc.tls import Tls
+
+__all__ = ["Upgrade"]
+
+OLD, CURRENT = "0.1.0", "current"
+SETTLE_S = 1.0
+"""After a hand-over, clients that are at work find the new leader within this time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Upgrade:
+    """`meta_roots` (id -> address) are asked also if no coordinator names them. One of release 0.1.0 does not."""
+
+    coordinators: list[str]
+    tls: Tls | None = None
+    meta_roots: Mapping[int, str] | None = None
+
+    def status(self) -> dict[str, Any]:
+        """The release of each process, whether the new format is on, and what keeps it from being switched on."""
+        facts = self._facts()
+        processes = [self._about("coordinator", one.address, one.address) for one in facts.coordinators]
+        named = {one["name"] for one in processes} | set(self.coordinators)
+        holders = {c.holder: c.holder_address for c in facts.coordinators if c.holder_address not in {"", *named}}
+        processes += [self._about("coordinator", name, at) for name, at in holders.items() if name not in named]
+        processes += [self._about("meta-root", f"meta-root-{one.node_id}", one.address) for one in facts.meta_roots]
+        stores = [store for _, store in sorted(facts.stores.items()) if store.state != "tombstone"]
+        processes += [self._about("store", f"store-{one.store_id}", one.address) for one in stores]
+        blockers = [
+            f"{one['name']} runs release {OLD}" if one["release"] else f"{one['name']} does not answer"
+            for one in processes
+            if one["release"] != CURRENT
+        ]
+        if not facts.meta_roots:
+            blockers.append("the meta-roots are not known, or cannot be reached from here")
+        enabled = any(one["enabled"] for one in processes)
+        return {"format": NEW_FORMAT, "enabled": enabled, "processes": processes, "blockers": blockers}
+
+    def _about(self, role: str, name: str, address: str) -> dict[str, Any]:
+        found = {"name": name, "role": role, "address": address, "release": None, "enabled": False}
+        said: Any
+        try:
+            if role == "coordinator":
+                with CoordinatorAdmin(address, tls=self.tls) as coordinator:
+                    said = coordinator.status()
+                name, new = said.coordinator_id, said.format
+            elif role == "meta-root":
+                with RootAdmin(address, tls=self.tls) as root:
+                    said = root.status()
+                new = said.format
+            else:
+                with AdminClient(address, tls=self.tls) as store:
+                    said = store.execution_status(brief=True)
+                new = said.HasField("figures")
+        except NoKVError as error:
+            return {**found, "error": str(error)}
+        return {**found, "name": name, "release": CURRENT if new else OLD, "enabled": bool(said.cluster_id)}
+
+    def _facts(self) -> Facts:
+        return gather(self.coordinators, None, self.meta_roots, tls=self.tls)
+
+    # -- one process --------------------------------------------------------------------------------------------------
+    def wait_healthy(self, waiter: Waiter) -> None:
+        waiter.until(lambda: _trouble(self._facts()))
+
+    def prepare(self, name: str, waiter: Waiter) -> list[str]:
+        """Returns when the process may be stopped: the cluster is healthy, and a store has handed its leaders over.
+
+        The result says what will pause all the same, because the cluster has too few processes to go on without it.
+        """
+        self.wait_healthy(waiter)
+        roles = {one["name"]: one["role"] for one in self.status()["processes"]}
+        if name not in roles:
+            order = (
+                "" if "meta-root" in roles.values() else "; upgrade the coordinators first: they name the meta-roots"
+            )
+            raise NotFound(f"no process {name!r} is known", hint=f"one of: {', '.join(roles)}{order}")
+        if roles[name] == "store":
+            return self._hand_over(int(name.removeprefix("store-")), waiter)
+        enough = list(roles.values()).count(roles[name]) >= (2 if roles[name] == "coordinator" else 3)
+        return [] if enough else [f"scans, snapshots and new clients may wait while {name} is down"]
+
+    def _hand_over(self, store_id: int, waiter: Waiter) -> list[str]:
+        facts = self._facts()
+        store = facts.stores[store_id]
+        voters = {r.region_id: sum(p.role is PeerRole.VOTER for p in r.peers) for r in store.regions.values()}
+        led = {number for number in store.leads if voters[number] > 1}
+        with AdminClient(store.address, tls=self.tls) as client:
+
+            def waits_for() -> str:
+                # Each region is moved once: a coordinator may send leaders back, and a store that is new enough to
+                # have many regions hands those over itself when it stops.
+                for region_id in sorted(led):
+                    status = client.region_status(region_id)
+                    if status.is_leader:
+                        try:
+                            client.transfer_leader(region_id, _heir(status), waiter.left())
+                        except (RetryError, PreconditionFailed) as error:
+                            return str(error)
+                    led.remove(region_id)
+                return ""
+
+            if led:
+                waiter.until(waits_for)
+                waiter.sleep(SETTLE_S)
+        few = [number for number, count in voters.items() if count < 3]
+        return [
+            f"region {number} has fewer than three voters, and stops while store-{store_id} is down" for number in few
+        ]
+
+    # -- the format ---------------------------------------------------------------------------------------------------
+    def enable(self, name: str, waiter: Waiter, agreed: Callable[[], bool] = lambda: True) -> dict[str, Any]:
+        """Switch the format on for good, and return the status when every process uses it. Safe to repeat.
+
+        `agreed` is asked after all checks and before the change.
+        """
+        if name != NEW_FORMAT:
+            raise UsageError(f"there is no format {name!r}", hint=f"this release has one: {NEW_FORMAT}")
+        status = self.status()
+        if not status["enabled"]:
+            if status["blockers"]:
+                hint = "every process has to run this release: nokv upgrade status"
+                raise PreconditionFailed(f"{name} stays off: {'; '.join(status['blockers'])}", hint=hint)
+            if not agreed():
+                return status
+            enable_format([one["address"] for one in status["processes"] if one["role"] == "meta-root"], name, self.tls)
+
+        def waits_for() -> str:
+            status.update(self.status())
+            late = [one["name"] for one in status["processes"] if not one["enabled"]]
+            return f"{name} is on, and {late[0]} does not use it yet" if late else ""
+
+        waiter.until(waits_for)
+        return status
+
+
+def _trouble(facts: Facts) -> str:
+    """What is wrong, or which voter has not come back to its leader yet. Empty if another process may stop."""
+    if problems := judge(facts)["problems"]:
+        return str(problems[0])
+    for region_id, status in facts.leaders.items():
+        for peer in status.progress:
+            if not peer.learner and peer.state != "replicate" and peer.match_index < status.commit_index:
+                return f"peer {peer.peer_id} of region {region_id} has not caught up"
+    return ""
+
+
+def _heir(status: RegionStatus) -> int:
+    """The other voter with the longest log."""
+    others = [peer for peer in status.progress if not peer.learner and peer.peer_id != status.local_peer_id]
+    if not others:
+        raise PreconditionFailed("a region has no other voter any more")
+    return max(others, key=lambda peer: peer.match_index).peer_id

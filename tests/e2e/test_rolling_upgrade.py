@@ -1,0 +1,237 @@
+"""The sections of docs/operations.md about systemd, containers and upgrades, with the real release 0.1.0.
+
+NOKV_OLD_VENV names a virtual environment with that release. Without it, the release is built from git history.
+Three folders stand for three machines. `systemctl` and `docker run` start the command lines of examples/deploy.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from string import Template
+
+import pytest
+
+import nokv
+from nokv.local.cluster import LocalCluster, free_ports
+from nokv.operator.leader import Waiter
+from nokv.operator.upgrade import Upgrade
+from nokv.rpc.tls import load_tls
+from tests.e2e.commands import ROOT, call, ok
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1200)]
+
+RELEASE = "803c394"
+DEPLOY = ROOT / "examples" / "deploy"
+NODES = (1, 2, 3)
+LARGE = os.urandom(6 << 20)  # the new format would cut it into parts
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if given := os.environ.get("NOKV_OLD_VENV"):
+        return Path(given).absolute()
+    top = tmp_path_factory.mktemp("old")
+    if subprocess.run(["git", "archive", "--prefix=nokv/", "-o", top / "old.tar", RELEASE], cwd=ROOT).returncode:
+        pytest.skip(f"needs commit {RELEASE} in git history, or NOKV_OLD_VENV")
+    subprocess.run([sys.executable, "-m", "venv", top / "venv"], check=True)
+    subprocess.run([top / "venv/bin/pip", "install", "-q", f"{top}/old.tar[server]"], check=True)
+    return top / "venv"
+
+
+@pytest.fixture(autouse=True)
+def away_from_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+
+
+def blocks(title: str) -> list[list[str]]:
+    """The commands of each block of a section."""
+    section = (ROOT / "docs/operations.md").read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
+    return [re.split(r"\n| && ", block.replace("\\\n", "").strip()) for block in section.split("```")[1::2]]
+
+
+class Machines:
+    def __init__(self, top: Path, old: Path, patch: pytest.MonkeyPatch) -> None:
+        self._top, self._old, self._patch = top, old, patch
+        self._free = free_ports(18)
+        self._ports: dict[tuple[int, str], int] = {}
+        self._running: dict[tuple[int, str], subprocess.Popen[bytes]] = {}
+
+    def meant(self, text: str, node: int) -> str:
+        """With the addresses and paths of this test in place of those of the page."""
+
+        def address(found: re.Match[str]) -> str:
+            key = int(found[1] or node), found[2]
+            if key not in self._ports:
+                self._ports[key] = self._free.pop()
+            return f"127.0.0.1:{self._ports[key]}"
+
+        text = re.sub(r"(?:10\.0\.0\.(\d)|127\.0\.0\.1):(\d+)", address, text.replace("$NODE", str(node)))
+        for said, meant in {
+            "/opt/nokv/new": sys.prefix,
+            "/opt/nokv/old": self._old,
+            "/opt/nokv/current": self._top / f"current-{node}",
+            "/etc/nokv/tls": self._top / f"ca/node-{node}",
+            "/var/lib/nokv": self._top / f"machine-{node}",
+        }.items():
+            text = text.replace(said, str(meant))
+        return re.sub(r"10\.0\.0\.\d", "127.0.0.1", text)
+
+    def run(self, commands: list[str], node: int = 1) -> None:
+        for command in commands:
+            match shlex.split(self.meant(command, node)):
+                case ["nokv", *words]:
+                    ok(*words)
+                case ["export", *settings]:
+                    for setting in settings:
+                        self._patch.setenv(*setting.split("="))
+                case ["ln", *_] as words:
+                    subprocess.run(words, check=True)
+                case ["systemctl", "restart", *units] | ["systemctl", "enable", "--now", *units]:
+                    for unit in units:
+                        self.start(node, unit, self._exec_start(unit, node))
+                case _:
+                    raise AssertionError(f"the test cannot run: {command}")
+
+    def _exec_start(self, unit: str, node: int) -> list[str]:
+        settings = dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "nokv.env").read_text(), re.MULTILINE))
+        (line,) = re.findall(r"ExecStart=(.*)", (DEPLOY / f"{unit}.service").read_text().replace("\\\n", ""))
+        return shlex.split(self.meant(Template(line).substitute(settings, NODE=node, HOST=f"10.0.0.{node}"), node))
+
+    def start(self, node: int, unit: str, words: list[str]) -> None:
+        """As systemd does it: SIGTERM, wait for the end, start, and do not wait until it is ready."""
+        if (before := self._running.get((node, unit))) is not None:
+            before.terminate()
+            assert before.wait(90) == 0
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("NOKV_")}
+        with open(self._top / f"{unit}-{node}.log", "ab") as log:
+            self._running[node, unit] = subprocess.Popen(words, stdout=log, stderr=log, env=environment)
+
+    def wait_ready(self) -> None:
+        logs = list(self._top.glob("nokv-*.log"))
+        Waiter(120).until(lambda: " ".join(log.name for log in logs if "\nready " not in "\n" + log.read_text()))
+
+    def close(self) -> None:
+        for process in self._running.values():
+            process.kill()
+            process.wait()
+
+
+@pytest.fixture
+def machines(tmp_path: Path, old: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machines]:
+    """A cluster that release 0.1.0 has founded."""
+    found = Machines(tmp_path, old, monkeypatch)
+    certificates, (enable, expand) = blocks("Under systemd")
+    found.run(certificates)
+    seed = ["--workdir", found.meant("/var/lib/nokv/store", 1)]
+    subprocess.run([old / "bin/python", "-c", "import nokv, sys; nokv.open(sys.argv[2]).close()", *seed], check=True)
+    subprocess.run([old / "bin/nokv", "migrate", "init", "--store=1", "--region=1", "--peer=101", *seed], check=True)
+    try:
+        for node in NODES:
+            found.run(["ln -sfn /opt/nokv/old /opt/nokv/current", enable], node)
+        found.wait_ready()
+        found.run([expand])
+        yield found
+    finally:
+        found.close()
+
+
+@contextmanager
+def load(old: Path, coordinators: list[str], tls_dir: str = "") -> Iterator[None]:
+    """Clients of both releases. They may see no error, and all that they wrote has to be there at the end."""
+    with ExitStack() as stack:
+        clients = []
+        for name, python in (("old", old / "bin/python"), ("new", sys.executable)):
+            words = [python, "-P", Path(__file__).with_name("upgrade_load.py"), name, ",".join(coordinators), tls_dir]
+            clients.append(stack.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE)))
+            assert clients[-1].stdout.readline() == b"running\n"
+        yield
+        reports = [json.loads(client.communicate()[0]) for client in clients]
+    print(*reports, sep="\n")
+    with nokv.connect(coordinators, tls_dir=tls_dir or None, timeout_s=60) as db:
+        for report in reports:
+            assert report["errors"] == []
+            for name, count in report["written"].items():
+                keys = [f"{name}/{number:08}".encode() for number in range(count)]
+                assert count > 50 and list(db.scan(prefix=name.encode())) == [(key, key) for key in keys]
+
+
+def test_forward_back_forward_and_the_new_format(machines: Machines, old: Path) -> None:
+    before, forward = blocks("A rolling upgrade")
+    (back,), ((dry_run, enable),) = blocks("Back to the release before"), blocks("Switch the new format on")
+    machines.run(before)
+    coordinators = os.environ["NOKV_COORDINATOR"].split(",")
+    upgrade = Upgrade(coordinators, load_tls("ca/admin"))
+
+    def roll(commands: list[str], *nodes: int) -> set[str]:
+        for node in nodes:
+            machines.run(commands, node)
+        upgrade.wait_healthy(Waiter(120))
+        status = upgrade.status()
+        assert not status["enabled"]
+        return {one["release"] for one in status["processes"]}
+
+    with load(old, coordinators, "ca/admin"), nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db:
+        assert roll(forward, 1, 2) == {"0.1.0", "current"}
+        refused = call(*enable.split()[1:]).stderr
+        assert all(f"{role}-3 runs release 0.1.0" in refused for role in ("coordinator", "meta-root", "store"))
+        assert roll(forward, 3) == {"current"}
+        machines.run([dry_run])
+        db.put(b"large", LARGE)
+        for new in (
+            lambda: db.run(lambda txn: txn.put(b"k", b"v")),
+            lambda: db.put(b"k", b"v", ttl=60),
+            lambda: db.get_versioned(b"k"),
+            lambda: db.put(b"k", LARGE * 3),
+        ):
+            with pytest.raises(nokv.NotSupported, match="nokv upgrade enable cluster-v2"):
+                new()
+        assert "nokv upgrade enable cluster-v2" in call("region", "split", "--key", "o").stderr
+        assert roll(back, *NODES) == {"0.1.0"}
+        assert db.get(b"large") == LARGE
+        assert roll(forward, *NODES) == {"current"}
+        machines.run([enable, enable])
+        ok("region", "split", "--key", "o")
+        db.run(lambda txn: (txn.put(b"a", b"1"), txn.put(b"z", b"2")))
+    ok("region", "check")
+    run_as_the_container_would(machines, upgrade)
+
+
+def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:
+    ((_, run),), file = blocks("In a container"), (DEPLOY / "Containerfile").read_text()
+    entry, check = (json.loads(re.findall(rf"{word} [^\[]*(.*)", file)[0]) for word in ("ENTRYPOINT", "HEALTHCHECK"))
+    arguments = shlex.split(machines.meant(run.partition(" nokv ")[2], 1))
+    machines.start(1, "nokv-store", [f"{sys.prefix}/bin/{entry[0]}", *arguments])
+    upgrade.wait_healthy(Waiter(120))
+    metrics = machines.meant(re.findall(r"ENV NOKV_METRICS=(.*)", file)[0], 1)
+    subprocess.run([sys.executable, *check[1:]], env={**os.environ, "NOKV_METRICS": metrics}, check=True)
+
+
+def test_a_local_cluster(old: Path) -> None:
+    subprocess.run([old / "bin/nokv", "cluster", "up", "--dir", "c", "--coordinators", "2", "--detach"], check=True)
+    try:
+        assert "cannot be partitioned" in call("cluster", "drill", "partition", "store-1", "--dir", "c").stderr
+        with load(old, LocalCluster.load("c").coordinator_addresses):
+            assert "next: nokv upgrade enable" in ok("upgrade", "restart", "--dir", "c")
+        ok("cluster", "kill", "store-3", "--dir", "c")
+        assert call("upgrade", "prepare", "store-1", "--dir", "c", "--wait", 1).returncode == 5
+        assert "store-3 does not answer" in call("upgrade", "enable", "cluster-v2", "--dir", "c").stderr
+    finally:
+        ok("cluster", "down", "--dir", "c")
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
+def test_systemd_takes_the_units(tmp_path: Path) -> None:
+    for unit in DEPLOY.glob("*.service"):
+        (tmp_path / unit.name).write_text(unit.read_text().replace("/opt/nokv/current", sys.prefix))
+    done = subprocess.run(["systemd-analyze", "verify", *tmp_path.glob("*.service")], capture_output=True, text=True)
+    assert done.returncode == 0 and "nokv-" not in done.stderr, done.stderr

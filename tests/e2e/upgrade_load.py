@@ -1,0 +1,52 @@
+"""Clients that write and read until standard input ends. It runs with release 0.1.0 too.
+
+    python upgrade_load.py PREFIX COORDINATORS TLS_DIR
+
+Prints one JSON document at the end: how many keys each thread has written, every error, and the longest round.
+"""
+
+import json
+import sys
+import threading
+import time
+
+import nokv
+
+THREADS = 4
+
+
+def main() -> None:
+    prefix, coordinators, tls_dir = sys.argv[1:]
+    done = threading.Event()
+    found = {"written": {}, "errors": [], "longest_s": 0.0}
+
+    def work(name: str) -> None:
+        number = 0
+        while not done.wait(0.005):
+            key, began = f"{name}/{number:08}".encode(), time.monotonic()
+            try:
+                db.put(key, key)
+                assert db.get(key) == key
+                if number % 20 == 0:  # a scan needs a timestamp, and so the control plane
+                    db.put_many([(b"a-" + key, key), (b"z-" + key, key)])
+                    assert list(db.scan(prefix=key)) == [(key, key)]
+                number += 1
+            except Exception as error:
+                found["errors"].append(f"{time.strftime('%X')} {key}: {error!r}")
+            found["longest_s"] = max(found["longest_s"], time.monotonic() - began)
+        found["written"][name] = number
+
+    with nokv.connect(coordinators.split(","), tls_dir=tls_dir or None) as db:
+        threads = [threading.Thread(target=work, args=(f"{prefix}-{number}",)) for number in range(THREADS)]
+        for thread in threads:
+            thread.start()
+        print("running", flush=True)
+        sys.stdin.read()
+        done.set()
+        for thread in threads:
+            thread.join()
+    print(json.dumps(found))
+
+
+if __name__ == "__main__":
+    main()
