@@ -30,8 +30,9 @@ SILENT_S = 1.0
 """A process that takes longer to answer is shown as silent."""
 PAGE = 500
 REST_FACTOR = 10
-"""A read of all regions is followed by a pause so many times as long, which bounds the load on the coordinator."""
+"""A read of many regions is followed by a pause so many times as long, which bounds the load on the coordinator."""
 REST_S_MAX = 15.0
+FEW_REGIONS = 100
 KEY_CHARACTERS = 48
 logger = logging.getLogger("nokv.dashboard")
 
@@ -121,7 +122,7 @@ class Watcher:
                 began = loop.time()
                 try:
                     await read(channels)
-                    rest_s = REST_FACTOR * (loop.time() - began) if len(self._heard.routes) > PAGE else 0.0
+                    rest_s = REST_FACTOR * (loop.time() - began) if len(self._heard.routes) > FEW_REGIONS else 0.0
                 except (RpcError, NoKVError) as error:  # the page shows who is silent, and how old the view is
                     logger.debug("%s", error)
                     rest_s = 0.0

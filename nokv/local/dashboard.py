@@ -21,6 +21,7 @@ def seed_of(cluster: LocalCluster) -> str | None:
 
 def start_dashboard(cluster: LocalCluster, *, drills: bool) -> ProcessRecord:
     """Returns when it serves. One that runs with other options is started again, on the same port."""
+    cluster.check_has_coordinator()
     if not cluster.role(DASHBOARD):
         address, metrics = (f"127.0.0.1:{port}" for port in free_ports(2))
         log = str(cluster.directory / f"{DASHBOARD}.log")

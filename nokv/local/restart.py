@@ -1,4 +1,5 @@
-"""A rolling restart of a local cluster. Its processes come back with the release of the caller."""
+"""A rolling restart of a local cluster. Its processes come back with the release of the caller. Members of etcd
+and the dashboard are left as they are."""
 
 from __future__ import annotations
 
