@@ -19,7 +19,7 @@ from bench.processor import total_ns
 from bench.redis_servers import Gateway, RealRedis, Server
 
 KEYS = 100_000
-LARGE_KEYS, LARGE_VALUE_BYTES = 2_000_000, 256
+LARGE_KEYS, LARGE_VALUE_BYTES = 1_000_000, 512
 SMALL_CACHE = "--cache-mib", 16
 
 

@@ -14,7 +14,7 @@ from tests.redis_gateway.wire import Wire
 
 TEMPLATES = """
 GET s; GET s; SET s value; SET s value [NX|XX] [GET] [EX|PX span] [KEEPTTL]; SET s value PXAT|EXAT moment; MGET {any}
-SETNX|GETSET|APPEND s value; SETEX|PSETEX s span value; GETDEL|STRLEN|INCR|DECR s; GETEX s [EX|PX span] [PERSIST]
+SET s value EX|PX span; SETNX|GETSET|APPEND s value; SETEX|PSETEX s span value; GETDEL|STRLEN|INCR|DECR s; GETEX s [EX|PX span] [PERSIST]
 GETEX s PXAT moment|1; MSET|MSETNX {s value}; GETRANGE|SUBSTR s index|offset index|offset; SETRANGE s offset value
 INCRBY|DECRBY s integer; INCRBYFLOAT s score; GETBIT s bit; SETBIT s bit 0|1; BITCOUNT s [index index [BIT|BYTE]]
 BITPOS s 0|1 [index [index [BIT|BYTE]]]; BITOP AND|OR|XOR|NOT s {s}; BITFIELD_RO s {GET width bit}
@@ -209,6 +209,8 @@ def run(our_port: int, their_port: int, seed: int, commands: int) -> None:
             our, their = _events(we_hear), _events(they_hear)
             at = next((at for at, event in enumerate(our) if [event] != their[at : at + 1]), len(our))
             assert our == their, f"{context}events\n  ours:  {our[at : at + 5]}\n  Redis: {their[at : at + 5]}"
+        counts = [re.findall(rb"db[01]:keys=\d+,expires=\d+", wire("INFO keyspace")) for wire in (ours, theirs)]
+        assert counts[0] == counts[1], context
         for db in "01":
             reads = [read.format(kind + n).split() for kind in KINDS + "o" for n in "12" for read in READ_WHOLE]
             compare(ours, theirs, [["SELECT", db], ["KEYS", "*"], *reads], context)

@@ -9,6 +9,9 @@ from random import Random
 import pytest
 
 import nokv
+from nokv._ext.redis.parser import Parser
+from nokv._ext.redis.plain import PlainStrings
+from nokv._ext.redis.replies import Output
 from nokv.gateway.atomic import DirectorySteps
 from nokv.gateway.redis import layout, ranks
 from nokv.gateway.redis.browsing import CURSOR_PERIOD_MS
@@ -140,6 +143,19 @@ async def test_random_choices_reach_every_member(steps):
     assert sorted([int(await command(database, "SPOP t")) for _ in range(200)]) == list(range(200))
     await command(database, "FLUSHDB", *(f"SET {number} 1" for number in range(40)))
     assert len({await command(database, "RANDOMKEY") for _ in range(1500)}) == 40
+
+
+async def test_the_compiled_commands_keep_the_counts_and_the_index_of_expiries(steps):
+    database, parser, output, random = Database(steps), Parser(), Output(), Random(1)
+    await command(database, "SET first 1")
+    lines = ["SET {} 1", "SET {} 2 EX 900", "set {} 3 px 800000", "SETEX {} 700 4", "INCR {}", "INCRBY {} -9"]
+    parser.feed("".join(random.choice(lines).format(random.randrange(50)) + "\n" for _ in range(500)).encode())
+    space = database.spaces[0]
+    assert PlainStrings(steps.db, 0, {}).serve(parser, output, space) is None
+    entries = await database.run(lambda call: list(map(call.find, call.keys())))
+    index = {space.expiries + layout.u64(entry.expires_ms) + entry.key for entry in entries if entry.expires_ms}
+    assert set(steps.db.scan(prefix=space.expiries, values=False)) == index != set()
+    assert await database.run(lambda call: call.counts(space)) == (len(entries), len(index))
 
 
 @pytest.mark.parametrize(("appendfsync", "survivors"), [("always", 2), ("everysec", 0)])

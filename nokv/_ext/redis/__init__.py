@@ -1,1 +1,1 @@
-"""The compiled parts of the Redis gateway: the protocol, numbers and patterns, and plain GET and SET."""
+"""The compiled parts of the Redis gateway: the protocol, numbers and patterns, and the commonest commands."""

@@ -166,11 +166,10 @@ class Connection(asyncio.Protocol):
         try:
             if plain is None or self.queued is not None or self.topics or not self.parser.logged_in:
                 return self.parser.take()
-            space = self.server.database.spaces[self.db]
-            return plain.serve(self.parser, self.output, space.heads, space.first_counter)
+            return plain.serve(self.parser, self.output, self.server.database.spaces[self.db])
         except ProtocolError as error:
             return error
-        except (NoKVError, OSError) as error:  # of a plain GET or SET
+        except (NoKVError, OSError) as error:  # of a compiled command
             self._reply(error)
             return []
 

@@ -62,7 +62,7 @@ class RedisServer:
     def configure(self, settings: Settings) -> None:
         self.settings = settings
         self.state.events, self.state.script_ms_max = settings.events, settings.script_ms_max
-        self.plain = None if {"$", "n"} & set(settings.events) else self._plain
+        self.plain = None if {"$", "g", "n"} & set(settings.events) else self._plain
         if self._db is None:
             settings.appendfsync = "always"
         self.syncs_first = self._db is not None and settings.appendfsync == "always"
@@ -170,17 +170,18 @@ class RedisServer:
         self.totals = dict.fromkeys(_TOTALS, 0)
         self.database.conflicts = 0
         if self._plain is not None:
-            self._plain.gets = self._plain.sets = 0
+            self._plain.take_calls()
 
     def stats(self) -> dict[str, Any]:
-        calls = self.calls + Counter({"get": self._plain.gets, "set": self._plain.sets} if self._plain else {})
+        if self._plain is not None:
+            self.calls += Counter(self._plain.take_calls())
         figures = self.totals | {
-            "commands_total": calls.total(),
+            "commands_total": self.calls.total(),
             "conflicts_total": self.database.conflicts,
             "connections_active": len(self.clients),
             "connections_blocked": sum(client.wait is not None for client in self.clients.values()),
         }
-        return {"redis": figures | {"commands_per_operation": dict(calls)}}
+        return {"redis": figures | {"commands_per_operation": dict(self.calls)}}
 
 
 def _may_write(certificate: dict[str, Any]) -> bool:

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from nokv.errors import NoKVError
+from nokv.errors import NoKVError, NotSupported, UsageError
 from nokv.gateway.atomic import ClusterSteps
 from nokv.gateway.redis.browsing import CURSOR_PERIOD_MS
 from nokv.gateway.redis.call import Call
@@ -43,14 +43,20 @@ async def repeat(job: Callable[[], Awaitable[bool]], pause_s: float) -> None:
 class Sweeper:
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._at_once = 1  # it grows while transactions succeed, because etcd takes only small ones
+        self._at_once = EXPIRED_AT_ONCE_MAX
 
     async def remove_expired(self) -> bool:
-        limit, self._at_once = self._at_once, 1
+        limit = self._at_once
         overdue = await self._database.run(partial(_overdue, limit), writes=False)
         for db, keys in overdue.items():
-            await self._database.run(partial(_expire, keys), db=db)
-        self._at_once = min(limit * 2, EXPIRED_AT_ONCE_MAX)
+            try:
+                await self._database.run(partial(_expire, keys), db=db)
+            except (UsageError, NotSupported):  # etcd takes only small transactions
+                if len(keys) == 1:
+                    raise
+                self._at_once = len(keys) // 2
+                return True
+        self._at_once = min(limit + 1, EXPIRED_AT_ONCE_MAX)
         return any(len(keys) == limit for keys in overdue.values())
 
     async def empty_trash(self) -> bool:
