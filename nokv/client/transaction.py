@@ -120,9 +120,13 @@ class AsyncClusterTransaction:
 
     def now_ms(self) -> int:
         """By the coordinator's clock; on etcd, by this machine's. A moment late, so that no value goes early."""
+        return self.snapshot_ms() + int((self._clock() - self._began_s) * 1000) + 1
+
+    def snapshot_ms(self) -> int:
+        """The moment that it reads. Unlike `now_ms` it is never ahead of that clock."""
         if self._hold is None:
             raise _not_begun()
-        return self._hold.time_ms + int((self._clock() - self._began_s) * 1000) + 1
+        return self._hold.time_ms
 
     def delete(self, key: bytes) -> None:
         """Forget `key`, which need not exist."""

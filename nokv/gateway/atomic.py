@@ -66,9 +66,8 @@ class ClusterSteps:
         """One attempt. The rows `wanted` are fetched beforehand, together. Conflict: somebody else has written a row
         that the step writes. Rows that it only reads are not checked."""
         async with self.client.transaction() as transaction:
-            now_ms = transaction.now_ms()
             known = dict(zip(wanted, await transaction.get_many(wanted), strict=True))
-            step = Step(_ThreadReads(transaction, known), now_ms)
+            step = Step(_ThreadReads(transaction, known), transaction.snapshot_ms())
             result = await asyncio.to_thread(function, step)
             for key, value in step.writes.items():
                 if value is None:

@@ -14,7 +14,8 @@ from tests.redis_gateway.wire import Wire
 
 TEMPLATES = """
 GET s; GET s; SET s value; SET s value [NX|XX] [GET] [EX|PX span] [KEEPTTL]; SET s value PXAT|EXAT moment; MGET {any}
-SET s value EX|PX span; SETNX|GETSET|APPEND s value; SETEX|PSETEX s span value; GETDEL|STRLEN|INCR|DECR s; GETEX s [EX|PX span] [PERSIST]
+SET s value EX|PX span
+SETNX|GETSET|APPEND s value; SETEX|PSETEX s span value; GETDEL|STRLEN|INCR|DECR s; GETEX s [EX|PX span] [PERSIST]
 GETEX s PXAT moment|1; MSET|MSETNX {s value}; GETRANGE|SUBSTR s index|offset index|offset; SETRANGE s offset value
 INCRBY|DECRBY s integer; INCRBYFLOAT s score; GETBIT s bit; SETBIT s bit 0|1; BITCOUNT s [index index [BIT|BYTE]]
 BITPOS s 0|1 [index [index [BIT|BYTE]]]; BITOP AND|OR|XOR|NOT s {s}; BITFIELD_RO s {GET width bit}

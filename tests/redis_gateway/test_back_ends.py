@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shutil
+import signal
 import socket
 import subprocess
 import time
@@ -311,6 +313,18 @@ def test_kill_9_of_each_store_and_of_the_coordinator_loses_nothing_and_tears_not
         wire("RPUSH afterwards x")
         assert waiter.read() == [b"afterwards", b"x"]
     writers.check(port)
+
+
+def test_the_time_spent_waiting_for_the_coordinator_does_not_make_keys_expire_early(cluster, ports):
+    coordinator = cluster.get("coordinator-1").pid
+    with Wire(ports("cluster")) as wire:
+        os.kill(coordinator, signal.SIGSTOP)
+        try:
+            wire.send(["EVAL", "return redis.call('time')", 0])
+            time.sleep(0.5)  # the fault lasts so long
+        finally:
+            os.kill(coordinator, signal.SIGCONT)
+        assert list(map(int, wire.read())) <= list(map(int, wire("TIME")))
 
 
 def test_a_promoted_directory_keeps_all_its_types(ports):

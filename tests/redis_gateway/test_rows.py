@@ -11,7 +11,7 @@ import pytest
 import nokv
 from nokv._ext.redis.parser import Parser
 from nokv._ext.redis.plain import PlainStrings
-from nokv._ext.redis.replies import Output
+from nokv._ext.redis.replies import CommandError, Output
 from nokv.gateway.atomic import DirectorySteps
 from nokv.gateway.redis import layout, ranks
 from nokv.gateway.redis.browsing import CURSOR_PERIOD_MS
@@ -156,6 +156,17 @@ async def test_the_compiled_commands_keep_the_counts_and_the_index_of_expiries(s
     index = {space.expiries + layout.u64(entry.expires_ms) + entry.key for entry in entries if entry.expires_ms}
     assert set(steps.db.scan(prefix=space.expiries, values=False)) == index != set()
     assert await database.run(lambda call: call.counts(space)) == (len(entries), len(index))
+
+
+@pytest.mark.parametrize("item", ["redis.call('mget', 'k')", "cjson.decode('[[],[]]')", "string.rep(i, 9999)"])
+async def test_a_script_that_takes_too_much_memory_fails_and_the_next_one_runs(steps, monkeypatch, item):
+    monkeypatch.setattr("nokv.gateway.redis.lua.MEMORY_BYTES_MAX", 1 << 19)
+    database = Database(steps)
+    await command(database, "SETRANGE k 20000 x")
+    script = f"local kept = {{}} for i = 1, 1e6 do redis.call('append', 'k', 'x') kept[i] = {item} end".encode()
+    with pytest.raises(CommandError, match="memory"):
+        await database.run(lambda call: call.run(b"EVAL", script, b"0"))
+    assert await command(database, "EVAL return(7) 0") == 7
 
 
 @pytest.mark.parametrize(("appendfsync", "survivors"), [("always", 2), ("everysec", 0)])

@@ -55,7 +55,7 @@ class Interpreter:
             register_builtins=False,
             unpack_returned_tuples=True,
             attribute_filter=_no_attributes,
-            max_memory=MEMORY_BYTES_MAX,
+            max_memory=0,
         )
         self._values = values = Values(self._lua)
         self._functions: dict[bytes, Callable[..., Any]] = {
@@ -70,7 +70,8 @@ class Interpreter:
             **bit_library(),
         }
         sandbox = files(__package__).joinpath("sandbox.lua").read_bytes()
-        self._compile, self._run = self._lua.execute(sandbox, self._host, b" ".join(self._functions), values.null)
+        names = b" ".join(self._functions)
+        self._compile, self._run = self._lua.execute(sandbox, self._host, self._limit_memory, names, values.null)
         self.scripts: dict[bytes, _Script] = {}
         self._failure: Exception | None = None
 
@@ -101,8 +102,10 @@ class Interpreter:
             raise self._failure or CommandError(f"ERR the script was undone: {error!r}") from None
         finally:
             call.protocol, call.may_block = before
+            self._limit_memory(False)
             del self._call
         if self._failure is not None:
+            self._lua.gccollect()
             raise self._failure
         if not succeeded:
             line = result[2] or tail_line
@@ -112,11 +115,16 @@ class Interpreter:
         except ValueError as error:
             return CommandError(f"ERR {error}")
 
+    def _limit_memory(self, on: bool) -> None:
+        self._lua.set_max_memory(MEMORY_BYTES_MAX if on else 0)
+
     def _host(self, name: bytes, *arguments: Any) -> tuple[Any, ...]:
         """True and the results; False and an error that the script may catch; or None, which stops the script."""
         try:
             if time.thread_time() > self._deadline_s:
                 raise CommandError("ERR the script ran longer than lua-time-limit, and was undone")
+            if self._lua.get_memory_used() > MEMORY_BYTES_MAX:
+                raise CommandError("ERR the script took too much memory, and was undone")
             result = self._functions[name](*arguments)
         except Exception as error:  # `run` raises it when Lua has returned
             if name != b"redis.pcall" and not isinstance(error, CommandError):

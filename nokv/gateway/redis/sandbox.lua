@@ -1,6 +1,7 @@
 -- The world that a script sees. It has no files, no loader and no Python object, and it cannot change a global.
 -- `host(name, ...)` calls a function of lua.py, and returns true and the results, or false and a message.
-local host, names, null = ...
+-- `limit_memory` is on only while Lua's own code runs. Lua jumps out of a failed allocation, and Python cannot bear that.
+local host, limit_memory, names, null = ...
 local sethook, getinfo = debug.sethook, debug.getinfo
 local stopped = false
 local protected = setmetatable({}, {__mode = "k"})
@@ -22,13 +23,17 @@ local function unless_stopped(...)
 end
 
 local function results(ok, ...)
+  limit_memory(true)
   if ok == nil then stopped = true end
   if not ok then error((...), 3) end
   return ...
 end
 
 local function hosted(name)
-  return function(...) return results(host(name, ...)) end
+  return function(...)
+    limit_memory(false)
+    return results(host(name, ...))
+  end
 end
 
 local world = {redis = {}, cjson = {null = null}, cmsgpack = {}, bit = {}, string = string, table = table, math = math}
@@ -96,7 +101,9 @@ end})
 
 local function compile(source)
   if source:byte() == 27 then return nil, "user_script:1: unexpected symbol" end  -- bytecode
+  limit_memory(true)
   local script, message = loadstring(source, "@user_script")
+  limit_memory(false)
   return script and setfenv(script, world._G), message
 end
 
@@ -121,10 +128,12 @@ local function run(script, keys, arguments)
   world.KEYS, world.ARGV, stopped = keys, arguments, false
   local ok, result = xpcall(function()
     sethook(function() check_time() end, "", 10000)
+    limit_memory(true)
     local value = script()
     sethook()
     return value
   end, describe)
+  limit_memory(false)
   sethook()
   world.KEYS, world.ARGV = nil, nil
   if not ok and type(result) ~= "table" then  -- it has run out of memory
