@@ -39,7 +39,11 @@ def ask_name(name: str, confirm: str, effect: str = "") -> None:
         note(effect)
     if not confirm:
         click.echo(f"Type {name} to go on: ", nl=False, err=True)
-        confirm = sys.stdin.readline().strip()
+        try:
+            confirm = sys.stdin.readline().strip()
+        except KeyboardInterrupt as stop:
+            stop.add_note("nothing was changed")
+            raise
         if not at_terminal():
             note("")
     if confirm != name:

@@ -27,7 +27,7 @@ from nokv.cli.target import (
 from nokv.errors import NotFound, Unavailable, UsageError
 from nokv.literal import format_literal
 
-__all__ = ["count", "delete", "get", "put", "scan", "stats", "timeout_option"]
+__all__ = ["count", "delete", "get", "put", "required", "scan", "stats", "timeout_option"]
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 timeout_option = click.option("--timeout", "timeout_s", type=float, default=10.0, show_default=True, help="Seconds.")
@@ -38,6 +38,12 @@ def _data(target: Target, *, write: bool, timeout_s: float) -> AbstractContextMa
     if host is not None and host.data is not None:
         return nullcontext(host.data)
     return open_target(target, write=write, timeout_s=timeout_s)
+
+
+def required(key: bytes, value: bytes | None) -> bytes:
+    if value is None:
+        raise NotFound(f"no key {format_literal(key, limit=80)}")
+    return value
 
 
 def _read(target: Target, key: bytes, timeout_s: float) -> bytes | None:
@@ -65,9 +71,7 @@ def get(key: str, target: Target, raw: bool, timeout_s: float, output: str) -> N
     KEY may be text, hex:..., 0x..., b64:... or @file.
     """
     wanted = parse_bytes(key, "key")
-    value = _read(target, wanted, timeout_s)
-    if value is None:
-        raise NotFound(f"no key {format_literal(wanted, limit=80)}")
+    value = required(wanted, _read(target, wanted, timeout_s))
     if output != "table" or (current_host() is not None and not raw):
         emit("value", {"key": wanted, "value": value}, output, str)
         return

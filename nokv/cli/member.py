@@ -48,7 +48,7 @@ def _run(
     addresses, tls, done = addresses_of(addr, directory), current_tls(), ""
     if action in ("replace", "remove") and not dry_run and wants_name(confirm):
         effect = change_member(addresses, action, node_id, address, dry_run=True, tls=tls)
-        ask_name(f"meta-root-{node_id}", confirm, effect)
+        ask_name(f"meta-root-{node_id}", confirm, f"{effect}. Its copy of the truth then counts no longer.")
     if action != "list":
         done = change_member(addresses, action, node_id, address, dry_run=dry_run, tls=tls)
     expected = (node_id, address) if action in ("add", "replace") and not dry_run else None

@@ -25,6 +25,7 @@ def status(target: Target, output: str) -> None:
         return
     view = cluster_view(target)
     payload = {name: view[name] for name in ("healthy", "problems", "next", "root_leader")}
+    payload |= {"target": f"nokv://{','.join(target.coordinators)}", "mode": "cluster"}
     payload |= {"lease": view["lease_holder"] or "", "regions": len(view["regions"]), "stores": len(view["stores"])}
     if output != "table":
         payload |= _of_coordinator(target)

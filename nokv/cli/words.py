@@ -26,6 +26,7 @@ _TOKEN = re.compile(
 )
 _ONWARD = re.compile(r"(?:\||>>?)\s+[^\s-].*", re.DOTALL)
 _JSON_BEGINS = re.compile(r"""\{\s*(?:["}]|\Z)|\[\s*(?:[-"\[\]{\dtfn]|\Z)""")
+_JSON_GOES_ON = re.compile(r'\{\s*"|\[\s*[{"]|.\s*\n')
 _JSON_PART = re.compile(r""""(?:[^"\\]|\\.)*+"?|[][{}]""", re.DOTALL)
 JSON_TRIES_MAX = 16
 """In one line. Each try may read to its end."""
@@ -80,17 +81,23 @@ def tokenize(line: str) -> list[Token]:
 
 def _json_word(line: str, start: int) -> tuple[str, int] | None:
     """Kind and end. None if no JSON begins here: `[1]:name` is a bare word."""
+    end = _brackets_end(line, start)
+    if end is None:
+        return ("unfinished", len(line)) if _JSON_GOES_ON.match(line, start) else None
+    try:
+        json.loads(line[start:end], parse_int=str)
+    except (ValueError, RecursionError):
+        return None
+    return None if line[end : end + 1].strip() else ("json", end)
+
+
+def _brackets_end(text: str, start: int) -> int | None:
     depth = 0
-    for part in _JSON_PART.finditer(line, start):
-        depth += {"{": 1, "[": 1, "}": -1, "]": -1}.get(part[0], 0)
+    for part in _JSON_PART.finditer(text, start):
+        depth += (part[0] in "{[") - (part[0] in "}]")
         if depth == 0:
-            try:
-                json.loads(line[start : part.end()], parse_int=str)
-            except (ValueError, RecursionError):
-                return None
-            return None if line[part.end() : part.end() + 1].strip() else ("json", part.end())
-    rest = line[start:]
-    return ("unfinished", len(line)) if re.match(r'\{\s*"|\[\s*[{"]|.\s*\n', rest) else None
+            return part.end()
+    return None
 
 
 def is_complete(line: str) -> bool:
@@ -105,11 +112,17 @@ def is_complete(line: str) -> bool:
 def commands_of(text: str) -> list[str]:
     """The commands of a text with several lines. A line whose quote or JSON is open goes on in the next one."""
     found: list[str] = []
-    for line in text.split("\n"):
-        if found and not is_complete(found[-1]):
-            found[-1] += f"\n{line}"
-        else:
+    begin, reached = 0, 0
+    while begin <= len(text):
+        end = text.find("\n", reached)
+        line = text[begin:] if end < 0 else text[begin:end]
+        if end < 0 or is_complete(line):
             found.append(line)
+            begin = reached = begin + len(line) + 1
+            continue
+        opened = begin + tokenize(line)[-1].start
+        closed = _brackets_end(text, opened) if text[opened] in "{[" else next(_TOKEN.finditer(text, opened)).end()
+        reached = max(closed or len(text), end + 1)
     return found
 
 

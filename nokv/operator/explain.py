@@ -5,7 +5,7 @@ from __future__ import annotations
 from time import perf_counter_ns
 
 from nokv.engine.explain import Step
-from nokv.errors import NotLeader, RetryError, Unavailable
+from nokv.errors import DeadlineExceeded, NotLeader, RetryError, Unavailable
 from nokv.operator.client import AdminClient, CoordinatorAdmin, first_answer
 from nokv.operator.leader import Waiter
 from nokv.pb.coordinator_pb2 import Route
@@ -33,7 +33,10 @@ def explain_get(
         return ""
 
     if attempt():  # the first one raises at once if no coordinator answers
-        Waiter(timeout_s, 0.1).until(attempt)
+        try:
+            Waiter(timeout_s, 0.1).until(attempt)
+        except DeadlineExceeded as error:
+            raise DeadlineExceeded(str(error), hint=f"nokv status --coordinator {coordinators[0]}") from None
     return answers[0]
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import nokv
 from nokv.client.address import parse_address
 from nokv.client.host import LoopThread
-from nokv.errors import NotFound, Unavailable
+from nokv.errors import NotFound, NotSupported, Unavailable
 from nokv.gateway.blocking import BlockingStore
 from nokv.gateway.cluster import ClusterStore
 from nokv.rpc.tls import load_tls
@@ -23,10 +23,12 @@ class ClusterTarget:
     def __init__(self, text: str, tls_dir: str | None = None) -> None:
         self.name = self.label = text
         self._directory = "" if "://" in text else text
+        self._seeds: list[str] = []  # the directory that a local cluster grew from
         if self._directory:
             from nokv.local.cluster import LocalCluster
 
             local = LocalCluster.load(text)
+            self._seeds = [store.workdir for store in local.role("store")[:1]]
             self.name, tls_dir = f"nokv://{','.join(local.coordinator_addresses)}", tls_dir or local.client_tls_dir
         self._coordinators = [part for part in self.name.removeprefix("nokv://").rstrip("/").split(",") if part]
         if not self.name.startswith("nokv://"):
@@ -74,6 +76,11 @@ class ClusterTarget:
             words = _each("--addr", [root["address"] for root in (self.view() or {}).get("meta_roots", ())])
         elif command.name in OF_A_REGION:
             words += ["--addr", self._store_of(command.option("--region", "1"))]
+        elif command.name in ("migrate status", "migrate report") and self._seeds:
+            words = ["--workdir", self._seeds[0]]
+        elif options == {"--workdir"} and command.options["--workdir"].required:
+            hint = "region check compares replicas" if command.name == "check" else "name one with --workdir"
+            raise NotSupported(f"{command.name} needs a directory, and {self.label} is a cluster", hint=hint)
         tls = command.options.get("--tls-dir")
         if words and self._tls_dir and tls is not None and tls.envvar and "--tls-dir" not in command.given:
             words += ["--tls-dir", self._tls_dir]

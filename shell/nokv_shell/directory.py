@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from typing import Any
 
@@ -10,7 +11,7 @@ from nokv.cli.output import note
 from nokv.engine.contents import require_directory
 from nokv.engine.mode import read_mode
 from nokv.env.files import OsFiles
-from nokv.errors import Corruption, NotSupported
+from nokv.errors import Corruption, NotFound, NotSupported
 from nokv.gateway.blocking import BlockingStore, run_at_once
 from nokv.gateway.directory import DirectoryStore, open_directory
 from nokv_shell.grammar import Command
@@ -24,6 +25,9 @@ OF_A_DIRECTORY = frozenset({"check", "repair", "migrate"})
 
 class DirectoryTarget:
     def __init__(self, path: str) -> None:
+        if not os.path.exists(path):
+            hint = "nokv.open and nokv import make a database; nokv cluster up --dir DIR --detach starts a cluster"
+            raise NotFound(f"no directory {path}", hint=hint)
         require_directory(OsFiles(), path)
         self.name = self.label = path
         self.mode: str = read_mode(path, OsFiles()).mode

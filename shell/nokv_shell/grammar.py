@@ -83,7 +83,9 @@ def read(tokens: list[Token]) -> Command:
     """Of a line that may be unfinished. UsageError for a verb or an option that does not exist."""
     command = Command()
     for at, token in enumerate(tokens):
-        short = command.name not in DATA and (token.text == "-h" or token.text in command.options)
+        short = (
+            command.name not in DATA and token.text[0] == "-" and (token.text == "-h" or token.text in command.options)
+        )
         if token.kind == "onward":
             command.onward = token.text
         elif command.waiting is not None:

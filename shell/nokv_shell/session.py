@@ -10,6 +10,8 @@ from typing import Any, TypeVar
 
 import click
 
+from nokv.cli.data import required
+from nokv.cli.host import Data
 from nokv.cli.main import explained
 from nokv.cli.output import counted, fitted, note
 from nokv.cli.theme import THEMES, current_theme
@@ -27,6 +29,7 @@ from nokv_shell.why import Failure, why_text
 __all__ = ["SETTINGS", "Session"]
 
 SCAN_LIMIT = 20
+POINTS = ("get", "put", "del")
 SETTINGS = {
     "output": ("table", "json", "jsonl"),
     "theme": tuple(THEMES),
@@ -115,6 +118,8 @@ class Session:
         try:
             if helps:
                 self._here(sink, lambda: _print(help_text(command.path)))
+            elif command.name in POINTS and "://" not in self.target.name and not command.given:
+                routed(sink, lambda: self._quick(command, sink))  # it waits for nobody, and needs no thread
             elif here:
                 self._here(sink, lambda: self._own_verb(command) if command.name in OWN else self._quick(command, sink))
             else:
@@ -181,7 +186,7 @@ class Session:
         return not names_target(command) and not command.given.keys() & {"--family", "--timeout"}
 
     def _quick(self, command: Command, sink: Sink) -> None:
-        words, data = self._words(command), None
+        data = None
         writes = command.name in ("put", "del") and "--dry-run" not in command.given
         if command.name in DATA and self._lends(command):
             data = self.transaction if self.transaction is not None else self.target.data()
@@ -190,9 +195,13 @@ class Session:
             self.target.release()
         released = "--json" not in command.given and command.option("--output", self.settings["output"]) == "json"
         host = Results(sink, None if names_target(command) else self.target, data, released=released)
-        defaults = {"limit": 0 if sink.whole else SCAN_LIMIT} if command.name == "scan" else None
-        with command.verb.make_context(command.name, words, obj={"host": host}, default_map=defaults) as context:
-            _check_code(command, command.verb.invoke(context))
+        if data is not None and command.name in POINTS and not command.given and self.settings["output"] != "jsonl":
+            _point(command.name, data, host, *(token.value(forms=self.forms) for token, _ in command.parts))
+        else:
+            defaults = {"limit": 0 if sink.whole else SCAN_LIMIT} if command.name == "scan" else None
+            words = self._words(command)
+            with command.verb.make_context(command.name, words, obj={"host": host}, default_map=defaults) as context:
+                _check_code(command, command.verb.invoke(context))
         if writes:
             self.writes += 1
             sink.write("ok\n")
@@ -200,11 +209,13 @@ class Session:
     def _check_data(self, command: Command, *, writes: bool) -> None:
         name, mode = self.target.name, self.target.mode
         if "://" not in name and mode != "standalone":
+            from nokv.cli.guide import cluster_beside
+
+            hint = f"\\connect {cluster_beside(name) if os.path.isdir(cluster_beside(name)) else 'nokv://COORDINATOR'}"
             if writes:
-                hint = "\\connect nokv://COORDINATOR"
                 raise NotSupported(f"{name} is in mode {mode}: its writes go through the cluster", hint=hint)
             if mode == "cluster":
-                note(f"warning  {name} is part of a cluster, whose writes are not shown here")
+                note(f"warning  {name} is part of a cluster, whose writes are not shown here: {hint}")
         for token, parameter in command.parts if writes and self.forms else ():
             odd = takes_bytes(parameter) and token.kind == "bare" and token.text.startswith(("@", "hex:", "b64:"))
             if odd and token.value() == token.value(forms=False):
@@ -214,7 +225,7 @@ class Session:
     def _in_child(self, command: Command, sink: Sink) -> None:
         from nokv_shell.child import run_child
 
-        if self.transaction is not None:
+        if self.transaction is not None:  # watch, whose inner command was admitted
             raise PreconditionFailed(f"{command.name} cannot be part of the transaction", hint="commit or rollback")
         words = self._here(sink, lambda: [*command.path, *self._words(command)])
         if "-" in words and command.name == "import" and not self.reads_input:
@@ -282,6 +293,16 @@ class Session:
         before, self.target, self.writable = self.target, target, False
         before.close()
         return f"connected to {target.label}"
+
+
+def _point(name: str, data: Data, host: Results, key: bytes, value: bytes = b"") -> None:
+    """Scripts have thousands of such lines, and click takes longer to find that they have no options than they run."""
+    if name == "put":
+        data.put(key, value)
+    elif name == "del":
+        data.delete(key)
+    else:
+        host.show("value", {"key": key, "value": required(key, data.get(key))}, "table")
 
 
 def _print(text: str) -> None:

@@ -75,7 +75,9 @@ def names_target(command: Command) -> bool:
     """Has the user said what the command works on?"""
     if command.name == "cluster status" and command.arguments:
         return True
-    return bool(command.given.keys() & (_NAMING if command.name == "bench" else target_options(command)))
+    return bool(
+        command.given and command.given.keys() & (_NAMING if command.name == "bench" else target_options(command))
+    )
 
 
 def open_target(text: str, tls_dir: str | None = None) -> Target:

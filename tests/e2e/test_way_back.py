@@ -102,7 +102,9 @@ def test_a_grown_cluster_becomes_a_directory_and_a_backup(tmp_path: Path) -> Non
             writer = threading.Thread(target=_write_until, args=(stop, client))
             writer.start()
             try:
+                _a_further_write(client)
                 copied = json.loads(ok("migrate", "collapse", *at, "--workdir", tmp_path / "one", "--json"))
+                _a_further_write(client)
                 saved = json.loads(ok("backup", "create", tmp_path / "place", *at, "--json"))
             finally:
                 stop.set()
@@ -138,6 +140,13 @@ def test_a_grown_cluster_becomes_a_directory_and_a_backup(tmp_path: Path) -> Non
         assert json.loads(ok("digest", *smaller, "--json"))["digest"] == saved["digest"]
     finally:
         ok("cluster", "down", *smaller)
+
+
+def _a_further_write(client: nokv.ClusterClient) -> None:
+    """A copy of so few keys may be over before the writer has had its turn."""
+    seen = client.get(b"a counter")
+    while client.get(b"a counter") == seen:
+        pass
 
 
 def _write_until(stop: threading.Event, client: nokv.ClusterClient) -> None:

@@ -189,6 +189,7 @@ def test_the_json_of_the_first_release_is_still_there(planes: FakePlanes) -> Non
     assert code == 0 and [one["kind"] for one in documents] == [*(line.split()[0] for line in lines), "root-log"]
     assert scan["rows"] == [{"key": get["key"], "value": get["value"]}] and scan["more"]
     assert (status["coordinator_id"], status["lease_holder"], status["regions"]) == ("c1", True, 1)
+    assert (status["target"], status["mode"]) == (f"nokv://{planes.address}", "cluster")
     assert stats["coordinator"].keys() == {"id_next", "tso_last", "reads_served"}
     assert regions["rows"][0].items() >= {"id": 1, "epoch": "1/1", "leader": 1}.items()
     assert regions["rows"][0]["peers"] == ["11@1"] and stores["rows"][0]["liveness"] == "up"

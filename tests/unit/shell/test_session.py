@@ -239,6 +239,8 @@ def test_words_of_a_command_are_those_of_a_shell() -> None:
 
 
 def test_pasted_lines_are_commands_of_their_own() -> None:
+    long = "put j " + json.dumps([{"n": n} for n in range(10_000)], indent=1)
+    assert commands_of(f"{long}\nget j\n") == [long, "get j", ""] and parse(long)
     assert commands_of("put a 1\nput b 'two\nlines'\nget a") == ["put a 1", "put b 'two\nlines'", "get a"]
 
 
