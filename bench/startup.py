@@ -20,6 +20,7 @@ from pathlib import Path
 import nokv
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
+from nokv.local.processes import sigterm_is_interrupt
 
 PROGRAMS = Path(sys.executable).parent
 COMPLETING = {"_NOKV_COMPLETE": "bash_complete", "COMP_WORDS": "nokv clu", "COMP_CWORD": "1"}
@@ -68,6 +69,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--runs", type=int, default=15)
     runs = parser.parse_args().runs
+    sigterm_is_interrupt()
     with tempfile.TemporaryDirectory() as folder:
         cluster = LocalCluster.create(f"{folder}/c", meta_roots=1)
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from time import perf_counter_ns
 
 from nokv.engine.explain import Step
-from nokv.errors import DeadlineExceeded, NotLeader, RetryError, Unavailable
+from nokv.errors import DeadlineExceeded, NotLeader, NotSupported, RetryError, Unavailable
 from nokv.operator.client import AdminClient, CoordinatorAdmin, first_answer
 from nokv.operator.leader import Waiter
 from nokv.pb.coordinator_pb2 import Route
@@ -68,7 +68,10 @@ def _ask_leader(route: Route, key: bytes, tls: Tls | None, steps: list[Step]) ->
                 steps.append(Step("leader", perf_counter_ns() - began, f"{name} does not lead"))
                 continue
             asked = perf_counter_ns()
-            answer = admin.explain_get(region_id, key)
+            try:
+                answer = admin.explain_get(region_id, key)
+            except NotSupported:
+                raise NotSupported(f"{name} runs a release that cannot explain a get", hint="upgrade it") from None
             network_ns = max(perf_counter_ns() - asked - answer.elapsed_ns, 0)
         steps.append(Step("leader", asked - began, f"{name} at {store.address}, term {status.term}"))
         steps.append(Step("network", network_ns, "to the store and back"))

@@ -110,8 +110,8 @@ class Session:
         return command
 
     def _run(self, command: Command) -> None:
-        helps = "--help" in command.given or (isinstance(command.verb, click.Group) and not command.parts)
-        helps = helps or not command.path
+        only_groups = isinstance(command.verb, click.Group) and not command.verb.invoke_without_command
+        helps = "--help" in command.given or only_groups
         here = helps or command.name in QUICK or command.name in OWN
         changes = not helps and self._admit(command.inner or command)
         sink, succeeded = self._sink(command, paged=here), False

@@ -25,7 +25,7 @@ QUICK = DATA | {
 _LOOKING = frozenset(
     {
         *("status", "list", "show", "dump", "check", "verify", "audit", "plan", "report", "digest", "export"),
-        *("check-history", "doctor", "top", "watch", "man", "completion", "collapse", "mark", "locks"),
+        *("check-history", "doctor", "top", "watch", "man", "completion", "collapse", "mark", "locks", "commands"),
     }
 )
 
