@@ -75,6 +75,7 @@ NETWORK_FILES = frozenset(
         "nokv/dashboard/service.py",
         "nokv/gateway/atomic.py",
         "nokv/gateway/cluster.py",
+        "nokv/gateway/etcd/front/json_gateway.py",
         "nokv/gateway/etcd/front/snapshot.py",
         "nokv/gateway/etcd/member/membership.py",
         "nokv/gateway/etcd/member/node.py",

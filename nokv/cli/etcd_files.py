@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import shlex
 import tempfile
+from contextlib import ExitStack
 
 import click
 
 from nokv.cli.output import emit, output_option
-from nokv.errors import NotFound, PreconditionFailed, UsageError
+from nokv.errors import Locked, NotFound, PreconditionFailed, UsageError
 
 __all__ = ["export", "import_"]
 
@@ -62,7 +63,13 @@ def export(file: str, workdir: str, output: str) -> None:
     folder = os.path.dirname(file) or "."
     if not os.path.isdir(folder):
         raise UsageError(f"there is no folder {folder}")
-    with dump_directory(workdir) as dump, tempfile.TemporaryDirectory(prefix=".nokv-export-", dir=folder) as scratch:
+    with ExitStack() as stack:
+        try:
+            dump = stack.enter_context(dump_directory(workdir))
+        except Locked as error:
+            error.hint = f"stop the member, or ask it: etcdctl snapshot save {shlex.quote(file)}"
+            raise
+        scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix=".nokv-export-", dir=folder))
         with tempfile.NamedTemporaryFile(dir=scratch, delete=False) as part:
             size = write_snapshot(part, dump)
             os.fsync(part.fileno())

@@ -10,7 +10,6 @@ from nokv.gateway.etcd.core.auth import Accounts, Permission, User
 from nokv.gateway.etcd.core.dump import Change, Dump
 from nokv.gateway.etcd.files.bbolt import Database, write_database
 from nokv.gateway.etcd.files.snapshot import read_snapshot, write_snapshot
-from nokv.gateway.etcd.front.json_gateway import read_requests
 from nokv.rpc.etcd import METHODS
 from nokv.rpc.http2.status import RpcError
 from tests.fuzz.target import Target
@@ -42,14 +41,15 @@ def snapshots() -> Target:
     return Target([file.getvalue()], parse_snapshot, (1, 100, 3200))
 
 
-def parse_json(data: Any) -> list[bytes]:
-    try:
-        return read_requests(METHODS["Txn"], bytes(data))
-    except RpcError as error:
-        raise UsageError(error.details()) from None
-
-
 def json_requests() -> Target:
+    from nokv.gateway.etcd.front.json_gateway import read_requests  # loads grpc, which other targets must not pay for
+
+    def parse_json(data: Any) -> list[bytes]:
+        try:
+            return read_requests(METHODS["Txn"], bytes(data))
+        except RpcError as error:
+            raise UsageError(error.details()) from None
+
     corpus = [
         b'{"compare":[{"key":"aw==","target":"MOD","result":1,"mod_revision":"12"}],"x":[null,1e9]}',
         b'{"success":[{"requestTxn":{"failure":[{"request_put":{"key":"aw==","lease":1.0e3,"prev_kv":true}}]}}]}',

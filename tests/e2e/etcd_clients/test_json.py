@@ -26,7 +26,7 @@ def wait_for_contenders(address: str, name: str, count: int) -> None:
 def keys(address: str) -> Iterator[Any]:
     key = {"key": b64("k")}
     yield ask(address, "/v3/kv/put", key | {"value": b64("one"), "unknown": 1, "lease": None})
-    yield ask(address, "/v3beta/kv/put", key | {"value": b64("two???"), "prevKv": True})
+    yield ask(address, "/v3beta/kv/put", key | {"value": b64("two???" * 10_000), "prevKv": True})
     yield ask(address, "/v3/kv/range", key | {"range_end": b64("l"), "sort_order": "DESCEND", "sort_target": 2})
     compare = key | {"target": "VERSION", "result": "GREATER", "version": "1"}
     yield ask(address, "/v3/kv/txn", {"compare": [compare], "success": [{"requestRange": key}, {"request_put": key}]})

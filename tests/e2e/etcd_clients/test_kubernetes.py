@@ -118,6 +118,7 @@ def api(tmp_path: Path) -> Kubernetes:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 @needs_kubernetes
 def test_a_real_api_server_sends_what_is_replayed(api: Kubernetes, monkeypatch: pytest.MonkeyPatch) -> None:
     shapes, parse = set(), Gate.parse
@@ -139,6 +140,7 @@ def test_a_real_api_server_sends_what_is_replayed(api: Kubernetes, monkeypatch: 
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 @needs_kubernetes
 def test_kubernetes_on_three_members_with_tls_loses_the_leader(api: Kubernetes) -> None:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]

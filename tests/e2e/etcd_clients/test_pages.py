@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import datetime
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPSConnection
 from pathlib import Path
 
 import grpc
@@ -12,10 +16,15 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from nokv.gateway.etcd.front.json_gateway import ROUTES
+from nokv.gateway.etcd.server import EtcdConfig, EtcdServer
 from nokv.local.cluster import free_ports
 from nokv.local.etcd import EtcdThread
+from nokv.metaroot.server import ServerPorts
 from nokv.pb import etcd_pb2 as pb
+from nokv.rpc.certificates import init_ca, issue
 from nokv.rpc.etcd import METHODS
+from nokv.rpc.roles import Role
+from nokv.rpc.tls import Tls
 from tests.e2e.etcd_clients.programs import ask
 from tests.e2e.etcd_clients.test_json import wait_for_contenders
 from tests.etcd_peer import OPTIONS, connected
@@ -71,6 +80,7 @@ def test_refusals(address: str) -> None:
     assert ask(address, "/v3/kv/put", {"key": "aw=="}, Origin="http://a.example")[0] == 403
     assert "v2 API is not supported" in ask(address, "/v2/keys/a")[1]
     assert ask(address, "/v3/watch", Upgrade="websocket")[0] == 501
+    assert ask(address, "/v3/kv/range", {"key": "aw==", "sort_order": "\ud800"})[0] == 400
     deep = b'{"success":[{"request_txn":' * 200 + b"{}" + b"}]}" * 200
     for body in (b"[" * 100_000, deep, b"{}{}", b"\xff", {"success": [{}] * 20_000}, b'{"compare":[{"target":[]}]}'):
         assert ask(address, "/v3/kv/txn", body)[0] == 400
@@ -86,3 +96,27 @@ def test_a_waiter_whose_lease_has_ended_does_not_win(address: str) -> None:
         stub.LeaseRevoke(pb.LeaseRevokeRequest(ID=7))
         stub.Unlock(pb.UnlockRequest(key=held.key))
         assert waiter.details() == "mutex: session is expired"
+
+
+async def test_the_role_of_a_certificate_holds_over_https(tmp_path: Path) -> None:
+    now = datetime.datetime.now(datetime.UTC)
+    init_ca(tmp_path / "ca", now=now)
+    issue(tmp_path / "ca", "node", ["127.0.0.1"], now=now)
+    issue(tmp_path / "ca", "reader", role=Role.READER, now=now)
+    config = EtcdConfig(1, "127.0.0.1:0", str(tmp_path / "data"))
+    server = EtcdServer(config, ports=ServerPorts.over(Tls(tmp_path / "ca" / "node")))
+
+    def denied(name: str, route: str) -> bool:
+        context = Tls(tmp_path / "ca" / name).client_context()
+        context.set_alpn_protocols(["http/1.1"])
+        with closing(HTTPSConnection(server.address, context=context, timeout=60)) as connection:
+            connection.request("POST", f"/v3/{route}", b'{"key": "aw=="}')
+            return b"permission denied" in connection.getresponse().read()
+
+    await server.start()
+    try:
+        for route in ("kv/range", "kv/put", "lock/unlock", "election/campaign", "maintenance/snapshot"):
+            assert not await asyncio.to_thread(denied, "node", route)
+            assert await asyncio.to_thread(denied, "reader", route) == (route != "kv/range")
+    finally:
+        await server.stop()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 import re
@@ -23,6 +24,8 @@ __all__ = ["ROUTES", "answer", "json_response", "read_requests"]
 
 VALUES_MAX = 20_000
 """Of one body, counted by its commas and braces. Each value costs time in the event loop."""
+INLINE_BYTES_MAX = 32 << 10
+"""A larger response becomes JSON on a thread, so that Raft's heartbeats go on."""
 
 _NAMES = {
     "kv/range": "Range",
@@ -78,11 +81,11 @@ async def answer(services: Services, method: EtcdMethod, body: bytes, caller: Ca
     try:
         requests = read_requests(method, body)
         if method.path in services.unary:
-            return json_response(_plain(method, await services.call(method.path, requests[0], caller)))
+            return Response(200, await _as_json(method, await services.call(method.path, requests[0], caller)), _JSON)
         answers = services.streams[method.path](each(*requests), caller)
         if not method.response_streaming:
             async with aclosing(answers):
-                return json_response(_plain(method, await anext(answers)))
+                return Response(200, await _as_json(method, await anext(answers)), _JSON)
     except RpcError as error:
         said = {"error": error.details(), "code": error.code().value[0], "message": error.details()}
         return json_response(said, _STATUS.get(error.code(), 500))
@@ -92,15 +95,18 @@ async def answer(services: Services, method: EtcdMethod, body: bytes, caller: Ca
     return Response(status, first, _JSON, lines)
 
 
-def _plain(method: EtcdMethod, data: bytes) -> dict[str, Any]:
-    return json_format.MessageToDict(method.response.FromString(data), preserving_proto_field_name=True)
+async def _as_json(method: EtcdMethod, data: bytes) -> bytes:
+    def convert() -> bytes:
+        return _encode(json_format.MessageToDict(method.response.FromString(data), preserving_proto_field_name=True))
+
+    return convert() if len(data) <= INLINE_BYTES_MAX else await asyncio.to_thread(convert)
 
 
 async def _lines(method: EtcdMethod, answers: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
     try:
         async with aclosing(answers):
             async for data in answers:
-                yield _encode({"result": _plain(method, data)}) + b"\n"
+                yield b'{"result":%b}\n' % await _as_json(method, data)
     except RpcError as error:
         status = HTTPStatus(_STATUS.get(error.code(), 500))
         codes = {"grpc_code": error.code().value[0], "http_code": status.value}
@@ -144,5 +150,7 @@ def _known_fields(message: Any, value: Any) -> dict[str, Any]:
                 base64.b64decode(inner, validate=True)
             except (ValueError, TypeError):
                 raise ValueError(f"illegal base64 data in the field {field.name}") from None
+        elif field.enum_type is not None and not json.dumps(inner, ensure_ascii=False).isascii():
+            raise ValueError(f"unknown value in the field {field.name}")  # half a surrogate breaks protobuf's look-up
         known[field.name] = inner
     return known
