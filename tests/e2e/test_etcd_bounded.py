@@ -27,6 +27,8 @@ from tests.e2e.etcd_members import clients_of, started, until
 
 HOURS = 10
 MIB = 1 << 20
+SLACK_MIB = 24
+"""A sample may catch one more log segment. Five hours write more than three times as much."""
 WATCH = pb.WatchRequest(create_request={"key": b"/registry/", "range_end": b"/registry0", "prev_kv": True})
 
 
@@ -86,7 +88,7 @@ async def play(directory: Path, pace: int) -> None:
     for name, hourly in zip(("disk", "memory"), zip(*peaks, strict=True), strict=True):
         print(f"{name} of the largest member, MiB in each hour: {hourly}")
     for hourly in zip(*peaks, strict=True):
-        assert max(hourly[6:]) < 1.2 * max(hourly[:6]) and max(hourly) < 300
+        assert max(hourly[5:]) < max(hourly[:5]) + SLACK_MIB and max(hourly) < 300
     assert live < 16 * MIB
 
 

@@ -90,10 +90,10 @@ async def test_histories_and_watches_under_faults(tmp_path: Path) -> None:
         async with clients_of(cluster, timeout_s=2.0) as clients:
             workload = Workload(clients, seed, pause_s=0.02)
             running = asyncio.create_task(workload.run(clients=8, watchers=6))
-            for fault in list(FAULTS) * count(4, 4, 60):
+            for lasts_s, fault in itertools.product([3.0, 0.7] * count(2, 2, 30), FAULTS):
                 name = f"etcd-{dice.choice([await clients.leader()] * 3 + clients.ids)}"
                 with FAULTS[fault](cluster, cluster.get(name)):
-                    await asyncio.sleep(dice.uniform(0.5, 3.0))  # how long the fault lasts
+                    await asyncio.sleep(lasts_s)
                     if fault == "kill" and dice.random() < 0.3:
                         shutil.rmtree(cluster.get(name).workdir)
                 await asyncio.to_thread(cluster.wait_ready, [name])
@@ -103,7 +103,7 @@ async def test_histories_and_watches_under_faults(tmp_path: Path) -> None:
             await running
             await workload.check()
     print(dict(workload.seen))
-    assert workload.seen["events"] > 1000 and workload.seen["compactions"] > 50
+    assert workload.seen["events"] > 1000 and workload.seen["compactions"] > 50 and workload.seen["DEADLINE_EXCEEDED"]
 
 
 @pytest.mark.long
