@@ -49,6 +49,9 @@ def require_readable(workdir: str, *, write: bool) -> None:
     # A seed that no store has served yet has all of its data where it was.
     readable = ("standalone",) if write else ("standalone", "seeded")
     if os.path.isdir(workdir) and (mode := read_mode(workdir, OsFiles()).mode) not in readable:
+        if read_mode(workdir, OsFiles()).role == "etcd":
+            hint = f"nokv etcd --workdir {shlex.quote(workdir)}, then use an etcd client"
+            raise ModeError(f"{workdir} belongs to nokv etcd", mode=mode, hint=hint)
         raise ModeError(
             f"{workdir} is {mode}: its data is read through its cluster",
             mode=mode,

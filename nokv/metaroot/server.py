@@ -351,7 +351,8 @@ class RootServer:
                 raise PreconditionFailed(f"{workdir} holds something else: a meta-root needs an empty directory")
             write_mode(workdir, ModeRecord(CLUSTER, store_id=self.config.node_id, role="meta-root"), files)
         elif record.role != "meta-root":
-            raise ModeError(f"{workdir} belongs to a store, not to a meta-root", mode=record.mode)
+            owner = "nokv etcd" if record.role == "etcd" else "a store"
+            raise ModeError(f"{workdir} belongs to {owner}, not to a meta-root", mode=record.mode)
         elif record.store_id != self.config.node_id:
             raise PreconditionFailed(f"{workdir} belongs to meta-root {record.store_id}, not {self.config.node_id}")
         self._db = nokv.open(

@@ -14,6 +14,7 @@ import pytest
 
 import nokv
 from nokv.errors import Locked, ModeError, NoKVError, PreconditionFailed
+from nokv.gateway.directory import require_readable
 from nokv.gateway.etcd.core.commands import encode
 from nokv.gateway.etcd.core.dump import Change, Dump
 from nokv.gateway.etcd.errors import KEY_BYTES_MAX
@@ -64,6 +65,8 @@ def test_a_directory_serves_only_its_own_member(tmp_path: Path) -> None:
             EtcdThread(data)
     with pytest.raises(ModeError, match="nokv etcd --workdir"):
         nokv.open(data)
+    with pytest.raises(ModeError, match="belongs to nokv etcd"):
+        require_readable(str(data), write=False)
     for place, options, text in (
         (data, {"node_id": 2}, "belongs to member 1"),
         (data, {"peers": addresses(3)}, "never added"),
