@@ -83,7 +83,7 @@ def large(folder: Path) -> Iterator[str]:
             with path.open("rb") as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         with Gateway("--workdir", data, *SMALL_CACHE) as ours:
-            yield row("large, from the disk", [ours, theirs], "GET", 1, 5000, *sizes, runs=1)
+            yield row("large, from the disk", [ours, theirs], "GET", 1, 20_000, *sizes, runs=1)
 
 
 def fill(server: Server) -> None:

@@ -16,12 +16,13 @@ from nokv.gateway.atomic import DirectorySteps
 from nokv.gateway.redis import layout, ranks
 from nokv.gateway.redis.browsing import CURSOR_PERIOD_MS
 from nokv.gateway.redis.database import Database
+from nokv.gateway.redis.prefetch import Prefetcher
 from nokv.gateway.redis.server import RedisServer
 from nokv.gateway.redis.settings import Settings
 from nokv.gateway.redis.upkeep import Sweeper
 from nokv.gateway.step import Step
 from nokv.testing.files import CrashFiles
-from tests.redis_gateway.wire import Wire
+from tests.redis_gateway.wire import Wire, request
 
 
 class CountedSteps(DirectorySteps):
@@ -167,6 +168,21 @@ async def test_a_script_that_takes_too_much_memory_fails_and_the_next_one_runs(s
     with pytest.raises(CommandError, match="memory"):
         await database.run(lambda call: call.run(b"EVAL", script, b"0"))
     assert await command(database, "EVAL return(7) 0") == 7
+
+
+@pytest.mark.parametrize("compacted", [False, True])
+async def test_the_disk_is_asked_for_just_the_blocks_that_gets_will_need(tmp_path, compacted):
+    space, random = layout.Space(0), Random(1)
+    with nokv.open(tmp_path, compression="lz4", table_bytes=1 << 16) as db:
+        db.put_many({space.heads + b"%03d" % number: random.randbytes(1000) for number in range(500)})
+        db.compact() if compacted else db.flush()
+    with nokv.open(tmp_path) as db:
+        prefetcher = Prefetcher(db)
+        for key in (b"%03d" % number for number in range(0, 500, 20)):
+            assert prefetcher.ask(space, request("PING") + request("GET", key))
+            db.get(space.heads + key)
+            assert not prefetcher.ask(space, request("GET", key))
+        assert not any(prefetcher.ask(space, data) for data in (request("GET", "none"), b"*x\r\n", b"*2\r\n$3"))
 
 
 @pytest.mark.parametrize(("appendfsync", "survivors"), [("always", 2), ("everysec", 0)])

@@ -17,6 +17,7 @@ from nokv.gateway.atomic import ClusterSteps, DirectorySteps
 from nokv.gateway.redis.call import NO_REPLY, Call
 from nokv.gateway.redis.connection import Connection
 from nokv.gateway.redis.database import Database
+from nokv.gateway.redis.prefetch import Prefetcher
 from nokv.gateway.redis.settings import Settings
 from nokv.gateway.redis.upkeep import POLL_S, Peers, Sweeper, repeat
 from nokv.gateway.redis.waiting import Waiting
@@ -50,6 +51,7 @@ class RedisServer:
         self._db = steps.db if isinstance(steps, DirectorySteps) else None
         stamp = next(self.state.serial) + (1 << 31) & 0xFFFFFFFF  # far from the stamps of the other commands
         self._plain = None if self._db is None else PlainStrings(self._db, stamp, self.watchers)
+        self.prefetcher = None if self._db is None else Prefetcher(self._db)
         self._tls = tls
         self._listener: asyncio.Server | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -86,6 +88,8 @@ class RedisServer:
             repeat(sweeper.remove_expired, 0.5 if peers else 0.1),
             repeat(sweeper.empty_trash, 2.0 if peers else 0.5),
         ]
+        if self.prefetcher:
+            jobs.append(repeat(self.prefetcher.watch_disk, 0.1))
         if peers:
             jobs += [repeat(job, POLL_S) for job in (peers.register, peers.poll_mailbox, peers.poll_keys)]
         self._tasks = [self.loop.create_task(job) for job in jobs]

@@ -1,0 +1,3 @@
+from nokv._ext.engine.view import Store
+
+def read_ahead(db: Store, keys: list[bytes]) -> int: ...
