@@ -16,6 +16,7 @@ from nokv.gateway.port import PAGE_BYTES, PAGE_ROWS, Pair
 __all__ = ["Source", "Step"]
 
 MOVED_BYTES_MAX = 1 << 30
+EMPTY_RANGES_MAX = 16
 
 
 class Source(Protocol):
@@ -27,10 +28,10 @@ class Source(Protocol):
 
 
 class Step:
-    """`moved_bytes` counts the values that were read and written. Past 1 GiB the step raises UsageError, so whoever
-    does not keep what he has read sets it back."""
+    """`moved_bytes` counts the values that were read and written. Past 1 GiB the step raises UsageError, so a caller
+    that does not keep what it has read sets it back."""
 
-    __slots__ = ("_ordered", "_source", "_undo", "_unordered", "moved_bytes", "now_ms", "writes")
+    __slots__ = ("_empty", "_ordered", "_source", "_undo", "_unordered", "moved_bytes", "now_ms", "writes")
 
     def __init__(self, source: Source, now_ms: int) -> None:
         self._source = source
@@ -40,6 +41,8 @@ class Step:
         self._undo: list[tuple[bytes, bool, bytes | None]] = []
         self._ordered: list[bytes] = []  # the written keys are sorted only when a scan needs them
         self._unordered: list[bytes] = []
+        # Ranges without rows, by the bound at which a scan has begun. Many pops of one queue skip the earlier ones.
+        self._empty: dict[tuple[bytes, bool], tuple[bytes, bytes]] = {}
 
     def get(self, key: bytes) -> bytes | None:
         value = self.writes[key] if key in self.writes else self._source.get(key)
@@ -56,6 +59,10 @@ class Step:
         values = [found[key] if key in found else self.writes[key] for key in keys]
         self.count_bytes(sum(map(len, filter(None, values))))
         return values
+
+    def expect(self, keys: Sequence[bytes]) -> None:
+        """These keys will probably be read soon."""
+        self._source.get_many(keys)
 
     def scan(self, start: bytes, end: bytes, *, reverse: bool = False, limit: int | None = None) -> list[Pair]:
         """The rows of start <= key < end."""
@@ -76,6 +83,8 @@ class Step:
         """None deletes the row."""
         if value:
             self.count_bytes(len(value))
+        if self._empty and value is not None:
+            self._empty = {origin: span for origin, span in self._empty.items() if not span[0] <= key < span[1]}
         if key in self.writes:
             self._undo.append((key, True, self.writes[key]))
         else:
@@ -96,6 +105,7 @@ class Step:
 
     def roll_back(self, savepoint: int) -> None:
         while len(self._undo) > savepoint:
+            self._empty.clear()
             key, was_written, value = self._undo.pop()
             if was_written:
                 self.writes[key] = value
@@ -107,6 +117,9 @@ class Step:
                 del self._ordered[bisect_left(self._ordered, key)]
 
     def _pages(self, start: bytes, end: bytes, reverse: bool, rows: int) -> Iterator[tuple[list[Pair], int]]:
+        bound, found = end if reverse else start, False
+        if empty := self._empty.get((bound, reverse)):
+            start, end = (start, empty[0]) if reverse else (empty[1], end)
         while start < end:
             page, size, low, high = [], 0, start, end
             for pair in self._source.scan(start, end, reverse=reverse, limit=rows):
@@ -123,6 +136,11 @@ class Step:
                 page = [pair for pair in page if pair[0] not in self.writes and low <= pair[0] < high]
                 page += [(key, value) for key in own if (value := self.writes[key]) is not None]
                 page.sort(reverse=reverse)
+                if not page and not found:
+                    if len(self._empty) == EMPTY_RANGES_MAX:
+                        del self._empty[next(iter(self._empty))]
+                    self._empty[bound, reverse] = (low, bound) if reverse else (bound, high)
+            found = found or bool(page)
             yield page, size
             start, end = (start, low) if reverse else (high, end)
             if size < PAGE_BYTES:

@@ -78,7 +78,7 @@ def test_a_step_reads_like_a_dict_with_its_own_writes(steps, seed):
         step, saved = steps.begin(), (0, dict(model))
         for _ in range(250):
             key, chance = random.randbytes(1), random.random()
-            model[key] = random.choice([None, random.randbytes(2)])
+            model[key] = random.choice([None] * (1 + 4 * seed) + [random.randbytes(2)])
             step.put(key, model[key])
             if chance < 0.1:
                 saved = step.savepoint(), dict(model)
@@ -87,6 +87,7 @@ def test_a_step_reads_like_a_dict_with_its_own_writes(steps, seed):
                 model = dict(saved[1])
             elif chance < 0.5:
                 end, reverse, limit = random.randbytes(1), random.random() < 0.5, random.choice([None, 1, 3, 20])
+                key, end = bytes([key[0] & 0xC0]), bytes([end[0] | 0x3F])  # the same bounds come again
                 rows = sorted((row for row in model.items() if row[1] and key <= row[0] < end), reverse=reverse)
                 assert step.scan(key, end, reverse=reverse, limit=limit) == rows[:limit]
                 assert list(step.walk(key, end, reverse=reverse)) == rows
@@ -114,6 +115,10 @@ def test_ranks_are_those_of_a_sorted_list_in_a_deep_tree(steps, monkeypatch, see
 
 async def test_one_member_never_costs_the_whole_collection(steps):
     database = await filled(steps, 4000)
+    for line in ("ZPOPMIN z", "ZPOPMAX z", "XADD x MAXLEN 4000 * a b"):
+        steps.rows = 0
+        await command(database, *[line] * 400)
+        assert steps.rows < 400 * 50, f"{line}, many times in one transaction"
     lines = """ZRANK z 2000; ZCOUNT z 9 3000; ZRANGE z 2000 2009; ZRANGEBYSCORE z 0 inf LIMIT 2000 5; ZINCRBY z 999 7
     ZPOPMAX z; ZRANDMEMBER z; SPOP t; SADD few 1; SINTER t few; SDIFF few t; SSCAN t 0; HGET h 7; HDEL h 7; HRANDFIELD h
     LINDEX l 2000; LREM l -1 3990; LINSERT l AFTER 5 a; LTRIM l 1 -1; LTRIM l 0 9; XRANGE x 2000 + COUNT 2; XPENDING x g

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import shutil
 import sys
 import urllib.request
 from pathlib import Path
@@ -185,6 +186,18 @@ def test_what_cannot_be_served_is_refused_with_the_reason(tmp_path, capfd):
     with pytest.raises(RuntimeError):
         Gateway("--workdir", tmp_path)
     assert "has format 2" in capfd.readouterr().err
+
+
+def test_when_the_directory_is_removed_writes_are_refused_and_reads_go_on(tmp_path):
+    with Gateway("--workdir", tmp_path / "data", "--appendfsync", "always") as gateway:
+        with Wire(gateway.port) as wire:
+            assert wire("SET k 1") == "+OK"
+            shutil.rmtree(tmp_path / "data")
+            with pytest.raises(ConnectionError):
+                wire("SET lost 1")
+        with Wire(gateway.port) as wire:
+            *refused, value = wire.many("SET k 2", "RPUSH l a", "GET k")
+            assert [reply.split()[0] for reply in refused] == ["-MISCONF"] * 2 and value == b"1"
 
 
 def test_the_manual_and_the_printed_list_name_every_command(capsys):

@@ -17,6 +17,7 @@ from nokv.gateway.redis.table import Family, wrong_arity
 
 family = Family("list")
 
+FETCHED_TOGETHER = 16
 _ENDS = b"LEFT", b"RIGHT"
 
 
@@ -192,6 +193,9 @@ def _cut(call: Call, entry: Entry, count: int, right: bool) -> None:
 
 def _take(call: Call, entry: Entry, count: int, right: bool) -> list[bytes]:
     """Remove elements from one end. The outermost comes first."""
+    if call.state.has_peers and call.space.heads + entry.key in call.step.writes:  # a busy queue: more pops follow
+        first = (entry.fields[0] + right * (entry.size - 1)) // FETCHED_TOGETHER * FETCHED_TOGETHER
+        call.step.expect([entry.rows + u64(first + at) for at in range(FETCHED_TOGETHER)])
     values = _slice(call, entry, entry.size - count, entry.size)[::-1] if right else _slice(call, entry, 0, count)
     _cut(call, entry, count, right)
     return values
