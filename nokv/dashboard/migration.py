@@ -60,5 +60,5 @@ class Migration:
         if rollout is None or not rollout["pending"]:
             return {"mode": found.mode, "hint": "" if found.mode == "cluster" else found.resume_hint}, []
         stores = [int(target.partition(":")[0]) for target in rollout["targets"][rollout["completed"] :]]
-        hint = f"if it was interrupted, run it again: {rollout['command']}"
+        hint = "If the command is interrupted, run it again: it continues where it stopped."
         return {"mode": found.mode, "hint": hint}, [(rollout["region_id"], store) for store in stores]

@@ -82,7 +82,7 @@ def _health(heard: Heard, regions: RegionTable, stores: list[Json]) -> Json:
     counts = {"up": up, "processes": len(processes)}
     if not up:
         asked = all(one.error for one in processes)
-        errors = [f"{one.name}: {one.error}" for one in processes if asked]
+        errors = [f"{one.name}: {one.error.removeprefix(one.name + ': ')}" for one in processes if asked]
         return {"level": "unreachable" if asked else "loading", "problems": errors[:PROBLEMS_MAX], **counts}
     grave, slight = regions.problems()
     silent = [f"{store['name']} does not answer" for store in stores if store["state"] == "silent"]

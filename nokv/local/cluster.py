@@ -210,7 +210,7 @@ class LocalCluster:
                 name, place.role, place.id, place.address or free, metrics, workdir, str(path / f"{name}.log")
             )
             cluster.records.append(record)
-        cluster._issue_certificates()
+        cluster.issue_certificates()
         for record in cluster.records:
             record.arguments = cluster._arguments(record)
         cluster.save()
@@ -249,7 +249,7 @@ class LocalCluster:
         )
         record.arguments = self._arguments(record)
         self.records.append(record)
-        self._issue_certificates()
+        self.issue_certificates()
         self.save()
         return record
 
@@ -263,7 +263,7 @@ class LocalCluster:
             )
         for record in self.role("etcd"):
             record.arguments = self._arguments(record)
-        self._issue_certificates()
+        self.issue_certificates()
         self.save()
         return [record.name for record in self.role("etcd")]
 
@@ -272,10 +272,12 @@ class LocalCluster:
         addresses = [address for r in self.records for address in (r.address, r.metrics_address) if address]
         return {int(address.rpartition(":")[2]) for address in addresses}
 
-    def _issue_certificates(self) -> None:
+    def issue_certificates(self) -> None:
+        """Make those that are missing, if the cluster has TLS."""
         if not self.tls_dir:
             return
         from nokv.rpc.certificates import init_ca, issue
+        from nokv.rpc.roles import Role
         from nokv.rpc.tls import CA_FILE, split_address
 
         ca, now = Path(self.tls_dir), datetime.datetime.now(datetime.UTC)
@@ -283,7 +285,7 @@ class LocalCluster:
             init_ca(ca, now=now)
         for name, hosts in [(CLIENT, []), *((r.name, [split_address(r.address)[0]]) for r in self.records)]:
             if not (ca / name).exists():
-                issue(ca, name, hosts, now=now)
+                issue(ca, name, hosts, now=now, role=Role.READER if name == DASHBOARD else None)
 
     @classmethod
     def load(cls, directory: str | Path) -> LocalCluster:

@@ -29,6 +29,9 @@ def start_dashboard(cluster: LocalCluster, *, drills: bool) -> ProcessRecord:
     record = cluster.get(DASHBOARD)
     arguments = ["dashboard", "--dir", str(cluster.directory), "--tokens", str(tokens_file(cluster))]
     arguments += ["--addr", record.address, "--metrics-addr", record.metrics_address, *["--drills"] * drills]
+    if cluster.tls_dir:
+        cluster.issue_certificates()
+        arguments += ["--tls-dir", str(Path(cluster.tls_dir) / DASHBOARD)]
     if arguments != record.arguments:
         record.arguments = arguments
         cluster.stop(DASHBOARD)

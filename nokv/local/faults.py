@@ -53,9 +53,17 @@ def _kill(cluster: LocalCluster, record: ProcessRecord) -> Iterator[None]:
             cluster.kill(record.name)
         yield
     finally:
+        if record.state == "dead":
+            _revive(cluster, record.name)
+
+
+def _revive(cluster: LocalCluster, name: str) -> None:
+    try:
         with cluster.locked():
-            if cluster.get(record.name).state == "dead":  # else somebody has started it, or stopped the cluster
-                cluster.start(record.name, wait=False)
+            if cluster.get(name).state == "dead":  # else somebody has started it, or stopped the cluster
+                cluster.start(name, wait=False)
+    except PreconditionFailed as error:
+        raise PreconditionFailed(f"{name} was not started again: {error}", hint=f"nokv cluster start {name}") from None
 
 
 @contextmanager

@@ -12,8 +12,10 @@ from typing import Any
 
 import pytest
 
+from nokv.dashboard.tokens import load_tokens
 from nokv.local import drills
 from nokv.local.cluster import LocalCluster
+from nokv.local.dashboard import tokens_file
 from nokv.local.drills import Drill
 from nokv.local.faults import FAULTS, inflict
 from nokv.local.status import settled_status
@@ -21,12 +23,13 @@ from nokv.operator.leader import Waiter
 from tests.e2e.commands import call, ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
+DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     top = tmp_path_factory.mktemp("drills")
-    ok("cluster", "up", "--dir", top / "c", "--coordinators", 2, "--tls-dir", top / "ca", "--detach")
+    ok("cluster", "up", "--dir", top / "c", "--coordinators", 2, "--tls-dir", top / "ca", "--dashboard", "--detach")
     yield LocalCluster.load(top / "c")
     ok("cluster", "down", "--dir", top / "c")
 
@@ -53,12 +56,24 @@ def test_another_process_takes_over(cluster: LocalCluster, role: str, fault: str
     assert steps[0]["seen"].startswith(victim[:-1]) and victim not in steps[0]["seen"]
 
 
+def test_the_dashboard_sees_everything_with_a_readers_certificate(cluster: LocalCluster) -> None:
+    secret, certificate = load_tokens(tokens_file(cluster))[0].secret, f"{cluster.tls_dir}/dashboard"
+    url = f"http://{cluster.get('dashboard').address}/api/state"
+
+    def trouble() -> str:
+        with DIRECT.open(urllib.request.Request(url, headers={"Authorization": f"Bearer {secret}"})) as answer:
+            state = json.load(answer)
+        return "" if state and state["events"] and state["picture"]["health"]["up"] == 8 else str(state)
+
+    Waiter(60).until(trouble)
+    assert "reader" in call("put", "k", "v", "--dir", cluster.directory, "--tls-dir", certificate).stderr
+
+
 def test_a_partitioned_leader_runs_on_and_finds_itself_alone(cluster: LocalCluster) -> None:
     victim = cluster.get(leading(cluster, "store"))
-    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
     def still_led() -> str:
-        with direct.open(f"http://{victim.metrics_address}/debug/vars") as answer:
+        with DIRECT.open(f"http://{victim.metrics_address}/debug/vars") as answer:
             return "" if json.load(answer)["store"]["leaderless"] else "it still knows a leader"
 
     with inflict(cluster.directory, "partition", victim.name):

@@ -85,7 +85,10 @@ function execution(picture) {
     figures: { regions: whole(store.regions), lag: store.state === "up" || store.lag ? whole(store.lag) : "–", disk: bytes(store.disk_bytes) },
     foot: [store.zone && `zone ${store.zone}`, store.drains && "drains"].filter(Boolean).join(" · "),
   }));
-  return plane("execution", "Execution", "the data", facts, cards, "No store has joined yet. Start one with nokv serve.");
+  const empty = picture.execution.routes_ms
+    ? "No store has joined yet. Start one with nokv serve."
+    : "The stores are not known until a coordinator answers.";
+  return plane("execution", "Execution", "the data", facts, cards, empty);
 }
 
 export function drawWires({ truth, control, execution, now_ms: now }) {
