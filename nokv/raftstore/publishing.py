@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from nokv.errors import NoKVError, PreconditionFailed, RetryError, Unavailable
+from nokv.errors import EpochNotMatch, NoKVError, PreconditionFailed, RetryError, Unavailable
 from nokv.metaroot.changes import source_of_merge
 from nokv.metaroot.events import (
     PeerAdditionCancelled,
@@ -19,6 +19,7 @@ from nokv.metaroot.events import (
     RegionBootstrapped,
     RegionMergeCancelled,
     RegionSplitCancelled,
+    RegionSplitCommitted,
 )
 from nokv.raftstore.diagnostics import PublishState
 from nokv.raftstore.heartbeats import CONTROL_TIMEOUT_S
@@ -73,6 +74,14 @@ class EventPublishing:
             try:
                 async with asyncio.timeout(CONTROL_TIMEOUT_S):
                     await self._control.publish(pending.event)
+            except EpochNotMatch as error:
+                # Epochs only rise, so the truth will never take this event. The exception is a split, which may wait
+                # for another store to publish the merge before it.
+                overtaken = not isinstance(pending.event, RegionSplitCommitted)
+                publisher.failed(pending, str(error), for_good=overtaken)
+                if overtaken:
+                    logger.info("the rooted log has passed a %s: %s", type(pending.event).__name__, error)
+                    continue
             except (Unavailable, RetryError, TimeoutError) as error:
                 publisher.failed(pending, str(error) or type(error).__name__, for_good=False)
             except NoKVError as error:

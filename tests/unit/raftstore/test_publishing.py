@@ -1,0 +1,34 @@
+"""The events that a store owes the truth go out in order, and none of them blocks the others for ever."""
+
+import asyncio
+from types import SimpleNamespace
+
+from nokv.errors import EpochNotMatch
+from nokv.metaroot.events import RegionPublished
+from nokv.raftstore.diagnostics import Diagnostics
+from nokv.raftstore.publisher import PendingEvent, Publisher
+from nokv.raftstore.publishing import EventPublishing
+from nokv.region import Region
+from nokv.testing.clock import FakeClock
+
+
+async def test_a_descriptor_that_the_truth_has_passed_is_dropped():
+    """A new leader publishes what it applied as a follower, although the former leader has published later changes."""
+    stale, fresh = RegionPublished(Region(1)), RegionPublished(Region(2))
+    sent = asyncio.Queue()
+
+    async def publish(event):
+        sent.put_nowait(event)
+        if event is stale:
+            raise EpochNotMatch("region 1 is at a later epoch")
+
+    publisher, registered = Publisher(Diagnostics(FakeClock())), asyncio.Event()
+    registered.set()
+    for event in (stale, fresh):
+        publisher.add(PendingEvent(event, terminal=True))
+    publishing = EventPublishing(SimpleNamespace(publisher=publisher), SimpleNamespace(publish=publish), registered)
+    task = asyncio.create_task(publishing.run())
+    try:
+        assert [await sent.get(), await sent.get()] == [stale, fresh]
+    finally:
+        task.cancel()
