@@ -40,7 +40,13 @@ def run_loop(main: Coroutine[Any, Any, T]) -> T:
         from uvloop import run
     except ModuleNotFoundError:  # an installation that has the packages of an earlier release
         return asyncio.run(main)
-    return run(main)
+    before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
+    try:
+        return run(main)
+    finally:  # uvloop leaves its handlers behind, and they would swallow these signals
+        for number, handler in before.items():
+            if signal.getsignal(number) is not handler:
+                signal.signal(number, handler)
 
 
 async def run_daemon(

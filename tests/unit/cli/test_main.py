@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -220,6 +221,7 @@ def test_a_directory_that_is_served_already(tmp_path: Path, capsys: pytest.Captu
         served = ["serve", "--workdir", workdir, "--store-id", "3", "--addr", "127.0.0.1:0"]
         assert run([*served, "--coordinator-addr", "127.0.0.1:1"]) == 4
     assert "that process serves it: stop it first" in capsys.readouterr().err
+    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler, "Ctrl-C works again"
 
 
 def test_an_interrupted_change_says_how_to_go_on(
