@@ -29,7 +29,7 @@ def shell_command(callback: Callable[..., int] | None) -> click.Command:
         option(["--output"], type=forms, default="table", show_default=True, help="How to print results."),
         option(["--write"], is_flag=True, help="Allow writes from the start (the same as \\writemode on)."),
         option(["--keep-going"], is_flag=True, help="In scripts: go on after an error."),
-        option(["--verbatim"], is_flag=True, help="Words that begin with hex:, b64:, text: or @ are plain text."),
+        option(["--decode"], is_flag=True, help="Scripts read hex:, b64:, text: and @file as the prompt does."),
         option(["--theme"], type=click.Choice(list(THEMES)), help="Colours.  [env: NOKV_THEME]"),
         option(["--tls-dir"], envvar="NOKV_TLS_DIR", type=click.Path(), help="ca.crt, tls.crt, tls.key for a cluster."),
     ]

@@ -57,11 +57,11 @@ def _printer() -> Callable[[str], None]:
 
 
 def _run(
-    session: Session, commands: tuple[str, ...], script: str | None, write: bool, keep_going: bool, verbatim: bool
+    session: Session, commands: tuple[str, ...], script: str | None, write: bool, keep_going: bool, decode: bool
 ) -> int:
     session.terminal = sys.stdout.isatty()
     session.reads_input = bool(commands or script) or sys.stdin.isatty()
-    session.forms = not verbatim
+    session.forms = decode  # scripts for release 0.1.0 mean the text of such words
     if write:
         session.allow_writes(True)
     lines: Iterable[str]
@@ -76,6 +76,7 @@ def _run(
     else:
         from nokv_shell.terminal import interact
 
+        session.forms = True
         return interact(session)
     return run_lines(session, lines, stop_on_error=not keep_going, name=name)
 
