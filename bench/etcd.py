@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import random
 import shutil
-import socket
 import subprocess
 import time
 from collections.abc import Callable
@@ -17,17 +16,10 @@ from pathlib import Path
 from types import TracebackType
 
 from bench.http2 import Connection, connect
+from nokv.local.cluster import free_ports
 from nokv.pb import etcd_pb2 as pb
 
 PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
-
-
-def free_ports(count: int) -> list[int]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [s.getsockname()[1] for s in sockets]
-    for s in sockets:
-        s.close()
-    return ports
 
 
 class EtcdCluster:
@@ -67,6 +59,11 @@ class EtcdCluster:
             process.kill()
             process.wait()
 
+    def check_running(self) -> None:
+        for index, process in enumerate(self.processes):
+            if process.poll() is not None:
+                raise RuntimeError(f"a member has ended: {(self.directory / f'etcd-{index}.log').read_text()[-1000:]}")
+
     @property
     def addresses(self) -> list[str]:
         return [f"127.0.0.1:{port}" for port in self.client_ports]
@@ -94,6 +91,7 @@ class EtcdLoad:
         """Wait until the members have a leader, and connect to it."""
         async with asyncio.timeout(30):
             while True:
+                cluster.check_running()
                 for process, address in zip(cluster.processes, cluster.addresses, strict=True):
                     with contextlib.suppress(OSError):
                         connection = await connect(address)

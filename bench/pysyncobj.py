@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from types import TracebackType
 
-from bench.etcd import free_ports
+from nokv.local.cluster import free_ports
 
 
 class PySyncObjCluster:
