@@ -12,6 +12,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
+import sys
 import threading
 import time
 import weakref
@@ -334,8 +335,9 @@ class SharedDB(SharedCore, DB):
 
     def __del__(self) -> None:
         """Dropped without a close. Its scans and snapshots stay readable."""
-        member = getattr(self, "_member", None)
-        if member is not None and member.pid == os.getpid():
+        if self.closed or sys.is_finalizing():  # then no other thread runs any more
+            return
+        if (member := self._member) is not None and member.pid == os.getpid():
             with contextlib.suppress(NoKVError):  # nobody is left to tell
                 member.leave(wait=not threading.current_thread().name.startswith("nokv-"))
 
