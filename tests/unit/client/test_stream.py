@@ -11,7 +11,9 @@ import pytest
 
 from nokv.client import transport
 from nokv.client.transport import Silent, StoreStream, StreamBroken
+from nokv.env.clock import SystemClock
 from nokv.pb import kv_pb2, kv_pb2_grpc
+from nokv.raftstore.meter import Meter
 from nokv.raftstore.service import KvService
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server
@@ -25,6 +27,7 @@ class EchoStore:
         self.kept: list[Any] = []
         self.keeps = False
         self.on_close: Any = None
+        self.meter = Meter(SystemClock())
 
     def submit(self, *, request_id: int, commands: bytes, reply: Any, answer_bytes_max: int, **_: Any) -> None:
         from nokv.raftstore.requests import KvRequest
