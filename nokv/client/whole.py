@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from nokv.client.arguments import STEP_VALUE_MAX, Ttl, check_sizes
-from nokv.errors import NotSupported
+from nokv.errors import DeadlineExceeded, NotSupported, UsageError
 
 if TYPE_CHECKING:
     from nokv.client.base import Pair
@@ -15,10 +15,12 @@ if TYPE_CHECKING:
 
 __all__ = ["put_whole"]
 
-PLAIN_BYTES_MAX = 4 << 20
-"""A group of this size is one Raft entry on stores of every release."""
-PAIR_BYTES = 64
-"""Counted for each pair beside its key and value, so that a group of tiny pairs is bounded too."""
+PLAIN_BYTES_MAX = 64 << 20
+"""A message of this size reaches stores of every release. Those that cannot write it at once say so."""
+PLAIN_PAIRS_MAX = 250_000
+"""A store applies a group without a pause, and must be back well before its followers elect another leader."""
+PAIR_BYTES = 8
+"""The most that a pair takes in a group beside its key and value."""
 
 
 async def put_whole(client: AsyncClusterClient, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> bool:
@@ -33,11 +35,17 @@ async def put_whole(client: AsyncClusterClient, pairs: Sequence[Pair], ttl: Ttl,
         await client._put_in_transaction(pairs, ttl, deadline)
     except NotSupported:
         return False
+    except DeadlineExceeded as error:
+        error.add_note("this put_many was a transaction; for a large load pass atomic=False, or a longer timeout_s")
+        raise
     return True
 
 
 async def _put_plainly(client: AsyncClusterClient, pairs: Sequence[Pair], deadline: float) -> bool:
-    if sum(len(key) + len(value) + PAIR_BYTES for key, value in pairs) > PLAIN_BYTES_MAX:
+    if (
+        len(pairs) > PLAIN_PAIRS_MAX
+        or sum(len(key) + len(value) + PAIR_BYTES for key, value in pairs) > PLAIN_BYTES_MAX
+    ):
         return False
     first, last, written = min(pairs)[0], max(pairs)[0], False
 
@@ -47,5 +55,8 @@ async def _put_plainly(client: AsyncClusterClient, pairs: Sequence[Pair], deadli
             await client._write_group(route, pairs, deadline)
             written = True
 
-    await client._everywhere([0], lambda _: first, lambda _: 0, write, deadline)
+    try:
+        await client._everywhere([0], lambda _: first, lambda _: 0, write, deadline)
+    except (NotSupported, UsageError):  # with the formats of release 0.1.0, a store refuses more than 16 MiB
+        return False
     return written

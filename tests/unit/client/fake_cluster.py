@@ -23,6 +23,7 @@ from nokv._ext.cluster.mvcc import (
 )
 from nokv._ext.cluster.transaction import is_step
 from nokv.errors import KeyLocked, KeyNotInRegion, UsageError
+from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX
 from nokv.mvcc.counting import present_version
 from nokv.mvcc.locks import decode_lock
 from nokv.mvcc.requests import Records, StepKind, carry_out, decode_step, encode_answer
@@ -74,7 +75,7 @@ class FakeCluster:
 
     async def start_store(self, store_id: int, address: str = "127.0.0.1:0") -> None:
         store = FakeStore(self, store_id)
-        store.server = grpc.aio.server()
+        store.server = grpc.aio.server(options=[("grpc.max_receive_message_length", MESSAGE_BYTES_MAX)])
         kv_pb2_grpc.add_KvServicer_to_server(store, store.server)
         admin_pb2_grpc.add_AdminServicer_to_server(FakeAdmin(self, store_id), store.server)
         port = store.server.add_insecure_port(address)

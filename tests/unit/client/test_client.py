@@ -96,6 +96,7 @@ async def test_calls_span_regions(cluster: Any, db: AsyncClusterClient) -> None:
 
 
 async def test_a_big_batch_travels_in_parts(cluster: Any, db: AsyncClusterClient) -> None:
+    cluster.split(b"000001")
     pairs = {b"%06d" % i: b"x" * 1000 for i in range(5000)}
     await db.put_many(pairs)
     await db._finishing.wait()

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import nokv
+from nokv._ext.cluster.transaction import is_step
 from nokv.client import AsyncClusterClient
 from nokv.client.timestamps import Timestamps
 from nokv.coordinator.tso import TsoAllocator
@@ -323,3 +324,30 @@ async def test_put_many_and_get_many_over_regions_are_whole(cluster: FakeCluster
         db._read = with_a_write_in_between
         assert await db.get_many([b"a", b"z"]) == [b"1", b"1"]
         assert cluster.data() == {b"a": b"2", b"z": b"2"}
+
+
+async def test_a_large_put_many_in_one_region_takes_no_locks(cluster: FakeCluster) -> None:
+    """A transaction takes several times as long, so loads that worked in release 0.1.0 would miss their deadline."""
+    pairs = {b"%d" % number: bytes(1 << 20) for number in range(5)}
+    async with connect(cluster, timeout_s=60) as db:
+        await db.put_many(pairs)
+    assert cluster.data() == pairs and cluster.stores[1].groups == 1
+
+
+async def test_a_put_many_that_an_older_store_cannot_take_whole_goes_in_groups(cluster: FakeCluster) -> None:
+    refusal = kv_pb2.RegionError(kind=kv_pb2.REGION_ERROR_NOT_SUPPORTED)
+    cluster.stores[1].hook = lambda group: refusal if is_step(group.commands) or len(group.commands) > 2 << 20 else None
+    pairs = {b"%d" % number: bytes(1 << 20) for number in range(3)}
+    async with connect(cluster, timeout_s=60) as db:
+        await db.put_many(pairs)
+    assert cluster.data() == pairs
+
+
+async def test_a_put_many_whose_transaction_is_too_slow_names_the_faster_way(cluster: FakeCluster) -> None:
+    cluster.split(b"m")
+    async with connect(cluster) as db:
+        await db.get_many([b"a", b"z"])
+        cluster.stores[1].hook = lambda group: "silence"
+        with pytest.raises(DeadlineExceeded, match="atomic=False"):
+            await db.put_many({b"a": b"1", b"z": b"1"}, timeout_s=0.3)
+        cluster.stores[1].hook = lambda group: None
