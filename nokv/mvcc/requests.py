@@ -134,18 +134,8 @@ def carry_out(
     start_ts = step.start_ts
     primary = step.mutations[0][0] if step.mutations else b""
     match step.kind:
-        case StepKind.COMMIT_AT_ONCE:
-            return steps.commit_at_once(
-                view,
-                records,
-                step.mutations,
-                start_ts=start_ts,
-                commit_ts=max(next_ts, start_ts + 1),
-                collected_ts=collected_ts,
-                expiries=step.expiries,
-                counts=counts,
-                blind=step.flag,
-            )
+        case StepKind.COMMIT_AT_ONCE | StepKind.PUT_IF_VERSION:
+            return _in_one_phase(step, view, records, max(next_ts, start_ts + 1), collected_ts, counts)
         case StepKind.PREWRITE:
             return steps.prewrite(
                 view,
@@ -191,16 +181,32 @@ def carry_out(
             return steps.heartbeat(view, records, primary, start_ts=start_ts, ttl_ms=step.ttl_ms)
         case StepKind.FORGET:
             return steps.forget(records, primary, start_ts=start_ts)
-        case StepKind.PUT_IF_VERSION:
-            if not counts:
-                records.count_versions()
-            return steps.put_if_version(
-                view,
-                records,
-                step.mutations[0],
-                start_ts=start_ts,
-                commit_ts=max(next_ts, start_ts + 1),
-                expected=step.ts,
-                collected_ts=collected_ts,
-                expires_ms=step.expiries.get(primary, 0),
-            )
+
+
+def _in_one_phase(
+    step: Step, view: ReadView, records: Records, commit_ts: int, collected_ts: int, counts: bool
+) -> Answer:
+    if step.kind is StepKind.COMMIT_AT_ONCE:
+        return steps.commit_at_once(
+            view,
+            records,
+            step.mutations,
+            start_ts=step.start_ts,
+            commit_ts=commit_ts,
+            collected_ts=collected_ts,
+            expiries=step.expiries,
+            counts=counts,
+            blind=step.flag,
+        )
+    if not counts:
+        records.count_versions()
+    return steps.put_if_version(
+        view,
+        records,
+        step.mutations[0],
+        start_ts=step.start_ts,
+        commit_ts=commit_ts,
+        expected=step.ts,
+        collected_ts=collected_ts,
+        expires_ms=step.expiries.get(step.mutations[0][0], 0),
+    )

@@ -282,6 +282,38 @@ cdef class Run:
         return 0
 
 
+cdef int _seek_first(Cursor* c, Sweep* s, bytes low) except -1:
+    cdef Slice target
+    if not _hold(&s.target, <const uint8_t*>PyBytes_AS_STRING(low), PyBytes_GET_SIZE(low), 1 + TRAILER_SIZE):
+        raise MemoryError()
+    s.target.data[0] = s.family
+    memcpy(s.target.data + 1, PyBytes_AS_STRING(low), PyBytes_GET_SIZE(low))
+    memset(s.target.data + 1 + PyBytes_GET_SIZE(low), 0, TRAILER_SIZE)
+    target.data = s.target.data
+    target.size = 1 + PyBytes_GET_SIZE(low) + TRAILER_SIZE
+    with nogil:
+        c.ops.seek(c, target)
+    return 0
+
+
+cdef int _drop(Run run, Sweep* s, bint locks) except -1:
+    """Delete the garbage of the key that was just looked at."""
+    cdef size_t used = 0
+    cdef bytes user_key
+    cdef int i
+    if s.older_count or s.kind == WRITE_DELETE:
+        if locks:
+            run.close()
+        run.add(s)
+    if s.plain:
+        user_key = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>s.key.size)
+        n = get_decoded(<uint8_t*>PyBytes_AS_STRING(user_key), s.key.data + 1, s.key.size - 1, &used)
+        run.batch.add(KIND_DELETE, 0, user_key[:n], None)
+    for i in range(s.mark_count):
+        run.batch.add(KIND_DELETE, run.write_family, _versioned(s, s.marks[i]), None)
+    return 0
+
+
 def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high not None, uint64_t safe, int write_family,
           int default_family, *, bint promoted, uint64_t limit, uint64_t now_ms=0, WriteBatch batch=None, bint locks=False):
     """Look at the user keys of [low, high), encoded, an empty `high` = all, as of `sequence`, until about `limit` entries are seen.
@@ -292,18 +324,15 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     `locks`: transactions may have values here that are not committed yet, so no range delete goes beyond one key.
     """
     cdef Sweep s
-    cdef View view
     cdef Cursor* c
     cdef Cursor* plain = NULL
-    cdef Slice target
     cdef Run run = Run()
     cdef uint64_t floor = 0
-    cdef int found = 1, i
+    cdef int found = 1
     cdef bint drops = False, broken = False
-    cdef size_t used = 0
-    cdef bytes user_key, go_on = None
+    cdef bytes go_on = None
     core.check_open()
-    view = core.view
+    cdef View view = core.view
     memset(&s, 0, sizeof(Sweep))
     s.family, s.sequence, s.safe = <uint8_t>write_family, sequence, safe
     s.now_ms, s.next_ms = min(now_ms, safe >> 18), NEVER
@@ -313,15 +342,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     try:
         if promoted:
             plain = core.open_cursor(view, sequence)
-        if not _hold(&s.target, <const uint8_t*>PyBytes_AS_STRING(low), PyBytes_GET_SIZE(low), 1 + TRAILER_SIZE):
-            raise MemoryError()
-        s.target.data[0] = s.family
-        memcpy(s.target.data + 1, PyBytes_AS_STRING(low), PyBytes_GET_SIZE(low))
-        memset(s.target.data + 1 + PyBytes_GET_SIZE(low), 0, TRAILER_SIZE)
-        target.data = s.target.data
-        target.size = 1 + PyBytes_GET_SIZE(low) + TRAILER_SIZE
-        with nogil:
-            c.ops.seek(c, target)
+        _seek_first(c, &s, low)
         while found == 1:
             with nogil:
                 while True:
@@ -341,16 +362,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
             if broken or s.stays or not drops:
                 run.close()
             if drops:
-                if s.older_count or s.kind == WRITE_DELETE:
-                    if locks:
-                        run.close()
-                    run.add(&s)
-                if s.plain:
-                    user_key = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>s.key.size)
-                    n = get_decoded(<uint8_t*>PyBytes_AS_STRING(user_key), s.key.data + 1, s.key.size - 1, &used)
-                    batch.add(KIND_DELETE, 0, user_key[:n], None)
-                for i in range(s.mark_count):
-                    batch.add(KIND_DELETE, write_family, _versioned(&s, s.marks[i]), None)
+                _drop(run, &s, locks)
                 floor = max(floor, _floor(&s))
             broken = False
             if s.seen >= limit:

@@ -140,12 +140,52 @@ cdef uint32_t unpainted(uint32_t* follow, uint32_t i) noexcept nogil:
     return root
 
 
+cdef uint32_t distinct_points(RangeItem* items, size_t n, Slice* points) noexcept nogil:
+    """Fill `points` with the starts and ends of the ranges, sorted and each once. Returns their number."""
+    cdef uint32_t points_count = 0
+    cdef size_t i
+    for i in range(n):
+        points[2 * i] = items[i].start
+        points[2 * i + 1] = items[i].end
+    qsort(points, 2 * n, sizeof(Slice), compare_points)
+    for i in range(2 * n):
+        if i == 0 or compare_points(&points[i], &points[points_count - 1]) != 0:
+            points[points_count] = points[i]
+            points_count += 1
+    return points_count
+
+
+cdef RangeList* from_paints(Slice* points, uint32_t points_count, uint32_t* counts, uint32_t* follow, Paint* paints,
+                            size_t paint_count) noexcept nogil:
+    """Overwrites `counts` and `follow`. NULL if there is no memory."""
+    cdef RangeList* list = NULL
+    cdef uint64_t* sorted_sequences
+    cdef uint32_t piece, k
+    cdef size_t i
+    # by piece: counts become places, and what was painted first (the newest) comes first
+    sorted_sequences = <uint64_t*>malloc((paint_count + 1) * 8)
+    if sorted_sequences != NULL:
+        k = 0
+        for i in range(points_count):
+            piece = counts[i]
+            counts[i] = k
+            follow[i] = k                   # moves on while the piece is filled
+            k += piece
+        counts[points_count] = k
+        for i in range(paint_count):
+            piece = paints[i].piece
+            sorted_sequences[follow[piece]] = paints[i].sequence
+            follow[piece] += 1
+        list = from_pieces(points, points_count, counts, sorted_sequences)
+    free(sorted_sequences)
+    return list
+
+
 cdef RangeList* ranges_build(RangeItem* items, size_t n, const uint64_t* snapshots, size_t snapshot_count, bint bottom) noexcept nogil:
     cdef Slice* points = NULL
     cdef Span* spans = NULL
     cdef uint32_t* follow = NULL
     cdef uint32_t* counts = NULL            # sequences of each piece, then where they begin
-    cdef uint64_t* sorted_sequences = NULL
     cdef Paint* paints = NULL
     cdef Paint* fresh
     cdef RangeList* list = NULL
@@ -166,14 +206,7 @@ cdef RangeList* ranges_build(RangeItem* items, size_t n, const uint64_t* snapsho
         free(follow)
         free(counts)
         return NULL
-    for i in range(n):
-        points[2 * i] = items[i].start
-        points[2 * i + 1] = items[i].end
-    qsort(points, 2 * n, sizeof(Slice), compare_points)
-    for i in range(2 * n):
-        if i == 0 or compare_points(&points[i], &points[points_count - 1]) != 0:
-            points[points_count] = points[i]
-            points_count += 1
+    points_count = distinct_points(items, n, points)
     for i in range(n):
         spans[i].sequence = items[i].sequence
         spans[i].stripe = stripe_of(items[i].sequence, snapshots, snapshot_count)
@@ -209,27 +242,12 @@ cdef RangeList* ranges_build(RangeItem* items, size_t n, const uint64_t* snapsho
                 piece = unpainted(follow, piece + 1)
             j += 1
         i = j
-    # by piece: counts become places, and what was painted first (the newest) comes first
-    sorted_sequences = <uint64_t*>malloc((paint_count + 1) * 8)
-    if sorted_sequences != NULL:
-        k = 0
-        for i in range(points_count):
-            piece = counts[i]
-            counts[i] = k
-            follow[i] = k                   # moves on while the piece is filled
-            k += piece
-        counts[points_count] = k
-        for i in range(paint_count):
-            piece = paints[i].piece
-            sorted_sequences[follow[piece]] = paints[i].sequence
-            follow[piece] += 1
-        list = from_pieces(points, points_count, counts, sorted_sequences)
+    list = from_paints(points, points_count, counts, follow, paints, paint_count)
     free(points)
     free(spans)
     free(follow)
     free(counts)
     free(paints)
-    free(sorted_sequences)
     return list
 
 

@@ -220,11 +220,9 @@ cdef class TableBuilder:
     cdef int add_entry(self, const uint8_t* prefix, size_t prefix_size, const uint8_t* trailer, const uint8_t* value,
                        size_t value_size) noexcept nogil:
         """Append one entry; `trailer` is the one to store."""
-        cdef size_t shared = 0
-        cdef size_t limit
+        cdef size_t shared = 0, limit
         cdef uint64_t hash, packed, expiry
         cdef int status
-        cdef uint8_t[TRAILER_SIZE] first_trailer
         if prefix_size + TRAILER_SIZE > INTERNAL_KEY_SIZE_MAX:
             return CURSOR_IO
         if self.block_closed:
