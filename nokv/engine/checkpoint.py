@@ -2,7 +2,7 @@
 
     tables   and value files: hard links (a copy where the target is another file system); nobody ever writes into them
     wal/     an empty log: everything was flushed first
-    MANIFEST what the source's manifest says, but for the log number; then CURRENT, last
+    MANIFEST what the source's manifest says, except for the log number; then CURRENT, last
 
 A directory without CURRENT but with tables refuses to open, so a crash in the middle leaves nothing that looks whole.
 """

@@ -43,7 +43,7 @@ def open_db(
     """Open the database in directory `path`, or make one.
 
     durability: what a finished write survives without `sync=True`. "process": the death of this process. "interval":
-    power loss too, but for the last 100 ms. "sync": power loss. `sync=True` on a call always means power loss.
+    power loss too, except the last 100 ms. "sync": power loss. `sync=True` on a call always means power loss.
     read_only: look at a directory, also while another process writes it: a frozen, consistent view of this moment,
     which `db.refresh()` moves forward. Takes no lock, changes nothing on disk; as many as you like.
     shared: several processes of one user read and write the directory at once. All of them must say so.

@@ -397,7 +397,7 @@ class LocalRoot:
         """The node is its server's."""
 
     async def _leading(self, call: Callable[[], Awaitable[T]], timeout_s: float | None, late: NoKVError) -> T:
-        """The only voter leads at once, but for the first moment of its life."""
+        """The only voter leads at once, except in the first moment of its life."""
         try:
             async with asyncio.timeout(self._timeout_s if timeout_s is None else timeout_s):
                 while True:

@@ -13,7 +13,7 @@ by the region's own log: without a majority of members that remember, nothing ha
 (`nokv region recover`).
 
 Owns: the durable list of lost replicas, and the next step of each. Does not own: how a step is carried out
-(`refiller.py`). Pure but for the records. One thread.
+(`refiller.py`). Pure except for the records. One thread.
 """
 
 from __future__ import annotations
