@@ -16,7 +16,7 @@ class Server:
 
     def __init__(self, command: list[str], ready: str) -> None:
         self.process = subprocess.Popen(
-            command, stdout=subprocess.PIPE, text=True, env=os.environ | {"LC_COLLATE": "C"}
+            command, stdout=subprocess.PIPE, text=True, env=os.environ | {"LC_ALL": "C"}
         )
         self.ready = next((line for line in self.process.stdout if ready in line), "")
         if not self.ready:
