@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -115,6 +116,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", default=list(parts), help=", ".join(parts))
     chosen = [parts[name] for name in parser.parse_args().parts]
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the servers are stopped then, too
     print("| setting | command | pipeline | NoKV, 1000/s | Redis, 1000/s | ratio | NoKV, us | Redis, us |")
     print("|---|---|--:|--:|--:|--:|--:|--:|")
     for part in chosen:
