@@ -15,9 +15,7 @@ class Server:
     port: int
 
     def __init__(self, command: list[str], ready: str) -> None:
-        self.process = subprocess.Popen(
-            command, stdout=subprocess.PIPE, text=True, env=os.environ | {"LC_ALL": "C"}
-        )
+        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | {"LC_ALL": "C"})
         self.ready = next((line for line in self.process.stdout if ready in line), "")
         if not self.ready:
             raise RuntimeError(f"{command} has ended with {self.process.wait()}")
