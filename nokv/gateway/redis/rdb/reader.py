@@ -224,7 +224,7 @@ def _set(source: _Input, code: int, _key: Key) -> Iterator[bytes]:
         width, count = struct.unpack_from("<II", data)
         if width not in (2, 4, 8) or len(data) != 8 + width * count:
             raise ValueError("a set of integers has another size than it says")
-        yield from (b"%d" % number for number in struct.iter_unpack({2: "<h", 4: "<i", 8: "<q"}[width], data[8:]))
+        yield from (b"%d" % number for (number,) in struct.iter_unpack({2: "<h", 4: "<i", 8: "<q"}[width], data[8:]))
 
 
 def _sorted_set(source: _Input, code: int, _key: Key) -> Iterator[tuple[bytes, float]]:
