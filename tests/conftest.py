@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import is_hypothesis_test, settings
 
-import nokv.rpc.host  # noqa: F401  (before a test module imports grpc, whose fork handlers crash some children)
+import nokv.rpc.forks  # noqa: F401  (before a test module imports grpc, whose fork handlers crash some children)
 from tests.counts import count
 
 EXAMPLES = count(1, 5, 100)  # times those that the test asks for

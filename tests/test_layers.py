@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[1]
 
 # Bottom row first. Folders of one row are siblings and never import each other. The groups of `_ext` are folders too.
 ROWS: tuple[frozenset[str], ...] = (
-    frozenset({"_source", "errors", "region", "literal", "rows"}),
+    frozenset({"_source", "errors", "region", "literal", "rows", "varint"}),
     frozenset({"_ext.threads", "pb", "control"}),
     frozenset({"_ext.engine"}),
     frozenset({"env", "_ext.rpc", "_ext.redis"}),  # the real files are compiled classes
@@ -42,7 +42,7 @@ SIDEWAYS = {
 NETWORK = frozenset({"grpc", "asyncio"})
 NETWORK_FILES = frozenset(
     {
-        "nokv/aio/host.py",
+        "nokv/aio/threads.py",
         "nokv/aio/opening.py",
         "nokv/aio/scan.py",
         "nokv/cli/bench_cluster.py",
@@ -58,7 +58,7 @@ NETWORK_FILES = frozenset(
         "nokv/client/engines/tikv.py",
         "nokv/client/finishing.py",
         "nokv/client/followers.py",
-        "nokv/client/host.py",
+        "nokv/client/loop_thread.py",
         "nokv/client/load.py",
         "nokv/client/locator.py",
         "nokv/client/snapshot.py",
@@ -120,7 +120,7 @@ NETWORK_FILES = frozenset(
         "nokv/raftstore/tasks.py",
         "nokv/raftstore/transport.py",
         "nokv/rpc/blocking.py",
-        "nokv/rpc/host.py",
+        "nokv/rpc/forks.py",
         "nokv/rpc/http2/calls.py",
         "nokv/rpc/http2/channel.py",
         "nokv/rpc/http2/secure.py",

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from nokv._ext.engine.batch import WriteBatch
 from nokv.aio.handles import AsyncFamily, AsyncSnapshot, Reads, Writes
-from nokv.aio.host import Host
+from nokv.aio.threads import Host
 from nokv.aio.transaction import AsyncTransaction
 from nokv.engine.db import DB
 from nokv.engine.sst.external import ExportedFile

@@ -1,6 +1,6 @@
 """The verbs of a database, a family and a snapshot, awaited.
 
-Each verb hands one call to the threads of `host.py`, even if memory alone would answer it: nobody can know before. The
+Each verb hands one call to a thread (`threads.py`), even if memory alone would answer it: nobody can know before. The
 price is paid once for many keys by `get_many`, `put_many` and scans.
 """
 
@@ -12,8 +12,8 @@ from types import TracebackType
 from typing import Any, Literal, TypeVar, overload
 
 from nokv._ext.engine.db import Family, Snapshot, SnapshotFamily
-from nokv.aio.host import Host
 from nokv.aio.scan import AsyncIterator, AsyncScan
+from nokv.aio.threads import Host
 from nokv.aio.typed import AsyncTyped
 from nokv.engine.db import DB
 from nokv.engine.transaction import Transaction

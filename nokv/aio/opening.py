@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Any
 
 from nokv.aio.db import AsyncDB
-from nokv.aio.host import Host, outcome
+from nokv.aio.threads import Host, outcome
 from nokv.engine.db import DB
 from nokv.engine.opening import open_db
 

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Generic, TypeVar
 
 from nokv._ext.engine.iterator import Iterator
-from nokv.aio.host import Host, outcome
+from nokv.aio.threads import Host, outcome
 from nokv.env.ports import Buffer
 from nokv.errors import UsageError
 

@@ -10,8 +10,8 @@ from types import TracebackType
 from typing import Any, ParamSpec, TypeVar, overload
 
 from nokv.aio.handles import AsyncFamily, Pairs
-from nokv.aio.host import Host
 from nokv.aio.scan import AsyncScan
+from nokv.aio.threads import Host
 from nokv.engine.transaction import Transaction
 from nokv.env.ports import Buffer
 

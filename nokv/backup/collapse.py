@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import nokv
 from nokv.backup.building import building, check_free
 from nokv.backup.bulk import FamilyRow, write_database
-from nokv.client.host import LoopThread
+from nokv.client.loop_thread import LoopThread
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption
 from nokv.gateway.blocking import BlockingStore, run_at_once

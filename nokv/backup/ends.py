@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv.client.address import directory_of, parse_address
-from nokv.client.host import LoopThread
+from nokv.client.loop_thread import LoopThread
 from nokv.errors import NotFound, UsageError
 from nokv.gateway.blocking import BlockingStore, run_at_once
 from nokv.gateway.cluster import ClusterStore

@@ -182,7 +182,7 @@ def open_target(
         except BaseException:
             db.close()
             raise
-    from nokv.client.host import LoopThread
+    from nokv.client.loop_thread import LoopThread
     from nokv.gateway.cluster import ClusterStore
 
     store = ClusterStore(target.coordinators, timeout_s=timeout_s, tls_dir=current_tls_dir())

@@ -10,7 +10,7 @@ from nokv.engine.mapping import ReadMapping
 
 if TYPE_CHECKING:
     from nokv.client.base import AsyncClient
-    from nokv.client.host import LoopThread
+    from nokv.client.loop_thread import LoopThread
     from nokv.client.snapshot import AsyncClusterSnapshot
 
 __all__ = ["BlockingReads", "walk"]

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from nokv._ext.cluster.command import WRITE_KEY_MAX, pack_gets, pack_writes
 from nokv.client.attempt import Again, results_of
 from nokv.client.client import ANSWER_BYTES, SILENCE_S
-from nokv.client.host import LoopThread
+from nokv.client.loop_thread import LoopThread
 from nokv.client.retry import Action, judge
 from nokv.client.routes import Route, RouteCache
 from nokv.client.transport import CONNECT_TIMEOUT_S, IDLE_S, LAST_READ, MESSAGE_BYTES_MAX

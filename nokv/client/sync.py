@@ -18,7 +18,7 @@ from nokv.client.base import AsyncClient, Pair
 from nokv.client.blocking import BlockingReads, walk
 from nokv.client.client import AsyncClusterClient
 from nokv.client.direct import DirectCalls
-from nokv.client.host import LoopThread
+from nokv.client.loop_thread import LoopThread
 from nokv.client.snapshot import AsyncClusterSnapshot
 from nokv.client.verbs import MISSING
 from nokv.engine.mapping import StoredMapping

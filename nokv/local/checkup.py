@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import fcntl
 import os
 import platform
 import re
@@ -23,6 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import nokv
+from nokv._ext.engine.disk import sync_data
 from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE, Tls, client_context, split_address
 
 __all__ = ["OK", "PROBLEM", "Finding", "certificates", "clock", "cluster_clock", "disk", "limits", "ports", "versions"]
@@ -143,10 +143,7 @@ def _sync_times_ms(folder: Path) -> list[float]:
         while len(times) < SYNCS and sum(times) < SYNC_S_MAX * 1000:
             os.pwrite(file.fileno(), os.urandom(4096), len(times) * 4096)
             began = time.perf_counter()
-            if sys.platform == "darwin":
-                fcntl.fcntl(file, fcntl.F_FULLFSYNC)
-            else:
-                os.fdatasync(file.fileno())
+            sync_data(file.fileno())
             times.append((time.perf_counter() - began) * 1000)
     return times
 

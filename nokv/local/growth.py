@@ -8,7 +8,7 @@ from collections.abc import Callable
 from itertools import pairwise
 
 import nokv
-from nokv.client.host import LoopThread
+from nokv.client.loop_thread import LoopThread
 from nokv.errors import PreconditionFailed
 from nokv.gateway.blocking import BlockingStore, run_at_once
 from nokv.gateway.cluster import ClusterStore

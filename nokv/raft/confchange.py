@@ -20,6 +20,7 @@ from nokv.raft.errors import ConfChangeError
 from nokv.raft.progress import Inflights, Progress, ProgressMap
 from nokv.raft.quorum import Configuration
 from nokv.raft.types import NO_NODE, ConfState, EntryKind
+from nokv.varint import varint
 
 __all__ = [
     "Changer",
@@ -103,13 +104,6 @@ class ConfChange:
 
 
 # -- binary form ------------------------------------------------------------------------------------------------------
-def _put_varint(out: bytearray, value: int) -> None:
-    while value > 0x7F:
-        out.append(value & 0x7F | 0x80)
-        value >>= 7
-    out.append(value)
-
-
 def _take_varint(data: bytes, position: int, end: int, field: str) -> tuple[int, int]:
     value = shift = 0
     while True:
@@ -130,11 +124,11 @@ def encode_conf_change(change: ConfChange | ConfChangeV2) -> bytes:
     if not v2.changes and v2.transition is ConfChangeTransition.AUTO and not v2.context:
         return b""
     out = bytearray((_VERSION, v2.transition))
-    _put_varint(out, len(v2.changes))
+    out += varint(len(v2.changes))
     for single in v2.changes:
         out.append(single.kind)
-        _put_varint(out, single.node_id)
-    _put_varint(out, len(v2.context))
+        out += varint(single.node_id)
+    out += varint(len(v2.context))
     out += v2.context
     out += zlib.crc32(out).to_bytes(4, "little")
     return bytes(out)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from nokv.rpc.host import note_use  # before anything imports grpc
+from nokv.rpc.forks import note_use  # before anything imports grpc
 
 # isort: split
 import grpc

@@ -6,7 +6,7 @@ from typing import Any
 
 import nokv
 from nokv.client.address import parse_address
-from nokv.client.host import LoopThread
+from nokv.client.loop_thread import LoopThread
 from nokv.errors import NotFound, NotSupported, Unavailable
 from nokv.gateway.blocking import BlockingStore
 from nokv.gateway.cluster import ClusterStore

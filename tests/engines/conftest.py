@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from nokv.client.host import LoopThread
+from nokv.client.loop_thread import LoopThread
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from tests.engines.servers import connect, real_etcd

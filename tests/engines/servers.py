@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.client.host import LoopThread
+from nokv.client.loop_thread import LoopThread
 from nokv.local.cluster import free_ports
 from nokv.rpc.etcd import METHODS, EtcdStub
 from nokv.rpc.transport import open_channel

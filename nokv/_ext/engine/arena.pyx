@@ -100,7 +100,7 @@ cdef uint64_t _spare_bytes(Pool* pool) noexcept nogil:
 
 
 cdef Chunk* _spare(Pool* pool) noexcept nogil:
-    """Zeros, but for the chunk's own header; or NULL."""
+    """Zeros, except for the chunk's own header; or NULL."""
     cdef Chunk* chunk = NULL
     cdef int i
     for i in range(SPARES_MAX):

@@ -6,7 +6,7 @@ cdef extern from "guard.h":
     ctypedef struct Guarded "nokv_guarded":
         pass
 
-cdef int* lost_maps                     # how many mappings have lost a page, which is none but for a disk that fails
+cdef int* lost_maps                     # how many mappings have lost a page, which is none except for a disk that fails
 
 # A mapping from now on, and no longer: before it is unmapped. NULL: no memory. Under the GIL.
 cdef Guarded* guard(void* base, size_t size, bint writable, const char* path) noexcept

@@ -418,7 +418,7 @@ cdef class MemTable:
         return 1
 
     cdef int add_range(self, uint64_t sequence, Slice start, Slice end, const uint64_t* snapshots, size_t snapshot_count) noexcept nogil:
-        """Delete start <= key < end (family || user key) as of `sequence`. `snapshots`: whatever is read at, but for sequences from
+        """Delete start <= key < end (family || user key) as of `sequence`. `snapshots`: whatever is read at, except for sequences from
         this one on; rising. CURSOR_OK, or CURSOR_NO_MEMORY and nothing has changed."""
         cdef Table* t = &self.t
         cdef RangeItem item

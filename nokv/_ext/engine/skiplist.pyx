@@ -251,7 +251,7 @@ cdef SortItem* _sort(SortItem* items, SortItem* room, uint64_t count) noexcept n
     return items
 
 cdef SortItem* _sort_by_head(SortItem* items, SortItem* room, uint64_t count) noexcept nogil:
-    """As `_sort`: by the bytes of the heads, the last one first, but for those that all have in common; then what is left equal."""
+    """As `_sort`: by the bytes of the heads, the last one first, except for those that all have in common; then what is left equal."""
     cdef uint32_t counts[8][256]
     cdef uint64_t i, j, differing = 0
     cdef uint32_t total, n

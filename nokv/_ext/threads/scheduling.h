@@ -33,7 +33,7 @@ static inline int nokv_step_aside(void) {
 
 /* Background work without the GIL calls this every 0.1 ms or so: whoever waits for this processor goes first. Without it a writer that
    wakes up here, or a thread that was given the GIL, waits for the scheduler's next tick, up to 4 ms. A yield may cost a turn, and where
-   the machine is busy with others these turns add up: but for some credit no more time is given away than was worked. */
+   the machine is busy with others these turns add up: except for some credit, no more time is given away than was worked. */
 enum { NOKV_PASS_CREDIT_NS = 20 * 1000 * 1000 };
 
 static inline void nokv_pass(void) {

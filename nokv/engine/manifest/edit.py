@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from nokv._ext.engine.fields import FieldReader
 from nokv.errors import Corruption, NotSupported
+from nokv.varint import varint
 
 __all__ = ["FileMeta", "ValueFileMeta", "VersionEdit", "decode_edit", "encode_edit"]
 
@@ -64,17 +65,6 @@ class VersionEdit:
     values_added: list[ValueFileMeta] = field(default_factory=list)
     values_removed: list[int] = field(default_factory=list)
     values_dead: dict[int, int] = field(default_factory=dict)  # dead bytes of a file from now on
-
-
-def varint(value: int) -> bytes:
-    if value < 0 or value >> 64:
-        raise ValueError(f"{value} does not fit 64 bits")
-    out = bytearray()
-    while value >= 128:
-        out.append(value & 127 | 128)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
 
 
 def counted(data: bytes) -> bytes:

@@ -13,7 +13,7 @@ import pytest
 import nokv
 import nokv.errors as errors
 from nokv.client.client import AsyncClusterClient
-from nokv.client.host import LoopThread
+from nokv.client.loop_thread import LoopThread
 from nokv.client.sync import ClusterClient
 from nokv.pb import kv_pb2
 

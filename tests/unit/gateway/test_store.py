@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.client.host import LoopThread
+from nokv.client.loop_thread import LoopThread
 from nokv.errors import InvariantError, ModeError, UsageError
 from nokv.gateway.blocking import BlockingStore, run_at_once
 from nokv.gateway.cluster import ClusterStore

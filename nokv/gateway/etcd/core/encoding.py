@@ -3,14 +3,16 @@ to many watchers. proto/nokv/pb/etcd.proto has the field numbers."""
 
 from __future__ import annotations
 
+from nokv.varint import varint as unsigned
+
 __all__ = ["key_value", "nested", "number", "varint"]
 
-_LOW = [bytes((n & 0x7F | 0x80, n >> 7 | 0x80)) for n in range(1 << 14)]  # 14 bits that more bits follow
-_LAST = [bytes((n,) if n < 0x80 else (n & 0x7F | 0x80, n >> 7)) for n in range(1 << 14)]
+_LOW = [unsigned(n | 1 << 14)[:2] for n in range(1 << 14)]  # 14 bits that more bits follow
+_LAST = [unsigned(n) for n in range(1 << 14)]
 
 
 def varint(value: int) -> bytes:
-    """Of an int64 or a uint64."""
+    """Of an int64 or a uint64, from tables: every key of an answer needs five."""
     if 0 <= value < 1 << 14:
         return _LAST[value]
     if 0 <= value < 1 << 28:
