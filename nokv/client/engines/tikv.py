@@ -7,9 +7,13 @@ transactions is dropped without commit or rollback, so this module ends every tr
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
 import ctypes
 import os
+import sys
+import threading
+import time
 import weakref
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
@@ -30,10 +34,29 @@ KEY_BYTES_MAX = 4096
 VALUE_BYTES_MAX = 4_000_000
 """The package takes no answer above 4 MiB, so a larger value could be written and never be read."""
 MESSAGE_CHARS_MAX = 300
+EXIT_WAIT_S = 2.0
 _LOST = ("WriteConflict", "Failed to resolve lock")
 """These errors come from the first phase of a commit, so nothing was committed."""
 
 _started_in: set[int] = set()  # the process in which the threads of the package run
+_rolling_back: set[int] = set()  # the ids of the package's transactions
+_exiting = threading.Event()
+
+
+def _delivering() -> bool:
+    """True while a thread that Python did not start hands a result to an event loop."""
+    ours = {thread.ident for thread in threading.enumerate()}
+    frames = [frame for ident, frame in sys._current_frames().items() if ident not in ours]
+    return any(frame.f_globals.get("__package__") == "asyncio" for frame in frames)
+
+
+@atexit.register
+def _wait_for_the_package() -> None:
+    """A thread of the package crashes the process if it enters Python while the interpreter shuts down."""
+    _exiting.set()
+    deadline = time.monotonic() + EXIT_WAIT_S
+    while os.getpid() in _started_in and (_rolling_back or _delivering()) and time.monotonic() < deadline:
+        time.sleep(0.001)
 
 
 class _Begun(Hold):
@@ -157,11 +180,17 @@ class TikvClient(EngineClient):
             self._finishing.start(self._roll_back(transaction))
 
     async def _roll_back(self, transaction: Any) -> None:
+        _rolling_back.add(id(transaction))
         try:
+            if _exiting.is_set():
+                self._unused.add(transaction)  # so that it is never dropped
+                return
             async with asyncio.timeout(self.timeout_s):
                 await transaction.rollback()
         except Exception as error:  # its locks expire by themselves
             raise Unavailable(_said(error)) from None
+        finally:
+            _rolling_back.discard(id(transaction))
 
     async def _write_group(self, writes: Sequence[Write], expiries: Mapping[bytes, int], deadline: float) -> None:
         async def attempt() -> None:
