@@ -13,13 +13,14 @@ import pytest
 from nokv.env.files import OsFiles
 from nokv.gateway.etcd.core import watches as limits
 from nokv.gateway.etcd.core.auth import TOKEN_IDLE_S, Tokens
-from nokv.gateway.etcd.core.commands import Op, Proposal, arguments
+from nokv.gateway.etcd.core.commands import Op, Proposal, arguments, encode
 from nokv.gateway.etcd.core.dump import hash_all
 from nokv.gateway.etcd.core.encoding import nested, number
 from nokv.gateway.etcd.core.watches import Watches, WatchStream
-from nokv.gateway.etcd.member.directory import Directory, dump_directory, load_directory
+from nokv.gateway.etcd.member.directory import GROUP_ID, Directory, dump_directory, load_directory
 from nokv.gateway.etcd.member.requests import Reads
 from nokv.pb import etcd_pb2 as pb
+from nokv.raft.types import Entry
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -186,3 +187,28 @@ def test_a_token_lasts_while_it_is_used() -> None:
     tokens = Tokens()
     tokens.add(b"t", "ann", 0)
     assert [tokens.use(b"t", TOKEN_IDLE_S * share) for share in (0.9, 1.8, 2.9)] == ["ann", "ann", None]
+
+
+def test_previous_values_count_for_a_step_through_the_history(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "HISTORY_BYTES", 20_000)
+    keys = [b"%d" % n for n in range(50)]
+    store.apply(*[put(key, bytes(10_000)) for key in keys])
+    start = store.keyspace.revision + 1
+    store.apply(*[delete(key=key) for key in keys])
+    stream = store.watch(start_revision=start, prev_kv=True)
+    stream.catch_up()
+    first = [pb.WatchResponse.FromString(data) for data in iter(stream.take, None)]
+    assert sum(response.ByteSize() for response in first) < 40_000
+    assert [event.prev_kv.key for response in first + drain(stream) for event in response.events] == keys
+
+
+@pytest.mark.parametrize(("voters", "exported"), [((1,), [b"k"]), ((1, 2, 3), []), ((2,), [])])
+def test_an_export_after_a_power_loss(tmp_path: Path, voters: tuple[int, ...], exported: list[bytes]) -> None:
+    """The entry was synced, and the commit index was not. Only the only voter knows that it is committed."""
+    with closing(Store(tmp_path / "data")) as store:
+        store.directory.begin_log(voters)
+        op, data = put(b"k")
+        entry = Entry(term=1, index=2, data=encode(Proposal(1, 1, 1, [(op, "", data)])))
+        store.directory.raftlog.save([(GROUP_ID, None, [entry], None)], sync=True)
+    with dump_directory(str(tmp_path / "data")) as dump:
+        assert [change.key for change in dump.changes] == exported

@@ -141,6 +141,10 @@ class Keyspace:
             raise Corruption(f"the record of revision {PLACE.unpack_from(head)[0]} is missing")
         return record
 
+    def previous_size(self, record: bytes) -> int:
+        """The size of the record that this one replaced, or 0 if there is none any more."""
+        return len(self.rows.get(b"r" + record[:12]) or b"")
+
     def encode(self, key: bytes, head: bytes, *, keys_only: bool = False) -> bytes:
         """As a KeyValue."""
         modified, _, created, version, lease = HEAD.unpack(head)

@@ -284,6 +284,7 @@ class WatchStream:
     def _read_history(self, watcher: _Watcher) -> list[Event]:
         """The watcher's events of the next whole revisions. Moves it past them."""
         keyspace = self._watches.keyspace
+        _, _, with_previous, _ = watcher.shape
         events: list[Event] = []
         size = last = 0
         for count, (place, key, record) in enumerate(keyspace.history(PLACE.pack(watcher.next_revision, 0))):
@@ -294,6 +295,8 @@ class WatchStream:
             size, last = size + len(record), revision
             if _contains(watcher.span, key):
                 events.append((revision, key, record))
+                if with_previous:
+                    size += keyspace.previous_size(record)
         watcher.next_revision = max(watcher.next_revision, keyspace.revision + 1)
         return events
 

@@ -19,6 +19,7 @@ from nokv.errors import ModeError, NotFound, PreconditionFailed
 from nokv.gateway.etcd.core.commands import Op, Proposal, decode
 from nokv.gateway.etcd.core.dump import Dump, dump_of, load
 from nokv.gateway.etcd.core.machine import APPLIED_ROW, Applied, Machine, Parsers
+from nokv.metaroot.membership.decide import node_of
 from nokv.multiraft.raftlog import GroupLog, RaftLog
 from nokv.pb import etcd_pb2 as pb
 from nokv.raft.confchange import decode_conf_change, next_conf_state
@@ -90,7 +91,7 @@ class Directory:
             self.raftlog = RaftLog.open(self.db.wal)
             self.machine = Machine(self.db, PARSERS)
             if self.has_log:
-                self._replay()
+                self._replay(node_id)
         except BaseException:
             self.db.close()
             raise
@@ -106,13 +107,14 @@ class Directory:
     def log(self) -> GroupLog:
         return self.raftlog.group(GROUP_ID)
 
-    def _replay(self) -> None:
+    def _replay(self, node_id: int) -> None:
+        """A power loss may set the commit index back. All that the only voter has in its log is committed anyway."""
         log, machine, applied = self.log, self.machine, self.machine.applied
         installed = self.db.get(_INSTALLING_ROW) == applied.index.to_bytes(8)
         log.recover_applied(applied.index, applied.term, applied.membership, from_snapshot=installed)
         self.raftlog.sync()  # a flush must not make rows durable before their entries are
         for entry in log.entries(applied.index + 1, log.last_index() + 1, NO_LIMIT):
-            if entry.index > log.hard_state.commit:
+            if entry.index > log.hard_state.commit and [*map(node_of, applied.membership.voters)] != [node_id]:
                 break
             machine.advance(entry.index, entry.term)
             if entry.kind is not EntryKind.NORMAL:
@@ -122,6 +124,7 @@ class Directory:
                 machine.apply(decode(entry.data, Proposal), answers=False)
             machine.keyspace.events.clear()
             self.write()
+        log.recover_applied(applied.index, applied.term, applied.membership, from_snapshot=False)
         log.set_conf_state(applied.membership)
 
     def write(self) -> None:
