@@ -86,6 +86,8 @@ def up(
     etcd = int(wishes.pop("etcd") or 0)
     if (Path(directory) / "cluster.json").exists():
         found = LocalCluster.load(directory)
+        if dashboard or drills:
+            found.check_has_coordinator()
         new = wishes["stores"] - len(found.role("store")) if "stores" in given else 0
         if new >= 0:
             given.discard("stores")

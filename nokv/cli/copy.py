@@ -12,7 +12,7 @@ import click
 from nokv.cli.confirm import ask_name, confirm_option
 from nokv.cli.output import counted, emit, note, output_option, table
 from nokv.cli.target import POSITIVE, current_tls_dir, parse_bytes, tls_option
-from nokv.errors import PreconditionFailed, Unavailable, UsageError
+from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
 from nokv.literal import format_literal
 
 if TYPE_CHECKING:
@@ -131,6 +131,9 @@ def _copy(source: End, target: End, options: _Options) -> dict[str, Any]:
             changes, digest = job.run(writing, replace=replace)
         except (KeyboardInterrupt, Unavailable):
             note(f"{target.name} may be incomplete; the same command goes on from here")
+            raise
+        except (NotSupported, UsageError):
+            bookmark.remove()  # the target refuses a row of this moment, so the next copy must see the mended source
             raise
         bookmark.remove()
         if isinstance(source, ServerEnd):

@@ -48,6 +48,7 @@ workdir_option = click.option("--workdir", type=click.Path(), help="The director
 def addresses_of(addr: tuple[str, ...], directory: str | None) -> list[str]:
     if directory is not None:
         cluster = load_cluster(directory)
+        cluster.check_has_coordinator()
         return [*addr, *(r.address for r in cluster.role("meta-root"))]
     if not addr:
         raise UsageError("no meta-root to ask", hint="--addr HOST:PORT, or --dir of a local cluster")

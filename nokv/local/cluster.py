@@ -341,7 +341,8 @@ class LocalCluster:
     def check_has_coordinator(self) -> None:
         if not self.role("coordinator"):
             endpoints = ",".join(record.address for record in self.role("etcd"))
-            raise UsageError(f"{self.directory} has only etcd members", hint=f"etcdctl --endpoints {endpoints} ...")
+            hint = f"their data is at etcd://{endpoints}; a NoKV cluster or a dashboard needs another --dir"
+            raise UsageError(f"{self.directory} has only etcd members", hint=hint)
 
     def get(self, name: str) -> ProcessRecord:
         for record in self.records:

@@ -15,7 +15,7 @@ from nokv.errors import NoKVError, Unavailable
 from nokv.operator.client import AdminClient, CoordinatorAdmin, RegionStatus, RootAdmin, region_from_pb
 from nokv.pb.coordinator_pb2 import OperationUnderWay
 from nokv.region import Region
-from nokv.rpc.tls import Tls
+from nokv.rpc.tls import Tls, split_address
 
 __all__ = ["CoordinatorFacts", "Facts", "OperationFacts", "RootFacts", "StoreFacts", "gather", "roots_out_of_reach"]
 
@@ -166,6 +166,7 @@ def _hosted(stores: list[StoreFacts]) -> list[Region]:
 
 
 def _ask_coordinator(address: str, tls: Tls | None, timeout_s: float) -> tuple[CoordinatorFacts, _View | None]:
+    split_address(address)  # an address of the wrong kind is the caller's error
     found = CoordinatorFacts(address)
     try:
         with CoordinatorAdmin(address, timeout_s=timeout_s, tls=tls) as coordinator:

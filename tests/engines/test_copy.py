@@ -164,3 +164,11 @@ def test_families_and_slips(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     assert copy("a", "b", "--family", "plain")["keys"] == 0
     with nokv.open("b") as db:
         assert dict(db.family("f")) == {b"k": b"v"}
+
+
+def test_a_copy_sees_that_a_refused_value_was_removed(cluster: str, etcd: str) -> None:
+    with connect(cluster) as db:
+        db.put_many({b"a": b"", b"large": bytes(1_600_000)})
+        assert "too large" in call("copy", cluster, etcd).stderr
+        db.delete(b"large")
+    assert copy(cluster, etcd)["digest"] == digest({b"a": b""})

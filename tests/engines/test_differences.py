@@ -43,7 +43,8 @@ def test_what_etcd_cannot_do_is_refused_by_name(etcd: str) -> None:
             with pytest.raises(nokv.NotSupported, match=name):
                 verb()
         assert not list(db)
-    assert "needs a NoKV cluster" in call("regions", "--coordinator", etcd).stderr
+    refusal = call("regions", "--coordinator", etcd).stderr
+    assert "needs a NoKV cluster" in refusal and "commands that read and write data" in refusal
 
 
 def test_other_clients_of_etcd_see_the_data_and_may_compact_and_revoke(etcd: str) -> None:
@@ -160,6 +161,7 @@ if os.fork() == 0:
     except nokv.Closed:
         os._exit(0)
 assert os.wait()[1] == 0 and not list(db)
+[db.transaction() for _ in range(20)]  # their rollbacks run while the program exits
 """
     done = subprocess.run([sys.executable, "-Wignore", "-c", program], capture_output=True, text=True, cwd=ROOT)
     assert (done.returncode, done.stderr) == (0, "")

@@ -21,7 +21,7 @@ from nokv.gateway.etcd.errors import KEY_BYTES_MAX
 from nokv.gateway.etcd.member.directory import load_directory
 from nokv.gateway.etcd.member.peers import Introduction
 from nokv.gateway.etcd.server import EtcdConfig, EtcdServer
-from nokv.local.cluster import free_ports
+from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.etcd import EtcdThread
 from nokv.metaroot.server import ServerPorts
 from nokv.pb import etcd_pb2 as pb
@@ -30,6 +30,7 @@ from nokv.rpc.etcd import EtcdStub
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.tls import load_tls
 from nokv.rpc.transport import open_channel
+from tests.e2e.commands import call
 from tests.etcd_peer import connected
 
 PUT, GET = pb.PutRequest(key=b"k", value=b"v"), pb.RangeRequest(key=b"k")
@@ -160,3 +161,15 @@ def test_the_example_of_the_manual(nokv_etcd: EtcdThread, tmp_path: Path) -> Non
     example = tmp_path / "example.py"
     example.write_text(page.split("## Inside a test")[1].split("```")[1].removeprefix("python"))
     runpy.run_path(str(example))["test_greeting"](nokv_etcd)
+
+
+@pytest.mark.parametrize("command", ["root status --dir", "cluster up --dashboard --detach --dir", "get k --dir"])
+def test_a_cluster_of_only_etcd_members_says_so(tmp_path: Path, command: str) -> None:
+    cluster = LocalCluster.describe_new(tmp_path / "c", [])
+    cluster.add_etcd(1)
+    try:
+        done = call(*command.split(), cluster.directory)
+        assert LocalCluster.load(cluster.directory).get("etcd-1").state != "running"
+    finally:
+        LocalCluster.load(cluster.directory).stop_all()
+    assert done.returncode == 2 and f"etcd://{cluster.get('etcd-1').address}" in done.stderr
