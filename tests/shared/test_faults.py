@@ -135,6 +135,16 @@ def test_a_member_that_stops_with_the_lock_is_named(start, join):
     assert other.run("db.flush(); answer = dict(db)") == {b"a": b"1"}
 
 
+def test_a_request_does_not_wait_for_ever_behind_a_stopped_member(start, join):
+    join()
+    db, other = join(), start()
+    other.begin("db.write_if(nokv.WriteBatch(), lambda: os.kill(os.getpid(), signal.SIGSTOP))")
+    other.wait_until_stopped()
+    db._board.patience_s = 0.5
+    with pytest.raises(nokv.Busy, match=f"process {other.pid} has stopped"):
+        db.flush()
+
+
 def test_a_request_that_must_not_be_repeated_is_not(start, join, tmp_path):
     holder, db = start(), join()
     holder.run("db._member.holder.on_checkpoint = lambda _: os.kill(os.getpid(), signal.SIGKILL)")

@@ -185,3 +185,24 @@ def test_the_examples_of_the_manual_work(tmp_path):
     program = "\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=ENVIRONMENT, check=True)
     assert (tmp_path / "data" / "CURRENT").exists()
+
+
+def test_a_transaction_uses_a_family_that_is_younger(join):
+    other, db = join(), join()
+    with db.snapshot() as before, db.transaction() as txn:
+        other.family("jobs", create=True).put(b"later", b"")
+        txn.put(b"a", txn.get(b"a", b"1", family="jobs"), family="jobs")
+        assert dict(before.family("jobs")) == {}
+        with pytest.raises(nokv.NotFound):
+            before.family("other")
+    assert other.family("jobs")[b"a"] == b"1"
+
+
+def test_a_family_is_usable_while_the_holder_is_still_making_it(join):
+    holder, db = join()._member.holder, join(families=["first"])
+    db.family("first")
+    with holder._alone() as engine:
+        engine._make_families(["jobs"])
+        jobs = db.family("jobs", create=True)
+        with db.transaction() as txn:
+            assert txn.get(b"a", family=jobs.id) is None

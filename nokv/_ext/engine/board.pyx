@@ -180,12 +180,16 @@ cdef class Board:
                 if not checked(nokv_bytes_are_taken(self.descriptor.entry.fd, owner, 1)) and nokv_swap(&self.page.lock, owner, self.seat):
                     return 0
             if waited_s >= self.patience_s:
-                raise Busy(f"{self.path}: process {owner & (SEATS_START - 1)} has stopped in the middle of a write",
-                           hint="let that process continue, or end it")
+                raise self.stopped(owner)
             time.sleep(pause_s)
             PyErr_CheckSignals()
             waited_s += pause_s
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
+
+    def stopped(self, uint64_t seat):
+        """The error for a seat that keeps the lock."""
+        return Busy(f"{self.path}: process {seat & (SEATS_START - 1)} has stopped in the middle of a write",
+                    hint="let that process continue, or end it")
 
     def check_outside(self):
         """UsageError on the thread that holds the lock: it would wait for itself."""

@@ -72,7 +72,7 @@ class SharedDB(SharedCore, DB):
         self._families: dict[str, int] = {}
         self._family_id = partial(_family_id, weakref.ref(self))
         self._mutex = threading.RLock()  # of joining and of catching up
-        self._tails = Tails(setup)
+        self._tails = Tails(setup, partial(_family_number, weakref.ref(self)))
         self._reads = {"gets": 0, "scans": 0}  # of earlier tails
         self._caught_up = 0.0
         self._member: Member | None = None
@@ -352,13 +352,25 @@ class SharedDB(SharedCore, DB):
             member.holder.forked()
 
 
-def _family_id(reference: weakref.ref[SharedDB], name: str) -> int:
+def _alive(reference: weakref.ref[SharedDB]) -> SharedDB:
     db = reference()
     if db is None:
         raise Closed("the database is closed")
+    return db
+
+
+def _family_id(reference: weakref.ref[SharedDB], name: str) -> int:
+    db = _alive(reference)
     db._see_families()
     number = db._families.get(name)
-    return db._versions.family_id(name) if number is None else number
+    if number is None:
+        number = db._versions.family_id(name)
+        db._read_families()  # the manifest names a new family before the board tells of it
+    return number
+
+
+def _family_number(reference: weakref.ref[SharedDB], family: object) -> int:
+    return _alive(reference)._family_number(family)
 
 
 def _tidy(reference: weakref.ref[SharedDB]) -> None:

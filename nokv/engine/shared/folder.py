@@ -43,6 +43,7 @@ HEADER = _HEAD + struct.pack("<I", crc32c(_HEAD))
 class Word(enum.IntEnum):
     """The places of the board's words, as in `Page` of board.pxd."""
 
+    LOCK = 8
     SEQUENCE = 9
     END = 10
     PENDING = 11

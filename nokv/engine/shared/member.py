@@ -123,8 +123,8 @@ class Member:
     def ask(self, verb: str, *arguments: object) -> Any:
         """The answer of whoever is, or becomes, the holder. It may take any time while that process shows life.
 
-        Raises what the holder or a takeover raised; Busy (the holder is stopped, and nothing was done); Indeterminate
-        (it died or stopped in the middle of a request that cannot be repeated)."""
+        Raises what the holder or a takeover raised; Busy (the holder or a writer is stopped); Indeterminate (that, or
+        the holder's death, in the middle of a request that cannot be repeated)."""
         request, board, refusal = encode(verb, *arguments), self._folder.board, self._refusal
         patience = _Patience(board)
         while True:
@@ -166,7 +166,7 @@ def _exchange(connection: socket.socket, request: bytes, verb: str, term: int, p
     except (OSError, EOFError, Busy) as error:
         if begun and verb in ONCE:
             raise Indeterminate(
-                f"{board.path}: the process that held it died or stopped in the middle of {verb}",
+                f"{board.path}: a process died or stopped in the middle of {verb}",
                 hint="look whether it was done, and repeat it if not",
             ) from error
         if isinstance(error, Busy):
@@ -181,6 +181,8 @@ class _Patience:
         self.board = board
         self._beat = board[Word.BEAT]
         self._silent_s = 0.0
+        self._writing = (0, 0)  # the seat that had the lock at the last look, and the sequence then
+        self._stuck_s = 0.0
 
     def spend(self, pause_s: float, *, connected: bool) -> None:
         board = self.board
@@ -191,6 +193,11 @@ class _Patience:
                 f"{board.path}: process {board[Word.HOLDER]} holds it and has not answered for {board.patience_s:g} s",
                 hint="let that process continue (Ctrl-Z and debuggers stop one), or end it: another one takes over",
             )
+        # A holder that waits for a stopped member goes on beating.
+        writing, self._writing = self._writing, (board[Word.LOCK], board[Word.SEQUENCE])
+        self._stuck_s = self._stuck_s + pause_s if writing[0] and writing == self._writing else 0.0
+        if self._stuck_s >= board.patience_s:
+            raise board.stopped(writing[0])
 
 
 def _wait(signal: Signal) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import weakref
+from collections.abc import Callable
 
 from nokv._ext.engine.board import Board
 from nokv._ext.engine.memtable import MemTable
@@ -22,7 +23,7 @@ from nokv.engine.shared.folder import Word
 from nokv.engine.shared.holder import Setup
 from nokv.engine.versions import VersionSet
 from nokv.engine.wal.follow import Follower
-from nokv.errors import Busy, Corruption, InvariantError, NoKVError
+from nokv.errors import Busy, Corruption, InvariantError, NoKVError, NotFound
 
 __all__ = ["Tail", "Tails"]
 
@@ -38,8 +39,9 @@ class _NoWrites:
 
 
 class Tail(TailCore):
-    def __init__(self, setup: Setup, versions: VersionSet) -> None:
+    def __init__(self, setup: Setup, versions: VersionSet, find_family: Callable[[object], int]) -> None:
         self.versions = versions
+        self._find_family = find_family
         self.view = View(MemTable(1), (), versions.current)
         self.sequence = versions.last_sequence
         self.expiring = versions.expiring
@@ -51,6 +53,12 @@ class Tail(TailCore):
         self._follower.number = versions.log_number
         self._segment: LiveSegmentReader | None = None
         self.state = 0
+
+    def _family_number(self, family: object) -> int:
+        """A snapshot or a transaction may name a family that was made after this tail's manifest."""
+        with contextlib.suppress(NotFound):
+            return super()._family_number(family)
+        return self._find_family(family)
 
     def reach(self, target: int) -> bool:
         """Follow the log, from segment to segment, up to this sequence. False if the log does not lead there."""
@@ -77,8 +85,9 @@ class Tail(TailCore):
 class Tails:
     """Makes the tails of one member. One thread at a time."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: Setup, find_family: Callable[[object], int]) -> None:
         self._setup = setup
+        self._find_family = find_family
         self.manifest = LiveManifest(setup.path, setup.files, setup.clock, setup.lsm_options)
         self._seen = 0  # the board's MANIFEST when the manifest was last read
         self.live: weakref.WeakSet[Tail] = weakref.WeakSet()
@@ -90,7 +99,7 @@ class Tails:
             target, manifest = board[Word.SEQUENCE], board[Word.MANIFEST]
             versions = self.manifest.read()
             if tail is None or tail.broken or tail.versions is not versions:
-                tail = Tail(self._setup, versions)
+                tail = Tail(self._setup, versions, self._find_family)
                 tail.may_skip = True  # a program may have lost writes that it did not log
                 self.live.add(tail)
             try:
