@@ -59,6 +59,7 @@ class Connection(asyncio.Protocol):
         self.spoiled = False  # a command could not be queued
         self.disturbed = False  # a watched key has changed
         self._queued_bytes = 0
+        self._unsent_bytes = 0  # at the last call of `idle_s`
         self._ahead: deque[list[bytes] | ProtocolError] = deque()  # taken from the parser, and not yet run
         self._pipeline_max = PIPELINE_MAX
         self._busy = False  # the next request waits for `_resume`
@@ -136,6 +137,13 @@ class Connection(asyncio.Protocol):
 
     def unsent_bytes(self) -> int:
         return 0 if self._lost else len(self.output) + self._transport.get_write_buffer_size()
+
+    def idle_s(self) -> float:
+        """A client is not idle while its command runs, or while it reads a long reply."""
+        before, self._unsent_bytes = self._unsent_bytes, self.unsent_bytes()
+        if self._busy or before != self._unsent_bytes:
+            self.heard_s = self.server.now_s
+        return self.server.now_s - self.heard_s
 
     def address(self, side: str) -> str:
         host, port, *_ = (not self._lost and self._transport.get_extra_info(side)) or ("", 0)

@@ -54,6 +54,7 @@ class Keyspace:
         self.writes = writes
         self.heads_read: dict[bytes, bytes | None] = {}
         self.changed: list[tuple[int, bytes | None]] = []  # database and key; None stands for all of its keys
+        self.expired: list[tuple[int, bytes | None]] = []  # not in `changed`, because clients saw them as gone before
         self.messages: list[tuple[bytes, bytes]] = []  # topic and payload, for this gateway's subscribers
 
     def select(self, db: int) -> None:
@@ -89,6 +90,7 @@ class Keyspace:
         if 0 < entry.expires_ms < self.now_ms:
             if self.writes:
                 self.remove(entry)
+                self.expired.append(self.changed.pop())
                 self.notify("x", b"expired", key)
             return None
         if kind is not None and entry.kind != kind:

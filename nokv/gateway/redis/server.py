@@ -130,7 +130,7 @@ class RedisServer:
         self.now_s = time.monotonic()
         for client in list(self.clients.values()):
             limit_s = self.settings.idle_s_max if client.parser.logged_in else LOGIN_S_MAX
-            if limit_s and self.now_s - client.heard_s > limit_s + 1 and not client.topics and client.wait is None:
+            if limit_s and not client.topics and client.wait is None and client.idle_s() > limit_s + 1:
                 client.drop()
         return False
 
@@ -166,8 +166,9 @@ class RedisServer:
 
     def _wake(self, call: Call) -> None:
         if lines := self.waiting.lines:
-            everything = any(key is None for _, key in call.changed)
-            self.waiting.wake(list(lines) if everything else [(db, key) for db, key in call.changed if key is not None])
+            changed = call.changed + call.expired
+            everything = any(key is None for _, key in changed)
+            self.waiting.wake(list(lines) if everything else [(db, key) for db, key in changed if key is not None])
 
     def reset_stats(self) -> None:
         self.calls: Counter[str] = Counter()
