@@ -12,8 +12,8 @@ export PYTHONDONTWRITEBYTECODE :=
 VENV := .venv
 PY := $(VENV)/bin/python
 JOBS ?= $(shell getconf _NPROCESSORS_ONLN 2>/dev/null || echo 2)
-# Many tests wait for processes, timers and disks: one test more than there are processors keeps these busy.
-TEST_JOBS ?= $(shell expr $(JOBS) + 1)
+# Many tests wait for processes, timers and disks: two tests more than there are processors keep these busy.
+TEST_JOBS ?= $(shell expr $(JOBS) + 2)
 ARTIFACTS ?= artifacts
 
 # The first interpreter on PATH that is new enough; PYTHON=... overrides.
@@ -99,7 +99,7 @@ lint: build $(VENV)/.lint
 	$(PY) -m ruff format --check $(LINTED)
 	$(PY) -m mypy
 	$(PY) -m mypy.stubtest --concise --ignore-missing-stub --ignore-disjoint-bases --allowlist scripts/dev/stubtest_allow.txt \
-	  --ignore-unused-allowlist $$($(PY) scripts/dev/stubbed.py)
+	  --mypy-config-file pyproject.toml --ignore-unused-allowlist $$($(PY) scripts/dev/stubbed.py)
 	$(PY) -m pytest tests/test_layers.py
 
 format: $(VENV)/.lint
