@@ -59,6 +59,7 @@ class SharedDB(SharedCore, DB):
     working in the child of a fork."""
 
     _family_type = SharedFamily
+    __reduce__ = DB.__reduce__  # the compiled base would refuse in words about itself
 
     def __init__(self, setup: Setup, durability: str) -> None:
         self.path = setup.path
