@@ -17,7 +17,8 @@ from nokv.errors import NoKVError, UsageError
 
 __all__ = ["Alone", "Coalescer"]
 
-GROUP_COMMANDS_MAX = 1024
+GROUP_COMMANDS_MAX = 128
+"""More callers form several groups, so that the store works on one while the client wakes the callers of another."""
 GROUP_BYTES_MAX = 256 << 10
 
 _Command = TypeVar("_Command")

@@ -42,9 +42,11 @@ class RouteCache:
 
     def find(self, key: bytes) -> Route | None:
         at = bisect_right(self._starts, key) - 1
-        if at < 0 or not self._routes[at].region.contains(key):
+        if at < 0:
             return None
-        return self._routes[at]
+        route = self._routes[at]
+        end = route.region.end_key
+        return route if not end or key < end else None
 
     def find_before(self, end: bytes) -> Route | None:
         """The route that holds the keys just below `end` (empty: the last keys of all)."""
