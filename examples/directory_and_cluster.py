@@ -2,7 +2,7 @@
 
 python examples/directory_and_cluster.py
 
-It starts a small cluster on this machine for a few seconds. Needs: pip install 'nokv[server]'
+It starts a small cluster on this machine for a few seconds. Needs: pip install '.[server]'
 """
 
 import json
