@@ -6,7 +6,9 @@ The servers take turns, and each figure is the median of three runs. Processor t
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -38,11 +40,12 @@ def row(
     test: str,
     pipeline: int,
     requests: int,
-    keys: int = KEYS,
+    keys: tuple[int, int] = (KEYS, KEYS),
     size: int = 64,
     runs: int = 3,
 ) -> str:
-    results = [[measure(server, test, pipeline, requests, keys, size) for server in both] for _ in range(runs)]
+    sides = list(zip(both, keys, strict=True))
+    results = [[measure(server, test, pipeline, requests, count, size) for server, count in sides] for _ in range(runs)]
     (ours, our_us), (theirs, their_us) = (map(median, zip(*side, strict=True)) for side in zip(*results, strict=True))
     rates = f"{ours / 1000:,.0f} | {theirs / 1000:,.0f} | {ours / theirs:.2f}"
     return f"| {title} | {test} | {pipeline} | {rates} | {our_us:.1f} | {their_us:.1f} |"
@@ -70,7 +73,7 @@ def always(folder: Path) -> Iterator[str]:
 
 def large(folder: Path) -> Iterator[str]:
     """Redis has all data in memory. The gateway reads files, first from the page cache and then from the disk."""
-    data, sizes = folder / "ours", (LARGE_KEYS, LARGE_VALUE_BYTES)
+    data, sizes = folder / "ours", ((LARGE_KEYS, LARGE_KEYS), LARGE_VALUE_BYTES)
     with real(folder, "everysec") as theirs:
         fill(theirs)
         with Gateway("--workdir", data, *SMALL_CACHE) as ours:
@@ -87,12 +90,26 @@ def large(folder: Path) -> Iterator[str]:
             yield row("large, from the disk", [ours, theirs], "GET", 1, 20_000, *sizes, runs=1)
 
 
-def fill(server: Server) -> None:
+def beyond(folder: Path) -> Iterator[str]:
+    """The gateway has a quarter more data than this machine has memory. Redis cannot, and keeps that of `large`."""
+    size = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * 5 // 4
+    if shutil.disk_usage(folder).free < 2 * size:
+        raise SystemExit(f"this part needs {2 * size >> 30} GiB free in {folder}; TMPDIR chooses another disk")
+    keys = size // LARGE_VALUE_BYTES
+    with Gateway("--workdir", folder / "ours") as ours, real(folder, "everysec") as theirs:
+        fill(theirs)
+        fill(ours, keys)
+        for test, pipeline in itertools.product(("GET", "SET"), (1, 16)):
+            title = f"{size >> 30} GiB, more than memory"
+            yield row(title, [ours, theirs], test, pipeline, 150_000, (keys, LARGE_KEYS), LARGE_VALUE_BYTES)
+
+
+def fill(server: Server, keys: int = LARGE_KEYS) -> None:
     """With the keys of redis-benchmark, and values that cannot be compressed."""
     random, request = Random(1), b"*3\r\n$3\r\nSET\r\n$16\r\nkey:%012d\r\n$%d\r\n%b\r\n"
     command = ["redis-cli", "-h", "127.0.0.1", "-p", str(server.port), "--pipe"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as client:
-        for number in range(LARGE_KEYS):
+        for number in range(keys):
             client.stdin.write(request % (number, LARGE_VALUE_BYTES, random.randbytes(LARGE_VALUE_BYTES)))
     if client.returncode:
         raise RuntimeError("redis-cli --pipe has failed")
@@ -112,9 +129,9 @@ def cluster(folder: Path) -> Iterator[str]:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (everysec, always, large, cluster)}
+    parts = {part.__name__: part for part in (everysec, always, large, cluster, beyond)}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("parts", nargs="*", default=list(parts), help=", ".join(parts))
+    parser.add_argument("parts", nargs="*", default=list(parts)[:-1], help=", ".join(parts) + " (only on request)")
     chosen = [parts[name] for name in parser.parse_args().parts]
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # the servers are stopped then, too
     print("| setting | command | pipeline | NoKV, 1000/s | Redis, 1000/s | ratio | NoKV, us | Redis, us |")
