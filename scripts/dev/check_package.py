@@ -20,7 +20,8 @@ import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-IN_THE_WHEEL = re.compile(r"(\.py|\.pyi|\.so|/py\.typed)$|\.dist-info/|^nokv/dashboard/static/")
+DATA = re.compile(r"^nokv/(dashboard/static/|.*\.lua$)")
+IN_THE_WHEEL = re.compile(r"(\.py|\.pyi|\.so|/py\.typed)$|\.dist-info/|" + DATA.pattern)
 
 
 def run(*command: str | Path, cwd: Path, **environment: str) -> None:
@@ -51,7 +52,7 @@ def check_contents(clone: Path, sdist: Path, wheel: Path) -> None:
     strange = [name for name in names if not IN_THE_WHEEL.search(name) or "/testing/sim/" in name]
     if strange:
         raise SystemExit(f"{wheel.name} ships {', '.join(strange[:10])}")
-    lost = [name for name in listed if name.startswith("nokv/dashboard/static/") and name not in names]
+    lost = [name for name in listed if DATA.search(name) and name not in names]
     if lost:
         raise SystemExit(f"{wheel.name} lacks {', '.join(lost)}: see package-data in pyproject.toml")
     wanted = {path.stem for path in (clone / "nokv/_ext").glob("*/*.pyx")}
@@ -101,6 +102,7 @@ def main() -> int:
         run(installed, "-c", program, cwd=elsewhere)
         job = {"DEMO_DATA": str(clone / "docs"), "DEMO_DIR": str(elsewhere / "demo")}
         run(installed, "-m", "nokv.cli.demo", cwd=elsewhere, **job)
+        run(installed.with_name("nokv-redis"), "--help", cwd=elsewhere)
         print("wheel: the embedded example and the main job run")
         run(installed, "-c", "import nokv; nokv.open('in-the-clone').close()", cwd=clone)
         print("wheel: `import nokv` works in the clone, whose own folder has no extensions")
