@@ -50,7 +50,7 @@ from nokv.raft.confchange import ConfChange, ConfChangeV2
 from nokv.raft.errors import LogLost, ProposalDropped, StepRejected
 from nokv.raft.quorum import VoteResult
 from nokv.raft.rawnode import RaftStatus, RawNode
-from nokv.raft.types import Message, MessageType, NodeRole, Ready
+from nokv.raft.types import Activity, Message, MessageType, NodeRole, Ready
 
 __all__ = ["MultiRaftHost", "Offload", "exit_process", "exit_saying"]
 
@@ -58,6 +58,9 @@ Offload = Callable[[Callable[[], None], Callable[[BaseException | None], None]],
 """`offload(work, done)`: run `work` on another thread, then call `done(error or None)` on the scheduler's thread."""
 
 EXIT_STATUS_FATAL = 70
+PULSE_S = 0.002
+# Module names are found faster than members of an enum.
+_APP, _SNAP, _AWAKE = MessageType.APP, MessageType.SNAP, Activity.AWAKE
 
 
 def exit_process(error: BaseException) -> None:
@@ -148,12 +151,12 @@ class MultiRaftHost:
         self._lease_clock = lease_clock
         self._groups: dict[int, _Group] = {}
         self._awake: dict[int, _Group] = {}
+        self._pulsing: dict[_Group, None] = {}  # thrifty leaders that have appended entries lately
         self._liveness = StoreLiveness(silent_ticks=silent_ticks, beat_ticks=beat_ticks)
         self._routes: dict[tuple[int, int], int] = {}
         self._dirty: list[_Group] = []
         self._batch: list[tuple[_Group, Ready]] = []
         self._late: dict[int, list[GroupMessage]] = {}
-        self._news: dict[int, list[GroupMessage]] = {}  # leaves after what is committed has been applied
         self._in_flight = False
         self._scheduled = False
         self._held = False  # the turn comes without the loop
@@ -217,6 +220,20 @@ class MultiRaftHost:
             if not self._hears_quorum(self._groups[group_id]):
                 self._wake(self._groups[group_id])
 
+    def _pulse(self) -> None:
+        if self._stopped:
+            return
+        try:
+            for group in list(self._pulsing):
+                if group.removed or not group.node.pulse():
+                    del self._pulsing[group]
+                    if not group.removed and group.node.has_ready():
+                        self._mark(group)
+        except BaseException as error:
+            self._fail(error)
+        if self._pulsing:
+            self._scheduler.call_later(PULSE_S, self._pulse)
+
     # -- quiet groups -------------------------------------------------------------------------------------------------
     def _wake(self, group: _Group) -> None:
         group.node.wake(self._liveness.unheard_ticks(group.group_id))
@@ -238,7 +255,7 @@ class MultiRaftHost:
     def _follow_activity(self, group: _Group) -> None:
         """The node went quiet or woke up: stop or begin to tick it, and tell for whom we vouch."""
         node = group.node
-        if node.quiet is group.resting or group.removed:
+        if (node.state.activity is not _AWAKE) is group.resting or group.removed:
             return
         group.resting = not group.resting
         if not group.resting:
@@ -362,7 +379,7 @@ class MultiRaftHost:
                 if group is None:
                     self.messages_rejected += 1
                     continue
-            if message.to != group.node.id:
+            if message.to != group.node.state.id:
                 self.messages_rejected += 1  # for an earlier or a later incarnation of this replica
                 continue
             self._routes[group_id, message.sender] = from_node
@@ -378,7 +395,7 @@ class MultiRaftHost:
         reported: set[tuple[int, int]] = set()
         for group_id, message in messages:
             group = self._groups.get(group_id)
-            if group is not None and message.type is MessageType.APP and (group_id, message.to) not in reported:
+            if group is not None and message.type is _APP and (group_id, message.to) not in reported:
                 reported.add((group_id, message.to))
                 group.node.report_unreachable(message.to)
                 self._mark(group)
@@ -401,15 +418,14 @@ class MultiRaftHost:
                     self._follow_activity(group)
                     if ready is not None:
                         self._batch.append((group, ready))
-                        self._sort_messages(group, ready, early)
+                        if ready.messages:
+                            self._sort_messages(group, ready, early)
         except BaseException as error:
             self._fail(error)
             return
         if not self._batch:
             self._in_flight = False
             return
-        if not any(ready.entries for _, ready in self._batch):  # a client waits for what is applied now, and first
-            self._news, early = early, {}
         waiting = 0
         for node_id, messages in early.items():
             waiting += not self._network.send(node_id, messages)
@@ -440,6 +456,10 @@ class MultiRaftHost:
             group.callbacks.on_soft_state(ready.soft_state)
             if group.removed:
                 return None
+        if group.leads and ready.entries and group.node.state.config.thrifty:
+            if not self._pulsing:
+                self._scheduler.call_later(PULSE_S, self._pulse)
+            self._pulsing[group] = None
         if ready.snapshot is not None:
             group.held, group.installed = ready, False
             if not group.callbacks.on_snapshot(ready.snapshot):
@@ -458,14 +478,14 @@ class MultiRaftHost:
         appends_may_go = group.leads and durable_term
         nothing_to_save = state is None and not ready.entries and ready.snapshot is None
         for message in ready.messages:
-            if message.type is MessageType.SNAP:
+            if message.type is _SNAP:
                 self._send_snapshot(group, message)
                 continue
             node_id = self._process_of(group.group_id, message.to)
             if node_id is None:
                 self.messages_unroutable += 1
                 continue
-            goes = nothing_to_save or (appends_may_go and message.type is MessageType.APP)
+            goes = nothing_to_save or (appends_may_go and message.type is _APP)
             (early if goes else self._late).setdefault(node_id, []).append((group.group_id, message))
 
     def _send_snapshot(self, group: _Group, message: Message) -> None:
@@ -547,9 +567,6 @@ class MultiRaftHost:
         except BaseException as error:
             self._fail(error)
             return
-        news, self._news = self._news, {}
-        for node_id, messages in news.items():
-            self._network.send(node_id, messages)
         self._in_flight = False
         if self._dirty:
             self._schedule()
@@ -582,7 +599,8 @@ class MultiRaftHost:
         except BaseException as error:
             self._fail(error)
             return
-        self._mark(group)
+        if group.resting or (not group.dirty and (node.has_ready() or node.quiet)):
+            self._mark(group)
 
     def _silence(self, group: _Group, error: LogLost) -> None:
         """Another member's lost disk is no reason to end this process: only the group falls silent."""

@@ -3,7 +3,7 @@
 Owns: what has been appended for which group, where it lies, and which WAL segments are still needed. Does not own:
 segments, checksums and syncing (the engine's Wal), nor what entries mean. One thread. Layout: docs/formats/raft_log.md.
 
-    save       all groups of one turn: one `append_many`, at most one `sync`; only then may answers leave the process
+    save       all groups of one turn: their records, at most one `sync`; only then may answers leave the process
     recovery   replay in order; entries overwrite from their first index on (last write wins); a mark says where a log
                starts. A hole, an index or term that goes back, a commit index beyond the log: that group is *damaged*:
                `group` raises its Corruption, so it cannot vote, and every other group goes on.
@@ -471,37 +471,40 @@ class RaftLog:
     # -- writing ------------------------------------------------------------------------------------------------------
     def save(self, items: Iterable[SaveItem], *, sync: bool) -> None:
         """Append what all these groups want durable; sync once if asked. OSError or ReadOnly: stop the process."""
-        records: list[tuple[int, bytes]] = []
-        owners: list[tuple[GroupLog, int]] = []  # the group and the type of each record
-        changes: list[tuple[GroupLog, HardState | None, list[Entry]]] = []
+        records = self.records
         for group_id, hard_state, entries, metadata in items:
             group = self.group(group_id)
             if metadata is None and not group.stored:
                 metadata = SnapshotMetadata(0, 0, group.initial_state()[1])
             if metadata is not None:
-                records.append(CODEC.encode_mark(OP_RESET, group_id, metadata))
-                owners.append((group, RECORD_MARK))
+                group.mark_at(self._append(*CODEC.encode_mark(OP_RESET, group_id, metadata)))
                 group.set_mark(OP_RESET, metadata)
                 group.stored = True
             if entries and entries[0].index > group.last_index() + 1:
                 raise InvariantError(
                     f"raft group {group_id}: append at {entries[0].index}, the log ends at {group.last_index()}"
                 )
-            for record in CODEC.encode_entries(group_id, hard_state, entries):
-                records.append(record)
-                owners.append((group, record[0]))
-            changes.append((group, hard_state, entries))
+            segments = []
+            for record_type, payload in CODEC.encode_entries(group_id, hard_state, entries):
+                segments.append(self._append(record_type, payload))
+            if entries:
+                group.append(entries)
+                group.place(entries[0].index, entries[-1].index, segments[0])  # all count for the oldest segment
+            if hard_state is not None:
+                group.set_hard_state(hard_state)
+                group.state_at(segments[-1])
         self.saves += 1
-        if records:
-            self._durable = False
-            positions = self._wal.append_many(records)
-            self.records += len(records)
-            self.appended_bytes += sum([len(payload) for _, payload in records])
-            self._remember(changes, owners, [position.segment for position in positions])
         if sync:
             self.sync()
-        if self._wal.active_segment != self._maintained_segment or (records and self._retained is None):
+        if self._wal.active_segment != self._maintained_segment or (self._retained is None and self.records > records):
             self.maintain()
+
+    def _append(self, record_type: int, payload: bytes) -> int:
+        """Returns the segment that has the record."""
+        self._durable = False
+        self.records += 1
+        self.appended_bytes += len(payload)
+        return self._wal.append(record_type, payload).segment
 
     def sync(self) -> None:
         """Make everything saved so far survive power loss."""
@@ -528,29 +531,6 @@ class RaftLog:
             self.records += 1
             if sync:
                 self.sync()
-
-    @staticmethod
-    def _remember(
-        changes: list[tuple[GroupLog, HardState | None, list[Entry]]],
-        owners: list[tuple[GroupLog, int]],
-        segments: list[int],
-    ) -> None:
-        """Move memory to where the WAL now is. Entries that span a change of segment count for the older one."""
-        first_segment: dict[int, int] = {}
-        last_segment: dict[int, int] = {}
-        for (group, record_type), segment in zip(owners, segments, strict=True):
-            if record_type == RECORD_MARK:
-                group.mark_at(segment)
-            else:
-                first_segment.setdefault(group.group_id, segment)
-                last_segment[group.group_id] = segment
-        for group, hard_state, entries in changes:
-            if entries:
-                group.append(entries)
-                group.place(entries[0].index, entries[-1].index, first_segment[group.group_id])
-            if hard_state is not None:
-                group.set_hard_state(hard_state)
-                group.state_at(last_segment[group.group_id])
 
     # -- retention ----------------------------------------------------------------------------------------------------
     def oldest_needed(self) -> int | None:

@@ -99,7 +99,10 @@ class PeerStream:
         return False
 
     def _send_now(self, messages: list[GroupMessage]) -> bool:
-        if len(messages) > DIRECT_MESSAGES_MAX or sum(message_bytes(item[1]) for item in messages) > DIRECT_BYTES_MAX:
+        size = 0
+        for _, message in messages:
+            size += message_bytes(message)
+        if len(messages) > DIRECT_MESSAGES_MAX or size > DIRECT_BYTES_MAX:
             return False
         try:
             payload = encode_messages(messages)

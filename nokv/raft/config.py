@@ -57,7 +57,13 @@ class RaftConfig:
     async_storage_writes: bool = False
     skip_bcast_commit: bool = False
     """The commit index travels with the next entries, or with a heartbeat at the next tick. Members then apply an entry
-    a little later, and each write costs half the messages. A change of members is told at once."""
+    a little later, and each write costs half the messages. A change of members is told at once, and so is a member
+    that has forwarded a proposal or a read."""
+    thrifty: bool = False
+    """While proposals follow each other closely, only the fastest quorum gets each entry at once. The other members get
+    several together, after a few calls of `RawNode.pulse` or at the next tick. Saves only with `skip_bcast_commit`."""
+    tell_commit_in_pauses: bool = False
+    """With both: the commit index waits for the next entries only while proposals follow each other closely."""
     reads_ask_quorum: bool = False
     """A read asks as few members whether this one still leads as a quorum needs. If they do not answer by the next
     tick, it asks all."""

@@ -11,6 +11,7 @@ This file says who handles what, as figure 2 of the Raft paper does. The parts d
     state.py          what this member knows, and the way out for its messages; all parts share it
     elections.py      votes, and what a member becomes
     replication.py    proposals, appends, their answers, and what is committed
+    thrift.py         which members a busy leader sends to at once
     snapshots.py      for members that need more than the log still has
     membership.py     which changes may enter the log, and what the group is after one
     readindex.py      linearizable reads
@@ -170,6 +171,8 @@ class RaftCore:
                     return
             # A transfer had a whole election timeout to succeed. The leader takes proposals again.
             state.lead_transferee = NO_NODE
+        if self.replication.thrift.busy:
+            self.replication.pause()
         if self.quiescence.tick():
             return
         untold = state.config.skip_bcast_commit and self.replication.commit_untold()
@@ -200,7 +203,7 @@ class RaftCore:
         elif kind is _STORAGE_APPEND_RESP:
             self._appended(message)
         elif kind is _STORAGE_APPLY_RESP:
-            self._applied(message.entries)
+            self.applied(message.entries, sum(map(entry_size_bytes, message.entries)))
         elif kind in _VOTES:
             self.elections.handle_vote(message)
         elif state.role is _LEADER:
@@ -218,6 +221,8 @@ class RaftCore:
             self.replication.propose(message)
         elif kind is _READ_INDEX:
             state.idle_ticks = 0
+            if message.sender != NO_NODE and state.config.skip_bcast_commit:
+                self.replication.tell_commit((message.sender,), state.log.committed)
             self.reads.request(message)
         elif kind is _BEAT:
             self.reads.broadcast_heartbeat()
@@ -393,9 +398,9 @@ class RaftCore:
         self.snapshots.applied(snapshot)
         self._applied_to(snapshot.metadata.index, 0)
 
-    def _applied(self, entries: list[Entry]) -> None:
+    def applied(self, entries: list[Entry], size_bytes: int) -> None:
         if entries:
-            self._applied_to(entries[-1].index, sum(map(entry_size_bytes, entries)))
+            self._applied_to(entries[-1].index, size_bytes)
             self.replication.reduce_uncommitted(entries)
 
     def _applied_to(self, index: int, size_bytes: int) -> None:

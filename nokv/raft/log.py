@@ -43,18 +43,13 @@ class Unstable:
         position = index - self.offset
         return self.entries[position].term if position < len(self.entries) else None
 
-    def next_entries(self) -> list[Entry]:
-        """Those not handed out yet."""
-        return self.entries[self.in_progress - self.offset :]
-
-    def next_snapshot(self) -> RaftSnapshot | None:
-        return None if self.snapshot_in_progress else self.snapshot
-
-    def accept_in_progress(self) -> None:
-        if self.entries:
-            self.in_progress = self.offset + len(self.entries)
-        if self.snapshot is not None:
-            self.snapshot_in_progress = True
+    def hand_out(self) -> tuple[list[Entry], RaftSnapshot | None]:
+        """What was not handed out yet. It is in progress from now on."""
+        entries = self.entries[self.in_progress - self.offset :]
+        snapshot = None if self.snapshot_in_progress else self.snapshot
+        self.in_progress += len(entries)
+        self.snapshot_in_progress = self.snapshot is not None
+        return entries, snapshot
 
     def stable_to(self, index: int, term: int) -> None:
         found = self.maybe_term(index)
@@ -173,14 +168,13 @@ class RaftLog:
 
     def term(self, index: int) -> int:
         """Raises Compacted or LogUnavailable outside [first_index - 1, last_index]."""
-        found = self.unstable.maybe_term(index)
-        if found is not None:
-            return found
-        if index + 1 < self.first_index():
-            raise Compacted
-        if index > self.last_index():
-            raise LogUnavailable
-        return self.storage.term(index)
+        unstable = self.unstable
+        if index < unstable.offset and unstable.snapshot is None:
+            return self.storage.term(index)
+        found = unstable.maybe_term(index)
+        if found is None:
+            raise Compacted if index < unstable.offset else LogUnavailable
+        return found
 
     def term_or_zero(self, index: int) -> int:
         try:
@@ -201,10 +195,14 @@ class RaftLog:
 
     def entries(self, lo: int, max_size: int) -> list[Entry]:
         """From `lo` to the end, cut at `max_size` bytes but at least one. Raises Compacted."""
-        last = self.last_index()
-        return [] if lo > last else self.slice(lo, last + 1, max_size)
+        unstable = self.unstable
+        if lo >= unstable.offset:
+            return limit_size(unstable.entries[lo - unstable.offset :], max_size)
+        return self.slice(lo, self.last_index() + 1, max_size)
 
     def slice(self, lo: int, hi: int, max_size: int) -> list[Entry]:
+        if lo < hi <= self.unstable.offset and self.unstable.snapshot is None:
+            return self.storage.entries(lo, hi, max_size)
         if lo < self.first_index():
             raise Compacted
         if hi > self.last_index() + 1 or lo > hi:
@@ -281,9 +279,12 @@ class RaftLog:
 
     def find_conflict(self, entries: list[Entry]) -> int:
         """Index of the first entry that we do not have in the same term; 0 if there is none."""
+        last_index = self.last_index()
         for entry in entries:
+            if entry.index > last_index:
+                return entry.index
             if not self.matches(entry.index, entry.term):
-                if entry.index <= self.last_index() and self._logger is not None:
+                if self._logger is not None:
                     self._logger.info(
                         f"found conflict at index {entry.index} [existing term: {self.term_or_zero(entry.index)}, "
                         f"conflicting term: {entry.term}]"
@@ -331,16 +332,18 @@ class RaftLog:
         self.unstable.restore(snapshot)
 
     # -- handing out and taking back ----------------------------------------------------------------------------------
-    def has_next_unstable_entries(self) -> bool:
+    def has_next(self, allow_unstable: bool) -> bool:
+        """Is there anything to save or to apply that was not handed out?"""
         unstable = self.unstable
-        return unstable.in_progress < unstable.offset + len(unstable.entries)
+        if unstable.in_progress < unstable.offset + len(unstable.entries):
+            return True
+        if unstable.snapshot is not None:
+            return not unstable.snapshot_in_progress
+        return self.applying < self.committed and self.has_next_committed(allow_unstable)
 
     def has_unstable_entries(self) -> bool:
         """Handed out or not."""
         return bool(self.unstable.entries)
-
-    def has_next_snapshot(self) -> bool:
-        return self.unstable.snapshot is not None and not self.unstable.snapshot_in_progress
 
     def has_unstable_snapshot(self) -> bool:
         return self.unstable.snapshot is not None

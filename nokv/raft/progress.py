@@ -86,9 +86,11 @@ class Inflights:
 
 
 class Progress:
-    """match < next always. `sent_commit` is the highest commit index the member was told, as far as it could use it."""
+    """match < next always. `sent_commit` is the highest commit index the member was told, as far as it could use it.
+    Somebody at the member waits until the entries up to `awaited` are committed."""
 
     __slots__ = (
+        "awaited",
         "flow_paused",
         "inflights",
         "is_learner",
@@ -113,6 +115,7 @@ class Progress:
         self.match = match
         self.next = next
         self.sent_commit = 0
+        self.awaited = 0
         self.state = _PROBE
         self.pending_snapshot = 0
         self.recent_active = recent_active
@@ -130,6 +133,7 @@ class Progress:
             recent_active=self.recent_active,
         )
         other.sent_commit = self.sent_commit
+        other.awaited = self.awaited
         other.state = self.state
         other.pending_snapshot = self.pending_snapshot
         other.flow_paused = self.flow_paused

@@ -31,6 +31,7 @@ from nokv.raft.types import (
     Activity,
     ConfState,
     Entry,
+    EntryKind,
     Message,
     MessageType,
     NodeRole,
@@ -64,6 +65,8 @@ _RESPONSE_TYPES = frozenset(
     }
 )
 # Module names are found much faster than members of an enum, and each turn needs these.
+_AWAKE = Activity.AWAKE
+_NORMAL = EntryKind.NORMAL
 _PROP = MessageType.PROP
 _STORAGE_APPEND_RESP = MessageType.STORAGE_APPEND_RESP
 _STORAGE_APPLY_RESP = MessageType.STORAGE_APPLY_RESP
@@ -91,7 +94,17 @@ class RaftStatus:
 
 
 class RawNode:
-    __slots__ = ("_async", "_on_advance", "_previous_hard_state", "_previous_leader", "_previous_role", "core", "state")
+    __slots__ = (
+        "_applying",
+        "_applying_bytes",
+        "_async",
+        "_on_advance",
+        "_previous_hard_state",
+        "_previous_leader",
+        "_previous_role",
+        "core",
+        "state",
+    )
 
     def __init__(
         self,
@@ -111,6 +124,8 @@ class RawNode:
         self._previous_role = state.role
         self._previous_hard_state = state.hard_state()
         self._on_advance: list[Message] = []
+        self._applying: list[Entry] = []
+        self._applying_bytes = 0
 
     @property
     def id(self) -> int:
@@ -119,7 +134,7 @@ class RawNode:
     @property
     def quiet(self) -> bool:
         """Hibernating: a tick does nothing, so a driver may leave it out."""
-        return self.state.activity is not Activity.AWAKE
+        return self.state.activity is not _AWAKE
 
     # -- in ------------------------------------------------------------------------------------------------------------
     # `now_ns` is what the driver's clock shows, read after the message or request has come in. Only members of groups
@@ -128,6 +143,13 @@ class RawNode:
         """One unit of abstract time has passed."""
         self.state.now_ns = now_ns
         self.core.tick()
+
+    def pulse(self) -> bool:
+        """With `thrifty`: call it every few milliseconds after a leader has appended entries, until it says False."""
+        replication = self.core.replication
+        if replication.thrift.busy and replication.thrift.pulse():
+            replication.pause()
+        return replication.thrift.busy
 
     def wake(self, unheard_ticks: int = 0) -> None:
         """Wake a quiet member, because the leader's process is silent, or those of a quorum are.
@@ -154,7 +176,7 @@ class RawNode:
     def tell_commit(self) -> None:
         """With `skip_bcast_commit`: tell the other members now what is committed, because somebody waits for that."""
         if self.state.role is NodeRole.LEADER:
-            self.core.replication.broadcast()
+            self.core.replication.tell_commit(self.state.progress, self.state.log.committed)
 
     def propose(self, data: bytes) -> None:
         """Append `data` to the log, here or at the leader. Raises ProposalDropped.
@@ -165,7 +187,7 @@ class RawNode:
 
     def propose_many(self, batch: tuple[bytes, ...] | list[bytes]) -> None:
         """Several entries in one step: all are taken or none, and they travel together."""
-        entries = [Entry(0, 0, data=data) for data in batch]
+        entries = [Entry(0, 0, _NORMAL, data) for data in batch]
         self.core.step(Message(_PROP, sender=self.state.id, entries=entries))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2) -> None:
@@ -210,73 +232,50 @@ class RawNode:
         state = self.state
         if state.messages or state.after_append or state.read_states:
             return True
-        log = state.log
-        if (
-            log.has_next_unstable_entries()
-            or log.has_next_committed(not self._async)
-            or state.leader != self._previous_leader
-            or state.role is not self._previous_role
-        ):
+        log, previous = state.log, self._previous_hard_state
+        if log.committed != previous.commit or state.term != previous.term or state.vote != previous.vote:
             return True
-        previous = self._previous_hard_state
-        if state.term != previous.term or state.vote != previous.vote or log.committed != previous.commit:
+        if state.leader != self._previous_leader or state.role is not self._previous_role:
             return True
-        return log.has_next_snapshot()
+        return log.has_next(not self._async)
 
     def ready(self) -> Ready:
         """What must happen next. Taking it is a promise to do it."""
-        if self._on_advance:
+        if self._on_advance or self._applying:
             raise UsageError("ready() before advance() of the one before")
-        ready = self._gather()
-        self._accept(ready)
-        return ready
-
-    def _gather(self) -> Ready:
         state = self.state
         log = state.log
-        ready = Ready(messages=state.messages, read_states=state.read_states)
-        ready.entries = log.unstable.next_entries()
-        ready.committed_entries = log.next_committed(not self._async)
+        entries, snapshot = log.unstable.hand_out()
+        committed = log.next_committed(not self._async) if log.applying < log.committed else []
+        ready = Ready(None, None, entries, snapshot, committed, state.messages, state.read_states, bool(entries))
         if state.leader != self._previous_leader or state.role is not self._previous_role:
+            self._previous_leader, self._previous_role = state.leader, state.role
             ready.soft_state = SoftState(state.leader, state.role)
         previous = self._previous_hard_state
-        if state.term != previous.term or state.vote != previous.vote or log.committed != previous.commit:
-            ready.hard_state = state.hard_state()
-            ready.must_sync = state.term != previous.term or state.vote != previous.vote
-        if ready.entries:
+        if state.term != previous.term or state.vote != previous.vote:
             ready.must_sync = True
-        ready.snapshot = log.unstable.next_snapshot()
+            ready.hard_state = self._previous_hard_state = state.hard_state()
+        elif log.committed != previous.commit:
+            ready.hard_state = self._previous_hard_state = state.hard_state()
+        size = 0
+        for entry in committed:
+            size += entry_size_bytes(entry)
+        if committed:
+            log.accept_applying(committed[-1].index, size, not self._async)
         if self._async:
-            if ready.entries or ready.hard_state or ready.snapshot or state.after_append:
+            if entries or ready.hard_state or snapshot or state.after_append:
                 ready.messages.append(self._storage_append(ready))
-            if ready.committed_entries:
-                ready.messages.append(self._storage_apply(ready.committed_entries))
-        elif state.after_append:
-            own = state.id
+            if committed:
+                ready.messages.append(self._storage_apply(committed))
+        else:
             for message in state.after_append:
-                (self._on_advance if message.to == own else ready.messages).append(message)
-        return ready
-
-    def _accept(self, ready: Ready) -> None:
-        state = self.state
-        if ready.soft_state is not None:
-            self._previous_leader = ready.soft_state.leader
-            self._previous_role = ready.soft_state.role
-        if ready.hard_state is not None:
-            self._previous_hard_state = ready.hard_state
-        if not self._async:
-            if ready.snapshot is not None or state.log.has_unstable_entries():
+                (self._on_advance if message.to == state.id else ready.messages).append(message)
+            if snapshot is not None or log.unstable.entries:
                 self._on_advance.append(self._storage_append_response(ready))
-            if ready.committed_entries:
-                self._on_advance.append(self._storage_apply_response(ready.committed_entries))
-        state.messages = []
-        state.after_append = []
-        state.read_states = []
+            self._applying, self._applying_bytes = committed, size
+        state.messages, state.after_append, state.read_states = [], [], []
         self.core.reads.rounds.open = False
-        state.log.unstable.accept_in_progress()
-        if ready.committed_entries:
-            size = sum(map(entry_size_bytes, ready.committed_entries))
-            state.log.accept_applying(ready.committed_entries[-1].index, size, not self._async)
+        return ready
 
     def advance(self, ready: Ready) -> None:
         """Everything in `ready` is done: durable, sent, applied."""
@@ -285,6 +284,9 @@ class RawNode:
         steps, self._on_advance = self._on_advance, []
         for message in steps:
             self.core.step(message)
+        if self._applying:
+            applied, self._applying = self._applying, []
+            self.core.applied(applied, self._applying_bytes)
 
     def status(self) -> RaftStatus:
         state = self.state
@@ -324,7 +326,7 @@ class RawNode:
             message.term = ready.hard_state.term
             message.vote = ready.hard_state.vote
             message.commit = ready.hard_state.commit
-        if ready.snapshot is not None or state.log.has_unstable_entries():
+        if ready.snapshot is not None or state.log.unstable.entries:
             message.responses.append(self._storage_append_response(ready))
         return message
 
@@ -336,15 +338,10 @@ class RawNode:
         entries, and put back the very same (index, term) only in memory (an ABA problem).
         """
         state = self.state
-        message = Message(
-            _STORAGE_APPEND_RESP,
-            to=state.id,
-            sender=LOCAL_APPEND_THREAD,
-            term=state.term,
-            snapshot=ready.snapshot,
-        )
-        if state.log.has_unstable_entries():
-            message.log_term, message.index = state.log.last_id()
+        message = Message(_STORAGE_APPEND_RESP, state.id, LOCAL_APPEND_THREAD, state.term)
+        message.snapshot = ready.snapshot
+        if unstable := state.log.unstable.entries:
+            message.log_term, message.index = unstable[-1].term, unstable[-1].index
         return message
 
     def _storage_apply(self, entries: list[Entry]) -> Message:
@@ -353,8 +350,5 @@ class RawNode:
             to=LOCAL_APPLY_THREAD,
             sender=self.state.id,
             entries=entries,
-            responses=[self._storage_apply_response(entries)],
+            responses=[Message(_STORAGE_APPLY_RESP, to=self.state.id, sender=LOCAL_APPLY_THREAD, entries=entries)],
         )
-
-    def _storage_apply_response(self, entries: list[Entry]) -> Message:
-        return Message(_STORAGE_APPLY_RESP, to=self.state.id, sender=LOCAL_APPLY_THREAD, entries=entries)

@@ -8,6 +8,8 @@ The transfer of the leadership is here too, because the target must have the who
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
+
 from nokv.errors import InvariantError
 from nokv.raft.errors import Compacted, ProposalDropped
 from nokv.raft.membership import MembershipChanges
@@ -15,6 +17,7 @@ from nokv.raft.progress import Inflights, Progress, ProgressState
 from nokv.raft.readindex import ReadIndex
 from nokv.raft.snapshots import Snapshots
 from nokv.raft.state import MemberState
+from nokv.raft.thrift import Thrift
 from nokv.raft.types import NO_NODE, Entry, EntryKind, Message, MessageType
 
 __all__ = ["Replication"]
@@ -27,7 +30,7 @@ _REPLICATE = ProgressState.REPLICATE
 
 
 class Replication:
-    __slots__ = ("_changes", "_reads", "_snapshots", "_state", "_uncommitted_bytes")
+    __slots__ = ("_changes", "_reads", "_snapshots", "_state", "_uncommitted_bytes", "thrift")
 
     def __init__(self, state: MemberState, changes: MembershipChanges, reads: ReadIndex, snapshots: Snapshots) -> None:
         self._state = state
@@ -35,11 +38,13 @@ class Replication:
         self._reads = reads
         self._snapshots = snapshots
         self._uncommitted_bytes = 0
+        self.thrift = Thrift(state)
 
     def reset(self) -> None:
         """Forget what was known of the other members, for another term or another role."""
         state, config = self._state, self._state.config
         self._uncommitted_bytes = 0
+        self.thrift.reset()
         last_index = state.log.last_index()
         for node_id, old in state.progress.items():
             state.progress[node_id] = Progress(
@@ -51,7 +56,7 @@ class Replication:
 
     # -- leader: proposals ---------------------------------------------------------------------------------------------
     def propose(self, message: Message) -> None:
-        """Append what MsgProp carries, and send it to everybody. Raises ProposalDropped."""
+        """Append what MsgProp carries, and send it to the members. Raises ProposalDropped."""
         state = self._state
         if not message.entries:
             raise InvariantError(f"{state.id:x} stepped empty MsgProp")
@@ -69,7 +74,12 @@ class Replication:
                 self._changes.admit(message.entries, position)
         if not self.append(message.entries):
             raise ProposalDropped
-        self.broadcast()
+        config, was_busy = state.config, self.thrift.busy
+        self.broadcast(self.thrift.hold_back(message) if config.thrifty else ())
+        if config.tell_commit_in_pauses and not was_busy:
+            self.tell_commit(state.progress, state.log.last_index())
+        elif config.skip_bcast_commit and message.sender != state.id:
+            self.tell_commit((message.sender,), state.log.last_index())
 
     def append(self, entries: list[Entry]) -> bool:
         """Give them term and index. False if too much is uncommitted."""
@@ -90,7 +100,7 @@ class Replication:
             placed.append(Entry(term, index, entry.kind, entry.data))
         log.append(placed)
         # The leader acknowledges its own entries when they are durable, as all members do.
-        state.send(Message(_APP_RESP, to=state.id, index=index))
+        state.send(Message(_APP_RESP, state.id, state.id, term, 0, index))
         return True
 
     def _increase_uncommitted(self, entries: list[Entry]) -> bool:
@@ -107,15 +117,43 @@ class Replication:
         """These entries are applied, so there is room for more."""
         if self._uncommitted_bytes:
             # Entries of earlier terms were not counted, so the sum could fall below zero.
-            self._uncommitted_bytes = max(0, self._uncommitted_bytes - sum(len(e.data) for e in entries))
+            for entry in entries:
+                self._uncommitted_bytes -= min(self._uncommitted_bytes, len(entry.data))
 
     # -- leader: sending -----------------------------------------------------------------------------------------------
-    def broadcast(self) -> None:
+    def broadcast(self, without: Collection[int] = ()) -> None:
         """Send each member what it lacks, or an empty MsgApp with the commit index."""
         progress, own = self._state.progress, self._state.id
         for node_id in sorted(progress):
-            if node_id != own:
+            if node_id != own and node_id not in without:
                 self._send_append(node_id, progress[node_id], even_if_empty=True)
+
+    def pause(self) -> None:
+        """The proposals have stopped, so what was held back has nothing to wait for."""
+        self.thrift.reset()
+        self._send_missing()
+        if self._state.config.tell_commit_in_pauses:
+            self.tell_commit(self._state.progress, self._state.log.last_index())
+
+    def _send_missing(self) -> None:
+        state = self._state
+        for node_id in sorted(state.progress):
+            if node_id != state.id:
+                self._send_append(node_id, state.progress[node_id], even_if_empty=False)
+
+    def tell_commit(self, members: Iterable[int], index: int) -> None:
+        """These members wait for the entries up to `index`, and hear at once when they are committed."""
+        state = self._state
+        for node_id in members:
+            if node_id != state.id and (progress := state.progress.get(node_id)) is not None:
+                progress.awaited = max(progress.awaited, index)
+        self._tell_waiting()
+
+    def _tell_waiting(self) -> None:
+        state = self._state
+        for node_id, progress in state.progress.items():
+            if progress.awaited > progress.sent_commit < state.log.committed:
+                self._send_append(node_id, progress, even_if_empty=True)
 
     def _send_append(self, to: int, progress: Progress, *, even_if_empty: bool) -> bool:
         """Send a MsgApp with the next entries, or a MsgSnap if these are compacted. False if nothing was sent."""
@@ -133,7 +171,7 @@ class Replication:
         if not entries and not even_if_empty:
             return False
         committed = log.committed
-        state.send(Message(_APP, to=to, index=previous, log_term=previous_term, entries=entries, commit=committed))
+        state.send(Message(_APP, to, state.id, state.term, previous_term, previous, entries, committed))
         size = 0
         for entry in entries:
             size += len(entry.data)
@@ -146,13 +184,14 @@ class Replication:
         """The member has everything up to `message.index` on its disk."""
         state, log = self._state, self._state.log
         sender = message.sender
-        if message.index > log.last_index():
+        last_index = log.last_index()
+        if message.index > last_index:
             # The follower has committed entries that this leader never had, so some member forgot them. Our next MsgApp
             # tells the follower. If we believed the index, that MsgApp could not be made.
             if state.logger is not None:
                 state.logger.warning(
                     f"{state.id:x} ignored MsgAppResp from {sender:x} for index {message.index}, behind the last "
-                    f"index {log.last_index()}"
+                    f"index {last_index}"
                 )
             return
         # An answer with nothing new still tells that a probed member matches (heartbeat_resp_recovers_from_probing).
@@ -174,17 +213,22 @@ class Replication:
             progress.become_probe()
             progress.become_replicate()
         hurry = not state.config.skip_bcast_commit or state.pending_conf_index > log.applied
-        if self._advance_commit():
+        if message.index > log.committed and self._advance_commit():
             self._reads.start_waiting()
+            if self.thrift.busy:
+                self.thrift.note_commit()
             if hurry:
                 self.broadcast()
         elif hurry and sender != state.id and progress.can_bump_commit(log.committed):
             self._send_append(sender, progress, even_if_empty=True)
         if sender != state.id:
             # The window of messages in flight has room again.
-            while self._send_append(sender, progress, even_if_empty=False):
+            end = self.thrift.released if sender in self.thrift.spared else last_index
+            while progress.next <= end and self._send_append(sender, progress, even_if_empty=False):
                 pass
-        if sender == state.lead_transferee and progress.match == log.last_index():
+        if not hurry:
+            self._tell_waiting()
+        if sender == state.lead_transferee and progress.match == last_index:
             if state.logger is not None:
                 state.logger.info(f"{state.id:x} sent MsgTimeoutNow to {sender:x} after received MsgAppResp")
             self._send_timeout_now(sender)
@@ -244,14 +288,12 @@ class Replication:
     def membership_changed(self) -> None:
         """Go on with other majorities, and perhaps with new members."""
         state = self._state
+        self.thrift.spared = ()
         if self._advance_commit():
             self._reads.start_waiting()
             self.broadcast()
         else:
-            # New members need not wait for a heartbeat.
-            for node_id in sorted(state.progress):
-                if node_id != state.id:
-                    self._send_append(node_id, state.progress[node_id], even_if_empty=False)
+            self._send_missing()  # new members need not wait for a heartbeat
         self._reads.recheck()
         if state.lead_transferee not in state.membership.voters:
             state.lead_transferee = NO_NODE
@@ -307,9 +349,12 @@ class Replication:
             log.check_committed(message.log_term, message.index, message.entries)
             state.send(Message(_APP_RESP, to=message.sender, index=log.committed))
             return
+        committed = log.committed
         last_new = log.maybe_append(message.log_term, message.index, message.entries, message.commit)
         if last_new is not None:
-            state.send(Message(_APP_RESP, to=message.sender, index=last_new))
+            # A new commit index alone needs no answer. If the leader did want one, it asks again after a heartbeat.
+            if message.entries or log.committed == committed or not state.config.skip_bcast_commit:
+                state.send(Message(_APP_RESP, message.sender, state.id, state.term, 0, last_new))
             return
         if state.logger is not None:
             state.logger.debug(

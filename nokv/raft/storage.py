@@ -29,6 +29,8 @@ def entry_size_bytes(entry: Entry) -> int:
 
 def limit_size(entries: list[Entry], max_size: int) -> list[Entry]:
     """The longest head of `entries` within `max_size` bytes, but at least one entry."""
+    if len(entries) < 2:
+        return entries
     total = 0
     for position, entry in enumerate(entries):
         total += entry_size_bytes(entry)

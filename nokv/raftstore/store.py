@@ -323,6 +323,7 @@ class RegionStore:
             max_inflight_bytes=options.max_inflight_bytes,
             max_uncommitted_entries_size=options.max_uncommitted_bytes,
             skip_bcast_commit=True,
+            thrifty=True,
             reads_ask_quorum=True,
             disable_proposal_forwarding=True,
             step_down_on_removal=True,

@@ -452,7 +452,7 @@ class Wal(WalCore):
             covered = self.appended
             older = list(self._unsynced)
             through = (active.number, active.end)
-            self._syncing_from = min([active.number] + [writer.number for writer in older])
+            self._syncing_from = min([writer.number for writer in older]) if older else active.number
         try:
             for writer in older:
                 if background and isinstance(writer, SegmentWriter):

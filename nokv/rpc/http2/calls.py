@@ -140,7 +140,10 @@ class UnaryCall(Call):
         if not self.over:
             self._wire.core.answer(self._stream, _ANSWER, message, _OK)
             self.over = True
-            self._wire.flush_soon()
+            if self._wire.core.streams:
+                self._wire.flush_soon()
+            else:  # no other answer could go with it
+                self._wire.flush()
             self._server.ended(self)
 
     def fail(self, code: StatusCode, details: str, metadata: Metadata = ()) -> None:
@@ -336,15 +339,16 @@ class TaskCall(Call):
     def write_now(self, message: Any, soon: bool = False) -> bool:
         """Send it if that needs no waiting. False: nothing was done. With `soon` the messages of one turn of the loop
         leave in one write."""
-        if self.over or self._wire.full or self._stream.pending:
+        wire = self._wire
+        if self.over or wire.full or self._stream.pending:
             return False
         if not self._opened:
             self._open()
-        self._core.send_message(self._stream, self._serializer(message))
-        if soon:
-            self._wire.flush_soon()
-        else:
-            self._wire.flush()
+        self._core.send_message(self._stream, message if self._serializer is _same else self._serializer(message))
+        if not soon:
+            wire.flush()
+        elif not wire.flush_planned:
+            wire.flush_soon()
         return True
 
     async def send_initial_metadata(self, metadata: Any) -> None:

@@ -31,13 +31,14 @@ class Wire(asyncio.Protocol):
         self.other: asyncio.Protocol | None = None
         self.peer_certificate: dict[str, Any] = {}
         self.peer = ""
+        self.full = False
         self._on_lost = on_lost
         self._transport: asyncio.Transport | None = None
         self._receiving = False
         self._room: asyncio.Future[None] | None = None
         self._otherwise = otherwise  # None once the connection is known to be HTTP/2
         self._first = b""
-        self._flush_planned = False
+        self.flush_planned = False
         self._loop = asyncio.get_running_loop()
         self._forgiven_at = self._loop.time()
         self._gone: asyncio.Future[None] = self._loop.create_future()
@@ -94,11 +95,11 @@ class Wire(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         if self._room is None:
-            self._room = self._loop.create_future()
+            self._room, self.full = self._loop.create_future(), True
             self.core.hold(True)
 
     def resume_writing(self) -> None:
-        room, self._room = self._room, None
+        room, self._room, self.full = self._room, None, False
         if room is not None and not room.done():
             room.set_result(None)
             self.core.hold(False)
@@ -108,10 +109,6 @@ class Wire(asyncio.Protocol):
     @property
     def alive(self) -> bool:
         return self._transport is not None and not self.core.closing
-
-    @property
-    def full(self) -> bool:
-        return self._room is not None
 
     async def room(self) -> None:
         """Wait until the socket takes more."""
@@ -131,12 +128,12 @@ class Wire(asyncio.Protocol):
 
     def flush_soon(self) -> None:
         """`flush` once for everything that is written in this turn of the loop."""
-        if not self._flush_planned and not self._receiving:
-            self._flush_planned = True
+        if not self.flush_planned and not self._receiving:
+            self.flush_planned = True
             self._loop.call_soon(self._flush_as_planned)
 
     def _flush_as_planned(self) -> None:
-        self._flush_planned = False
+        self.flush_planned = False
         self.flush()
 
     def write(self, data: bytes) -> None:

@@ -74,6 +74,9 @@ class Options:
         self.learners = self.changes and not self.replacements and random.Random(f"learners? {seed}").random() < 0.3
         """Most of those who join are learners, and leaders are cut off with them alone."""
         self.skip_bcast_commit = random.Random(f"commit? {seed}").random() < 0.5
+        thrift = random.Random(f"thrifty? {seed}").random()
+        self.thrifty = self.skip_bcast_commit and thrift < 0.7
+        self.tell_commit_in_pauses = self.thrifty and thrift < 0.35
         self.reads_ask_quorum = random.Random(f"two? {seed}").random() < 0.5
         self.learners |= bugs.learners
         if bugs.lease and not bugs.quiet:

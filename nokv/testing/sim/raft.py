@@ -235,6 +235,8 @@ class RaftSim:
             async_storage_writes=self.options.asynchronous,
             step_down_on_removal=self.options.step_down,
             skip_bcast_commit=self.options.skip_bcast_commit,
+            thrifty=self.options.thrifty,
+            tell_commit_in_pauses=self.options.tell_commit_in_pauses,
             reads_ask_quorum=self.options.reads_ask_quorum,
             quiet_after_ticks=self.quiet.quiet_after_ticks if self.quiet is not None else 0,
         )

@@ -140,6 +140,7 @@ class Node:
             applied=machine.applied_index,
             max_inflight_msgs=16,
             quiet_after_ticks=self.cluster.quiet_after_ticks,
+            **dict.fromkeys(("thrifty", "skip_bcast_commit", "tell_commit_in_pauses"), self.cluster.thrifty),
         )
         dice = random.Random(self.cluster.seed * 1000 + self.node_id * 100 + group_id)
         self.host.add_group(group_id, RawNode(config, storage, dice.randrange), machine)
@@ -164,7 +165,9 @@ class Cluster:
         loss: float = 0.0,
         duplication: float = 0.0,
         quiet_after_ticks: int = 0,
+        thrifty: bool = False,
     ) -> None:
+        self.thrifty = thrifty
         self.seed = seed
         self.quiet_after_ticks = quiet_after_ticks
         self.loop = SimLoop()

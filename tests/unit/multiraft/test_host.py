@@ -415,3 +415,21 @@ def test_options_are_checked() -> None:
         MultiRaftHost(cluster.nodes[1].log, cluster.network.endpoint(9), cluster.loop, tick_interval_s=0)
     with pytest.raises(UsageError):
         cluster.nodes[1].host.add_group(1, cluster.nodes[1].host.node(1), cluster.nodes[1].machines[1])
+
+
+def test_a_thrifty_leader_spares_syncs_and_needs_no_tick_to_catch_up() -> None:
+    cluster = Cluster(thrifty=True)
+    leader = cluster.elect()
+    cluster.propose(b"warm")
+    for node in cluster.nodes.values():
+        node.host._timer.cancel()
+        node.log.syncs = 0
+    for i in range(100):
+        leader.host.propose(1, b"%d" % i)
+        cluster.loop.run_for(0.0005)
+    cluster.loop.run_for(0.05)
+    assert [len(node.machines[1].applied) for node in cluster.nodes.values()] == [101] * 3
+    assert sum(node.log.syncs for node in cluster.nodes.values()) < 250
+    events = cluster.loop.events
+    cluster.loop.run_for(1.0)
+    assert cluster.loop.events == events  # the pulses have stopped

@@ -81,7 +81,7 @@ def test_log_joins_stable_and_unstable(storage: MemoryStorage) -> None:
     log.append([Entry(5, 14), Entry(6, 15)])
     assert [entry.index for entry in log.slice(11, 16, 1 << 20)] == [11, 12, 13, 14, 15]
     assert log.last_id() == (6, 15)
-    log.unstable.accept_in_progress()
+    log.unstable.hand_out()
     log.append([Entry(7, 14)])  # replaces what is being written
     assert log.unstable.in_progress == 14
     log.unstable.stable_to(15, 6)  # the old write is done: it says nothing about the new entry

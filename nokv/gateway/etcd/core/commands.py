@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum
+from functools import cache
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -13,6 +15,8 @@ __all__ = ["Command", "Op", "Proposal", "arguments", "decode", "encode"]
 
 T = TypeVar("T")
 FORMAT = 1
+_VERSION = bytes([FORMAT])
+_encode = msgspec.msgpack.Encoder().encode
 
 
 class Op(IntEnum):
@@ -67,11 +71,16 @@ class Proposal(NamedTuple):
 
 def encode(value: object) -> bytes:
     """The format's version, then MessagePack."""
-    return b"%c%b" % (FORMAT, msgspec.msgpack.encode(value))
+    return _VERSION + _encode(value)
 
 
 def arguments(*values: Any) -> bytes:
     return encode(values)
+
+
+@cache
+def _decoder(kind: type) -> Callable[[memoryview], Any]:
+    return msgspec.msgpack.Decoder(kind).decode
 
 
 def decode(data: bytes, kind: type[T]) -> T:
@@ -81,6 +90,6 @@ def decode(data: bytes, kind: type[T]) -> T:
     if data[0] > FORMAT:
         raise NotSupported(f"etcd record format {data[0]} is newer than this program reads", hint="upgrade nokv")
     try:
-        return msgspec.msgpack.decode(memoryview(data)[1:], type=kind)
+        return _decoder(kind)(memoryview(data)[1:])  # type: ignore[no-any-return, arg-type]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Corruption(f"an etcd record cannot be read: {error}") from error

@@ -127,15 +127,18 @@ class Watches:
             first = matching[0][0]
             encoded: dict[tuple[_Shape, int], list[bytes]] = {}
             for watcher in list(self.index.watchers[span]):
+                stream = watcher.stream
                 start = first if first >= watcher.next_revision else watcher.next_revision
-                if watcher.stream.full:
-                    watcher.stream.fall_behind(watcher, start)
+                if stream.full:
+                    stream.fall_behind(watcher, start)
                     continue
                 bodies = encoded.get((watcher.shape, start))
                 if bodies is None:
-                    wanted = [event for event in matching if event[0] >= start]
+                    wanted = matching if start == first else [event for event in matching if event[0] >= start]
                     bodies = encoded[watcher.shape, start] = self.encode(wanted, watcher.shape, 0)
-                watcher.stream.deliver(watcher, header, bodies)
+                for body in bodies:
+                    watcher.idle = False
+                    stream.send(header + watcher.id_field + body)
                 self.events_sent += len(matching)
 
     def replace(self, keyspace: Keyspace) -> None:
@@ -172,6 +175,7 @@ class WatchStream:
     def __init__(self, watches: Watches, wake: Callable[[], None], push: Callable[[bytes], bool] | None = None) -> None:
         self.watchers: dict[int, _Watcher] = {}
         self.behind: dict[int, _Watcher] = {}
+        self.full = False
         self._watches = watches
         self._wake = wake
         self._push = push
@@ -249,15 +253,12 @@ class WatchStream:
             self._respond(NO_WATCH, b"")
 
     # -- responses ----------------------------------------------------------------------------------------------------
-    @property
-    def full(self) -> bool:
-        return self._waiting_bytes > WAITING_BYTES_MAX
-
     def take(self) -> bytes | None:
         if not self._waiting:
             return None
         response = self._waiting.popleft()
         self._waiting_bytes -= len(response)
+        self.full = self._waiting_bytes > WAITING_BYTES_MAX
         return response
 
     def catch_up(self) -> None:
@@ -272,7 +273,9 @@ class WatchStream:
             self._respond(watcher.watch_id, _CANCELED + number(5, keyspace.compacted))
         else:
             events = self._read_history(watcher)
-            self.deliver(watcher, watches.header(), watches.encode(events, watcher.shape, keyspace.compacted))
+            for body in watches.encode(events, watcher.shape, keyspace.compacted):
+                watcher.idle = False
+                self._respond(watcher.watch_id, body)
             watches.events_sent += len(events)
             del self.behind[watcher.watch_id]
             if watcher.next_revision > keyspace.revision:
@@ -300,11 +303,6 @@ class WatchStream:
         watcher.next_revision = max(watcher.next_revision, keyspace.revision + 1)
         return events
 
-    def deliver(self, watcher: _Watcher, header: bytes, bodies: list[bytes]) -> None:
-        for body in bodies:
-            watcher.idle = False
-            self._send(header + watcher.id_field + body)
-
     def fall_behind(self, watcher: _Watcher, next_revision: int) -> None:
         self._watches.index.remove(watcher)
         watcher.next_revision = next_revision
@@ -312,13 +310,14 @@ class WatchStream:
         self._wake()
 
     def _respond(self, watch_id: int, body: bytes) -> None:
-        self._send(self._watches.header() + number(2, watch_id) + body)
+        self.send(self._watches.header() + number(2, watch_id) + body)
 
-    def _send(self, response: bytes) -> None:
+    def send(self, response: bytes) -> None:
         if self._push is not None and not self._waiting and self._push(response):
             return
         self._waiting.append(response)
         self._waiting_bytes += len(response)
+        self.full = self._waiting_bytes > WAITING_BYTES_MAX
         self._wake()
 
     def _remove(self, watcher: _Watcher) -> None:

@@ -109,6 +109,9 @@ class EtcdNode(GroupCallbacks):
             vote_floor=(floor.log_term, floor.index, floor.term),
             max_inflight_bytes=16 << 20,
             reads_ask_quorum=True,
+            skip_bcast_commit=True,
+            thrifty=True,
+            tell_commit_in_pauses=True,  # every member may have watchers
             step_down_on_removal=True,
         )
         self.directory.log.snapshot_source = self.snapshots.source
@@ -215,9 +218,9 @@ class EtcdNode(GroupCallbacks):
                     done += zip(writes.applied(proposal), outcomes, strict=False)
         self.directory.write()
         self._follow_state()
-        self.watches.publish()
         for reply, outcome in done:
             reply(self.header(outcome[0]) + outcome[1] if isinstance(outcome, tuple) else outcome)
+        self.watches.publish()  # after the answers, so that no writer waits for the sockets of many watchers
         self._run_reads()
         writes.void_before(machine.applied.term)
         if writes.queue:
@@ -239,7 +242,9 @@ class EtcdNode(GroupCallbacks):
         self._run_reads()
 
     def _run_reads(self) -> None:
-        if not self._reads_resume and not self._reads.run(self.machine.applied.index, self.ports.clock.monotonic_ns):
+        if self._reads_resume or not self._reads.waiting:
+            return
+        if not self._reads.run(self.machine.applied.index, self.ports.clock.monotonic_ns):
             self._reads_resume = True
             self._loop.call_soon(self._guarded, self._resume_reads)
 

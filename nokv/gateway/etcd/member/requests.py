@@ -116,8 +116,11 @@ class Writes:
 
     def _release(self, writes: list[_Write]) -> list[Reply]:
         self.waiting -= len(writes)
-        self._waiting_bytes -= sum([len(write[0][2]) for write in writes])
-        return [write[1] for write in writes]
+        replies = []
+        for command, reply, _ in writes:
+            self._waiting_bytes -= len(command[2])
+            replies.append(reply)
+        return replies
 
 
 @dataclass(slots=True)
@@ -137,13 +140,13 @@ class Reads:
         self._session = session.to_bytes(8)
         self._rounds: deque[_Round] = deque()
         self._count = 0
-        self._waiting = 0
+        self.waiting = 0
         self._asked_s = 0.0
 
     def add(self, read: Callable[[], bytes], reply: Reply) -> None:
-        if self._waiting >= WAITING_MAX:
+        if self.waiting >= WAITING_MAX:
             return reply(errors.TOO_MANY_REQUESTS())
-        self._waiting += 1
+        self.waiting += 1
         self.queue.append((read, reply))
 
     def question(self, now_s: float) -> bytes | None:
@@ -176,7 +179,7 @@ class Reads:
             while reads:
                 if clock_ns() > end_ns:
                     return False
-                self._waiting -= 1
+                self.waiting -= 1
                 answer(*reads.popleft())
             self._rounds.popleft()
         return True
@@ -184,5 +187,5 @@ class Reads:
     def fail_older(self, arrived_s: float, error: Callable[[], RpcError]) -> None:
         while self._rounds and self._rounds[0].arrived_s < arrived_s:
             for _, reply in self._rounds.popleft().reads:
-                self._waiting -= 1
+                self.waiting -= 1
                 reply(error())

@@ -1,0 +1,112 @@
+"""A busy leader sends each entry to a quorum at once, and to the other members a little later."""
+
+from __future__ import annotations
+
+import pytest
+
+from nokv.raft import ConfChange, ConfChangeKind
+from nokv.raft.thrift import HELD_BYTES_MAX, PULSES_MAX
+from tests.unit.raft.test_commit_index import count
+
+
+@pytest.fixture
+def busy(make_cluster):
+    """Member 1 leads and has just committed b"first". The members with the lowest ids answer first."""
+
+    def make(size=3, **options):
+        cluster = make_cluster(size, thrifty=True, skip_bcast_commit=True, heartbeat_ticks=5, **options)
+        cluster.elect(1)
+        cluster.tick()
+        cluster.propose(b"first")
+        return cluster
+
+    return make
+
+
+def missing(cluster):
+    """How many entries each follower lacks."""
+    last, *others = (member.storage.last_index() for member in cluster.members.values())
+    return [last - index for index in others]
+
+
+def pause(cluster):
+    assert [cluster[1].raw.pulse() for _ in range(2)] == [True, False]
+    cluster.settle()
+
+
+@pytest.mark.parametrize(("size", "lag"), [(3, [0, 2]), (4, [0, 0, 2]), (5, [0, 0, 2, 2])])
+def test_only_a_quorum_hears_until_the_pause(busy, size, lag):
+    cluster = busy(size)
+    assert not any(missing(cluster))
+    for _ in range(2):
+        assert count(cluster, lambda: cluster[1].raw.propose(b"a")) == 2 * lag.count(0)
+    assert cluster[1].data == [b"first", b"a", b"a"]
+    assert missing(cluster) == lag
+    pause(cluster)
+    assert not any(missing(cluster))
+
+
+def test_the_lag_is_bounded_without_a_pause(busy):
+    cluster, lags = busy(), []
+    for _ in range(20):
+        assert cluster[1].raw.pulse()
+        cluster.propose(b"a")
+        lags.append(max(missing(cluster)))
+    assert max(lags) == PULSES_MAX - 1
+
+
+@pytest.mark.parametrize(
+    "act",
+    [
+        lambda raw: raw.tick(),
+        lambda raw: raw.tell_commit(),
+        lambda raw: raw.propose(bytes(HELD_BYTES_MAX)),
+        lambda raw: raw.propose_conf_change(ConfChange(ConfChangeKind.ADD_LEARNER, 3)),
+        lambda raw: raw.transfer_leader(3),
+    ],
+    ids=["tick", "hurry", "large", "membership", "transfer"],
+)
+def test_what_ends_the_wait(busy, act):
+    cluster = busy()
+    cluster.propose(b"a")
+    act(cluster[1].raw)
+    cluster.settle()
+    assert missing(cluster) == [0, 0]
+
+
+def test_a_member_of_the_quorum_dies_and_only_one_write_waits(busy):
+    cluster = busy()
+    cluster.crash(2)
+    cluster.propose(b"a")
+    pause(cluster)
+    for data in (b"a", b"b", b"c", b"d"):
+        assert cluster[1].data[-1] == data
+        cluster.propose(bytes([data[0] + 1]))
+
+
+@pytest.mark.parametrize(("size", "lag"), [(3, [1, 0]), (5, [0, 0, 2, 0])])
+def test_who_forwards_a_proposal_does_not_wait(busy, size, lag):
+    cluster = busy(size)
+    cluster.propose(b"a")
+    cluster.propose(b"b", size)
+    assert cluster[size].data == [b"first", b"a", b"b"]
+    assert missing(cluster) == lag
+
+
+def test_who_forwards_a_read_does_not_wait(busy):
+    cluster = busy(reads_ask_quorum=True)
+    cluster.propose(b"a")
+    cluster[3].raw.read_index(b"read")
+    cluster.settle()
+    assert cluster[3].reads == [(cluster[3].applied, b"read")]
+    assert cluster[3].data == [b"first", b"a"]
+
+
+def test_commits_are_told_at_once_after_a_pause_and_in_the_next_one(busy):
+    cluster = busy(tell_commit_in_pauses=True)
+    assert cluster[2].data == cluster[3].data == [b"first"]
+    cluster.propose(b"a")
+    assert cluster[2].data == cluster[3].data == [b"first"]
+    pause(cluster)
+    assert cluster[2].data == cluster[3].data == [b"first", b"a"]
+    assert count(cluster, lambda: cluster[1].raw.propose(b"b")) == 6  # nobody answers the commit index
