@@ -183,11 +183,20 @@ async def test_the_disk_is_asked_for_just_the_blocks_that_gets_will_need(tmp_pat
         db.compact() if compacted else db.flush()
     with nokv.open(tmp_path) as db:
         prefetcher = Prefetcher(db)
+
+        async def blocks(*messages):
+            before, resumed = prefetcher.fetcher.posted, asyncio.Queue()
+            for data in messages:
+                prefetcher.ask(space, data, lambda data=data: resumed.put_nowait(data))
+            assert [await resumed.get() for _ in messages] == list(messages)
+            return prefetcher.fetcher.posted - before
+
+        assert await blocks(*(request("GET", b"%03d" % number) for number in range(500))) == 500
         for key in (b"%03d" % number for number in range(0, 500, 20)):
-            assert prefetcher.ask(space, request("PING") + request("GET", key))
+            assert await blocks(request("PING") + request("GET", key)) == 1
             db.get(space.heads + key)
-            assert not prefetcher.ask(space, request("GET", key))
-        assert not any(prefetcher.ask(space, data) for data in (request("GET", "none"), b"*x\r\n", b"*2\r\n$3"))
+            assert await blocks(request("GET", key)) == 0
+        assert await blocks(request("GET", "none"), b"*x\r\n", b"*2\r\n$3") == 0
 
 
 @pytest.mark.parametrize(("appendfsync", "survivors"), [("always", 2), ("everysec", 0)])

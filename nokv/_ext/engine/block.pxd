@@ -61,6 +61,7 @@ cdef struct TableData:
     Home* homes                         # one per block
     uint32_t* slots                     # the point index (see pointindex.pyx), NULL before the first point reads
     uint32_t searches                   # made without it
+    uint32_t misses                     # point reads in a row whose block the full cache did not have
     uint64_t slot_count
     uint64_t slots_free
     uint64_t entries
@@ -174,10 +175,10 @@ cdef void ask_for_entry(const CachedBlock* block, const uint8_t* prefix, size_t 
 # A block into `room`, which is made larger if it must be. CursorStatus.
 cdef int read_block(TableData* t, uint32_t i, BlockRoom* room) noexcept nogil
 cdef void free_room(BlockRoom* room) noexcept nogil
-# A block in the cache, borrowed; the caller holds the GIL. CursorStatus.
-cdef int load_block(TableData* t, uint32_t i, CachedBlock** block) noexcept nogil
+# A block in the cache, borrowed; the caller holds the GIL. `cold`: see cache_offer. CursorStatus.
+cdef int load_block(TableData* t, uint32_t i, CachedBlock** block, bint cold) noexcept nogil
 
 cdef inline int cached_block(TableData* t, uint32_t i, CachedBlock** block) noexcept nogil:
     """As load_block."""
     block[0] = cache_find(t.cache, &t.homes[i])
-    return CURSOR_OK if block[0] != NULL else load_block(t, i, block)
+    return CURSOR_OK if block[0] != NULL else load_block(t, i, block, False)

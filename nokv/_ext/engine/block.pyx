@@ -15,7 +15,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp, memcpy, memset
 
-from nokv._ext.engine.blockcache cimport PREFIX_KEPT, CachedBlock, cache_add, nokv_ask_for
+from nokv._ext.engine.blockcache cimport PREFIX_KEPT, CachedBlock, cache_add, cache_offer, nokv_ask_for
 from nokv._ext.engine.codec cimport Reader, get_fixed32, left, read_varint, reader, take
 from nokv._ext.engine.cursor cimport (
     CURSOR_CORRUPT,
@@ -35,6 +35,7 @@ from nokv._ext.engine.lz4 cimport lz4_decompress
 
 cdef enum:
     ENTRY_LINES = 8                     # cache lines: what is read on from there comes by itself
+    COLD_LINES = 80                     # a block of the usual size
 
 
 cdef list idle_decompressors = []       # one is not safe for two threads; list pop and append are atomic
@@ -82,16 +83,21 @@ cdef void free_room(BlockRoom* room) noexcept nogil:
     memset(room, 0, sizeof(BlockRoom))
 
 
-cdef int load_block(TableData* t, uint32_t i, CachedBlock** block) noexcept nogil:
+cdef int load_block(TableData* t, uint32_t i, CachedBlock** block, bint cold) noexcept nogil:
     cdef BlockRoom room
     cdef int status
+    cdef uint32_t line
+    for line in range(min(t.index[i].stored_size // 64 + 1, <uint32_t>COLD_LINES) if cold else 0):
+        nokv_ask_for(t.base + t.index[i].offset + 64 * line)
     memset(&room, 0, sizeof(room))
     status = read_block(t, i, &room)    # may let the GIL go: another thread may then load the same block
     free(room.raw)
-    if status == CURSOR_OK:
-        block[0] = cache_add(t.cache, &t.homes[i], room.block)
-    else:
+    if status != CURSOR_OK:
         free(room.block)
+    elif cold:
+        block[0] = cache_offer(t.cache, &t.homes[i], room.block)
+    else:
+        block[0] = cache_add(t.cache, &t.homes[i], room.block)
     return status
 
 

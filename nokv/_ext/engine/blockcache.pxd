@@ -4,7 +4,7 @@ The GIL is the lock: whoever calls anything in here holds it. What walks tables 
 (see tablecursor.pxd).
 """
 
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdint cimport uint8_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport free
 
 cdef extern from *:
@@ -32,8 +32,9 @@ cdef struct CachedBlock:                # places and entries follow it (see bloc
 
 cdef struct Home:                       # of a block of a table
     CachedBlock* block                  # NULL: not in the cache
-    uint32_t end                        # of the block that was in the cache last
-    bint touched                        # used since it was last looked at
+    uint32_t end                        # of the block that was read last
+    uint8_t touched                     # used since it was last looked at
+    uint16_t passed                     # the round in which it was last read and not kept; 0: never
 
 cdef struct CacheData:
     CachedBlock* newest
@@ -41,6 +42,7 @@ cdef struct CacheData:
     CachedBlock* limbo                  # has left, and may still be borrowed: goes when the next block comes
     size_t used
     size_t capacity
+    uint64_t passed_bytes               # of blocks that were not kept; `capacity` of them are a round
     uint64_t hits
     uint64_t misses
 
@@ -69,6 +71,8 @@ cdef inline void release_block(CachedBlock* block) noexcept nogil:      # NULL i
 
 # Takes over `made`, made with malloc, and returns, borrowed, the block at `home`: another one if another thread was first.
 cdef CachedBlock* cache_add(CacheData* cache, Home* home, CachedBlock* made) noexcept nogil
+# As cache_add, if the block was wanted a short while ago, too. Else it is lent until the next one comes, and displaces nothing.
+cdef CachedBlock* cache_offer(CacheData* cache, Home* home, CachedBlock* made) noexcept nogil
 cdef void cache_forget(CacheData* cache, Home* homes, size_t count) noexcept nogil
 
 cdef class BlockCache:

@@ -8,7 +8,7 @@ A point read borrows a block: it copies what it found before it lets the GIL go,
 is therefore freed only when the next one comes ("limbo"), or, if a cursor holds it, by the last one to let go.
 """
 
-from libc.stdint cimport uint64_t
+from libc.stdint cimport uint16_t, uint64_t
 from libc.stdlib cimport calloc, free
 
 cdef extern from *:
@@ -92,6 +92,20 @@ cdef CachedBlock* cache_add(CacheData* cache, Home* home, CachedBlock* made) noe
             leave(cache, block)         # at last `made` itself: then the caller has it until the next one comes
             block.older = cache.limbo
             cache.limbo = block
+    return made
+
+
+cdef CachedBlock* cache_offer(CacheData* cache, Home* home, CachedBlock* made) noexcept nogil:
+    cdef uint16_t now = <uint16_t>(2 + cache.passed_bytes // (cache.capacity + 1))
+    if home.block != NULL or <uint16_t>(now - home.passed) <= 1:
+        return cache_add(cache, home, made)
+    nokv_assert_gil()
+    home.passed = now
+    home.end = made.end
+    cache.passed_bytes += made.size
+    empty_limbo(cache)
+    made.references = 1
+    cache.limbo = made
     return made
 
 

@@ -3,8 +3,9 @@
 #define NOKV_PAGES_H
 #include <stddef.h>
 #include <stdint.h>
-#if defined(__linux__)
 #include <sys/mman.h>
+#include <sys/uio.h>
+#if defined(__linux__)
 #include <sys/syscall.h>
 #include <unistd.h>
 #ifndef MADV_POPULATE_WRITE
@@ -19,6 +20,25 @@ static inline int nokv_can_populate(void* page) { (void)page; return 0; }
 static inline void nokv_populate(void* p, size_t size) { (void)p; (void)size; }
 static inline void nokv_unmap_pages(void* p, size_t size) { (void)p; (void)size; }
 #endif
+
+/* A Linux that knows PIDFD_SELF takes all ranges in one call, and hands them to the disk together. */
+static inline void nokv_advise(const struct iovec* ranges, int count, int advice) {
+#if defined(__linux__) && defined(SYS_process_madvise)
+    const int pidfd_self = -10000;
+    if (count > 1 && syscall(SYS_process_madvise, pidfd_self, ranges, (size_t)count, advice, 0u) >= 0) return;
+#endif
+    for (int i = 0; i < count; i++) (void)madvise(ranges[i].iov_base, ranges[i].iov_len, advice);
+}
+
+static inline void nokv_will_need(const struct iovec* ranges, int count) { nokv_advise(ranges, count, MADV_WILLNEED); }
+
+static inline void nokv_map_pages(const struct iovec* ranges, int count) {
+#if defined(MADV_POPULATE_READ)
+    nokv_advise(ranges, count, MADV_POPULATE_READ);
+#else
+    (void)ranges; (void)count;
+#endif
+}
 
 /* SYNC_FILE_RANGE_WRITE, a hint. By number: the declaration hangs on feature macros that Python's headers set. */
 static inline void nokv_start_writing(int fd, int64_t offset, int64_t size) {

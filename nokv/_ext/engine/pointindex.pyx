@@ -6,6 +6,9 @@ searched for the long way.
 It is made in memory as blocks are read: the first point read of a block enters the block's keys, each where its newest version is.
 The first few searches of a table do not begin it yet.
 
+A table is *cold* while the cache is full and has none of the blocks that its point reads want. The index would save such a read
+nothing, so it is neither used nor filled. A block then enters the cache only when it is wanted a second time.
+
 Changed under the GIL only: every caller of table_get holds it, and a block's decoding (which may let others in) comes before.
 """
 
@@ -20,15 +23,15 @@ from nokv._ext.engine.block cimport (
     LONG_VALUE,
     TableData,
     block_entry,
-    cached_block,
     check_parts,
     entry_key,
     entry_size,
     entry_value,
     find_in_block,
     first_entry,
+    load_block,
 )
-from nokv._ext.engine.blockcache cimport CachedBlock, Home, nokv_ask_for
+from nokv._ext.engine.blockcache cimport CachedBlock, Home, cache_find, nokv_ask_for
 from nokv._ext.engine.cursor cimport CURSOR_OK, KIND_DELETE, Slice, TRAILER_SIZE, compare_bytes, put_trailer, read_trailer
 from nokv._ext.engine.filter cimport LINE, filter_hash, filter_may_hold
 from nokv._ext.engine.ranges cimport ranges_cover
@@ -38,6 +41,7 @@ from nokv._ext.engine.tableparts cimport PART_FILTER, PART_INDEX, need
 cdef enum:
     POSITION_BITS_MAX = 26              # leaves at least 6 bits of hash
     SEARCHES_MIN = 16                   # cost less than the pages of an index that nobody uses again
+    COLD_MISSES = 4
     BLOCK_ENTRIES_MAX = 1 << 16         # on the average; a table that claims more has no point index
 
 
@@ -154,6 +158,21 @@ cdef inline bint lies_within(const TableData* t, Slice value) noexcept nogil:
     return value.data >= t.base and value.size <= t.size and value.data <= t.base + (t.size - value.size)
 
 
+cdef inline int fetch(TableData* t, uint32_t number, CachedBlock** block) noexcept nogil:
+    """As cached_block, and it keeps track of whether the table is cold."""
+    block[0] = cache_find(t.cache, &t.homes[number])
+    if block[0] != NULL:
+        t.misses = 0
+        return CURSOR_OK
+    if t.cache.used < t.cache.capacity - t.cache.capacity // 16:
+        t.misses = 0
+    elif t.misses >= COLD_MISSES:
+        return load_block(t, number, block, True)
+    else:
+        t.misses += 1
+    return load_block(t, number, block, False)
+
+
 cdef int search_index(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence,
                       CachedBlock** pin, const uint8_t** found) noexcept nogil:
     """1: the newest entry of `prefix`, if a reader at `sequence` may see it. 0: look elsewhere. < 0: a CursorStatus."""
@@ -169,7 +188,7 @@ cdef int search_index(TableData* t, const uint8_t* prefix, size_t size, uint64_t
             position = (t.slots[slot] & mask) - 1
             number = position >> t.offset_bits
             at = ENTRY_ALIGN * <size_t>(position & ((<uint32_t>1 << t.offset_bits) - 1))
-            status = cached_block(t, number, pin)
+            status = fetch(t, number, pin)
             if status != CURSOR_OK:
                 return status
             entry = <const uint8_t*>pin[0] + at
@@ -194,12 +213,12 @@ cdef int search(TableData* t, const uint8_t* prefix, size_t size, uint64_t seque
     cdef int status
     put_trailer(trailer, sequence, 255)
     for number in range(find_block(t, prefix, size, trailer), t.blocks):
-        status = cached_block(t, number, pin)
+        status = fetch(t, number, pin)
         if status != CURSOR_OK:
             return status
         if t.slots == NULL and t.searches < SEARCHES_MIN:
             t.searches += 1
-        elif (t.slots != NULL or make_slots(t, pin[0])) and not t.indexed[number]:
+        elif t.misses < COLD_MISSES and (t.slots != NULL or make_slots(t, pin[0])) and not t.indexed[number]:
             index_block(t, number, pin[0])
         ordinal = find_in_block(pin[0], prefix, size, trailer)
         if ordinal < pin[0].count:
@@ -224,7 +243,7 @@ cdef inline int look_up(TableData* t, const uint8_t* prefix, size_t size, uint64
     pin[0] = NULL
     if t.ranges != NULL:
         covered = ranges_cover(t.ranges, prefix, size, sequence)
-    if t.slots != NULL:
+    if t.slots != NULL and t.misses < COLD_MISSES:
         nokv_ask_for(&t.slots[slot_of(t, hash)])
     status = need(t, PART_FILTER)
     if status != CURSOR_OK:
@@ -236,7 +255,7 @@ cdef inline int look_up(TableData* t, const uint8_t* prefix, size_t size, uint64
     status = need(t, PART_INDEX)
     if status != CURSOR_OK:
         return status
-    if t.slots != NULL:
+    if t.slots != NULL and t.misses < COLD_MISSES:
         status = search_index(t, prefix, size, hash, sequence, pin, &entry)
     if status == 0:
         status = search(t, prefix, size, sequence, pin, &entry)

@@ -4,13 +4,27 @@ from libc.stdint cimport uint8_t, uint64_t
 
 from nokv._ext.engine.block cimport TableData
 from nokv._ext.engine.blockcache cimport CachedBlock
-from nokv._ext.engine.cursor cimport Cursor, Slice
+from nokv._ext.engine.cursor cimport Cursor, Slice, compare_bytes
 from nokv._ext.engine.pointindex cimport Hint
 from nokv._ext.engine.ranges cimport RangeList, RangeSource
 
 cdef struct Level:
     TableData** tables
+    Slice* largest                      # below level 0: copies of their largest keys, close together for the search
     int count
+
+cdef inline int find_table(const Slice* largest, int count, const uint8_t* prefix, size_t size) noexcept nogil:
+    """The first table whose largest key is >= prefix, or `count`."""
+    cdef int low = 0
+    cdef int high = count
+    cdef int middle
+    while low < high:
+        middle = low + (high - low) // 2
+        if compare_bytes(largest[middle].data, largest[middle].size, prefix, size) < 0:
+            low = middle + 1
+        else:
+            high = middle
+    return low
 
 cdef class Version:
     cdef readonly tuple levels          # of tuples of Table

@@ -8,6 +8,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize
 from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
+from libc.string cimport memcpy
 
 from nokv._ext.engine.block cimport TableData
 from nokv._ext.engine.blockcache cimport CachedBlock
@@ -36,24 +37,11 @@ from nokv.errors import Corruption, InvariantError
 cdef struct LevelCursor:
     Cursor base
     TableData** tables
+    const Slice* largest
     int count
     int at
     bint asked
     Cursor* inner
-
-
-cdef inline int find_table(TableData** tables, int count, const uint8_t* prefix, size_t size) noexcept nogil:
-    """The first table whose largest key is >= prefix, or `count`."""
-    cdef int low = 0
-    cdef int high = count
-    cdef int middle
-    while low < high:
-        middle = low + (high - low) // 2
-        if compare_bytes(tables[middle].largest.data, tables[middle].largest.size, prefix, size) < 0:
-            low = middle + 1
-        else:
-            high = middle
-    return low
 
 
 cdef inline void open_at(LevelCursor* lc, int at) noexcept nogil:
@@ -98,7 +86,7 @@ cdef void level_seek(Cursor* self, Slice internal_key) noexcept nogil:
     if lc.asked:                        # it is open
         lc.asked = False
     else:
-        at = find_table(lc.tables, lc.count, internal_key.data, internal_key.size - TRAILER_SIZE)
+        at = find_table(lc.largest, lc.count, internal_key.data, internal_key.size - TRAILER_SIZE)
         if at == lc.count:
             self.valid = False
             return
@@ -111,7 +99,7 @@ cdef void level_ask(Cursor* self, Slice internal_key, int step) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     cdef int at
     if step == 0:
-        at = find_table(lc.tables, lc.count, internal_key.data, internal_key.size - TRAILER_SIZE)
+        at = find_table(lc.largest, lc.count, internal_key.data, internal_key.size - TRAILER_SIZE)
         if at < lc.count:
             open_at(lc, at)
         lc.asked = at < lc.count
@@ -146,7 +134,7 @@ cdef void level_destroy(Cursor* self) noexcept nogil:
 cdef uint64_t level_newest(Cursor* self, Slice low, Slice high) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     cdef uint64_t newest = 0
-    cdef int i = find_table(lc.tables, lc.count, low.data, low.size)
+    cdef int i = find_table(lc.largest, lc.count, low.data, low.size)
     while i < lc.count and compare_bytes(lc.tables[i].smallest.data, lc.tables[i].smallest.size, high.data, high.size) < 0:
         if lc.tables[i].newest_sequence > newest:
             newest = lc.tables[i].newest_sequence
@@ -166,21 +154,39 @@ LEVEL_OPS.rest = level_rest
 LEVEL_OPS.destroy = level_destroy
 
 
-cdef Cursor* level_cursor(TableData** tables, int count, bint cached) noexcept nogil:
-    if count == 1:
-        return table_cursor(tables[0], cached)
+cdef Cursor* level_cursor(const Level* level, bint cached) noexcept nogil:
+    if level.count == 1:
+        return table_cursor(level.tables[0], cached)
     cdef LevelCursor* lc = <LevelCursor*>calloc(1, sizeof(LevelCursor))
     if lc == NULL:
         return NULL
-    lc.inner = table_cursor(tables[0], cached)
+    lc.inner = table_cursor(level.tables[0], cached)
     if lc.inner == NULL:
         free(lc)
         return NULL
     lc.base.impl = lc
     lc.base.ops = &LEVEL_OPS
-    lc.tables = tables
-    lc.count = count
+    lc.tables = level.tables
+    lc.largest = level.largest
+    lc.count = level.count
     return &lc.base
+
+
+cdef int copy_largest(Level* level) except -1:
+    cdef size_t size = level.count * sizeof(Slice)
+    cdef int i
+    for i in range(level.count):
+        size += level.tables[i].largest.size
+    level.largest = <Slice*>malloc(size)
+    if level.largest == NULL:
+        raise MemoryError
+    cdef uint8_t* key = <uint8_t*>(level.largest + level.count)
+    for i in range(level.count):
+        size = level.tables[i].largest.size
+        memcpy(key, level.tables[i].largest.data, size)
+        level.largest[i] = Slice(key, size)
+        key += size
+    return 0
 
 
 cdef inline bint surely_absent(const TableData* t, uint64_t hash) noexcept nogil:
@@ -216,6 +222,8 @@ cdef class Version:
                 if i and j and compare_bytes(self.data[i].tables[j - 1].largest.data, self.data[i].tables[j - 1].largest.size,
                                              table.t.smallest.data, table.t.smallest.size) >= 0:
                     raise InvariantError(f"level {i}: {tables[j - 1].path} and {table.path} overlap")
+            if i and tables:
+                copy_largest(&self.data[i])
         self._gather_ranges()
 
     cdef int _gather_ranges(self) except -1:
@@ -253,6 +261,7 @@ cdef class Version:
         if self.data != NULL:
             for i in range(self.level_count):
                 free(self.data[i].tables)
+                free(self.data[i].largest)
             free(self.data)
         free(self.range_lists)
         free(self.range_sources)
@@ -277,7 +286,7 @@ cdef class Version:
             level = &self.data[i]
             if level.count == 0:
                 continue
-            found = find_table(level.tables, level.count, prefix, prefix_size)
+            found = find_table(level.largest, level.count, prefix, prefix_size)
             if found == level.count:
                 continue
             found = table_get(level.tables[found], prefix, prefix_size, hash, sequence, value, kind, pin)
@@ -295,7 +304,7 @@ cdef class Version:
                     hint_start(hint, self.data[0].tables[at], hash)
                     found = True
             elif self.data[i].count:
-                at = find_table(self.data[i].tables, self.data[i].count, prefix, prefix_size)
+                at = find_table(self.data[i].largest, self.data[i].count, prefix, prefix_size)
                 if at < self.data[i].count:
                     hint_start(hint, self.data[i].tables[at], hash)
                     found = True
@@ -324,7 +333,7 @@ cdef class Version:
         for i in range(1, self.level_count):
             if self.data[i].count == 0:
                 continue
-            out[n] = level_cursor(self.data[i].tables, self.data[i].count, cached)
+            out[n] = level_cursor(&self.data[i], cached)
             n += 1
             if out[n - 1] == NULL:
                 return self._undo(out, n - 1)

@@ -140,6 +140,26 @@ cdef class Parser:
         return True
 
 
+def second_words(bytes data not None, bytes prefix not None, Py_ssize_t most):
+    """Of the first whole requests in `data`, each behind `prefix`. It stops where the bytes are no request."""
+    cdef Parser parser = Parser.__new__(Parser)
+    cdef list words, found = []
+    if not data.startswith(b"*"):
+        return found
+    parser.logged_in = True
+    parser.feed(data)
+    for _ in range(most):
+        try:
+            words = parser.take()
+        except ProtocolError:  # they begin inside a request, or the client's own parser will report it
+            break
+        if words is None:
+            break
+        if len(words) > 1:
+            found.append(prefix + <bytes>words[1])
+    return found
+
+
 def _unescaped(found):
     return bytes([int(found[1], 16)]) if found[1] else ESCAPED.get(found[2], found[2])
 

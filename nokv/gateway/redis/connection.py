@@ -83,11 +83,10 @@ class Connection(asyncio.Protocol):
             self.parser.feed(data)
             disk = self.server.prefetcher
             if disk is not None and disk.active and self.parser.logged_in and not self._busy:
-                self._busy = disk.ask(self.server.database.spaces[self.db], data)
-                if self._busy:
-                    self.server.loop.call_soon(self._resume)
-                    return
-            self._serve()
+                self._busy = True
+                disk.ask(self.server.database.spaces[self.db], data, self._resume)
+            else:
+                self._serve()
 
     def eof_received(self) -> bool:
         self._ended = True

@@ -5,26 +5,49 @@ This is only a hint. It takes the second word of each request for a key, and loo
 
 from __future__ import annotations
 
+import asyncio
 import resource
-from itertools import islice
+import sys
+from collections import deque
+from collections.abc import Callable
+from threading import Thread
 from typing import TYPE_CHECKING
 
+from nokv._ext.engine.fetcher import Fetcher
 from nokv._ext.engine.readahead import read_ahead
-from nokv._ext.redis.parser import Parser, ProtocolError
+from nokv._ext.redis.parser import second_words
 from nokv.gateway.redis.layout import Space
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
 KEYS_MAX = 256
-_THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
+TOGETHER = 16
+"""So many keys share a call of the disk. It works on them while the next requests are read."""
+AHEAD = 6
+"""Their requests run after so many further calls. The blocks have arrived by then."""
 
 
 class Prefetcher:
     def __init__(self, db: DB) -> None:
         self._db = db
+        self._loop = asyncio.get_running_loop()
+        self._rows: list[bytes] = []  # not yet asked for
+        self._resumes: list[Callable[[], None]] = []  # of the clients that want these rows
+        self._waiting: deque[tuple[int, list[Callable[[], None]]]] = deque()  # each with the fetcher's count
+        self.fetcher = Fetcher()
         self.active = True
         self._gets, self._reads = db.gets, _disk_reads()
+
+    async def fetch(self) -> None:
+        """Runs the fetcher's thread until it is cancelled."""
+        thread = Thread(target=self.fetcher.run, name="nokv-fetcher", daemon=True)
+        thread.start()
+        try:
+            await self._loop.create_future()
+        finally:
+            self.fetcher.stop()
+            thread.join()
 
     async def watch_disk(self) -> bool:
         """The hints cost time, so they stop when many gets have not needed the disk."""
@@ -33,20 +56,29 @@ class Prefetcher:
             self.active, self._gets, self._reads = reads > self._reads, self._db.gets, reads
         return False
 
-    def ask(self, space: Space, data: bytes) -> bool:
-        """True if the disk was asked for something."""
-        if not data.startswith(b"*"):
-            return False
-        parser = Parser()
-        parser.logged_in = True
-        parser.feed(data)
+    def ask(self, space: Space, data: bytes, resume: Callable[[], None]) -> None:
+        """Calls `resume` when the requests in `data` should run, at the latest at the end of this turn of the loop."""
+        if not self._resumes and not self._waiting:
+            self._loop.call_soon(self._submit, 0)
+        self._rows += second_words(data, space.heads, KEYS_MAX)
+        self._resumes.append(resume)
+        if len(self._rows) >= TOGETHER:
+            self._submit(AHEAD)
+
+    def _submit(self, ahead: int) -> None:
+        rows, resumes, self._rows, self._resumes = self._rows, self._resumes, [], []
         try:
-            rows = [space.heads + words[1] for words in islice(iter(parser.take, None), KEYS_MAX) if len(words) > 1]
-        except ProtocolError:  # the bytes begin inside a request, or the client's own parser will report it
-            return False
-        return read_ahead(self._db, rows) > 0
+            read_ahead(self._db, rows, self.fetcher)
+        finally:
+            self._waiting.append((self.fetcher.posted, resumes))
+            while len(self._waiting) > ahead:
+                posted, resumes = self._waiting.popleft()
+                self.fetcher.hurry(posted)
+                for resume in resumes:
+                    resume()
 
 
 def _disk_reads() -> int:
-    usage = resource.getrusage(_THIS_THREAD)
-    return usage.ru_inblock + usage.ru_majflt
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    # Linux counts a new page of the log as a major fault. Other systems count no blocks for a fault.
+    return usage.ru_inblock if sys.platform == "linux" else usage.ru_inblock + usage.ru_majflt

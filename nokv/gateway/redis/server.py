@@ -89,7 +89,7 @@ class RedisServer:
             repeat(sweeper.empty_trash, 2.0 if peers else 0.5),
         ]
         if self.prefetcher:
-            jobs.append(repeat(self.prefetcher.watch_disk, 0.1))
+            jobs += [repeat(self.prefetcher.watch_disk, 0.1), self.prefetcher.fetch()]
         if peers:
             jobs += [repeat(job, POLL_S) for job in (peers.register, peers.poll_mailbox, peers.poll_keys)]
         self._tasks = [self.loop.create_task(job) for job in jobs]

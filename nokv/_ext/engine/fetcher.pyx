@@ -1,0 +1,101 @@
+"""A second thread asks the disk for ranges of mapped files, and maps their pages. That is half of what a get from the disk costs.
+
+It only gives advice to the kernel and touches no byte, so a range may have been unmapped meanwhile. One thread posts.
+"""
+
+cdef extern from "pages.h" nogil:
+    void nokv_will_need(const iovec* ranges, int count)
+    void nokv_map_pages(const iovec* ranges, int count)
+
+cdef extern from "<pthread.h>" nogil:
+    int pthread_mutex_init(pthread_mutex_t* mutex, void* attributes)
+    int pthread_mutex_destroy(pthread_mutex_t* mutex)
+    int pthread_mutex_lock(pthread_mutex_t* mutex)
+    int pthread_mutex_unlock(pthread_mutex_t* mutex)
+    int pthread_cond_init(pthread_cond_t* condition, void* attributes)
+    int pthread_cond_destroy(pthread_cond_t* condition)
+    int pthread_cond_wait(pthread_cond_t* condition, pthread_mutex_t* mutex)
+    int pthread_cond_broadcast(pthread_cond_t* condition)
+
+cdef enum:
+    TOGETHER = 32
+
+cdef uint64_t NEVER = <uint64_t>-1
+
+
+cdef class Fetcher:
+    def __cinit__(self):
+        self.asking_from = NEVER
+        pthread_mutex_init(&self.lock, NULL)
+        pthread_cond_init(&self.changed, NULL)
+
+    def __dealloc__(self):
+        pthread_cond_destroy(&self.changed)
+        pthread_mutex_destroy(&self.lock)
+
+    cdef void post(self, const iovec* ranges, int count) noexcept:
+        """At most RANGES_MAX."""
+        cdef int i
+        if count == 0:
+            return
+        if self.posted + count > RANGES_MAX:
+            self.hurry(self.posted + count - RANGES_MAX)
+        pthread_mutex_lock(&self.lock)
+        for i in range(count):
+            self.ring[(self.posted + i) % RANGES_MAX] = ranges[i]
+        self.posted += count
+        pthread_mutex_unlock(&self.lock)
+        pthread_cond_broadcast(&self.changed)
+
+    cpdef void hurry(self, uint64_t posted) noexcept:
+        """Returns when the disk has been asked for the first `posted` ranges. The caller does what the thread has not begun."""
+        cdef iovec[TOGETHER] ranges
+        cdef int count
+        pthread_mutex_lock(&self.lock)
+        while self.taken < min(posted, self.posted):
+            count = self.take(ranges)
+            pthread_mutex_unlock(&self.lock)
+            nokv_will_need(ranges, count)
+            pthread_mutex_lock(&self.lock)
+        while self.asking_from < posted:
+            pthread_cond_wait(&self.changed, &self.lock)
+        pthread_mutex_unlock(&self.lock)
+
+    cdef int take(self, iovec* ranges) noexcept nogil:
+        """With the lock."""
+        cdef int i, count = <int>min(self.posted - self.taken, <uint64_t>TOGETHER)
+        for i in range(count):
+            ranges[i] = self.ring[(self.taken + i) % RANGES_MAX]
+        self.taken += count
+        return count
+
+    def run(self):
+        """The thread's work, until `stop`. Mapping waits for the disk, so the next ranges are asked for first."""
+        cdef iovec[2 * TOGETHER] room
+        cdef iovec* ranges = &room[0]
+        cdef iovec* before = &room[TOGETHER]
+        cdef int count = 0, count_before
+        with nogil:
+            pthread_mutex_lock(&self.lock)
+            while not self.stopped:
+                if self.taken == self.posted and count == 0:
+                    pthread_cond_wait(&self.changed, &self.lock)
+                    continue
+                ranges, before, count_before = before, ranges, count
+                self.asking_from = self.taken
+                count = self.take(ranges)
+                pthread_mutex_unlock(&self.lock)
+                nokv_will_need(ranges, count)
+                pthread_mutex_lock(&self.lock)
+                self.asking_from = NEVER
+                pthread_mutex_unlock(&self.lock)
+                pthread_cond_broadcast(&self.changed)
+                nokv_map_pages(before, count_before)
+                pthread_mutex_lock(&self.lock)
+            pthread_mutex_unlock(&self.lock)
+
+    def stop(self):
+        pthread_mutex_lock(&self.lock)
+        self.stopped = True
+        pthread_mutex_unlock(&self.lock)
+        pthread_cond_broadcast(&self.changed)
