@@ -63,22 +63,29 @@ Probe = Callable[[str, str], str]
 """(role, address) -> "" when ready, else what it waits for."""
 
 
+def _reserve(port: int) -> bool:
+    """Leave a closed connection on the port. Servers bind with SO_REUSEADDR and do not mind, but this function does."""
+    with socket.socket() as listener:
+        try:
+            listener.bind(("127.0.0.1", port))
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.listen()
+        except OSError:
+            return False
+        with socket.create_connection(("127.0.0.1", port)):
+            listener.accept()[0].close()  # the side that closes first keeps its port in TIME_WAIT
+    return True
+
+
 def free_ports(count: int, taken: Container[int] = ()) -> list[int]:
-    """`count` distinct loopback ports nobody listens on now."""
+    """`count` distinct loopback ports nobody listens on now. For about a minute no other caller gets them."""
     found: list[int] = []
     start = random.randrange(len(PORTS))
-    with contextlib.ExitStack() as stack:
-        for step in range(len(PORTS)):
-            if len(found) == count:
-                break
-            port = PORTS[(start + step) % len(PORTS)]
-            if port in taken:
-                continue
-            listener = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
-            try:
-                listener.bind(("127.0.0.1", port))
-            except OSError:
-                continue
+    for step in range(len(PORTS)):
+        if len(found) == count:
+            break
+        port = PORTS[(start + step) % len(PORTS)]
+        if port not in taken and _reserve(port):
             found.append(port)
     if len(found) < count:
         raise Unavailable(

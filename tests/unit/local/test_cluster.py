@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 from pathlib import Path
 
 import pytest
@@ -78,6 +79,13 @@ def test_a_stranger_with_the_recorded_pid_is_left_alone(tmp_path: Path) -> None:
 
 def test_ports_are_distinct() -> None:
     assert len(set(free_ports(20))) == 20
+
+
+def test_clusters_that_start_together_get_different_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("random.randrange", lambda _: 0)
+    ports = free_ports(3) + free_ports(3)
+    assert len(set(ports)) == 6
+    socket.create_server(("127.0.0.1", ports[0])).close()
 
 
 def test_who_died_is_named_and_not_who_waits_for_it(tmp_path: Path) -> None:
