@@ -3,6 +3,8 @@ replays it. How many examples it tries, NOKV_TEST_COUNTS says (tests/counts.py).
 
 from __future__ import annotations
 
+import gc
+import logging
 import signal
 import tempfile
 from collections.abc import Iterator
@@ -36,6 +38,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if EXAMPLES > 1:
             asked = getattr(test, "_hypothesis_internal_use_settings", settings.default)
             test._hypothesis_internal_use_settings = settings(asked, max_examples=asked.max_examples * EXAMPLES)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # or each collection of garbage walks through all modules and tests
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _own_logging() -> Iterator[None]:
+    """A server's command that runs in this process leaves a handler for a standard error that pytest then closes."""
+    root = logging.getLogger()
+    level = root.level
+    yield
+    root.handlers[:] = [handler for handler in root.handlers if type(handler) is not logging.StreamHandler]
+    root.setLevel(level)
 
 
 @pytest.fixture

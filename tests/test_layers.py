@@ -91,6 +91,7 @@ NETWORK_FILES = frozenset(
         "nokv/local/cable.py",
         "nokv/gateway/redis/connection.py",
         "nokv/gateway/redis/database.py",
+        "nokv/gateway/redis/prefetch.py",
         "nokv/gateway/redis/server.py",
         "nokv/gateway/redis/upkeep.py",
         "nokv/local/daemon.py",

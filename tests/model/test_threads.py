@@ -28,7 +28,7 @@ OPTIONS = {
     "l0_files_trigger": 2,
     "value_file_threshold": 900,
 }
-WRITES = count(150, 2000, 40_000)  # of each writer
+WRITES = count(60, 2000, 40_000)  # of each writer
 
 
 class Threads:

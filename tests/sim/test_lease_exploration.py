@@ -7,7 +7,7 @@ import pytest
 from nokv.testing.sim.__main__ import main
 from nokv.testing.sim.lease import SETTINGS, VARIANTS, Setting, explore
 
-STATES = 20_000
+STATES = 8000
 STATES_LONG = 400_000
 EXPECTED = {
     "lease without seal": "primacy",

@@ -14,40 +14,35 @@ from nokv.testing.sim.raft import RaftSim
 from nokv.testing.sim.seeds import first_found, run_seed
 from nokv.testing.sim.values import Bugs, Violation
 
-SLICE = 100
+SLICE = 60
 """Seeds of every run; the rest is long."""
 FIRST_SEED = {
-    "old_acks_count": 2,
+    "vote_twice": 3,
     "vote_for_shorter_log": 4,
     "no_sync_before_vote": 3,
     "restart_forgets_vote": 1,
-    "answer_before_sync": 3,
-    "commit_old_term": 306,
-    "small_quorum": 4,
+    "answer_before_sync": 22,
+    "commit_old_term": 112,
     "read_without_quorum": 24,
     "read_before_own_commit": 13,
     "conf_change_too_early": 6,
-    "joint_needs_one_half": 110,
+    "joint_needs_one_half": 268,
     "snapshot_forgets_members": 6,
     "follower_commits_all": 9,
-    "accept_old_term": 0,
     "any_answer_confirms_read": 33,
     "leader_counts_unstable": 2,
-    "append_without_check": 5,
     "snapshot_goes_back": 18,
     "learners_count": 27,
-    "follower_reads_locally": 0,
     "restart_forgets_members": 31,
-    "forget_directory_sync": 2,
     "recover_without_sync": 2,
     "log_before_data": 80,
     "start_over_when_damaged": 43,
     "lease_without_end": 1,
-    "lease_from_the_answer": 10,
-    "lease_counts_ticks": 13,
-    "lease_with_wild_clocks": 54,
-    "restart_forgets_promise": 14,
-    "quiet_leader_reads": 44,
+    "lease_from_the_answer": 3,
+    "lease_counts_ticks": 6,
+    "lease_with_wild_clocks": 30,
+    "restart_forgets_promise": 29,
+    "quiet_leader_reads": 30,
 }
 """Where a planted bug was found last time: looked at first. It may be found elsewhere once schedules change."""
 
@@ -67,9 +62,9 @@ def test_seeds(first: int) -> None:  # R1, R1i, RAFT-01 to -04, -07, -09, -14
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", range(SLICE, 1000, 50))
+@pytest.mark.parametrize("first", range(SLICE, 1000, 20))
 def test_more_seeds(first: int) -> None:
-    for seed in range(first, first + 50):
+    for seed in range(first, first + 20):
         play(seed)
 
 

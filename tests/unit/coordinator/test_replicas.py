@@ -13,6 +13,7 @@ from nokv.coordinator.scheduler import Operation, Scheduler
 from nokv.coordinator.view import ClusterView
 from nokv.metaroot.events import PeerAdded, PeerRemoved, RegionBootstrapped, RootEvent, StoreJoined, StoreLeft
 from nokv.region import Peer, PeerRole, Region, RegionEpoch, Store
+from tests import counts
 
 MB = 1_000_000
 
@@ -279,7 +280,8 @@ class World:
             assert max(loads.values()) <= 1.2 * min(loads.values()), loads
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.counted
+@pytest.mark.parametrize("seed", range(counts.count(4, 12, 120)))
 def test_a_cluster_comes_to_rest_with_everything_in_its_place(seed: int) -> None:
     """Stores join, die and drain, data grow, coordinators forget, messages are lost."""
     dice = random.Random(seed)

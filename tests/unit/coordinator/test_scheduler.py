@@ -18,6 +18,7 @@ from nokv.metaroot.events import (
     StoreLeft,
 )
 from nokv.region import Peer, PeerRole, Region, RegionEpoch, Store
+from tests import counts
 
 SECOND = 1_000_000_000
 
@@ -232,7 +233,8 @@ def test_one_busy_region_stays_where_it_is() -> None:
     assert settle(cluster, 50) == 0
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.counted
+@pytest.mark.parametrize("seed", range(counts.count(10, 40, 400)))
 def test_random_loads_come_nearer_to_each_other_and_then_rest(seed: int) -> None:
     dice = random.Random(seed)
     stores = dice.randint(2, 5)

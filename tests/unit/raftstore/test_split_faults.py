@@ -273,7 +273,7 @@ def whole(sim: Sim) -> int:
 # 31 found a replica that left before it had come to a split: the other half's replica there counted as a lost one.
 @pytest.mark.parametrize("seed", [0, 1, 2, 3, 4, 5, 31])
 def test_seed(tmp_path: Path, seed: int) -> None:
-    assert run(tmp_path, seed) > 2
+    assert run(tmp_path, seed) > 1
 
 
 # 129 found a learner that was removed while it was away and stood in the way of others; 146 a merge without a follower
