@@ -72,7 +72,8 @@ def _reserve(port: int) -> bool:
             listener.listen()
         except OSError:
             return False
-        with socket.create_connection(("127.0.0.1", port)):
+        # Without the connection the port is still free, only not reserved.
+        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1.0):
             listener.accept()[0].close()  # the side that closes first keeps its port in TIME_WAIT
     return True
 

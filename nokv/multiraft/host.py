@@ -196,10 +196,7 @@ class MultiRaftHost:
             return
         # After a stall one tick is enough: to catch up would start elections that nobody needs.
         self._timer = self._scheduler.call_later(self._tick_interval_s, self._on_timer)
-        try:
-            self.tick()
-        except BaseException as error:
-            self._fail(error)
+        self._guarded(self.tick)
 
     def tick(self) -> None:
         """One unit of Raft time for every group that is awake."""
@@ -220,19 +217,25 @@ class MultiRaftHost:
             if not self._hears_quorum(self._groups[group_id]):
                 self._wake(self._groups[group_id])
 
-    def _pulse(self) -> None:
-        if self._stopped:
-            return
+    def soon(self, act: Callable[[], None]) -> None:
+        """Run `act` in a few milliseconds, unless the host stops before. Its failure is the host's."""
+        self._scheduler.call_later(PULSE_S, self._guarded, act)
+
+    def _guarded(self, act: Callable[[], None]) -> None:
         try:
-            for group in list(self._pulsing):
-                if group.removed or not group.node.pulse():
-                    del self._pulsing[group]
-                    if not group.removed and group.node.has_ready():
-                        self._mark(group)
+            if not self._stopped:
+                act()
         except BaseException as error:
             self._fail(error)
+
+    def _pulse(self) -> None:
+        for group in list(self._pulsing):
+            if group.removed or not group.node.pulse():
+                del self._pulsing[group]
+                if not group.removed and group.node.has_ready():
+                    self._mark(group)
         if self._pulsing:
-            self._scheduler.call_later(PULSE_S, self._pulse)
+            self.soon(self._pulse)
 
     # -- quiet groups -------------------------------------------------------------------------------------------------
     def _wake(self, group: _Group) -> None:
@@ -458,7 +461,7 @@ class MultiRaftHost:
                 return None
         if group.leads and ready.entries and group.node.state.config.thrifty:
             if not self._pulsing:
-                self._scheduler.call_later(PULSE_S, self._pulse)
+                self.soon(self._pulse)
             self._pulsing[group] = None
         if ready.snapshot is not None:
             group.held, group.installed = ready, False

@@ -143,6 +143,8 @@ class Elections:
             else:
                 self._become_leader()
                 self._replication.broadcast()
+                if state.config.tell_commit_in_pauses:
+                    self._replication.tell_commit(state.progress, state.log.last_index())
         elif result is VoteResult.LOST:
             # The term stays as it is: the rejection of a pre-vote may carry our own.
             self.become_follower(state.term, NO_NODE)

@@ -277,6 +277,7 @@ class Replication:
 
     def handle_unreachable(self, message: Message, progress: Progress) -> None:
         """What was in flight is probably lost, so the leader probes before it sends more."""
+        self.thrift.spared = ()
         if progress.state is _REPLICATE:
             progress.become_probe()
         state = self._state

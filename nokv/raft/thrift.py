@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from nokv.raft.progress import ProgressState
 from nokv.raft.state import MemberState
 from nokv.raft.types import Message
 
 __all__ = ["Thrift"]
+
+_REPLICATE = ProgressState.REPLICATE
 
 PULSES_MAX = 3
 HELD_BYTES_MAX = 128 << 10
@@ -46,7 +49,8 @@ class Thrift:
             self.released = state.log.last_index()
             self._pulses = self._held_bytes = 0
             return ()
-        if proposal.sender not in self.spared:
+        proposer = state.progress.get(proposal.sender)
+        if proposal.sender not in self.spared or proposer is None or proposer.state is not _REPLICATE:
             return self.spared
         # The proposer waits for its entry in any case. Of three voters it is the only other one that is needed.
         suffices = state.membership.committed({state.id: 1, proposal.sender: 1})

@@ -75,12 +75,18 @@ class Merges:
                 self._end(run, error)
             else:
                 run.gather_until_ns = min(run.deadline_ns, self._store.now_ns() + GATHER_NS)
-                self._go_on(run)
+                self._gather(run)
 
         source = self._store.router.hosted(merge.source_id)
         source.propose_merge_step(MergeEntry(MergeStep.FREEZE, merge), run.deadline_ns, frozen)
         self._store.watch_deadlines(source)
         self._running[merge.source_id] = run
+
+    def _gather(self, run: _Run) -> None:
+        """The source takes no writes meanwhile, so this does not wait for ticks."""
+        if self._running.get(run.merge.source_id) is run and not run.proposed:
+            self._go_on(run)
+            self._store.host.soon(lambda: self._gather(run))
 
     def _go_on(self, run: _Run) -> None:
         """Propose MERGE as soon as every replica of the source can follow it."""
@@ -136,11 +142,6 @@ class Merges:
 
     def tick(self) -> None:
         """Call it as often as Raft ticks."""
-        if not self._frozen and not self._running:
-            return
-        for run in list(self._running.values()):
-            if run.gather_until_ns and not run.proposed:
-                self._go_on(run)
         for region_id, ticks in list(self._frozen.items()):
             peer = self._store.router.find(region_id)
             if peer is None or peer.applier.frozen is None:

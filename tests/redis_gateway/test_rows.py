@@ -213,3 +213,20 @@ async def test_with_always_an_answered_write_survives_power_loss(appendfsync, su
         await server.stop()
     with nokv.open("/data", files=crashed) as db:
         assert await command(Database(DirectorySteps(db)), "EXISTS k l") == survivors
+
+
+async def test_a_failure_after_a_prefetch_costs_only_its_own_client(tmp_path, monkeypatch):
+    def fail(*_):
+        raise MemoryError
+
+    server = RedisServer(Database(DirectorySteps(nokv.open(tmp_path))), "127.0.0.1:0", Settings())
+    await server.start()
+    try:
+        monkeypatch.setattr("nokv.gateway.redis.connection.Connection._dispatch", fail)
+        for data, answer in ((request("TYPE", "k") * 16, b""), (request("GET", "k"), b"$-1\r\n")):
+            reader, writer = await asyncio.open_connection("127.0.0.1", server.settings.port)
+            writer.write(data)
+            assert await asyncio.wait_for(reader.read(5), 10) == answer
+            writer.close()
+    finally:
+        await server.stop()

@@ -84,7 +84,7 @@ class Connection(asyncio.Protocol):
             disk = self.server.prefetcher
             if disk is not None and disk.active and self.parser.logged_in and not self._busy:
                 self._busy = True
-                disk.ask(self.server.database.spaces[self.db], data, self._resume)
+                disk.ask(self.server.database.spaces[self.db], data, self._prefetched)
             else:
                 self._serve()
 
@@ -208,6 +208,14 @@ class Connection(asyncio.Protocol):
         self._busy = self._announcing = False
         if not self._serving:
             self._serve()
+
+    def _prefetched(self) -> None:
+        try:
+            self._resume()
+        except Exception:  # the caller has other clients to serve
+            logger.exception("closing client %s after a failure", self.address("peername"))
+            self._busy = self._serving = False
+            self.drop()
 
     def _dispatch(self, words: list[bytes]) -> None:
         if not words:

@@ -57,7 +57,8 @@ class Prefetcher:
         return False
 
     def ask(self, space: Space, data: bytes, resume: Callable[[], None]) -> None:
-        """Calls `resume` when the requests in `data` should run, at the latest at the end of this turn of the loop."""
+        """Calls `resume` when the requests in `data` should run, at the latest at the end of this turn of the loop.
+        It must not raise."""
         if not self._resumes and not self._waiting:
             self._loop.call_soon(self._submit, 0)
         self._rows += second_words(data, space.heads, KEYS_MAX)

@@ -110,3 +110,19 @@ def test_commits_are_told_at_once_after_a_pause_and_in_the_next_one(busy):
     pause(cluster)
     assert cluster[2].data == cluster[3].data == [b"first", b"a"]
     assert count(cluster, lambda: cluster[1].raw.propose(b"b")) == 6  # nobody answers the commit index
+
+
+def test_a_new_leader_tells_its_first_commit(busy):
+    cluster = busy(tell_commit_in_pauses=True)
+    pause(cluster)
+    cluster[1].raw.transfer_leader(2)
+    cluster.settle()
+    assert {member.applied_term for member in cluster.members.values()} == {cluster[2].term}
+
+
+def test_no_write_waits_for_a_member_that_is_known_to_be_away(busy):
+    cluster = busy()
+    cluster.crash(2)
+    cluster[1].raw.report_unreachable(2)
+    cluster.propose(b"a")
+    assert cluster[1].data == [b"first", b"a"]

@@ -198,7 +198,9 @@ def test_a_replica_that_is_behind_gets_a_snapshot_of_both_parts(sim: Sim, left: 
     away = next(store for store in sim.stores.values() if store is not at)
     plan, ended = sim.plan_merge(at, target, source), []
     at.store.topology.propose_merge(plan, 10_000, lambda error, region: ended.append(error))
-    sim.loop.run_until(lambda: all(frozen_at(store, source) for store in sim.stores.values()))
+    with pytest.MonkeyPatch.context() as held:  # or followers hear of the merge before they apply the freeze
+        held.setattr("nokv.raftstore.merges.Merges._go_on", lambda *_: None)
+        sim.loop.run_until(lambda: all(frozen_at(store, source) for store in sim.stores.values()))
     assert away.hosts(source)
     away.crash()
     sim.loop.run_until(lambda: bool(ended))
@@ -313,3 +315,15 @@ def test_a_merge_that_is_in_the_log_comes_although_its_maker_has_died(sim: Sim) 
     at.start()
     assert settled(sim) == [1]
     agree(sim, 1, {b"key-0150": b"value-150"} | written)
+
+
+def test_a_busy_region_does_not_stay_frozen_until_a_tick(sim: Sim, monkeypatch: pytest.MonkeyPatch) -> None:
+    three(sim)
+    _, child = sim.split(MIDDLE)
+    at = sim.lead_both(1, child.region_id)
+    plan, ended = sim.plan_merge(at, 1, child.region_id), []
+    monkeypatch.setattr("nokv.raftstore.merges.Merges.tick", lambda _: None)
+    sim.put({b"key-0150": b"new"}, region_id=child.region_id)
+    at.store.topology.propose_merge(plan, 10_000, lambda error, region: ended.append(error))
+    sim.loop.run_for(0.05)
+    assert ended == [None]
