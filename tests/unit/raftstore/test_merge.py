@@ -161,7 +161,10 @@ def test_a_store_dies_after_each_step(sim: Sim, step: str, who: str, flushed: st
             store.db.flush()
     at = sim.lead_both(1, source)
     sim.start_merge(1, source)
-    sim.loop.run_until(lambda: STEPS[step](sim, at, source))
+    with pytest.MonkeyPatch.context() as held:
+        if step == "frozen everywhere":  # or followers hear of the merge before they apply the freeze
+            held.setattr("nokv.raftstore.merges.Merges._go_on", lambda *_: None)
+        sim.loop.run_until(lambda: STEPS[step](sim, at, source))
     if step == "merged everywhere":
         values[b"key-0160"] = b"after"
         sim.put({b"key-0160": b"after"})
