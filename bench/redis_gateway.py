@@ -1,6 +1,6 @@
 """`nokv redis` beside redis-server, with redis-benchmark and 50 connections: python -m bench.redis_gateway [PART ...]
 
-The servers take turns, and each figure is the median of three runs. Processor time is that of the server's process.
+The servers take turns, and each figure is the median of five runs. Processor time is that of the server's process.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def row(
     requests: int,
     keys: tuple[int, int] = (KEYS, KEYS),
     size: int = 64,
-    runs: int = 3,
+    runs: int = 5,
 ) -> str:
     sides = list(zip(both, keys, strict=True))
     results = [[measure(server, test, pipeline, requests, count, size) for server, count in sides] for _ in range(runs)]

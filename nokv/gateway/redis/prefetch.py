@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 KEYS_MAX = 256
 TOGETHER = 16
 """So many keys share a call of the disk. It works on them while the next requests are read."""
-AHEAD = 6
+AHEAD = 16
 """Their requests run after so many further calls. The blocks have arrived by then."""
 
 
