@@ -271,9 +271,13 @@ def whole(sim: Sim) -> int:
 
 
 # 31 found a replica that left before it had come to a split: the other half's replica there counted as a lost one.
-@pytest.mark.parametrize("seed", [0, 1, 2, 3, 4, 5, 31])
+@pytest.mark.parametrize("seed", [0, 2, 3, 4, 5, 6, 31])
 def test_seed(tmp_path: Path, seed: int) -> None:
-    assert run(tmp_path, seed) > 1
+    assert run(tmp_path, seed) > 2
+
+
+def test_a_seed_whose_faults_let_few_splits_through(tmp_path: Path) -> None:
+    assert run(tmp_path, 1) > 1
 
 
 # 129 found a learner that was removed while it was away and stood in the way of others; 146 a merge without a follower
