@@ -225,7 +225,7 @@ class MultiRaftHost:
         try:
             if not self._stopped:
                 act()
-        except BaseException as error:
+        except BaseException as error:  # the state may be half changed, so the host stops
             self._fail(error)
 
     def _pulse(self) -> None:

@@ -471,7 +471,7 @@ class RaftLog:
     # -- writing ------------------------------------------------------------------------------------------------------
     def save(self, items: Iterable[SaveItem], *, sync: bool) -> None:
         """Append what all these groups want durable; sync once if asked. OSError or ReadOnly: stop the process."""
-        records = self.records
+        records_before = self.records
         for group_id, hard_state, entries, metadata in items:
             group = self.group(group_id)
             if metadata is None and not group.stored:
@@ -496,7 +496,8 @@ class RaftLog:
         self.saves += 1
         if sync:
             self.sync()
-        if self._wal.active_segment != self._maintained_segment or (self._retained is None and self.records > records):
+        wrote = self.records > records_before
+        if self._wal.active_segment != self._maintained_segment or (wrote and self._retained is None):
             self.maintain()
 
     def _append(self, record_type: int, payload: bytes) -> int:

@@ -222,7 +222,7 @@ async def test_a_failure_after_a_prefetch_costs_only_its_own_client(tmp_path, mo
     server = RedisServer(Database(DirectorySteps(nokv.open(tmp_path))), "127.0.0.1:0", Settings())
     await server.start()
     try:
-        monkeypatch.setattr("nokv.gateway.redis.connection.Connection._dispatch", fail)
+        monkeypatch.setattr("nokv.gateway.redis.connection.Connection._dispatch", fail)  # no request causes this
         for data, answer in ((request("TYPE", "k") * 16, b""), (request("GET", "k"), b"$-1\r\n")):
             reader, writer = await asyncio.open_connection("127.0.0.1", server.settings.port)
             writer.write(data)

@@ -31,7 +31,7 @@ class Wire(asyncio.Protocol):
         self.other: asyncio.Protocol | None = None
         self.peer_certificate: dict[str, Any] = {}
         self.peer = ""
-        self.full = False
+        self.full = False  # not a property, because it is read for each event of each watcher
         self._on_lost = on_lost
         self._transport: asyncio.Transport | None = None
         self._receiving = False

@@ -82,7 +82,7 @@ def test_ports_are_distinct() -> None:
 
 
 def test_clusters_that_start_together_get_different_ports(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("random.randrange", lambda _: 0)
+    monkeypatch.setattr("random.randrange", lambda _: 0)  # both searches begin at the same port
     ports = free_ports(3) + free_ports(3)
     assert len(set(ports)) == 6
     socket.create_server(("127.0.0.1", ports[0])).close()

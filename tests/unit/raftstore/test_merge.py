@@ -325,7 +325,7 @@ def test_a_busy_region_does_not_stay_frozen_until_a_tick(sim: Sim, monkeypatch: 
     _, child = sim.split(MIDDLE)
     at = sim.lead_both(1, child.region_id)
     plan, ended = sim.plan_merge(at, 1, child.region_id), []
-    monkeypatch.setattr("nokv.raftstore.merges.Merges.tick", lambda _: None)
+    monkeypatch.setattr("nokv.raftstore.merges.Merges.tick", lambda _: None)  # no tick may help
     sim.put({b"key-0150": b"new"}, region_id=child.region_id)
     at.store.topology.propose_merge(plan, 10_000, lambda error, region: ended.append(error))
     sim.loop.run_for(0.05)

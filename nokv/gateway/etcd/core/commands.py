@@ -90,6 +90,7 @@ def decode(data: bytes, kind: type[T]) -> T:
     if data[0] > FORMAT:
         raise NotSupported(f"etcd record format {data[0]} is newer than this program reads", hint="upgrade nokv")
     try:
+        # functools.cache loses the link between `kind` and the result.
         return _decoder(kind)(memoryview(data)[1:])  # type: ignore[no-any-return, arg-type]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Corruption(f"an etcd record cannot be read: {error}") from error

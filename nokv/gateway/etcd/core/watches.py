@@ -175,7 +175,7 @@ class WatchStream:
     def __init__(self, watches: Watches, wake: Callable[[], None], push: Callable[[bytes], bool] | None = None) -> None:
         self.watchers: dict[int, _Watcher] = {}
         self.behind: dict[int, _Watcher] = {}
-        self.full = False
+        self.full = False  # not a property, because it is read for each event of each watcher
         self._watches = watches
         self._wake = wake
         self._push = push
