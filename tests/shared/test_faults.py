@@ -10,6 +10,7 @@ import signal
 import struct
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -92,6 +93,42 @@ def test_a_writer_dies_with_the_lock(start, join, path, whole, holds):
     assert not any(memoryview(db._writer.file.map)[db._writer.end + 1000 :][:5000])
     db.flush()
     assert list(db) == expected
+
+
+def die_inside_a_record(victim):
+    victim.begin(HALF_A_WRITE.format(whole=False))
+    assert victim.process.wait() == -signal.SIGKILL
+
+
+def test_a_power_loss_after_a_writer_died_inside_a_record(start, join, path, tmp_path, monkeypatch):
+    """The half record reaches the disk. Later records take its place, and one of their sectors does not get there."""
+    db = join(durability="process", sync_interval_ms=3_600_000)
+    db.put(b"synced", b"1", sync=True)
+    die_inside_a_record(start(durability="process"))
+    segment, sector = Path(db._writer.file.path), (db._board[Word.END] // 512 + 3) * 512
+    on_disk, real = [segment.read_bytes()], MappedLogFile.sync
+    assert on_disk[0][sector:][:512] == b"x" * 512
+    with monkeypatch.context() as patch:
+        patch.setattr(MappedLogFile, "sync", lambda *call: (real(*call), on_disk.append(segment.read_bytes())))
+        for n in range(50):
+            db.put(b"later:%02d" % n, b"y" * 100)
+    copy = shutil.copytree(path, tmp_path / "copy", ignore=shutil.ignore_patterns("socket"))
+    with (copy / "wal" / segment.name).open("r+b") as file:
+        os.pwrite(file.fileno(), on_disk[-1][sector:][:512], sector)
+    with nokv.open(copy) as recovered:
+        kept = recovered.count(prefix=b"later:")
+        assert 0 < kept < 50 and list(recovered) == [b"before", *(b"later:%02d" % n for n in range(kept)), b"synced"]
+
+
+def test_nothing_is_written_over_half_a_record_that_may_be_on_the_disk(start, join, monkeypatch):
+    db = join(durability="process", sync_interval_ms=3_600_000)
+    db.put(b"synced", b"1", sync=True)
+    die_inside_a_record(start(durability="process"))
+    with monkeypatch.context() as patch:
+        patch.setattr(MappedLogFile, "sync", lambda *_: os.fsync(1 << 20))
+        with pytest.raises(nokv.ReadOnly, match="sync failed"):
+            db.put(b"after", b"2")
+    assert list(db) == [b"before", b"synced"]
 
 
 def test_an_idle_member_takes_over_within_a_second(start, join):

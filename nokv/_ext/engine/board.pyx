@@ -213,7 +213,7 @@ cdef class Board:
         """Move `writer` to the end of the log. The caller holds the lock, and `writer` maps the segment that the board names.
 
         A writer that died has left `pending` behind `end`. Its record counts if it is whole, as it would in a recovery.
-        Otherwise its bytes become zeros again."""
+        Otherwise its bytes become zeros again, on the disk too: a recovery knows an unwritten sector by its zeros."""
         cdef uint64_t end = self.page.end, pending = self.page.pending
         cdef SegmentReader reader
         cdef const uint8_t* payload = NULL
@@ -229,6 +229,10 @@ cdef class Board:
                 store(&self.page.end, pending)
             else:
                 memset(writer.base + end, 0, pending - end)
+                try:
+                    writer.file.sync()
+                except OSError:
+                    store(&self.page.failed, 1)     # every write raises ReadOnly from now on
                 store(&self.page.pending, end)
         writer.end = self.page.end
 

@@ -191,7 +191,7 @@ cdef class SharedCore(Core):
         if not self.is_seated() or writer is None or page.epoch != self._epoch or not page.open or page.failed:
             return 0
         self._board.mend(writer)                # behind a writer that died, this may let other threads run
-        return writer is self._writer and writer.has_room(size)
+        return writer is self._writer and not page.failed and writer.has_room(size)
 
     @cython.final
     cdef int lock_room(self, uint64_t size) except -1:
