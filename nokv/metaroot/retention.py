@@ -41,17 +41,15 @@ def _superseding(record: RootRecord) -> tuple[object, ...] | None:
     return None
 
 
-def without_newer(records: Iterable[RootRecord]) -> list[RootRecord]:
+def without_newer(records: Iterable[RootRecord]) -> Iterator[RootRecord]:
     """For a reader of the release before: what it cannot read is told as folded away."""
-    kept: list[RootRecord] = []
     folded = 0
     for record in records:
         if record.kind not in KINDS_OF_VERSION_1:
             folded += 1 + record.folded
             continue
-        kept.append(replace(record, folded=record.folded + folded) if folded else record)
+        yield replace(record, folded=record.folded + folded) if folded else record
         folded = 0
-    return kept
 
 
 class RecordLog:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from itertools import islice
 from typing import Any, NoReturn
 
 import grpc
@@ -100,10 +101,12 @@ class RootService(root_pb2_grpc.RootServicer):
     ) -> root_pb2.RootReadResponse:
         machine = self._node.machine
         limit = min(request.limit or READ_EVENTS_MAX, READ_EVENTS_MAX)
+        start = request.from_revision or machine.first_revision
         try:
-            records = machine.read(request.from_revision or machine.first_revision, limit)
-            if request.format < FORMAT_VERSION:
-                records = without_newer(records)
+            if request.format < FORMAT_VERSION:  # the limit counts only the events that this reader gets
+                records = list(islice(without_newer(machine.read(start, len(machine.records))), limit))
+            else:
+                records = machine.read(start, limit)
         except NoKVError as error:
             await abort_with(context, error)
         return root_pb2.RootReadResponse(

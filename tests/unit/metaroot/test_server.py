@@ -338,6 +338,9 @@ async def test_a_reader_of_the_release_before_never_meets_a_new_event(tmp_path: 
                 (EventKind.STORE_JOINED, 3, 2),
                 (EventKind.STORE_JOINED, 5, 1),
             ]
+            for start, limit, expected in ((1, 1, records[:1]), (1, 2, records), (4, 1, records[1:]), (6, 1, [])):
+                page = await stub.Read(root_pb2.RootReadRequest(from_revision=start, limit=limit))
+                assert [record_from_pb(event) for event in page.events] == expected
             seen = None
             async for message in stub.Tail(root_pb2.RootTailRequest(from_revision=3)):
                 assert all(event.kind < EventKind.CLUSTER_NAMED for event in message.events)
