@@ -57,6 +57,7 @@ cdef class WriteBatch:
     cdef int add_range(self, int family, object start, object end) except -1
     cdef int add(self, int kind, int family, bytes key, bytes value) except -1
 
+cdef bytes successor(bytes prefix)
 cdef tuple prefix_bounds(object start, object end, object prefix)
 cdef bytes range_end(int family, object end)
 cdef bytes as_bytes(object value, str what)

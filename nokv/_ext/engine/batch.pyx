@@ -82,17 +82,20 @@ cdef int check_sizes(bytes key, Py_ssize_t value_size) except -1:
     return 0
 
 
+cdef bytes successor(bytes prefix):
+    """The smallest key that is greater than every key with this prefix; None if there is none."""
+    cdef Py_ssize_t n = len(prefix)
+    while n > 0 and prefix[n - 1] == 255:
+        n -= 1                              # no index below zero: extensions are compiled without wraparound
+    return None if n == 0 else prefix[:n - 1] + bytes((prefix[n - 1] + 1,))
+
+
 cdef tuple prefix_bounds(object start, object end, object prefix):
     """start <= key < end of the keys with this prefix, which is given instead of both."""
-    cdef bytes head
-    cdef Py_ssize_t n
     if start is not None or end is not None:
         raise UsageError("a prefix is a range of its own", hint="give start and end, or prefix=")
-    head = as_bytes(prefix, "prefix")
-    n = len(head)
-    while n > 0 and head[n - 1] == 255:
-        n -= 1                              # no index below zero: extensions are compiled without wraparound
-    return head, None if n == 0 else head[:n - 1] + bytes((head[n - 1] + 1,))
+    cdef bytes head = as_bytes(prefix, "prefix")
+    return head, successor(head)
 
 
 cdef bytes range_end(int family, object end):

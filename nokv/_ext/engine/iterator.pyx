@@ -15,7 +15,7 @@ from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport free, realloc
 from libc.string cimport memcmp, memcpy
 
-from nokv._ext.engine.batch cimport as_bytes
+from nokv._ext.engine.batch cimport as_bytes, successor
 from nokv._ext.engine.cursor cimport (
     CURSOR_OK,
     EXPIRY_SIZE,
@@ -78,14 +78,6 @@ cdef int store(Bytes* target, const uint8_t* data, size_t size) except -1:
         check_read(data, size)          # a long value may lie in the file of its table
     target.size = size
     return 0
-
-
-cdef bytes successor(bytes prefix):
-    """The smallest key greater than every key with this prefix; None if there is none."""
-    cdef Py_ssize_t n = len(prefix)
-    while n > 0 and prefix[n - 1] == 255:
-        n -= 1
-    return None if n == 0 else prefix[:n - 1] + bytes((prefix[n - 1] + 1,))
 
 
 cdef object bounds(int family, start, end, prefix):

@@ -129,14 +129,18 @@ cdef void index_block(TableData* t, uint32_t number, const CachedBlock* block) n
     cdef Slice key, last
     cdef uint32_t at, i
     cdef uint64_t hash, slot
+    cdef bint newest
     t.indexed[number] = 1
     last.data = NULL
     last.size = 0
     for i in range(block.count):
         key = entry_key(entry)
         key.size -= TRAILER_SIZE
-        if (key.size != last.size or memcmp(last.data, key.data, key.size) != 0) if i \
-                else not goes_on(t, number, key.data, key.size):
+        if i == 0:
+            newest = not goes_on(t, number, key.data, key.size)
+        else:
+            newest = key.size != last.size or memcmp(last.data, key.data, key.size) != 0
+        if newest:
             at = <uint32_t>(entry - <const uint8_t*>block) // ENTRY_ALIGN
             if t.slots_free == 0 or at >> t.offset_bits:
                 return

@@ -12,7 +12,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memset
 
-from nokv._ext.engine.batch cimport as_bytes
+from nokv._ext.engine.batch cimport as_bytes, successor
 from nokv._ext.engine.cursor cimport (
     CURSOR_OK,
     KIND_DELETE,
@@ -61,16 +61,6 @@ cdef enum:
     OTHERS_RUN = 100                # keys without their place in order: more of them are brought into order without the GIL
 
 
-cdef bytes _successor(bytes prefix):
-    """The smallest key that is greater than every key with this prefix; None if there is none."""
-    cdef Py_ssize_t n = len(prefix)
-    while n > 0 and prefix[n - 1] == 255:
-        n -= 1
-    if n == 0:
-        return None
-    return prefix[:n - 1] + bytes((prefix[n - 1] + 1,))
-
-
 cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_ms, start, end, prefix, bint reverse,
                      limit, bint keys, bint values):
     cdef bytes lower, upper
@@ -92,7 +82,7 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
         prefix = as_bytes(prefix, "prefix")
         if prefix > lower:
             lower = prefix
-        after = _successor(prefix)
+        after = successor(prefix)
         if after is not None and (upper is None or after < upper):
             upper = after
     scan = Scan.__new__(Scan)
