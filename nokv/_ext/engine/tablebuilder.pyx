@@ -70,6 +70,8 @@ cdef enum:
     PASS_BLOCKS = 8                     # compressed,
     PASS_HASHES = 16384                 # or entered in the filter
     BLOCK_KEYS_MAX = 1 << 20            # a block ends here: readers write all its keys out
+    PLAIN_RUN_MAX = 32                  # after so many blocks that lz4 could not shrink,
+    SAMPLE_BLOCKS = 31                  # it tries only one of so many, until one shrinks again
     FILL_MORE = 1                       # the table is full, the source has more
     FILL_DONE = 2
     EXPIRY_PARTS = 8                    # a table says by when each eighth of its expiring values has expired
@@ -97,6 +99,7 @@ cdef class TableBuilder:
     cdef object compressor
     cdef readonly str compression
     cdef bint lz4, zstd
+    cdef uint64_t plain_run             # blocks in a row that lz4 could not shrink
     cdef size_t block_bytes
     cdef int restart_interval
     cdef int bloom_bits
@@ -372,13 +375,14 @@ cdef class TableBuilder:
                 codec = CODEC_ZSTD
                 stored = frames[i].data
                 stored_size = frames[i].size
-            elif self.lz4:
+            elif self.lz4 and (self.plain_run < PLAIN_RUN_MAX or self.blocks % SAMPLE_BLOCKS == 0):
                 stored_size = lz4_compress(stored, raw_size, self.file.gathered.data + self.file.gathered.size, worth)
                 if stored_size:
                     codec = CODEC_LZ4
                     stored = self.file.gathered.data + self.file.gathered.size
                 else:
                     stored_size = raw_size
+                self.plain_run = 0 if codec == CODEC_LZ4 else self.plain_run + 1
             if codec != CODEC_LZ4:
                 memcpy(self.file.gathered.data + self.file.gathered.size, stored, stored_size)
             trailer[0] = codec

@@ -701,6 +701,15 @@ def test_an_object_without_a_buffer() -> None:
         Table("text", "t.sst", BlockCache())  # type: ignore[arg-type]
 
 
+@pytest.mark.parametrize(("noisy", "plain_min", "plain_max"), [(20, 20, 20), (100, 101, 130)])
+def test_lz4_samples_blocks_after_a_run_of_noise_and_comes_back(noisy: int, plain_min: int, plain_max: int) -> None:
+    dice, size = random.Random(1), 1 << 16  # a block for each value
+    values = [dice.randbytes(size) for _ in range(noisy)] + [bytes(size)] * 100
+    data = build([(b"\0%03d" % n, 1, 1, value) for n, value in enumerate(values)], "lz4")
+    assert plain_min <= len(data) // size <= plain_max
+    opened(data).verify()
+
+
 def test_a_write_without_the_gil_that_fails_says_which_file_and_why(tmp_path: Path) -> None:
     """/dev/full refuses every byte; a table that is written to it names the file, and no error is swallowed."""
     path = tmp_path / "full.sst"
