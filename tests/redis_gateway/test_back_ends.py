@@ -128,6 +128,8 @@ SCRIPTS = [
     "return {redis.pcall('nosuch'), redis.pcall('get'), redis.pcall('multi'), redis.pcall('get', {}), redis.pcall()}",
     """return cjson.encode(cjson.decode('{"a":[1,2.5,null,"\\\\u00e9/",true,{},1234567890123456]}'))""",
     "return {cmsgpack.pack({1, 'a', {b=-300}}), cmsgpack.unpack(cmsgpack.pack({1, {'\\255'}}, 7))}",
+    "return cmsgpack.pack(1.5, 0.1, 1e300, 2^53, 2^63, 1/0, {}, nil, true, {[2]=0.25}, {('a'):rep(16):byte(1, 16)})",
+    "local t = {} for i, size in ipairs{31, 32, 255, 256} do t[i] = ('\\255'):rep(size) end return cmsgpack.pack(t)",
     "return {bit.band(255, 60), bit.bnot(0), bit.lshift(1, 31), bit.arshift(-8, 1), bit.tohex(255), unpack({1, 2})}",
     "return {{double=1.5}, {map={a=1}}, {set={a=true}}}",
     "leak = 1",

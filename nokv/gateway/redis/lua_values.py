@@ -8,7 +8,9 @@ from __future__ import annotations
 import json
 import math
 import operator
+import struct
 from collections.abc import Callable
+from contextlib import suppress
 from functools import reduce
 from itertools import count, takewhile
 from typing import Any
@@ -33,6 +35,7 @@ class Values:
         self._table = lua.table_from
         self.null = lua.eval(b"newproxy()")
         self._bytes_left = 0
+        self._packer = msgpack.Packer(use_bin_type=False)
 
     @staticmethod
     def word(value: Any) -> bytes | None:
@@ -62,7 +65,7 @@ class Values:
         )
 
     def to_msgpack(self, *values: Any) -> bytes:
-        return b"".join(msgpack.packb(_with_arrays(self._copied(value)), use_bin_type=False) for value in values)
+        return b"".join(_packed(self._packer, self._copied(value)) for value in values)
 
     def from_msgpack(self, data: bytes) -> tuple[Any, ...]:
         unpacker = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=len(data) or 1)
@@ -134,12 +137,22 @@ def _json(value: Any) -> str:
     return "{" + ",".join(f"{name}:{_json(item)}" for name, item in zip(names, value.values(), strict=True)) + "}"
 
 
-def _with_arrays(value: Any) -> Any:
+def _packed(packer: msgpack.Packer, value: Any) -> bytes:
+    """The very bytes of Redis, because scripts use them as members and digests. The library alone would choose longer
+    forms for some strings and floats."""
+    if type(value) is bytes and 32 <= len(value) < 256:
+        return bytes([0xD9, len(value)]) + value
+    if type(value) is float:
+        with suppress(OverflowError):
+            if struct.unpack(">f", single := struct.pack(">f", value)) == (value,):
+                return b"\xca" + single
     if not isinstance(value, dict):
-        return value
+        return bytes(packer.pack(value))
     if all(index + 1 in value for index in range(len(value))):
-        return [_with_arrays(value[index + 1]) for index in range(len(value))]
-    return {key: _with_arrays(item) for key, item in value.items()}
+        header, items = packer.pack_array_header(len(value)), [value[index + 1] for index in range(len(value))]
+    else:
+        header, items = packer.pack_map_header(len(value)), [item for pair in value.items() for item in pair]
+    return b"".join([header, *(_packed(packer, item) for item in items)])
 
 
 def _signed(bits: int) -> int:
