@@ -130,6 +130,7 @@ SCRIPTS = [
     "return {cmsgpack.pack({1, 'a', {b=-300}}), cmsgpack.unpack(cmsgpack.pack({1, {'\\255'}}, 7))}",
     "return cmsgpack.pack(1.5, 0.1, 1e300, 2^53, 2^63, 1/0, {}, nil, true, {[2]=0.25}, {('a'):rep(16):byte(1, 16)})",
     "local t = {} for i, size in ipairs{31, 32, 255, 256} do t[i] = ('\\255'):rep(size) end return cmsgpack.pack(t)",
+    "local ok = {} for i, t in ipairs{{type}, {[true]=1}, {[{}]=1}} do ok[i] = pcall(cjson.encode, t) end return ok",
     "return {bit.band(255, 60), bit.bnot(0), bit.lshift(1, 31), bit.arshift(-8, 1), bit.tohex(255), unpack({1, 2})}",
     "return {{double=1.5}, {map={a=1}}, {set={a=true}}}",
     "leak = 1",

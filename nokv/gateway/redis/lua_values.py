@@ -57,7 +57,7 @@ class Values:
         return _reply(self._copied(value))
 
     def to_json(self, value: Any) -> bytes:
-        return _json(self._copied(value)).encode("latin-1")
+        return _json(self._copied(value, for_json=True)).encode("latin-1")
 
     def from_json(self, text: Any) -> Any:
         return self._to_lua(
@@ -75,16 +75,23 @@ class Values:
             values.append(self._to_lua(unpacker.unpack(), None))
         return tuple(values)
 
-    def _copied(self, value: Any, depth: int = 0) -> Any:
-        """A table becomes a dict, and a function or `cjson.null` becomes None."""
+    def _copied(self, value: Any, depth: int = 0, *, for_json: bool = False) -> Any:
+        """A table becomes a dict, and a function or `cjson.null` becomes None. JSON refuses what would be lost."""
         left = self._bytes_left if depth else CONVERTED_BYTES_MAX
         self._bytes_left = left - ITEM_BYTES - (len(value) if type(value) is bytes else 0)
         if depth > DEPTH_MAX or self._bytes_left < 0:
             raise ValueError("the value is too large, or nested too deeply")
         if (kind := lua_type(value)) != "table":
+            if for_json and kind == "function":
+                raise ValueError("Cannot serialise function: type not supported")
             return None if kind else value
-        depth += 1
-        return {self._copied(key, depth): self._copied(item, depth) for key, item in value.items() if not lua_type(key)}
+        table = {}
+        for key, item in value.items():
+            if for_json and type(key) not in (bytes, int, float):
+                raise ValueError("Cannot serialise table: table key must be a number or string")
+            if not lua_type(key):
+                table[self._copied(key, depth + 1)] = self._copied(item, depth + 1, for_json=for_json)
+        return table
 
     def _to_lua(self, value: Any, null: Any) -> Any:
         if value is None:
