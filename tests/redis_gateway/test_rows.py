@@ -130,6 +130,16 @@ async def test_one_member_never_costs_the_whole_collection(steps):
         assert steps.rows < 400, line
 
 
+async def test_a_few_random_fields_of_uneven_names_do_not_cost_the_whole_hash(steps):
+    database = Database(steps)
+    database.state.random.seed(1)
+    await command(database, "HSET h version 1 " + " ".join(f"{number} 1" for number in range(10_000, 13_000)))
+    for _ in range(20):
+        steps.rows = 0
+        assert len(set(await command(database, "HRANDFIELD h 3"))) == 3
+        assert steps.rows < 1000
+
+
 @pytest.mark.parametrize("size", [3, 1100])
 @pytest.mark.parametrize("lines", [["DEL {}"], ["EXPIRE {} 9"], ["SET a 1", "RENAME a {}", "DEL {}"], ["FLUSHDB"]])
 async def test_no_row_stays_of_what_is_gone(steps, size, lines):

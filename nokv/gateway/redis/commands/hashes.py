@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.text import add_floats
 from nokv.gateway.port import Pair
@@ -126,13 +128,18 @@ def hrandfield(call: Call, key: bytes, *words: bytes) -> Reply:
 
 
 def _random_fields(call: Call, entry: Entry, count: int) -> list[Pair]:
-    if abs(count) * 512 < entry.size:
-        rows = [row for _ in range(abs(count) * 2) if (row := random_row(call, entry.rows + FIELDS))]
-        rows = list(dict.fromkeys(rows)) if count > 0 else rows
-        if len(rows) >= abs(count):
-            return rows[: abs(count)]
-    rows = list(hgetall(call, entry.key).items())
-    return [rows[rank] for rank in draw(call, entry.size, count)]
+    if abs(count) * 512 >= entry.size:
+        rows = list(hgetall(call, entry.key).items())
+        return [rows[rank] for rank in draw(call, entry.size, count)]
+    prefix = entry.rows + FIELDS
+    draws = filter(None, (random_row(call, prefix) for _ in range(abs(count) * 2)))
+    if count <= 0:
+        return list(islice(draws, -count))
+    found = dict(draws)
+    if len(found) < count:  # among uneven names, most draws can hit the same field
+        first = call.step.scan(*span(prefix), limit=count * 64)
+        found.update((row[len(prefix) :], value) for row, value in call.state.random.sample(first, count))
+    return list(found.items())[:count]
 
 
 def _store(call: Call, entry: Entry, values: dict[bytes, bytes], event: bytes) -> int:
