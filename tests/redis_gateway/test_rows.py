@@ -140,6 +140,14 @@ async def test_a_few_random_fields_of_uneven_names_do_not_cost_the_whole_hash(st
         assert steps.rows < 1000
 
 
+async def test_a_group_does_not_seek_the_first_message_for_each_that_it_reads(steps):
+    database = await filled(steps, 200)
+    await command(database, "XGROUP CREATE x late 50")
+    steps.rows = 0
+    assert len((await command(database, "XREADGROUP GROUP late ann COUNT 100 STREAMS x >"))[0][1]) == 100
+    assert steps.rows < 400
+
+
 @pytest.mark.parametrize("size", [3, 1100])
 @pytest.mark.parametrize("lines", [["DEL {}"], ["EXPIRE {} 9"], ["SET a 1", "RENAME a {}", "DEL {}"], ["FLUSHDB"]])
 async def test_no_row_stays_of_what_is_gone(steps, size, lines):

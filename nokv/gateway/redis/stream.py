@@ -95,6 +95,7 @@ class Stream:
         last_ms, last_sequence, deleted_ms, deleted_sequence, self.added, self._numbers = entry.fields
         self.last = last_ms << 64 | last_sequence
         self.last_deleted = deleted_ms << 64 | deleted_sequence
+        self._first: int | None = None  # None: not looked up since the messages last changed
 
     def save(self, event: bytes = b"", *, quietly: bool = False) -> None:
         """As in Redis, a change of the groups does not disturb a WATCH. It is saved `quietly`."""
@@ -113,11 +114,13 @@ class Stream:
     def add(self, id_: int, fields: Sequence[bytes]) -> None:
         self._step.put(self._row(id_), checked_element(pack(fields)))
         self.entry.size += 1
+        self._first = None
         self.last, self.added = id_, self.added + 1
 
     def remove(self, id_: int) -> None:
         self._step.delete(self._row(id_))
         self.entry.size -= 1
+        self._first = None
 
     def get(self, id_: int) -> list[bytes] | None:
         row = self._step.get(self._row(id_))
@@ -127,7 +130,9 @@ class Stream:
         return (int.from_bytes(row[-16:]) for row, _ in self._step.walk(*_bounds(self.entry.rows + b"e", 0, last)))
 
     def first(self) -> int:
-        return next(self.ids(), 0)
+        if self._first is None:
+            self._first = next(self.ids(), 0)
+        return self._first
 
     def range(self, first: int, last: int, limit: int | None, *, reverse: bool = False) -> list[Message]:
         bounds = _bounds(self.entry.rows + b"e", first, min(last, self.last))
