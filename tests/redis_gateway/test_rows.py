@@ -148,6 +148,18 @@ async def test_a_group_does_not_seek_the_first_message_for_each_that_it_reads(st
     assert steps.rows < 400
 
 
+@pytest.mark.parametrize("line", ["SINTERCARD 2 t t", "ZINTERCARD 2 z t", "ZINTERCARD 2 t z"])
+async def test_counting_an_intersection_stops_at_its_limit(steps, line):
+    database = await filled(steps, 500)
+    assert [await command(database, f"{line} LIMIT {limit}") for limit in (0, 300, 501)] == [500, 300, 500]
+    steps.rows = 0
+    assert await command(database, f"{line} LIMIT 1") == 1
+    assert steps.rows < 400
+    await command(database, "ZREMRANGEBYRANK z 0 99", "SREM t " + " ".join(map(str, range(100, 200))))
+    assert [await command(database, f"{line} LIMIT {limit}") for limit in (7, 300)] == [7, 300]
+    assert await command(database, "ZINTERCARD 2 z t LIMIT 301") == 300
+
+
 @pytest.mark.parametrize("size", [3, 1100])
 @pytest.mark.parametrize("lines", [["DEL {}"], ["EXPIRE {} 9"], ["SET a 1", "RENAME a {}", "DEL {}"], ["FLUSHDB"]])
 async def test_no_row_stays_of_what_is_gone(steps, size, lines):

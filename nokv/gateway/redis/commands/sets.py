@@ -9,6 +9,7 @@ from nokv._ext.redis.text import to_integer
 from nokv.gateway.redis.arguments import integer, natural, options, syntax_error
 from nokv.gateway.redis.browsing import draw, parse_draws, scan_members
 from nokv.gateway.redis.call import Call, Reply
+from nokv.gateway.redis.commands.sorted_sets import count_common
 from nokv.gateway.redis.layout import SET, Entry
 from nokv.gateway.redis.ranks import ITEMS, Ranked
 from nokv.gateway.redis.table import Family
@@ -138,8 +139,7 @@ def sintercard(call: Call, numkeys: bytes, *words: bytes) -> Reply:
         raise CommandError("ERR Number of keys can't be greater than number of args")
     for _, (value,) in options(words[number:], {b"LIMIT": 1}):
         limit = integer(value, "LIMIT can't be negative", 0)
-    size = len(combine(call, *words[:number], operation=_intersection))
-    return min(size, limit or size)
+    return count_common(call, [call.open(key, SET) for key in words[:number]], limit)
 
 
 def _remove(call: Call, entry: Entry, names: Collection[bytes], event: bytes) -> None:

@@ -331,11 +331,24 @@ def combine(call: Call, *words: bytes, operation: _Operation) -> Reply:
             limit = integer(values[0], "LIMIT can't be negative", 0)
         else:
             with_scores = True
-    result = operation(call, list(zip(entries, weights, strict=True)), aggregate)
     if command.name == "zintercard":
-        return min(len(result), limit or len(result))
+        return count_common(call, entries, limit)
+    result = operation(call, list(zip(entries, weights, strict=True)), aggregate)
     items = sorted(_items(result))
     return _store(call, words[0], items) if command.writes else _reply(call, items, with_scores)
+
+
+def count_common(call: Call, entries: Sequence[Entry], limit: int) -> int:
+    """How many members all of these sets or sorted sets have. It stops reading at `limit`, unless that is 0."""
+    smallest, *others = sorted(entries, key=lambda entry: entry.size)
+    ranked, limit = Ranked(call.step, smallest), min(limit or smallest.size, smallest.size)
+    count, low, page = 0, b"", limit
+    while count < limit and (items := ranked.between(low, limit=page)):
+        names = items if smallest.kind == SET else [item[8:] for item in items]
+        for entry in others:
+            names = list(scores(call, entry, names))
+        count, low, page = count + len(names), items[-1] + b"\0", page * 4
+    return min(count, limit)
 
 
 # -- rows -------------------------------------------------------------------------------------------------------------
