@@ -47,7 +47,7 @@ class Pending(msgspec.Struct, array_like=True):
     deliveries: int
 
 
-_FIELDS = msgpack.Decoder(list[bytes])
+MESSAGE_FIELDS = msgpack.Decoder(list[bytes])
 _GROUP, _CONSUMER, _PENDING = msgpack.Decoder(Group), msgpack.Decoder(Consumer), msgpack.Decoder(Pending)
 
 
@@ -124,7 +124,7 @@ class Stream:
 
     def get(self, id_: int) -> list[bytes] | None:
         row = self._step.get(self._row(id_))
-        return None if row is None else unpack(_FIELDS, row)
+        return None if row is None else unpack(MESSAGE_FIELDS, row)
 
     def ids(self, last: int = ID_MAX) -> Iterator[int]:
         return (int.from_bytes(row[-16:]) for row, _ in self._step.walk(*_bounds(self.entry.rows + b"e", 0, last)))
@@ -137,7 +137,7 @@ class Stream:
     def range(self, first: int, last: int, limit: int | None, *, reverse: bool = False) -> list[Message]:
         bounds = _bounds(self.entry.rows + b"e", first, min(last, self.last))
         rows = self._step.scan(*bounds, reverse=reverse, limit=limit)
-        return [(int.from_bytes(row[-16:]), unpack(_FIELDS, fields)) for row, fields in rows]
+        return [(int.from_bytes(row[-16:]), unpack(MESSAGE_FIELDS, fields)) for row, fields in rows]
 
     def has_gap_from(self, id_: int) -> bool:
         """May a message from this id on have been deleted?"""

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from msgspec import msgpack
-
 from nokv.errors import Corruption, NotFound
 from nokv.gateway.port import PAGE_BYTES, Pair
 from nokv.gateway.redis import chunks, layout
@@ -16,9 +14,7 @@ from nokv.gateway.redis.commands.sorted_sets import score_of
 from nokv.gateway.redis.layout import HASH, LIST, SET, STRING, ZSET, Entry, span
 from nokv.gateway.redis.ranks import ITEMS
 from nokv.gateway.redis.rdb.keys import ConsumerGroup, Key, Totals
-from nokv.gateway.redis.stream import ID_MAX, Stream
-
-_MESSAGE = msgpack.Decoder(list[bytes])
+from nokv.gateway.redis.stream import ID_MAX, MESSAGE_FIELDS, Stream
 
 
 def stored_keys(call: Call) -> Iterator[Key]:
@@ -61,7 +57,7 @@ def _rows(call: Call, entry: Entry, tag: bytes) -> Iterator[Pair]:
 def _stream(call: Call, entry: Entry) -> Iterator[Any]:
     stream = Stream(call, entry)
     for id_, fields in _rows(call, entry, b"e"):
-        yield int.from_bytes(id_), layout.unpack(_MESSAGE, fields)
+        yield int.from_bytes(id_), layout.unpack(MESSAGE_FIELDS, fields)
     yield Totals(stream.last, stream.last_deleted, stream.added)
     for readers in stream.groups():
         consumers = {consumer.name: consumer.seen_ms for consumer in readers.consumers()}
