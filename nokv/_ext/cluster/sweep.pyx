@@ -338,10 +338,10 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     s.now_ms, s.next_ms = min(now_ms, safe >> 18), NEVER
     s.high, s.high_size = <const uint8_t*>PyBytes_AS_STRING(high), <size_t>PyBytes_GET_SIZE(high)
     run.batch, run.write_family, run.default_family = batch, write_family, default_family
-    c = core.open_cursor(view, sequence)
+    c = core.open_cursor(view, sequence, cached=False)
     try:
         if promoted:
-            plain = core.open_cursor(view, sequence)
+            plain = core.open_cursor(view, sequence, cached=False)
         _seek_first(c, &s, low)
         while found == 1:
             with nogil:
@@ -414,7 +414,7 @@ def find_larger(Store core not None, uint64_t sequence, *, uint64_t key_max, uin
     memset(&last, 0, sizeof(Buffer))
     memset(first, 0, sizeof(first))
     target.data, target.size = first, sizeof(first)
-    c = core.open_cursor(view, sequence)
+    c = core.open_cursor(view, sequence, cached=False)
     try:
         with nogil:
             c.ops.seek(c, target)

@@ -60,7 +60,7 @@ cdef class Store:
     cdef void let_go_moment(self, uint64_t now_ms) noexcept
     # For a reader at `sequence`; to be given back to the view.
     cdef Walker* take_walker(self, View view, uint64_t sequence) except NULL
-    cdef Cursor* open_cursor(self, View view, uint64_t sequence) except NULL
+    cdef Cursor* open_cursor(self, View view, uint64_t sequence, bint cached=*) except NULL
     cdef Cursor* hide(self, View view, Cursor* inner, uint64_t sequence) except NULL
-    cdef Cursor* open_raw_cursor(self, View view) except NULL
+    cdef Cursor* open_raw_cursor(self, View view, bint cached=*) except NULL
     cdef bint range_written(self, View view, Slice lower, const Slice* upper, uint64_t after) except *

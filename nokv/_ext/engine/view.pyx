@@ -479,9 +479,11 @@ cdef class Store:
             raise
         return walker
 
-    cdef Cursor* open_cursor(self, View view, uint64_t sequence) except NULL:
-        """A cursor over the entries of a view, in which those are missing that a range delete hides from a reader at `sequence`."""
-        cdef Cursor* inner = self.open_raw_cursor(view)
+    cdef Cursor* open_cursor(self, View view, uint64_t sequence, bint cached=True) except NULL:
+        """A cursor over the entries of a view, in which those are missing that a range delete hides from a reader at `sequence`.
+
+        The GIL guards the block cache, so a cursor that moves without the GIL must not be `cached`."""
+        cdef Cursor* inner = self.open_raw_cursor(view, cached)
         return self.hide(view, inner, sequence) if hides(view) else inner
 
     cdef Cursor* hide(self, View view, Cursor* inner, uint64_t sequence) except NULL:
@@ -528,7 +530,7 @@ cdef class Store:
                     return True
         return False
 
-    cdef Cursor* open_raw_cursor(self, View view) except NULL:
+    cdef Cursor* open_raw_cursor(self, View view, bint cached=True) except NULL:
         cdef Cursor** parts
         cdef Cursor* merged
         cdef int count = 0, tables, most, i
@@ -548,7 +550,7 @@ cdef class Store:
                 ok = parts[count] != NULL
                 count += 1 if ok else 0
         if ok and tables:
-            i = view.version.add_cursors(parts + count, tables, True)
+            i = view.version.add_cursors(parts + count, tables, cached)
             ok = i >= 0
             count += i if ok else 0
         merged = NULL

@@ -11,7 +11,7 @@ import pytest
 import nokv
 from nokv import WriteBatch
 from nokv._ext.cluster.mvcc import encode_key, encode_write, split_versioned_key, versioned_key, write_extras
-from nokv._ext.cluster.sweep import sweep
+from nokv._ext.cluster.sweep import find_larger, sweep
 from nokv.errors import Corruption
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, MVCC_FAMILIES, MvccReader
 
@@ -202,3 +202,16 @@ def test_rollback_records_go(versions: Versions) -> None:
     left = [split_versioned_key(encoded) for encoded, _ in versions.write.scan()]
     assert left == [(b"a", 10), (b"c", 60)]
     assert versions.image(100) == [(b"a", b"1")]
+
+
+def test_searches_without_the_gil_leave_the_block_cache_alone(versions: Versions) -> None:
+    """Only the GIL guards the cache, and the store's thread reads meanwhile."""
+    db = versions.db
+    db.put(b"key", b"plain")
+    versions.put(b"key", MS, b"old")
+    versions.put(b"key", 2 * MS, b"new")
+    db.flush()
+    before = db.stats()["cache"]
+    assert find_larger(db, db.sequence, key_max=10, value_max=1, limit=5) == [(b"key", 5)]
+    assert versions.sweep(3 * MS) == 2 * MS
+    assert db.stats()["cache"] == before
