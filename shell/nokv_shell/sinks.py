@@ -68,11 +68,14 @@ class _Program(Sink):
         super().close(succeeded=succeeded)
         assert self._process.stdin is not None
         self._process.stdin.close()
+        interrupted = False
         while self._process.returncode is None:
             try:
                 self._process.wait()
             except KeyboardInterrupt:  # the program got it too, and has the terminal until it ends
-                succeeded = False
+                interrupted = True
+        if succeeded and interrupted:
+            raise KeyboardInterrupt
         if succeeded and self._process.returncode not in (0, -signal.SIGPIPE):
             raise NoKVError(f"`{self._line}` ended with exit code {self._process.returncode}")
 

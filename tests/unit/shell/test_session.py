@@ -339,3 +339,14 @@ def test_an_open_quote_is_incomplete() -> None:
     assert not is_complete('put a "b')
     assert is_complete('put a "b c"')
     assert not is_complete('put a {"b": [1,\n2]') and is_complete('put a {"b": [1,\n2]}')
+
+
+def test_an_interrupt_of_a_piped_program_ends_the_script(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupted_once(_process: object) -> None:
+        patch.undo()
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr("subprocess.Popen.wait", interrupted_once)  # a real signal cannot be aimed at this wait
+        run_lines(shell.session, ["scan | cat > copy", "put copied yes"])
+    assert stored() == {}
