@@ -10,7 +10,6 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Callable
-from typing import IO
 
 import click
 
@@ -81,25 +80,30 @@ class _Program(Sink):
 
 
 class _File(Sink):
-    """It is opened by the first write, so a command that fails at once leaves the file as it was."""
+    """It is emptied by the first write, so a command that fails at once leaves the file as it was."""
 
     whole = True
 
-    def __init__(self, path: str, mode: str) -> None:
+    def __init__(self, path: str, *, replace: bool) -> None:
         super().__init__(self._append)
-        self._path, self._mode = path, mode
-        self._file: IO[bytes] | None = None
+        self._created = not os.path.lexists(path)
+        self._replace = replace and os.path.isfile(path)  # a device or a pipe cannot be emptied
+        self._written = False
+        self._file = open(path, "ab")  # noqa: SIM115
 
     def _append(self, text: str) -> None:
-        self._file = self._file or open(self._path, self._mode)  # noqa: SIM115
+        if self._replace and not self._written:
+            self._file.truncate(0)
+        self._written = True
         self._file.write(text.encode("utf-8", "surrogateescape"))
 
     def close(self, *, succeeded: bool) -> None:
         super().close(succeeded=succeeded)
-        if succeeded:
-            self._append("")
-        if self._file is not None:
-            self._file.close()
+        with self._file:
+            if succeeded:
+                self._append("")
+            elif self._created and not self._written:
+                os.unlink(self._file.name)
 
 
 def onward_sink(text: str) -> Sink:
@@ -111,7 +115,7 @@ def onward_sink(text: str) -> Sink:
     require_closed(tokens)
     if len(tokens) != 1:
         raise UsageError(f"{sign} takes one file", hint="a name with blanks goes into quotes")
-    return _File(tokens[0].word(), "wb" if sign == ">" else "ab")
+    return _File(tokens[0].word(), replace=sign == ">")
 
 
 def pager_command() -> str:

@@ -350,3 +350,13 @@ def test_an_interrupt_of_a_piped_program_ends_the_script(shell: Shell, monkeypat
         patch.setattr("subprocess.Popen.wait", interrupted_once)  # a real signal cannot be aimed at this wait
         run_lines(shell.session, ["scan | cat > copy", "put copied yes"])
     assert stored() == {}
+
+
+def test_a_command_does_not_run_if_its_file_cannot_be_opened(shell: Shell) -> None:
+    for line in ("put a 1 > missing/log", "get a > log"):
+        with pytest.raises(NotFound):
+            shell(line)
+    assert stored() == {} and not Path("log").exists()
+    for line in ("help > log", "count > log", "count >> log", "count > /dev/null"):
+        shell(line)
+    assert Path("log").read_text() == "0\n0\n"
