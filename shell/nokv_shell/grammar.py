@@ -20,7 +20,7 @@ from nokv.cli.words import Token, require_closed, tokenize
 from nokv.errors import UsageError
 from nokv_shell.verbs import ALIASES, DATA, OWN, all_verbs
 
-__all__ = ["Command", "parse", "read", "takes_bytes"]
+__all__ = ["Command", "intended_verb", "parse", "read", "takes_bytes"]
 
 _PLAIN = re.compile(rb"(?!hex:|b64:|text:|0[xX])[\w/][\w/:. -]*")
 
@@ -162,6 +162,12 @@ def parse(line: str) -> Command | None:
     if last.name in DATA:
         _check_arguments(last)
     return command
+
+
+def intended_verb(line: str) -> str:
+    """Of a line that may not parse: `BEGIN;` was meant as begin."""
+    word = (line.split(None, 1) or [""])[0].rstrip(";").lower()
+    return ALIASES.get(word, word)
 
 
 def _check_arguments(command: Command) -> None:

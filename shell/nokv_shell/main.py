@@ -53,6 +53,8 @@ def report(error: NoKVError, where: str = "", cause: str = "") -> None:
 def run_lines(session: Session, lines: Iterable[str], *, stop_on_error: bool = True, name: str = "") -> int:
     """Run lines without a prompt. The exit code is that of the first error. Errors name the line if `name` says what
     the lines come from."""
+    from nokv_shell.grammar import intended_verb
+
     code = 0
     for number, line in enumerate(lines, 1):
         try:
@@ -61,7 +63,7 @@ def run_lines(session: Session, lines: Iterable[str], *, stop_on_error: bool = T
         except NoKVError as error:
             report(error, f"{name}:{number}: " if name else "", session.failure.cause if session.failure else "")
             code = code or error.exit_code
-            if stop_on_error:
+            if stop_on_error or intended_verb(line) == "\\connect":  # the next lines are for another target
                 break
     if session.transaction is not None:
         report(PreconditionFailed("the transaction was not committed: nothing of it was written"))

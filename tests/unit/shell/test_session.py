@@ -360,3 +360,9 @@ def test_a_command_does_not_run_if_its_file_cannot_be_opened(shell: Shell) -> No
     for line in ("help > log", "count > log", "count >> log", "count > /dev/null"):
         shell(line)
     assert Path("log").read_text() == "0\n0\n"
+
+
+@pytest.mark.parametrize("line", ["\\connect missing", "\\c missing", "\\connect data --write"])
+def test_a_script_does_not_go_on_with_the_wrong_target(shell: Shell, line: str) -> None:
+    assert run_lines(shell.session, [line, "\\writemode on", "put a 1"], stop_on_error=False) != 0
+    assert stored() == {}
