@@ -17,7 +17,7 @@ from nokv.cli.output import counted, fitted, note
 from nokv.cli.theme import THEMES, current_theme
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv_shell.commands import routed
-from nokv_shell.grammar import Command, parse, takes_bytes
+from nokv_shell.grammar import Command, intended_verb, parse, takes_bytes
 from nokv_shell.help import help_text
 from nokv_shell.results import Results
 from nokv_shell.runner import run_interruptibly
@@ -83,7 +83,7 @@ class Session:
             error, why = explained(raised, line.split())
             if command is not None and isinstance(raised, click.ClickException):
                 error.hint = f"help {command.name}"
-            name = "" if command is None else command.name
+            name = intended_verb(line) if command is None else command.name
             within = self.transaction is not None and not (name == "get" and isinstance(error, NotFound))
             self._spoiled |= not self.interactive and (within or name == "begin")
             self.failure, self.just_failed = Failure(line, command, error, why), True

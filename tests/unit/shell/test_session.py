@@ -366,3 +366,9 @@ def test_a_command_does_not_run_if_its_file_cannot_be_opened(shell: Shell) -> No
 def test_a_script_does_not_go_on_with_the_wrong_target(shell: Shell, line: str) -> None:
     assert run_lines(shell.session, [line, "\\writemode on", "put a 1"], stop_on_error=False) != 0
     assert stored() == {}
+
+
+@pytest.mark.parametrize("line", ["BEGIN", "begin;", "begin --sync"])
+def test_a_mistyped_begin_does_not_let_its_writes_through(shell: Shell, line: str) -> None:
+    assert run_lines(shell.session, [line, "put a 1", "rollback", "put b 2"], stop_on_error=False) != 0
+    assert stored() == {b"b": b"2"}
