@@ -145,6 +145,8 @@ def _take_option(command: Command, token: Token) -> None:
     command.given["--help" if option is None else _long_name(option)] = None
     if option is not None and not (option.is_flag or option.count):
         command.waiting = option
+    elif token.text.endswith("="):
+        raise UsageError(f"{name} takes no value", hint=f"help {command.name}")
 
 
 def parse(line: str) -> Command | None:
@@ -159,6 +161,8 @@ def parse(line: str) -> Command | None:
         return command
     if last.waiting is not None:
         raise UsageError(f"{_long_name(last.waiting)} needs a value", hint=f"help {last.name}")
+    if last.name == "exit" and last.arguments:
+        raise UsageError("exit takes no argument", hint="a script's exit code is that of its first error")
     if last.name in DATA:
         _check_arguments(last)
     return command

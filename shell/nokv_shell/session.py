@@ -74,7 +74,7 @@ class Session:
         self.just_failed = False
         try:
             command = parse(line)
-            if command is None or command.name == "exit":
+            if command is None or (command.name == "exit" and "--help" not in command.given):
                 return command is None
             self._run(self._expanded(command))
         except BrokenPipeError:

@@ -372,3 +372,11 @@ def test_a_script_does_not_go_on_with_the_wrong_target(shell: Shell, line: str) 
 def test_a_mistyped_begin_does_not_let_its_writes_through(shell: Shell, line: str) -> None:
     assert run_lines(shell.session, [line, "put a 1", "rollback", "put b 2"], stop_on_error=False) != 0
     assert stored() == {b"b": b"2"}
+
+
+def test_no_word_is_dropped_or_taken_for_a_key(shell: Shell) -> None:
+    for line in ("exit 1", "scan --reverse=true"):
+        with pytest.raises(UsageError, match="takes no"):
+            shell(line)
+    assert "Ctrl-D" in shell("exit --help")
+    assert not shell.session.run("exit")
