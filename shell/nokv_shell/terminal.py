@@ -50,7 +50,8 @@ class _History(FileHistory):
     def store_string(self, string: str) -> None:
         """A line that begins with a blank, or has an address with a password, is not written to the file."""
         if not string.startswith(" ") and not re.search(r"://\S*@", string):
-            super().store_string(string)
+            with suppress(OSError):  # the line must run on a full disk too
+                super().store_string(string)
 
 
 def open_history(target: str) -> History:

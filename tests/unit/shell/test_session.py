@@ -34,6 +34,7 @@ from nokv_shell.runner import run_interruptibly
 from nokv_shell.session import Session
 from nokv_shell.sinks import Sink
 from nokv_shell.target import open_target
+from nokv_shell.terminal import open_history
 from nokv_shell.verbs import OWN, all_verbs
 
 
@@ -380,3 +381,12 @@ def test_no_word_is_dropped_or_taken_for_a_key(shell: Shell) -> None:
             shell(line)
     assert "Ctrl-D" in shell("exit --help")
     assert not shell.session.run("exit")
+
+
+def test_a_line_that_cannot_be_saved_is_still_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    history = open_history("nokv://h:1")
+    history.append_string("get caf\udce9")
+    (tmp_path / "nokv").rename(tmp_path / "moved")
+    history.append_string("commit")
+    assert history.get_strings() == ["get caf\udce9", "commit"]
