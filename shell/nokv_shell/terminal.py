@@ -155,11 +155,13 @@ def make_prompt(session: Session, **overrides: Any) -> PromptSession[str]:
 def interact(session: Session) -> int:
     """Prompt until the user leaves. Errors are printed and the prompt comes back. Returns the exit code."""
     session.interactive = True
-    prompt = make_prompt(session)
+    target, prompt = session.target, make_prompt(session)
     click.echo(f"{paint('nokv-shell', 'accent')} {nokv.__version__}  {session.target.label}  {session.target.mode}")
     click.echo(paint("help lists the verbs" + ("" if session.writable else "; writes need \\writemode on"), "faint"))
     warned = False
     while True:
+        if session.target is not target:  # each has its own history
+            target, prompt = session.target, make_prompt(session)
         try:
             goes_on = _run_typed(session, prompt.prompt())
         except KeyboardInterrupt:

@@ -14,8 +14,11 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from prompt_toolkit.application import create_app_session
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
+from prompt_toolkit.input import create_pipe_input
+from prompt_toolkit.output import DummyOutput
 
 import nokv
 from nokv.cli.main import COMMANDS, run
@@ -34,7 +37,7 @@ from nokv_shell.runner import run_interruptibly
 from nokv_shell.session import Session
 from nokv_shell.sinks import Sink
 from nokv_shell.target import open_target
-from nokv_shell.terminal import open_history
+from nokv_shell.terminal import history_path, interact, open_history
 from nokv_shell.verbs import OWN, all_verbs
 
 
@@ -390,3 +393,12 @@ def test_a_line_that_cannot_be_saved_is_still_taken(tmp_path: Path, monkeypatch:
     (tmp_path / "nokv").rename(tmp_path / "moved")
     history.append_string("commit")
     assert history.get_strings() == ["get caf\udce9", "commit"]
+
+
+def test_the_history_follows_the_target(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    nokv.open("other").close()
+    with create_pipe_input() as keys, create_app_session(keys, DummyOutput()):
+        keys.send_text("\\connect other\rcount\rexit\r")
+        assert interact(shell.session) == 0
+    assert ["count" in history_path(name).read_text() for name in ("data", "other")] == [False, True]
