@@ -102,3 +102,19 @@ def test_another_site_can_neither_read_nor_act_nor_frame(page: Page, tmp_path: P
                     )
         finally:
             other.shutdown()
+
+
+def test_the_drill_that_runs_is_the_one_that_was_planned(page: Page) -> None:
+    held = []
+    page.route("**/api/drill/*", lambda route: held.append(route))
+    with serving(healthy(1)) as server:
+        page.goto(f"{server.url}/#token={SECRET}")
+        expect(page.locator("#health")).to_contain_text("Healthy")
+        page.evaluate("import('./state.js').then(({state}) => { state.session.drills = 'allowed' })")
+        for process in ("store-1", "store-2"):
+            page.get_by_label("Process").select_option(process)
+            page.get_by_role("button", name="Plan").click()
+        held.pop().fulfill(json={"state": "planned", "fault": "kill", "process": "store-1", "steps": []})
+        with page.expect_request("**/api/drill/start") as started:
+            page.get_by_role("button", name="Run: kill store-1").click()
+        assert started.value.post_data_json["process"] == "store-1"

@@ -30,20 +30,19 @@ function form({ truth, control, execution }, disabled) {
   const onsubmit = (event) => {
     event.preventDefault();
     const wish = Object.fromEntries(new FormData(event.target));
-    view.wish = { ...wish, hold_s: Number(wish.hold_s) };
-    ask("plan");
+    ask("plan", { ...wish, hold_s: Number(wish.hold_s) });
   };
   return h("form", { onsubmit, onchange: () => change(view, { plan: null, error: "" }) },
     select("fault", "Fault", FAULTS), select("process", "Process", names), select("hold_s", "Duration", HOLDS_S, " s"),
     h("button", { disabled }, "Plan"));
 }
 
-async function ask(verb) {
+async function ask(verb, wish = view.wish) {
   if (view.busy) return;
   change(view, { busy: true, error: "" });
   try {
-    const answer = await call(`drill/${verb}`, view.wish ?? {});
-    change(view, { busy: false, plan: verb === "plan" ? answer : null });
+    const answer = await call(`drill/${verb}`, wish ?? {});
+    change(view, { busy: false, wish, plan: verb === "plan" ? answer : null });
   } catch (error) {
     change(view, { busy: false, plan: null, error: error.message });
   }
