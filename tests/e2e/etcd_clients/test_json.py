@@ -33,7 +33,8 @@ def keys(address: str) -> Iterator[Any]:
     yield ask(address, "/v3/kv/deleterange", key | {"prev_kv": True})
     yield ask(address, "/v3/kv/compaction", {"revision": 9999})
     yield ask(address, "/v3/kv/put", b"")
-    for wrong in (b"{", b"[]", {"key": "not base64!"}, {"key": "foo"}, {"key": 1}, key | {"sort_order": "UP"}):
+    orders = [key | {"sort_order": order} for order in ("UP", True, 1.5)]
+    for wrong in (b"{", b"[]", {"key": "not base64!"}, {"key": "foo"}, {"key": 1}, *orders):
         status, error = ask(address, "/v3/kv/range", wrong)
         yield wrong, status, error["code"]
     yield ask(address, "/v3/nothing", {})

@@ -150,7 +150,12 @@ def _known_fields(message: Any, value: Any) -> dict[str, Any]:
                 base64.b64decode(inner, validate=True)
             except (ValueError, TypeError):
                 raise ValueError(f"illegal base64 data in the field {field.name}") from None
-        elif field.enum_type is not None and not json.dumps(inner, ensure_ascii=False).isascii():
-            raise ValueError(f"unknown value in the field {field.name}")  # half a surrogate breaks protobuf's look-up
+        elif field.enum_type is not None and not all(map(_may_be_enum, inner if isinstance(inner, list) else [inner])):
+            raise ValueError(f"unknown value in the field {field.name}")
         known[field.name] = inner
     return known
+
+
+def _may_be_enum(value: Any) -> bool:
+    """protobuf's parser takes true and 1.5 for 1, and half a surrogate breaks its look-up of names."""
+    return type(value) is int or (isinstance(value, str) and value.isascii())
