@@ -35,7 +35,7 @@ help:
 	@echo "make build       .venv with pinned dependencies, and the extensions built in place"
 	@echo "make bench       benchmarks beside the peers that are installed; the table goes to $(ARTIFACTS)/bench.md"
 	@echo "make test-full   all tests, the repeated ones more often    make test-long  the long ones, and the repeated ones for hours"
-	@echo "make test-asan   engine, model and crash tests under ASan and UBSan    make clean  what was built    make distclean  and .venv"
+	@echo "make test-asan   the extensions under ASan and UBSan    make clean  what was built    make distclean  and .venv"
 
 # -- the environment --------------------------------------------------------------------------------------------------
 $(VENV)/.created:
@@ -120,21 +120,22 @@ bench: build $(VENV)/.bench
 
 # A copy of the tree is built with the sanitizers, so that the ordinary build stays as it is. Leaks of the engine are looked for
 # at the end of every process, the tests' subprocesses too (ASAN_LEAKS=0 where ptrace is forbidden). Standard error is left
-# alone, so that a report can be seen. About seven minutes on two cores.
+# alone, so that a report can be seen. SIGBUS is left to the engine, whose handler is tested. About ten minutes on two cores.
 ASAN_LEAKS ?= 1
 ASAN_TESTS ?= tests/model tests/crash tests/fuzz $(addprefix tests/unit/,engine mvcc raftstore/test_command.py)
-ASAN_TESTS_BESIDE ?= $(addprefix tests/unit/,compat raftstore/test_formats.py multiraft)   # beside grpc, OpenSSL, LevelDB, which leak
+# These run beside grpc, OpenSSL or LevelDB, which leak, or they fork.
+ASAN_TESTS_BESIDE ?= tests/redis_gateway tests/shared $(addprefix tests/unit/,compat raftstore multiraft rpc)
 ASAN_ENV = UBSAN_OPTIONS=print_stacktrace=1 LSAN_OPTIONS="suppressions=$(CURDIR)/scripts/dev/lsan.txt:print_suppressions=0" \
   PYTHONMALLOC=malloc PYTHONPATH="$(CURDIR)/build/asan:$(CURDIR)/build/asan/shell" \
   LD_PRELOAD="$$($${CC:-gcc} -print-file-name=libasan.so) $$($${CC:-gcc} -print-file-name=libubsan.so)"
-ASAN_PYTEST = ../../$(PY) -m pytest --capture=sys -p no:cacheprovider -m "not long and not e2e" --timeout 900 $(PYTEST_ARGS)
+ASAN_PYTEST = ../../$(PY) -m pytest -n $(JOBS) --capture=sys -p no:cacheprovider -m "not long and not e2e" --timeout 900 $(PYTEST_ARGS)
 test-asan: $(VENV)/.test
 	rm -rf build/asan && mkdir -p build/asan
 	cp -R nokv shell tests docs proto README.md pyproject.toml setup.py build/asan/
 	rm -f build/asan/nokv/_ext/*/*.so build/asan/nokv/_ext/*/*.c   # a copy is as new as its source: build all
 	cd build/asan && NOKV_DEBUG_EXT=1 NOKV_SANITIZE=1 ../../$(PY) setup.py --quiet build_ext --inplace --parallel $(JOBS)
-	cd build/asan && ASAN_OPTIONS=detect_leaks=$(ASAN_LEAKS) $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS)
-	cd build/asan && ASAN_OPTIONS=detect_leaks=0 $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS_BESIDE)
+	cd build/asan && ASAN_OPTIONS=handle_sigbus=0:detect_leaks=$(ASAN_LEAKS) $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS)
+	cd build/asan && ASAN_OPTIONS=handle_sigbus=0:detect_leaks=0 $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS_BESIDE)
 
 clean:
 	rm -rf build dist $(ARTIFACTS) .pytest_cache .mypy_cache .ruff_cache .hypothesis .benchmarks *.egg-info shell/*.egg-info

@@ -14,6 +14,6 @@ own_allocator = pytest.mark.skipif(
 
 
 def without_leaks() -> dict[str, str]:
-    """The environment for a process that ends while threads still run: what they held is no leak of ours."""
+    """The environment for a process whose leaks are not ours, such as one that forks or ends beside its threads."""
     options = os.environ.get("ASAN_OPTIONS")
     return {**os.environ, **({"ASAN_OPTIONS": options.replace("detect_leaks=1", "detect_leaks=0")} if options else {})}

@@ -12,6 +12,7 @@ import pytest
 
 from tests.counts import count
 from tests.crash.memory_failures import OPERATIONS
+from tests.sanitizer import without_leaks
 
 HERE = Path(__file__).parent
 
@@ -32,7 +33,7 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run(operation: str, kind: str, first: int, last: int, step: int, extra: dict[str, str]) -> str:
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p), **extra}
+    environment = {**os.environ, **extra, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)}
     done = subprocess.run(
         [sys.executable, str(HERE / "memory_failures.py"), operation, kind, *map(str, (first, last, step))],
         env=environment,
@@ -56,7 +57,9 @@ def test_our_own_allocations(shim: Path, operation: str) -> None:
 def test_the_interpreters_allocations(operation: str) -> None:
     pytest.importorskip("_testcapi", reason="this Python was built without its test module")
     # flush: every one, since a failure inside threading.Event once left its lock taken for ever
-    run(operation, "python", 1, 200, 1 if operation == "flush" else count(9, 1, 1), {})
+    step = 1 if operation == "flush" else count(9, 1, 1)
+    # CPython leaks by itself when the first lines of an open fail: in a call with keywords, and in dict(other).
+    run(operation, "python", 1, 200, step, without_leaks() if operation == "open" else {})
     if deeper := count(0, 0, 5000):
         run(operation, "python", 201, deeper, 11, {})
 

@@ -34,6 +34,7 @@ from tests.fuzz.target import SAVED, Fence, Target
 SECONDS_MAX = 1.0  # of this thread's CPU time: a busy machine is no bug
 RSS_MAX = 256 << 20
 HANG_SECONDS = 4  # for EVERY cases, and then the kernel ends it
+SANITIZER_SLOWDOWN = 5
 CASE_BYTES_MAX = 64 << 10
 EVERY = 64
 
@@ -92,10 +93,11 @@ def run(
     slowest, base, started = 0.0, resident(), time.thread_time()
     number, data = 0, b""
     before = started
+    slowdown = 1 if measured else SANITIZER_SLOWDOWN
     for number in cases:
         if number % EVERY == 0 or number == cases.start:
             signal.setitimer(
-                signal.ITIMER_VIRTUAL, HANG_SECONDS
+                signal.ITIMER_VIRTUAL, HANG_SECONDS * slowdown
             )  # its signal ends a process that has no handler for it
             if measured and resident() - base > RSS_MAX:
                 raise Failed(
@@ -116,7 +118,7 @@ def run(
             ) from error
         outcomes[outcome] = outcomes.get(outcome, 0) + 1
         now = time.thread_time()
-        if now - before > SECONDS_MAX:
+        if now - before > SECONDS_MAX * slowdown:
             raise Failed(
                 f"{name}: case {number}, seed {seed}: took {now - before:.1f} s of CPU time\nbytes: {data.hex()[:4000]}"
             )

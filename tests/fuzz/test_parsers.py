@@ -15,7 +15,7 @@ import pytest
 from tests.counts import SIZE, SIZES
 from tests.fuzz.cluster_parsers import CLUSTER
 from tests.fuzz.engine_parsers import ENGINE
-from tests.sanitizer import own_allocator
+from tests.sanitizer import own_allocator, without_leaks
 
 HERE = Path(__file__).parent
 TARGETS = {**ENGINE, **CLUSTER}
@@ -26,14 +26,15 @@ def fuzz(tmp_path: Path, *arguments: str) -> tuple[int, str]:
     """Its exit code and what it said, with the case that it was at when it died."""
     progress = tmp_path / "progress"
     progress.write_bytes(bytes(8))
+    environment = without_leaks() if "etcd_json" in arguments else os.environ  # a package leaks when it is imported
     done = subprocess.run(
         [sys.executable, str(HERE / "fuzz.py"), *arguments, "--progress", str(progress)],
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)},
+        env={**environment, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)},
         capture_output=True,
         text=True,
     )
     (at,) = struct.unpack("<Q", progress.read_bytes())
-    again = f"python tests/fuzz/fuzz.py {' '.join(arguments)} --only {at}"
+    again = f"PYTHONPATH=.:shell python tests/fuzz/fuzz.py {' '.join(arguments)} --only {at}"
     return done.returncode, f"exit {done.returncode}; again: {again}\n{done.stderr[-6000:]}\n{done.stdout[-6000:]}"
 
 

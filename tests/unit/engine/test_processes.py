@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,13 +10,14 @@ import pytest
 
 import nokv
 from nokv.testing.executor import StepExecutor
+from tests.sanitizer import without_leaks
 
 ROOT = Path(__file__).resolve().parents[3]
 
 
 def run(program: str, path: Path) -> subprocess.CompletedProcess[str]:
     """Without the warning of Python 3.12 that a process with threads forks, which is what these tests are about."""
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment = {**without_leaks(), "PYTHONPATH": str(ROOT)}
     return subprocess.run(
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program, str(path)],
         env=environment,
