@@ -123,7 +123,7 @@ bench: build $(VENV)/.bench
 # alone, so that a report can be seen. SIGBUS is left to the engine, whose handler is tested. About ten minutes on two cores.
 ASAN_LEAKS ?= 1
 ASAN_TESTS ?= tests/model tests/crash tests/fuzz $(addprefix tests/unit/,engine mvcc raftstore/test_command.py)
-# These run beside grpc, OpenSSL or LevelDB, which leak, or they fork.
+# These run beside grpc, OpenSSL or LevelDB, which leak, or they fork. The tests with curl hang beside the preloaded ASan.
 ASAN_TESTS_BESIDE ?= tests/redis_gateway tests/shared $(addprefix tests/unit/,compat raftstore multiraft rpc)
 ASAN_ENV = UBSAN_OPTIONS=print_stacktrace=1 LSAN_OPTIONS="suppressions=$(CURDIR)/scripts/dev/lsan.txt:print_suppressions=0" \
   PYTHONMALLOC=malloc PYTHONPATH="$(CURDIR)/build/asan:$(CURDIR)/build/asan/shell" \
@@ -131,11 +131,11 @@ ASAN_ENV = UBSAN_OPTIONS=print_stacktrace=1 LSAN_OPTIONS="suppressions=$(CURDIR)
 ASAN_PYTEST = ../../$(PY) -m pytest -n $(JOBS) --capture=sys -p no:cacheprovider -m "not long and not e2e" --timeout 900 $(PYTEST_ARGS)
 test-asan: $(VENV)/.test
 	rm -rf build/asan && mkdir -p build/asan
-	cp -R nokv shell tests docs proto README.md pyproject.toml setup.py build/asan/
+	cp -R nokv shell bench tests docs proto README.md pyproject.toml setup.py build/asan/
 	rm -f build/asan/nokv/_ext/*/*.so build/asan/nokv/_ext/*/*.c   # a copy is as new as its source: build all
 	cd build/asan && NOKV_DEBUG_EXT=1 NOKV_SANITIZE=1 ../../$(PY) setup.py --quiet build_ext --inplace --parallel $(JOBS)
 	cd build/asan && ASAN_OPTIONS=handle_sigbus=0:detect_leaks=$(ASAN_LEAKS) $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS)
-	cd build/asan && ASAN_OPTIONS=handle_sigbus=0:detect_leaks=0 $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS_BESIDE)
+	cd build/asan && ASAN_OPTIONS=handle_sigbus=0:detect_leaks=0 $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS_BESIDE) -k "not curl"
 
 clean:
 	rm -rf build dist $(ARTIFACTS) .pytest_cache .mypy_cache .ruff_cache .hypothesis .benchmarks *.egg-info shell/*.egg-info
