@@ -120,6 +120,16 @@ class Machines:
         logs = list(self._top.glob("nokv-*.log"))
         Waiter(120).until(lambda: " ".join(log.name for log in logs if "\nready " not in "\n" + log.read_text()))
 
+    def wait_joined(self) -> None:
+        """A store can be ready before the coordinator knows it."""
+
+        def missing() -> str:
+            listed = call("stores", "--coordinator", self.meant("10.0.0.1:2379", 1), "--tls-dir", "ca/admin").stdout
+            addresses = (self.meant("10.0.0.$NODE:20160", node) for node in NODES)
+            return " ".join(address for address in addresses if address not in listed)
+
+        Waiter(60).until(missing)
+
     def close(self) -> None:
         for process in self._running.values():
             process.kill()
@@ -139,6 +149,7 @@ def machines(tmp_path: Path, old: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
         for node in NODES:
             found.run(["ln -sfn /opt/nokv/old /opt/nokv/current", enable], node)
         found.wait_ready()
+        found.wait_joined()
         found.run([expand])
         yield found
     finally:
