@@ -89,7 +89,7 @@ class _File(Sink):
         self._created = not os.path.lexists(path)
         self._replace = replace and os.path.isfile(path)  # a device or a pipe cannot be emptied
         self._written = False
-        self._file = open(path, "ab")  # noqa: SIM115
+        self._file = open(path, "ab")  # noqa: SIM115  (it stays open while the command runs, until `close`)
 
     def _append(self, text: str) -> None:
         if self._replace and not self._written:

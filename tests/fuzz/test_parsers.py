@@ -26,7 +26,7 @@ def fuzz(tmp_path: Path, *arguments: str) -> tuple[int, str]:
     """Its exit code and what it said, with the case that it was at when it died."""
     progress = tmp_path / "progress"
     progress.write_bytes(bytes(8))
-    environment = without_leaks() if "etcd_json" in arguments else os.environ  # a package leaks when it is imported
+    environment = without_leaks() if "etcd_json" in arguments else os.environ  # protobuf leaks an enum descriptor
     done = subprocess.run(
         [sys.executable, str(HERE / "fuzz.py"), *arguments, "--progress", str(progress)],
         env={**environment, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)},
