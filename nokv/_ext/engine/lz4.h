@@ -24,6 +24,14 @@ static inline uint32_t nokv_lz4_hash(const uint8_t *p) {
     return (nokv_lz4_load32(p) * 2654435761u) >> (32 - NOKV_LZ4_HASH_BITS);
 }
 
+/* How many bytes from `at` on, and before `end`, equal those from `from` on. */
+static inline size_t nokv_lz4_alike(const uint8_t *at, const uint8_t *from, const uint8_t *end) {
+    const uint8_t *start = at;
+    while (end - at >= 8 && memcmp(at, from, 8) == 0) at += 8, from += 8;
+    while (at < end && *at == *from) at++, from++;
+    return (size_t)(at - start);
+}
+
 static inline uint8_t *nokv_lz4_put_length(uint8_t *out, size_t rest) {
     while (rest >= 255) {
         *out++ = 255;
@@ -76,7 +84,7 @@ static size_t nokv_lz4_compress(const uint8_t *source, size_t size, uint8_t *tar
             }
             misses = 0;
             while (at > done && from > source && at[-1] == from[-1]) at--, from--;
-            while (at + length < match_end && at[length] == from[length]) length++;
+            length += nokv_lz4_alike(at + length, from + length, match_end);
             out = nokv_lz4_put_sequence(out, limit, done, (size_t)(at - done), length, (size_t)(at - from));
             if (out == NULL) return 0;
             at += length;
