@@ -89,7 +89,6 @@ class VersionSet:
         self._manifest_name = ""
         self.on_durable: Callable[[bytes], None] | None = None  # see nokv.engine.wal.log.Companion
         self._sure = False  # that what was found is on disk
-        self._turns: dict[int, bytes] = {}
         self._obsolete: dict[int, weakref.ref[Table]] = {}  # dropped tables that somebody may still read
         self._unwanted: list[str] = []  # files to remove
         self._leftovers: list[str] = []  # of an earlier process
@@ -438,7 +437,7 @@ class VersionSet:
 
     def pick(self, snapshots: Iterable[int] = (), expired_ms: int = 0) -> Compaction | None:
         levels = self.current.files()
-        compaction = pick_compaction(levels, self.options, self._turns)
+        compaction = pick_compaction(levels, self.options)
         if compaction is None:
             garbage = tables_garbage(self.current, expired_ms)
             compaction = pick_garbage(levels, self.options, garbage, min(snapshots, default=None)) if garbage else None
@@ -516,8 +515,6 @@ class VersionSet:
         if not compaction.move:
             self.compacted_bytes_read += sum(f.size for f in compaction.inputs)
             self.compacted_bytes_written += sum(f.size for f in edit.added)
-        if compaction.inputs[0].level == compaction.output_level - 1 > 0:
-            self._turns[compaction.inputs[0].level] = compaction.inputs[0].largest
         return edit
 
     def _count(self, versions: VersionFilter) -> None:

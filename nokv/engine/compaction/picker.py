@@ -2,8 +2,8 @@
 
 Leveled, as in LevelDB: level 0 by the number of tables, because each of them is asked by every read; the levels below
 by bytes, each `level_growth` times the one above. The level that exceeds its bound the most goes first. Below level
-0 tables take turns in key order (`turns`: the largest key compacted last, per level), so that the whole range is
-visited.
+0 it gives up the table that rewrites the fewest bytes of the next level for each of its own, as in RocksDB. A table
+that lies thinly over much old data thus waits until more has gathered there.
 
 A level within its bound may still be mostly garbage: deletes with what they hide, values that have expired. Where a
 step would leave out more than `table_garbage_percent` of what it reads, it is taken (`pick_garbage`). RocksDB has a
@@ -91,7 +91,11 @@ def _merge(levels: Levels, upper: Sequence[FileMeta], output_level: int, reason:
     return Compaction(inputs, output_level, bottom, move, output_level >= 2, reason)
 
 
-def pick_compaction(levels: Levels, options: LsmOptions, turns: Mapping[int, bytes] | None = None) -> Compaction | None:
+def _overlap_ratio(table: FileMeta, below: Sequence[FileMeta]) -> float:
+    return sum(f.size for f in overlapping(below, table.smallest, table.largest)) / table.size
+
+
+def pick_compaction(levels: Levels, options: LsmOptions) -> Compaction | None:
     """The most urgent step, or None if every level is within its bound."""
     if not levels:
         return None
@@ -104,8 +108,8 @@ def pick_compaction(levels: Levels, options: LsmOptions, turns: Mapping[int, byt
         return None
     if best == 0:
         return _merge(levels, levels[0], 1, f"level 0 holds {len(levels[0])} tables")
-    last = (turns or {}).get(best, b"")
-    chosen = next((f for f in levels[best] if f.smallest > last), levels[best][0])
+    below = levels[best + 1] if best + 1 < len(levels) else ()
+    chosen = min(levels[best], key=lambda f: (_overlap_ratio(f, below), f.max_sequence))
     return _merge(levels, [chosen], best + 1, f"level {best} is at {best_score:.2f} of its bound")
 
 

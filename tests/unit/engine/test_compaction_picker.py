@@ -37,36 +37,37 @@ L0 = "4:a-m 3:c-f 2:a-b 1:g-k"
 
 
 @pytest.mark.parametrize(
-    ("rows", "turns", "expected"),
+    ("rows", "expected"),
     [
         # nothing to do
-        ((), {}, None),
-        (("3:a-m 2:a-b 1:g-k",), {}, None),
-        (("1:a-m", "2:a-z*10", "3:a-z*100"), {}, None),
+        ((), None),
+        (("3:a-m 2:a-b 1:g-k",), None),
+        (("1:a-m", "2:a-z*10", "3:a-z*100"), None),
         # level 0 by count: all of it, with what it overlaps below; deletes go if nothing lies deeper
-        ((L0,), {}, ([4, 3, 2, 1], 1, True, False, False)),
-        ((L0, "5:a-b 6:l-n 7:o-z"), {}, ([4, 3, 2, 1, 5, 6], 1, True, False, False)),
-        ((L0, "5:a-b", "8:x-z"), {}, ([4, 3, 2, 1, 5], 1, True, False, False)),
-        ((L0, "5:a-b", "8:e-f"), {}, ([4, 3, 2, 1, 5], 1, False, False, False)),
+        ((L0,), ([4, 3, 2, 1], 1, True, False, False)),
+        ((L0, "5:a-b 6:l-n 7:o-z"), ([4, 3, 2, 1, 5, 6], 1, True, False, False)),
+        ((L0, "5:a-b", "8:x-z"), ([4, 3, 2, 1, 5], 1, True, False, False)),
+        ((L0, "5:a-b", "8:e-f"), ([4, 3, 2, 1, 5], 1, False, False, False)),
         # what the tables below add to the range counts too
-        ((L0, "5:a-b 6:l-t", "8:s-u"), {}, ([4, 3, 2, 1, 6, 5], 1, False, False, False)),
-        # a level by bytes: one table and what it overlaps; in turns
-        (("", "1:a-c*6 2:d-f*6", "3:b-e 4:f-g"), {}, ([1, 3], 2, True, False, True)),
-        (("", "1:a-c*6 2:d-f*6", "3:b-e 4:f-g"), {1: b"c"}, ([2, 3, 4], 2, True, False, True)),
-        (("", "1:a-c*6 2:d-f*6", "3:b-e 4:f-g"), {1: b"f"}, ([1, 3], 2, True, False, True)),
-        (("", "1:a-c*6 2:d-f*6", "3:b-e", "9:a-a"), {}, ([1, 3], 2, False, False, True)),
+        ((L0, "5:a-b 6:l-t", "8:s-u"), ([4, 3, 2, 1, 6, 5], 1, False, False, False)),
+        # a level by bytes: the table that rewrites the least for its size, or else the oldest
+        (("", "1:a-c*6 2:d-f*6", "3:b-e 4:f-g"), ([1, 3], 2, True, False, True)),
+        (("", "1:a-c*2 2:d-f*9", "3:b-e 4:f-g"), ([2, 3, 4], 2, True, False, True)),
+        (("", "1:a-c*6 2:d-f*6", "3:a-c*90"), ([2], 2, True, True, True)),
+        (("", "2:a-c*6 1:d-f*6"), ([1], 2, True, True, True)),
+        (("", "1:a-c*6 2:d-f*6", "3:b-e", "9:a-a"), ([1, 3], 2, False, False, True)),
         # nothing below it: it only changes its level
-        (("", "1:a-c*6 2:d-f*6", "4:g-h"), {}, ([1], 2, True, True, True)),
+        (("", "1:a-c*6 2:d-f*6", "4:g-h"), ([1], 2, True, True, True)),
         # the level furthest above its bound goes first
-        (("4:a-m 3:c-f 2:a-b 1:g-k 9:a-b", "5:a-c*11", ""), {}, ([4, 3, 2, 1, 9, 5], 1, True, False, False)),
-        ((L0, "5:a-c*30", ""), {}, ([5], 2, True, True, True)),
-        (("", "5:a-c*11", "6:a-z*200"), {}, ([6], 3, True, True, True)),
+        (("4:a-m 3:c-f 2:a-b 1:g-k 9:a-b", "5:a-c*11", ""), ([4, 3, 2, 1, 9, 5], 1, True, False, False)),
+        ((L0, "5:a-c*30", ""), ([5], 2, True, True, True)),
+        (("", "5:a-c*11", "6:a-z*200"), ([6], 3, True, True, True)),
         # the last level has no bound
-        (("", "", "", "6:a-z*999999"), {}, None),
+        (("", "", "", "6:a-z*999999"), None),
     ],
 )
-def test_pick(rows: tuple[str, ...], turns: dict[int, bytes], expected: tuple[object, ...] | None) -> None:
-    found = pick_compaction(levels(*rows), OPTIONS, turns)
+def test_pick(rows: tuple[str, ...], expected: tuple[object, ...] | None) -> None:
+    found = pick_compaction(levels(*rows), OPTIONS)
     if expected is None:
         assert found is None
         return
