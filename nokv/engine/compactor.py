@@ -39,16 +39,29 @@ class Compactor:
         self._access = access
         self._versions = versions
         self._steps = StepQueue(executor)
+        self._awaited_l0_files = 0  # a writer waits until level 0 has fewer tables
         self.executor = executor
 
     def submit(self, store: WritableStore) -> None:
         """Look for work in the background."""
         self._steps.submit(store, self._run)
 
+    def wait_for_level0(self, store: WritableStore, files: int) -> None:
+        """Until level 0 has fewer than `files` tables, or nothing can be done. Deeper levels may need minutes more, and
+        go on after the next flush. The caller holds the write lock."""
+        try:
+            self._awaited_l0_files = files
+            self.submit(store)
+            self.executor.drain()
+        finally:
+            self._awaited_l0_files = 0
+
     def _run(self, store: WritableStore) -> None:
         try:
             more = True
             while more and store.state == 0 and not self._access.refusal:
+                if len(self._versions.current.levels[0]) < self._awaited_l0_files:
+                    return
                 with self._access.compaction:
                     more = self._versions.maybe_compact(LiveSequences(store), store._expired_ms())
                     self.show(store)

@@ -148,8 +148,7 @@ class Writer(WritePort):
             self._wait_for_flush(store)
         if len(self._versions.current.levels[0]) >= self._options.l0_files_slow:
             self.waits += 1
-            self._compactor.submit(store)
-            self._compactor.executor.drain()
+            self._compactor.wait_for_level0(store, self._options.l0_files_slow)
         # The hash index does not grow while a writer waits for it, and does not fill the buffer by itself either.
         slots = min(store.view.mem.slots, self._options.write_buffer_bytes // 32)
         self._begin_memtable(store, slots)
