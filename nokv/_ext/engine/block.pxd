@@ -38,6 +38,7 @@ cdef struct IndexEntry:
     Slice key                           # internal key >= every key of the block and < every key of the next one
     uint64_t offset
     uint32_t stored_size                # without the trailer
+    bint in_head                        # `key` ends within its head and has a trailer of zeros: the head says all about it
 
 cdef struct TableData:
     const uint8_t* base
@@ -47,6 +48,8 @@ cdef struct TableData:
     IndexEntry* index
     uint64_t* heads                     # of every index key: eight bytes behind what all have in common, as a big-endian number
     size_t common                       # bytes that all index keys have in common
+    const uint8_t* common_bytes         # in `short_common` if they fit, so that a search touches no page of the file for them
+    uint8_t[40] short_common
     uint32_t blocks
     uint8_t* verified                   # one byte per block: its checksum was right once
     const uint8_t* filter

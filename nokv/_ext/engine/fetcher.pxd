@@ -14,6 +14,7 @@ cdef class Fetcher:
     cdef iovec[RANGES_MAX] ring
     cdef readonly uint64_t posted       # ranges so far
     cdef uint64_t taken                 # of them: somebody has begun to ask the disk
+    cdef uint64_t mapped                # of these: being mapped, or it is too late for that
     cdef uint64_t asking_from           # the first one that the thread is asking for; NEVER: none
     cdef bint stopped
     cdef pthread_mutex_t lock
@@ -21,4 +22,4 @@ cdef class Fetcher:
 
     cdef void post(self, const iovec* ranges, int count) noexcept
     cpdef void hurry(self, uint64_t posted) noexcept
-    cdef int take(self, iovec* ranges) noexcept nogil
+    cdef int take(self, iovec* ranges, uint64_t* done) noexcept nogil

@@ -52,8 +52,10 @@ cdef class Fetcher:
         cdef iovec[TOGETHER] ranges
         cdef int count
         pthread_mutex_lock(&self.lock)
-        while self.taken < min(posted, self.posted):
-            count = self.take(ranges)
+        posted = min(posted, self.posted)
+        self.mapped = max(self.mapped, posted)
+        while self.taken < posted:
+            count = self.take(ranges, &self.taken)
             pthread_mutex_unlock(&self.lock)
             nokv_will_need(ranges, count)
             pthread_mutex_lock(&self.lock)
@@ -61,37 +63,36 @@ cdef class Fetcher:
             pthread_cond_wait(&self.changed, &self.lock)
         pthread_mutex_unlock(&self.lock)
 
-    cdef int take(self, iovec* ranges) noexcept nogil:
-        """With the lock."""
-        cdef int i, count = <int>min(self.posted - self.taken, <uint64_t>TOGETHER)
+    cdef int take(self, iovec* ranges, uint64_t* done) noexcept nogil:
+        """The next ranges after the first `done`, which then counts them too. With the lock."""
+        cdef int i, count = <int>min(self.posted - done[0], <uint64_t>TOGETHER)
         for i in range(count):
-            ranges[i] = self.ring[(self.taken + i) % RANGES_MAX]
-        self.taken += count
+            ranges[i] = self.ring[(done[0] + i) % RANGES_MAX]
+        done[0] += count
         return count
 
     def run(self):
-        """The thread's work, until `stop`. Mapping waits for the disk, so the next ranges are asked for first."""
-        cdef iovec[2 * TOGETHER] room
-        cdef iovec* ranges = &room[0]
-        cdef iovec* before = &room[TOGETHER]
-        cdef int count = 0, count_before
+        """The thread's work, until `stop`. Mapping waits for the disk, so all that is posted is asked for first."""
+        cdef iovec[TOGETHER] ranges
+        cdef int count
         with nogil:
             pthread_mutex_lock(&self.lock)
             while not self.stopped:
-                if self.taken == self.posted and count == 0:
+                if self.taken < self.posted:
+                    self.asking_from = self.taken
+                    count = self.take(ranges, &self.taken)
+                    pthread_mutex_unlock(&self.lock)
+                    nokv_will_need(ranges, count)
+                    pthread_mutex_lock(&self.lock)
+                    self.asking_from = NEVER
+                    pthread_cond_broadcast(&self.changed)
+                elif self.mapped < self.posted:
+                    count = self.take(ranges, &self.mapped)
+                    pthread_mutex_unlock(&self.lock)
+                    nokv_map_pages(ranges, count)
+                    pthread_mutex_lock(&self.lock)
+                else:
                     pthread_cond_wait(&self.changed, &self.lock)
-                    continue
-                ranges, before, count_before = before, ranges, count
-                self.asking_from = self.taken
-                count = self.take(ranges)
-                pthread_mutex_unlock(&self.lock)
-                nokv_will_need(ranges, count)
-                pthread_mutex_lock(&self.lock)
-                self.asking_from = NEVER
-                pthread_mutex_unlock(&self.lock)
-                pthread_cond_broadcast(&self.changed)
-                nokv_map_pages(before, count_before)
-                pthread_mutex_lock(&self.lock)
             pthread_mutex_unlock(&self.lock)
 
     def stop(self):

@@ -11,6 +11,9 @@ from nokv._ext.engine.cursor cimport Slice
 # or call hold_block(*pin).
 cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence,
                    Slice* value, int* kind, CachedBlock** pin) noexcept nogil
+# The same, for a key that no range delete of the table covers, and that no block before `number` holds.
+cdef int table_get_from(TableData* t, uint32_t number, const uint8_t* prefix, size_t size, uint64_t sequence,
+                        Slice* value, int* kind, CachedBlock** pin) noexcept nogil
 
 cdef void slots_free(TableData* t) noexcept nogil
 

@@ -209,14 +209,12 @@ cdef int search_index(TableData* t, const uint8_t* prefix, size_t size, uint64_t
     return 0
 
 
-cdef int search(TableData* t, const uint8_t* prefix, size_t size, uint64_t sequence, CachedBlock** pin,
+cdef int search(TableData* t, uint32_t first, const uint8_t* prefix, size_t size, const uint8_t* trailer, CachedBlock** pin,
                 const uint8_t** found) noexcept nogil:
-    """As search_index, and the answer is final."""
-    cdef uint8_t[TRAILER_SIZE] trailer
+    """As search_index, from the block `first` on, and the answer is final."""
     cdef uint32_t number, ordinal
     cdef int status
-    put_trailer(trailer, sequence, 255)
-    for number in range(find_block(t, prefix, size, trailer), t.blocks):
+    for number in range(first, t.blocks):
         status = fetch(t, number, pin)
         if status != CURSOR_OK:
             return status
@@ -238,11 +236,25 @@ cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t ha
     return found if status == CURSOR_OK else status
 
 
+cdef int table_get_from(TableData* t, uint32_t number, const uint8_t* prefix, size_t size, uint64_t sequence,
+                        Slice* value, int* kind, CachedBlock** pin) noexcept nogil:
+    cdef uint8_t[TRAILER_SIZE] trailer
+    cdef const uint8_t* entry = NULL
+    put_trailer(trailer, sequence, 255)
+    cdef int found = search(t, number, prefix, size, trailer, pin, &entry)
+    if found == 1:
+        value[0] = entry_value(entry)
+        kind[0] = <int>(read_trailer(entry + sizeof(Entry) + size) & 255)
+    cdef int status = check_parts(t)
+    return found if status == CURSOR_OK else status
+
+
 cdef inline int look_up(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence,
                         Slice* value, int* kind, CachedBlock** pin) noexcept nogil:
     cdef int status = 0
     cdef uint64_t covered = 0
     cdef uint64_t packed
+    cdef uint8_t[TRAILER_SIZE] trailer
     cdef const uint8_t* entry = NULL
     pin[0] = NULL
     if t.ranges != NULL:
@@ -262,7 +274,8 @@ cdef inline int look_up(TableData* t, const uint8_t* prefix, size_t size, uint64
     if t.slots != NULL and t.misses < COLD_MISSES:
         status = search_index(t, prefix, size, hash, sequence, pin, &entry)
     if status == 0:
-        status = search(t, prefix, size, sequence, pin, &entry)
+        put_trailer(trailer, sequence, 255)
+        status = search(t, find_block(t, prefix, size, trailer), prefix, size, trailer, pin, &entry)
     if status < 0:
         return status
     if status:

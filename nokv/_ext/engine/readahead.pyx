@@ -3,17 +3,21 @@
 A get whose block is not in memory waits for a page fault, for which the kernel reads far more than the block. After this
 hint the blocks arrive side by side, and nothing else is read. Damage is left for the get to report.
 
-With so much data each step of a search misses the processor's caches, too. So the searches take their steps together.
+With so much data each step of a search misses the processor's caches, too. So the searches take their steps together,
+and leave what they have found for the gets (leads.pxd).
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t, uintptr_t
+from libc.stdlib cimport calloc
 from posix.uio cimport iovec
 
 from nokv._ext.engine.block cimport BLOCK_TRAILER_SIZE, TableData
 from nokv._ext.engine.blockcache cimport nokv_ask_for
 from nokv._ext.engine.cursor cimport CURSOR_OK, TRAILER_SIZE, Slice, put_trailer
 from nokv._ext.engine.fetcher cimport Fetcher
-from nokv._ext.engine.filter cimport filter_ask_for, filter_hash, filter_may_hold
+from nokv._ext.engine.filter cimport LINE, filter_ask_for, filter_hash, filter_may_hold
+from nokv._ext.engine.leads cimport Leads, leave_lead
+from nokv._ext.engine.ranges cimport ranges_cover
 from nokv._ext.engine.tablecursor cimport find_block, head_of
 from nokv._ext.engine.tableparts cimport PART_FILTER, PART_INDEX, need
 from nokv._ext.engine.version cimport Level, Version, find_table
@@ -23,8 +27,10 @@ import mmap
 
 cdef enum:
     SEARCHES_MAX = 128
+    SURE_BITS = 20                      # for each key: such a filter errs so seldom that older tables need not be fetched
 
 cdef uintptr_t PAGE_BYTES = mmap.PAGESIZE
+cdef uint64_t NEWEST = (<uint64_t>1 << 56) - 2      # sees every entry; one more is the sequence of the keys in an index
 
 cdef struct Search:                     # for one key in one table
     TableData* table
@@ -32,6 +38,11 @@ cdef struct Search:                     # for one key in one table
     uint64_t hash
     uint64_t head
     uint32_t low, high                  # its block lies between these
+    bint first                          # no newer table says anything about the key, and no range delete of this one
+
+cdef struct Met:                        # the searches for a key follow each other, from the newest table to the oldest
+    const uint8_t* maybe                # the last key about which a table may say anything
+    const uint8_t* surely               # the last key that a table almost surely has
 
 
 def read_ahead(Store db not None, list keys not None, Fetcher fetcher not None):
@@ -44,6 +55,11 @@ def read_ahead(Store db not None, list keys not None, Fetcher fetcher not None):
     cdef Search one
     cdef Level* level
     cdef int depth, at, count = 0
+    cdef Met met = Met(NULL, NULL)
+    if version.leads == NULL:
+        version.leads = <Leads*>calloc(1, sizeof(Leads))
+        if version.leads == NULL:
+            raise MemoryError
     for prefix in prefixes:
         one.key.data, one.key.size = prefix, len(prefix)
         one.hash = filter_hash(one.key.data, one.key.size)
@@ -56,25 +72,28 @@ def read_ahead(Store db not None, list keys not None, Fetcher fetcher not None):
                 searches[count] = one
                 count += 1
                 if count == SEARCHES_MAX:
-                    ask(searches, count, db.sequence, fetcher)
+                    ask(searches, sift(searches, count, &met), version.leads, fetcher)
                     count = 0
-    ask(searches, count, db.sequence, fetcher)
+    ask(searches, sift(searches, count, &met), version.leads, fetcher)
 
 
-cdef void ask(Search* searches, int count, uint64_t sequence, Fetcher fetcher) noexcept:
+cdef void ask(Search* searches, int count, Leads* leads, Fetcher fetcher) noexcept:
     cdef iovec[SEARCHES_MAX] ranges
     cdef uint8_t[TRAILER_SIZE] trailer
     cdef TableData* t
     cdef uint32_t number
     cdef uintptr_t start
     cdef int i, asked = 0
-    count = sift(searches, count)
     approach(searches, count)
-    put_trailer(trailer, sequence, 255)
+    put_trailer(trailer, NEWEST, 255)
     for i in range(count):
         t = searches[i].table
         number = find_block(t, searches[i].key.data, searches[i].key.size, trailer)
-        if number < t.blocks and t.homes[number].block == NULL:
+        if number == t.blocks:
+            continue
+        if searches[i].first:
+            leave_lead(leads, searches[i].key, searches[i].hash, t, number)
+        if t.homes[number].block == NULL:
             start = <uintptr_t>(t.base + t.index[number].offset)
             ranges[asked].iov_base = <void*>(start - start % PAGE_BYTES)
             ranges[asked].iov_len = start % PAGE_BYTES + t.index[number].stored_size + BLOCK_TRAILER_SIZE
@@ -82,17 +101,26 @@ cdef void ask(Search* searches, int count, uint64_t sequence, Fetcher fetcher) n
     fetcher.post(ranges, asked)
 
 
-cdef int sift(Search* searches, int count) noexcept:
+cdef int sift(Search* searches, int count, Met* met) noexcept:
     """Keep those whose table may have the key. Returns their number."""
+    cdef Search* one
     cdef TableData* t
     cdef int i, kept = 0
     for i in range(count):
-        t = searches[i].table
-        if t.mapped and need(t, PART_FILTER) == CURSOR_OK and filter_may_hold(t.filter, t.filter_lines, searches[i].hash) \
-                and need(t, PART_INDEX) == CURSOR_OK:
-            nokv_ask_for(t.index)
-            searches[kept] = searches[i]
-            kept += 1
+        one, t = &searches[i], searches[i].table
+        if one.key.data == met.surely:
+            continue
+        if t.ranges != NULL and ranges_cover(t.ranges, one.key.data, one.key.size, NEWEST):
+            met.maybe = one.key.data
+        if need(t, PART_FILTER) != CURSOR_OK:
+            met.maybe = one.key.data
+        elif filter_may_hold(t.filter, t.filter_lines, one.hash):
+            one.first, met.maybe = met.maybe != one.key.data, one.key.data
+            if t.filter_lines * LINE * 8 >= t.entries * SURE_BITS:
+                met.surely = one.key.data
+            if t.mapped and need(t, PART_INDEX) == CURSOR_OK:
+                searches[kept] = one[0]
+                kept += 1
     return kept
 
 
@@ -108,7 +136,6 @@ cdef void approach(Search* searches, int count) noexcept:
         common = min(one.table.common, one.key.size)
         one.head = head_of(one.key.data + common, one.key.size - common)
         one.low, one.high = 0, one.table.blocks
-        nokv_ask_for(one.table.index[0].key.data)
     while going:
         going = False
         for i in range(count):

@@ -18,6 +18,7 @@ cdef struct TableCursor:
     bint asked                          # `asked_number` is what find_block says for the seek to come
     uint32_t asked_number
     uint64_t passed                     # if not cached: the file's pages before this have been let go of
+    uint64_t fetched                    # if not cached: the disk has been asked for the pages before this
     BlockRoom room                      # if not cached: where `block` is
 
 # NULL: no memory. `cached`: the blocks come from the cache and go there, and whoever uses the cursor holds the GIL. Else it may be

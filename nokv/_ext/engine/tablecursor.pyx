@@ -4,6 +4,7 @@ Corruption with file and offset."""
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memset
+from posix.uio cimport iovec
 
 from nokv._ext.engine.block cimport (
     TableData,
@@ -22,14 +23,18 @@ from nokv._ext.engine.block cimport (
     read_block,
 )
 from nokv._ext.engine.blockcache cimport CachedBlock, Home, hold_block, nokv_ask_for, release_block
+from nokv._ext.engine.codec cimport get_fixed64
 from nokv._ext.engine.cursor cimport CURSOR_OK, Cursor, CursorOps, Slice, TRAILER_SIZE, compare_bytes
 from nokv._ext.engine.tableparts cimport PART_INDEX, need, nokv_parts
 
 cdef extern from "pages.h":
     void nokv_unmap_pages(void* p, size_t size) noexcept nogil
+    void nokv_will_need(const iovec* ranges, int count) noexcept nogil
 
 cdef enum:
     PASSED_BYTES = 1 << 20              # of a table stay in memory behind who reads all of it
+    AHEAD_BYTES = 1 << 20               # are on their way from the disk before it
+    STRIDE_BYTES = 128 << 10            # of one hint: by default Linux reads no more
     PAGE_MAX = 65536                    # a multiple of every page size there is
 
 
@@ -65,6 +70,18 @@ cdef void let_go_behind(TableCursor* tc, uint64_t offset) noexcept nogil:
         offset &= ~<uint64_t>(PAGE_MAX - 1)
         nokv_unmap_pages(<void*>(tc.table.base + tc.passed), offset - tc.passed)
         tc.passed = offset
+
+
+cdef void ask_ahead(TableCursor* tc, uint64_t offset) noexcept nogil:
+    """Linux stops reading ahead in a file in which many point reads have missed. A merge would then wait for each page."""
+    cdef iovec stride
+    if not offset <= tc.fetched <= offset + AHEAD_BYTES + STRIDE_BYTES:
+        tc.fetched = offset & ~<uint64_t>(PAGE_MAX - 1)
+    if tc.fetched < min(offset + AHEAD_BYTES, tc.table.data_end):
+        stride.iov_base = <void*>(tc.table.base + tc.fetched)
+        stride.iov_len = min(<uint64_t>STRIDE_BYTES, tc.table.data_end - tc.fetched)
+        nokv_will_need(&stride, 1)
+        tc.fetched += stride.iov_len
 
 
 cdef bint enter_block(TableCursor* tc, uint32_t number) noexcept nogil:
@@ -115,9 +132,9 @@ cdef inline void last_of_block(TableCursor* tc, uint32_t number) noexcept nogil:
 
 # -- finding a block --------------------------------------------------------------------------------------------------
 cdef void narrow(const TableData* t, const uint8_t* prefix, size_t size, uint32_t* first, uint32_t* last) noexcept nogil:
-    """The index entry to find lies in [first, last]. Touches one dense array, not the keys."""
+    """The index entry to find lies in [first, last], and those before `last` have the head of `prefix`. Touches no index key."""
     cdef uint32_t low = 0, high = t.blocks, middle
-    cdef int order = memcmp(prefix, t.index[0].key.data, size if size < t.common else t.common)
+    cdef int order = memcmp(prefix, t.common_bytes, size if size < t.common else t.common)
     cdef uint64_t head
     if order != 0 or size < t.common:
         first[0] = last[0] = t.blocks if order > 0 else 0
@@ -155,7 +172,10 @@ cdef uint32_t find_block(const TableData* t, const uint8_t* prefix, size_t size,
     while low < high:
         middle = low + (high - low) // 2
         key = t.index[middle].key
-        order = compare_bytes(key.data, key.size - TRAILER_SIZE, prefix, size)
+        if t.index[middle].in_head and key.size - TRAILER_SIZE <= size and get_fixed64(trailer):
+            order = -1                  # known without the page of the index, which may have left memory
+        else:
+            order = compare_bytes(key.data, key.size - TRAILER_SIZE, prefix, size)
         if order == 0:
             order = memcmp(key.data + key.size - TRAILER_SIZE, trailer, TRAILER_SIZE)
         if order < 0:
@@ -235,6 +255,8 @@ cdef void table_next(Cursor* self) noexcept nogil:
     if entry < tc.end:
         show(tc, tc.ordinal + 1, entry)
     elif tc.number + 1 < tc.table.blocks:
+        if not tc.cached and tc.table.mapped:
+            ask_ahead(tc, tc.table.index[tc.number + 1].offset)
         first_of_block(tc, tc.number + 1)
     else:
         self.valid = False
@@ -297,4 +319,4 @@ cdef void table_cursor_reset(Cursor* c, TableData* t) noexcept nogil:
     if tc.table != t:
         unload(tc)
         tc.table = t
-        tc.passed = 0
+        tc.passed = tc.fetched = 0

@@ -7,6 +7,7 @@ however much its tables hold. What is found damaged stays damaged: whoever needs
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
+from libc.string cimport memcpy
 
 from nokv._ext.engine.block cimport (
     BLOCK_TRAILER_SIZE,
@@ -18,7 +19,7 @@ from nokv._ext.engine.block cimport (
     pthread_mutex_t,
 )
 from nokv._ext.engine.blockcache cimport Home
-from nokv._ext.engine.codec cimport Reader, get_fixed32, left, read_bytes, read_varint, reader
+from nokv._ext.engine.codec cimport Reader, get_fixed32, get_fixed64, left, read_bytes, read_varint, reader
 from nokv._ext.engine.cursor cimport CURSOR_CORRUPT, CURSOR_NO_MEMORY, CURSOR_OK, Slice, TRAILER_SIZE, compare_internal
 from nokv._ext.engine.tablecursor cimport head_of
 
@@ -129,10 +130,15 @@ cdef void read_heads(TableData* t) noexcept nogil:
     cdef Slice first = t.index[0].key
     cdef Slice last = t.index[t.blocks - 1].key
     cdef size_t most = min(first.size, last.size) - TRAILER_SIZE
-    cdef size_t common = 0
+    cdef size_t size, common = 0
     cdef uint32_t i
     while common < most and first.data[common] == last.data[common]:
         common += 1                     # the keys are in order: what the first and the last share, all share
     t.common = common
+    t.common_bytes = first.data
+    if common <= sizeof(t.short_common):
+        t.common_bytes = <const uint8_t*>memcpy(t.short_common, first.data, common)
     for i in range(t.blocks):
-        t.heads[i] = head_of(t.index[i].key.data + common, t.index[i].key.size - TRAILER_SIZE - common)
+        size = t.index[i].key.size - TRAILER_SIZE
+        t.heads[i] = head_of(t.index[i].key.data + common, size - common)
+        t.index[i].in_head = size - common <= sizeof(uint64_t) and get_fixed64(t.index[i].key.data + size) == 0

@@ -5,6 +5,7 @@ from libc.stdint cimport uint8_t, uint64_t
 from nokv._ext.engine.block cimport TableData
 from nokv._ext.engine.blockcache cimport CachedBlock
 from nokv._ext.engine.cursor cimport Cursor, Slice, compare_bytes
+from nokv._ext.engine.leads cimport Leads
 from nokv._ext.engine.pointindex cimport Hint
 from nokv._ext.engine.ranges cimport RangeList, RangeSource
 
@@ -35,6 +36,7 @@ cdef class Version:
     cdef RangeSource* range_sources     # the range deletes: a source for each table of level 0 and each level below
     cdef int range_source_count
     cdef RangeList** range_lists
+    cdef Leads* leads                   # NULL before the first read_ahead
 
     # Newest entry of `prefix` (family || user key), whose filter_hash is `hash`, with a sequence <= `sequence`: 1 found (look at
     # *kind: it may be a delete), 0 absent, < 0 a CursorStatus: then call raise_status(it). `value` lies in *pin, which is borrowed

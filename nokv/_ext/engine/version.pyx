@@ -23,8 +23,9 @@ from nokv._ext.engine.cursor cimport (
     compare_bytes,
 )
 from nokv._ext.engine.filter cimport filter_ask_for, filter_hash, filter_may_hold
+from nokv._ext.engine.leads cimport Lead, find_lead
 from nokv._ext.engine.merge cimport OwnedCursor, merge_cursors
-from nokv._ext.engine.pointindex cimport Hint, hint_start, table_get
+from nokv._ext.engine.pointindex cimport Hint, hint_start, table_get, table_get_from
 from nokv._ext.engine.ranges cimport RangeList, RangeSource, Ranges, ranges_retain
 from nokv._ext.engine.table cimport Table
 from nokv._ext.engine.tablecursor cimport table_cursor, table_cursor_reset
@@ -265,11 +266,17 @@ cdef class Version:
             free(self.data)
         free(self.range_lists)
         free(self.range_sources)
+        free(self.leads)
 
     cdef int get(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, uint64_t sequence, Slice* value, int* kind,
                  CachedBlock** pin) noexcept nogil:
         cdef int i, found
         cdef Level* level
+        cdef const Lead* lead = NULL if self.leads == NULL else find_lead(self.leads, prefix, prefix_size, hash)
+        if lead != NULL:
+            found = table_get_from(lead.table, lead.block, prefix, prefix_size, sequence, value, kind, pin)
+            if found != 0:
+                return found
         pin[0] = NULL
         if self.level_count == 0:
             return 0

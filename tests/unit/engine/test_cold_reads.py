@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
+import mmap
+import os
+import resource
+import sys
+from pathlib import Path
 from random import Random
 from threading import Thread
 
@@ -59,3 +65,67 @@ def test_hints_for_tables_that_go_away_harm_nothing(db, helped):
     finally:
         fetcher.stop()
         thread.join()
+
+
+@pytest.mark.parametrize("bloom_bits", [0, 2, 24])
+@pytest.mark.parametrize("seed", range(3))
+def test_hints_change_no_answer(tmp_path, seed, bloom_bits):
+    random, fetcher, model, past = Random(seed), Fetcher(), {}, []
+    keys = [b"", *(b"%03d" % number + b"x" * random.choice([0, 50, 100, 101]) for number in range(600))]
+    sizes = {"block_bytes": 128, "table_bytes": 4096, "level_base_bytes": 8192, "l0_files_trigger": 5}
+    with nokv.open(tmp_path, compression="lz4", bloom_bits=bloom_bits, block_cache_bytes=4096, **sizes) as db:
+        for _ in range(24):
+            for key in random.sample(keys, 100):
+                model[key] = db[key] = random.randbytes(20)
+            for key in random.sample(keys, 20):
+                db.delete(key)
+                model.pop(key, None)
+            past = [*past[-2:], (db.snapshot(), dict(model))]
+            at = random.randrange(len(keys) - 30)
+            db.delete_range(keys[at], keys[at + 30])
+            model = {key: value for key, value in model.items() if not keys[at] <= key < keys[at + 30]}
+            if random.random() < 0.8:
+                db.flush()
+            read_ahead(db, random.choices(keys, k=1500), fetcher)
+            for reader, expected in [(db, model), *past]:
+                assert [reader.get(key) for key in keys] == [expected.get(key) for key in keys]
+
+
+@pytest.mark.parametrize(("bloom_bits", "blocks"), [(10, 3), (24, 1)])
+def test_overwritten_values_are_not_fetched_if_the_filters_seldom_err(tmp_path, bloom_bits, blocks):
+    with nokv.open(tmp_path, bloom_bits=bloom_bits) as db:
+        for _ in range(3):
+            db.put_many(DATA)
+            db.flush()
+        fetcher = Fetcher()
+        read_ahead(db, KEYS, fetcher)
+        assert fetcher.posted == blocks * len(KEYS)
+
+
+def test_a_hint_does_not_lead_past_a_table_with_a_damaged_filter_or_index(tmp_path):
+    with nokv.open(tmp_path) as db:
+        for value in (b"old", b"new"):
+            db.put(b"key", value)
+            db.flush()
+    newer = max(tmp_path.glob("*.sst"))
+    whole = newer.read_bytes()
+    for at in range(0, len(whole), 3):
+        newer.write_bytes(whole[:at] + bytes([whole[at] ^ 255]) + whole[at + 1 :])
+        with pytest.raises(nokv.NoKVError, match=newer.name), nokv.open(tmp_path, read_only=True) as db:
+            read_ahead(db, [b"key"], Fetcher())
+            db.get(b"key")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_a_compaction_does_not_wait_for_each_page_where_the_kernel_reads_nothing_ahead(db, tmp_path):
+    for line in Path("/proc/self/maps").read_text().splitlines():
+        if str(tmp_path) in line and line.endswith(".sst"):
+            start, end = (int(word, 16) for word in line.split()[0].split("-"))
+            for advice in (mmap.MADV_RANDOM, mmap.MADV_DONTNEED):
+                assert ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), advice) == 0
+    for path in tmp_path.glob("*.sst"):
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_majflt
+    db.compact()
+    assert resource.getrusage(resource.RUSAGE_SELF).ru_majflt - before < 300  # of 1,000 pages
