@@ -139,8 +139,16 @@ def open_steps(target: Target, *, tls_dir: str | None = None, cache_mib: int = 1
     from nokv.gateway.directory import require_readable
 
     require_readable(target.workdir, write=True)
-    # Most requests read one key. With lz4 that unpacks 4 KiB, and with zstd 48 KiB.
-    db = nokv.open(target.workdir, sync_interval_ms=1000, compression="lz4", block_cache_bytes=cache_mib << 20)
+    db = nokv.open(
+        target.workdir,
+        sync_interval_ms=1000,
+        block_cache_bytes=cache_mib << 20,
+        compression="lz4",  # most requests read one key: lz4 unpacks 4 KiB for it, and zstd 48 KiB
+        bloom_bits=24,  # so only the newest version of a key is fetched from the disk
+        write_buffer_bytes=48 << 20,  # a write reads first, and asks each table of level 0: these are few and large
+        l0_files_trigger=8,
+        l0_files_slow=16,
+    )
     return DirectorySteps(db)
 
 

@@ -229,6 +229,27 @@ async def test_the_disk_is_asked_for_just_the_blocks_that_gets_will_need(tmp_pat
         assert await blocks(request("GET", "none"), b"*x\r\n", b"*2\r\n$3") == 0
 
 
+async def test_writes_that_wait_for_their_blocks_share_one_sync(tmp_path):
+    db = nokv.open(tmp_path)
+    server = RedisServer(Database(DirectorySteps(db)), "127.0.0.1:0", Settings(appendfsync="always"))
+    await server.start()
+    clients = [await asyncio.open_connection("127.0.0.1", server.settings.port) for _ in range(16)]
+    try:
+        for reader, writer in clients:
+            writer.write(request("SET", "k", "0"))
+            await reader.readline()
+        syncs, sync = [], server._sync
+        server._sync = lambda: syncs.append(sync())  # counts the real ones
+        for _, writer in clients:
+            writer.write(request("SET", "k", "1") * 16)
+        assert [await reader.readexactly(80) for reader, _ in clients] == [b"+OK\r\n" * 16] * 16
+        assert len(syncs) == 1
+    finally:
+        for _, writer in clients:
+            writer.close()
+        await server.stop()
+
+
 @pytest.mark.parametrize(("appendfsync", "survivors"), [("always", 2), ("everysec", 0)])
 async def test_with_always_an_answered_write_survives_power_loss(appendfsync, survivors):
     files = CrashFiles()

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 KEYS_MAX = 256
 TOGETHER = 16
 """So many keys share a call of the disk. It works on them while the next requests are read."""
-AHEAD = 16
-"""Their requests run after so many further calls. The blocks have arrived by then."""
+AHEAD = 48
+"""Their requests run after so many further calls at the latest. The blocks have arrived by then."""
 
 
 class Prefetcher:
@@ -35,6 +35,7 @@ class Prefetcher:
         self._rows: list[bytes] = []  # not yet asked for
         self._resumes: list[Callable[[], None]] = []  # of the clients that want these rows
         self._waiting: deque[tuple[int, list[Callable[[], None]]]] = deque()  # each with the fetcher's count
+        self._turn: asyncio.Handle | None = None
         self.fetcher = Fetcher()
         self.active = True
         self._gets, self._reads = db.gets, _disk_reads()
@@ -57,26 +58,36 @@ class Prefetcher:
         return False
 
     def ask(self, space: Space, data: bytes, resume: Callable[[], None]) -> None:
-        """Calls `resume` when the requests in `data` should run, at the latest at the end of this turn of the loop.
-        It must not raise."""
-        if not self._resumes and not self._waiting:
-            self._loop.call_soon(self._submit, 0)
+        """Calls `resume` when the requests in `data` should run, within a few turns of the loop. It must not raise."""
+        self._turn = self._turn or self._loop.call_soon(self._end_turn)
         self._rows += second_words(data, space.heads, KEYS_MAX)
         self._resumes.append(resume)
         if len(self._rows) >= TOGETHER:
-            self._submit(AHEAD)
+            self._submit()
+            self.run_waiting(keep=AHEAD)
 
-    def _submit(self, ahead: int) -> None:
+    def run_waiting(self, keep: int = 0) -> None:
+        while len(self._waiting) > keep:
+            posted, resumes = self._waiting.popleft()
+            self.fetcher.hurry(posted)
+            for resume in resumes:
+                resume()
+
+    def _end_turn(self) -> None:
+        """The older half runs. The disk works for the rest while new requests are read."""
+        try:
+            if self._resumes:
+                self._submit()
+        finally:
+            self.run_waiting(keep=len(self._waiting) // 2)
+            self._turn = self._loop.call_soon(self._end_turn) if self._waiting else None
+
+    def _submit(self) -> None:
         rows, resumes, self._rows, self._resumes = self._rows, self._resumes, [], []
         try:
             read_ahead(self._db, rows, self.fetcher)
         finally:
             self._waiting.append((self.fetcher.posted, resumes))
-            while len(self._waiting) > ahead:
-                posted, resumes = self._waiting.popleft()
-                self.fetcher.hurry(posted)
-                for resume in resumes:
-                    resume()
 
 
 def _disk_reads() -> int:

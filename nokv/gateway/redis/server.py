@@ -98,6 +98,8 @@ class RedisServer:
         """Commands that are under way are finished and answered."""
         if self._listener is not None:
             self._listener.close()
+        if self.prefetcher is not None:
+            self.prefetcher.run_waiting()
         for client in list(self.clients.values()):
             client.closing = True
             if client.wait is not None:
@@ -145,7 +147,8 @@ class RedisServer:
         return True
 
     def _sync(self) -> None:
-        assert self._db is not None
+        assert self._db is not None and self.prefetcher is not None
+        self.prefetcher.run_waiting()  # so that they share this sync
         held, self._held, self._synced = self._held, {}, self._db.sequence
         try:
             self._db.sync()
