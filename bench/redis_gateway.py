@@ -1,13 +1,13 @@
 """`nokv redis` beside redis-server, with redis-benchmark and 50 connections: python -m bench.redis_gateway [PART ...]
 
-The servers take turns, and each figure is the median of five runs. Processor time is that of the server's process.
+The servers take turns, and each figure is the median of five runs; in `beyond` it is the mean over the whole time.
+Processor time is that of the server's process.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import itertools
 import os
 import shutil
 import signal
@@ -16,8 +16,8 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from random import Random
-from statistics import median
+from random import Random, randrange
+from statistics import harmonic_mean, mean, median
 
 from bench.processor import total_ns
 from bench.redis_servers import Gateway, RealRedis, Server
@@ -25,6 +25,7 @@ from bench.redis_servers import Gateway, RealRedis, Server
 KEYS = 100_000
 LARGE_KEYS, LARGE_VALUE_BYTES = 1_000_000, 512
 SMALL_CACHE = "--cache-mib", 16
+TURNS = 10
 
 
 def measure(server: Server, test: str, pipeline: int, requests: int, keys: int, size: int) -> tuple[float, float]:
@@ -41,15 +42,31 @@ def row(
     test: str,
     pipeline: int,
     requests: int,
-    keys: tuple[int, int] = (KEYS, KEYS),
+    keys: int = KEYS,
     size: int = 64,
     runs: int = 5,
 ) -> str:
-    sides = list(zip(both, keys, strict=True))
-    results = [[measure(server, test, pipeline, requests, count, size) for server, count in sides] for _ in range(runs)]
+    results = [[measure(server, test, pipeline, requests, keys, size) for server in both] for _ in range(runs)]
     (ours, our_us), (theirs, their_us) = (map(median, zip(*side, strict=True)) for side in zip(*results, strict=True))
-    rates = f"{ours / 1000:,.0f} | {theirs / 1000:,.0f} | {ours / theirs:.2f}"
-    return f"| {title} | {test} | {pipeline} | {rates} | {our_us:.1f} | {their_us:.1f} |"
+    return f"| {title} | {test} | {pipeline} | {figures(ours, our_us, theirs, their_us)} |"
+
+
+def sustained_row(title: str, ours: Server, theirs: Server, test: str, pipeline: int, requests: int, keys: int) -> str:
+    """The gateway stands still during Redis' turns, so its compactions run in its own time and in no other."""
+    turns = []
+    for _ in range(TURNS):
+        # redis-benchmark often repeats its seed. With the same range it would ask for keys that are in memory by then.
+        our_turn = measure(ours, test, pipeline, requests // TURNS, keys - randrange(keys // 1000), LARGE_VALUE_BYTES)
+        with ours.paused():
+            turns.append((*our_turn, *measure(theirs, test, pipeline, 150_000, LARGE_KEYS, LARGE_VALUE_BYTES)))
+    our_rates, our_us, their_rates, their_us = zip(*turns, strict=True)
+    print("NoKV's turns, 1000/s:", *(round(rate / 1000) for rate in our_rates), file=sys.stderr)
+    means = harmonic_mean(our_rates), mean(our_us), harmonic_mean(their_rates), mean(their_us)
+    return f"| {title} | {test} | {pipeline} | {figures(*means)} |"
+
+
+def figures(ours: float, our_us: float, theirs: float, their_us: float) -> str:
+    return f"{ours / 1000:,.0f} | {theirs / 1000:,.0f} | {ours / theirs:.2f} | {our_us:.1f} | {their_us:.1f}"
 
 
 def real(folder: Path, appendfsync: str) -> RealRedis:
@@ -74,7 +91,7 @@ def always(folder: Path) -> Iterator[str]:
 
 def large(folder: Path) -> Iterator[str]:
     """Redis has all data in memory. The gateway reads files, first from the page cache and then from the disk."""
-    data, sizes = folder / "ours", ((LARGE_KEYS, LARGE_KEYS), LARGE_VALUE_BYTES)
+    data, sizes = folder / "ours", (LARGE_KEYS, LARGE_VALUE_BYTES)
     with real(folder, "everysec") as theirs:
         fill(theirs)
         with Gateway("--workdir", data, *SMALL_CACHE) as ours:
@@ -103,10 +120,12 @@ def beyond(folder: Path) -> Iterator[str]:
         for path in (folder / "ours").rglob("*.sst"):  # some virtual machines empty the page cache during the load
             with contextlib.suppress(FileNotFoundError):  # a compaction was first
                 path.read_bytes()
-        measure(ours, "GET", 16, 1_000_000, keys, LARGE_VALUE_BYTES)
-        for test, pipeline in itertools.product(("GET", "SET"), (1, 16)):
-            title = f"{size >> 30} GiB, more than memory"
-            yield row(title, [ours, theirs], test, pipeline, 150_000, (keys, LARGE_KEYS), LARGE_VALUE_BYTES)
+        measure(ours, "GET", 16, keys // 15, keys, LARGE_VALUE_BYTES)
+        title = f"{size >> 30} GiB, more than memory"
+        for test, pipeline, part in (("GET", 1, 40), ("GET", 16, 15), ("SET", 16, 2), ("SET", 1, 20)):
+            yield sustained_row(title, ours, theirs, test, pipeline, keys // part, keys)
+        for pipeline, part in ((1, 40), (16, 15)):
+            yield sustained_row("the same, after these writes", ours, theirs, "GET", pipeline, keys // part, keys)
 
 
 def fill(server: Server, keys: int = LARGE_KEYS) -> None:

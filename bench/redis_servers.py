@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import signal
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Self
 
@@ -27,6 +30,14 @@ class Server:
     def stop(self) -> int:
         self.process.terminate()
         return self.process.wait(60)
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        self.process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
 
     def memory_bytes(self, kind: str = "RssAnon") -> int:
         status = Path(f"/proc/{self.process.pid}/status").read_text()
