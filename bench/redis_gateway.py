@@ -48,7 +48,7 @@ def row(
 ) -> str:
     results = [[measure(server, test, pipeline, requests, keys, size) for server in both] for _ in range(runs)]
     (ours, our_us), (theirs, their_us) = (map(median, zip(*side, strict=True)) for side in zip(*results, strict=True))
-    return f"| {title} | {test} | {pipeline} | {figures(ours, our_us, theirs, their_us)} |"
+    return f"| {title} | {test} | {pipeline} | {cells(ours, our_us, theirs, their_us)} |"
 
 
 def sustained_row(title: str, ours: Server, theirs: Server, test: str, pipeline: int, requests: int, keys: int) -> str:
@@ -62,10 +62,10 @@ def sustained_row(title: str, ours: Server, theirs: Server, test: str, pipeline:
     our_rates, our_us, their_rates, their_us = zip(*turns, strict=True)
     print("NoKV's turns, 1000/s:", *(round(rate / 1000) for rate in our_rates), file=sys.stderr)
     means = harmonic_mean(our_rates), mean(our_us), harmonic_mean(their_rates), mean(their_us)
-    return f"| {title} | {test} | {pipeline} | {figures(*means)} |"
+    return f"| {title} | {test} | {pipeline} | {cells(*means)} |"
 
 
-def figures(ours: float, our_us: float, theirs: float, their_us: float) -> str:
+def cells(ours: float, our_us: float, theirs: float, their_us: float) -> str:
     return f"{ours / 1000:,.0f} | {theirs / 1000:,.0f} | {ours / theirs:.2f} | {our_us:.1f} | {their_us:.1f}"
 
 
@@ -122,10 +122,10 @@ def beyond(folder: Path) -> Iterator[str]:
                 path.read_bytes()
         measure(ours, "GET", 16, keys // 15, keys, LARGE_VALUE_BYTES)
         title = f"{size >> 30} GiB, more than memory"
-        for test, pipeline, part in (("GET", 1, 40), ("GET", 16, 15), ("SET", 16, 2), ("SET", 1, 20)):
-            yield sustained_row(title, ours, theirs, test, pipeline, keys // part, keys)
-        for pipeline, part in ((1, 40), (16, 15)):
-            yield sustained_row("the same, after these writes", ours, theirs, "GET", pipeline, keys // part, keys)
+        for test, pipeline, one_in in (("GET", 1, 40), ("GET", 16, 15), ("SET", 16, 2), ("SET", 1, 20)):
+            yield sustained_row(title, ours, theirs, test, pipeline, keys // one_in, keys)
+        for pipeline, one_in in ((1, 40), (16, 15)):
+            yield sustained_row("the same, after these writes", ours, theirs, "GET", pipeline, keys // one_in, keys)
 
 
 def fill(server: Server, keys: int = LARGE_KEYS) -> None:

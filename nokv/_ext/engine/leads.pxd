@@ -18,7 +18,7 @@ cdef enum:
 
 cdef struct Lead:
     TableData* table                    # NULL: unused
-    const uint8_t* stored               # where the block begins
+    const uint8_t* stored               # where the block begins; to look that up in the index would wait for memory
     uint32_t block
     uint32_t key_size
     uint8_t[LEAD_KEY_BYTES_MAX] key
@@ -46,7 +46,7 @@ cdef inline const Lead* find_lead(const Leads* leads, const uint8_t* key, size_t
         return NULL
     if following.table != NULL:
         nokv_ask_for(following.stored)
-        nokv_ask_for(following.stored + 4096)
+        nokv_ask_for(following.stored + 4096)       # most blocks end on the next page
         nokv_ask_for(&following.table.index[following.block])
         nokv_ask_for(&following.table.homes[following.block])
         nokv_ask_for(&following.table.verified[following.block])

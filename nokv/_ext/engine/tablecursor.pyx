@@ -132,7 +132,7 @@ cdef inline void last_of_block(TableCursor* tc, uint32_t number) noexcept nogil:
 
 # -- finding a block --------------------------------------------------------------------------------------------------
 cdef void narrow(const TableData* t, const uint8_t* prefix, size_t size, uint32_t* first, uint32_t* last) noexcept nogil:
-    """The index entry to find lies in [first, last], and those before `last` have the head of `prefix`. Touches no index key."""
+    """The index entry to find lies in [first, last], and those before `last` have the head of `prefix`."""
     cdef uint32_t low = 0, high = t.blocks, middle
     cdef int order = memcmp(prefix, t.common_bytes, size if size < t.common else t.common)
     cdef uint64_t head

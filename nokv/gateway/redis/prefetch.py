@@ -35,7 +35,7 @@ class Prefetcher:
         self._rows: list[bytes] = []  # not yet asked for
         self._resumes: list[Callable[[], None]] = []  # of the clients that want these rows
         self._waiting: deque[tuple[int, list[Callable[[], None]]]] = deque()  # each with the fetcher's count
-        self._turn: asyncio.Handle | None = None
+        self._end_of_turn: asyncio.Handle | None = None
         self.fetcher = Fetcher()
         self.active = True
         self._gets, self._reads = db.gets, _disk_reads()
@@ -59,7 +59,7 @@ class Prefetcher:
 
     def ask(self, space: Space, data: bytes, resume: Callable[[], None]) -> None:
         """Calls `resume` when the requests in `data` should run, within a few turns of the loop. It must not raise."""
-        self._turn = self._turn or self._loop.call_soon(self._end_turn)
+        self._end_of_turn = self._end_of_turn or self._loop.call_soon(self._end_turn)
         self._rows += second_words(data, space.heads, KEYS_MAX)
         self._resumes.append(resume)
         if len(self._rows) >= TOGETHER:
@@ -80,7 +80,7 @@ class Prefetcher:
                 self._submit()
         finally:
             self.run_waiting(keep=len(self._waiting) // 2)
-            self._turn = self._loop.call_soon(self._end_turn) if self._waiting else None
+            self._end_of_turn = self._loop.call_soon(self._end_turn) if self._waiting else None
 
     def _submit(self) -> None:
         rows, resumes, self._rows, self._resumes = self._rows, self._resumes, [], []

@@ -116,7 +116,7 @@ def test_a_hint_does_not_lead_past_a_table_with_a_damaged_filter_or_index(tmp_pa
             db.get(b"key")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="finds the maps of the tables in /proc, which only Linux has")
 def test_a_compaction_does_not_wait_for_each_page_where_the_kernel_reads_nothing_ahead(db, tmp_path):
     for line in Path("/proc/self/maps").read_text().splitlines():
         if str(tmp_path) in line and line.endswith(".sst"):
