@@ -4,7 +4,8 @@ Owns: the order "log, insert, publish". Does not own: when to flush, where files
 its port (`WritePort` in nokv/engine/writer.py), which an ordinary write never needs.
 
 Threads: any. A write keeps the GIL from its check for room to its publication and calls no Python code in between, so writes need
-no lock of their own.
+no lock of their own. Freeing a memtable or a segment lets other threads run, and an assignment frees what the variable held. So a
+write drops its references before it asks for room: they could be the last ones when it comes back.
 """
 
 cimport cython
@@ -216,6 +217,7 @@ cdef class WritableStore(Store):
                     return self.after_log(sync)
                 if writer.has_room(need):
                     break
+            mem, writer = None, None            # see the top of the file
             self._port.make_room(self, need)
         hash = key_hash(family, <const uint8_t*>PyBytes_AS_STRING(key), key_size)
         prefetch_slot(&mem.t, hash)
@@ -326,6 +328,7 @@ cdef class WritableStore(Store):
                         break
                     if writer.has_room(batch.size) and self.write_payload(batch, True) == 0:
                         break
+                writer = None                   # see the top of the file
                 self._port.make_room(self, batch.size if logged else 0)
         finally:
             batch.frozen = False
@@ -365,6 +368,7 @@ cdef class WritableStore(Store):
                     if writer.end > self.wal.soft_limit:
                         self._port.prepare_segment(self)
                     return self.after_log(sync)
+            writer = None                       # see the top of the file
             self._port.make_room(self, need)
         batch = WriteBatch()
         batch.put_many(pairs, family)
