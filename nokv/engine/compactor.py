@@ -56,6 +56,13 @@ class Compactor:
         finally:
             self._awaited_l0_files = 0
 
+    def relieve_level0(self, store: WritableStore, files: int) -> None:
+        """As `wait_for_level0`, but on this thread: the store is closed, and its threads have ended."""
+        while len(self._versions.current.levels[0]) >= files:
+            if not self._versions.maybe_compact(LiveSequences(store), store._expired_ms()):
+                return
+            self.show(store)
+
     def _run(self, store: WritableStore) -> None:
         try:
             more = True

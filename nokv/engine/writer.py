@@ -195,6 +195,8 @@ class Writer(WritePort):
             self._wal.shrink()
             self._begin_memtable(store)  # an empty one moves the log number on
             self._flusher.flush_all(store)
+            # A program that never fills a memtable starts no compaction, and each of its runs adds a table here.
+            self._compactor.relieve_level0(store, self._options.l0_files_slow)
         except (OSError, NoKVError, MemoryError) as error:
             self._access.last_error = error
 

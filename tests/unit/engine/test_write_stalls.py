@@ -18,3 +18,14 @@ def test_a_writer_waits_for_level_0_and_not_for_the_levels_below(tmp_path):
         assert db.stats()["compaction"]["count"] == 1
         executor.run_all()
         assert db.stats()["compaction"]["count"] > 10
+
+
+def test_a_program_that_never_fills_a_memtable_does_not_pile_up_tables(tmp_path):
+    random, model = Random(1), {}
+    for _ in range(9):
+        with nokv.open(tmp_path, l0_files_trigger=2, l0_files_slow=4) as db:
+            assert db.stats()["lsm"]["l0_files"] < 4
+            db.put_many(pairs := {random.randbytes(8): random.randbytes(100) for _ in range(1000)})
+            model |= pairs
+    with nokv.open(tmp_path) as db:
+        assert dict(db) == model
