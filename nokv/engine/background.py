@@ -88,12 +88,18 @@ class Background:
         if not self.wal.settled:  # what a killed process left is synced as what it wrote would have been
             store.dirty = True
             self.writer.log_is_dirty(store)
-        if len(self.wal.segments()) <= OLD_SEGMENTS_MAX:
-            return
+        if self.versions.runner.unfinished is not None:  # its files take room until it has ended
+            self.compactor.submit(store)
+        self.shorten_log(store)
+
+    def shorten_log(self, store: WritableStore) -> None:
+        """Free the segments that earlier processes have left, if the memtable has been read from many."""
         with self.access.write:
+            if sum(number <= self.wal.active_segment for number in self.wal.segments()) <= OLD_SEGMENTS_MAX:
+                return
             if len(store.view.mem):
                 self.writer.replace_memtable(store)
-            else:
+            elif not store.view.immutables:  # else their flush does it
                 store.view.mem.first_segment = self.wal.active_segment
                 self.versions.apply(VersionEdit(log_number=self.wal.active_segment))
                 self.wal.retain(ENGINE, self.wal.active_segment)

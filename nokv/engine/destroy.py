@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES, WAL_DIRECTORY, require_database
 from nokv.engine.holder import is_shared
+from nokv.engine.manifest.leftovers import PROGRESS_FILES
 from nokv.engine.manifest.log import CURRENT, manifest_number
 from nokv.engine.mode import MODE_FILE, STANDALONE, check_open, read_mode
 from nokv.engine.opening import LOCK_FILE, directory_name, typed_os_errors
@@ -47,7 +48,7 @@ def destroy(path: str | os.PathLike[str], *, files: Files | None = None) -> tupl
             _remove_folder(files, shared)
         names = files.listdir(path)
         for name in names:
-            if is_ours(name) or name in (MODE_FILE, f"{MODE_FILE}.tmp", f"{CURRENT}.tmp"):
+            if is_ours(name) or name in (MODE_FILE, f"{MODE_FILE}.tmp", f"{CURRENT}.tmp", *PROGRESS_FILES):
                 files.remove(f"{path}/{name}")
         for name in (CURRENT, LOCK_FILE):  # the last ones: until then a second call finds a database
             if name in names:

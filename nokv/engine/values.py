@@ -143,17 +143,25 @@ class ValueFiles:
             remove=self.files.remove,
         )
 
-    def take(self, sink: ValueSink | None, edit: VersionEdit) -> None:
-        """Say in `edit` what the sink of its step did."""
+    def describe(self, sink: ValueSink | None, edit: VersionEdit) -> None:
+        """Add to `edit` what the sink of its step has done so far. Its files are synced when this returns."""
         if sink is None:
             return
-        for number, _path, size, records, value_bytes in sink.finish():
-            edit.values_added.append(ValueFileMeta(number=number, size=size, records=records, value_bytes=value_bytes))
-            self.written_bytes += value_bytes
-        for number, dead in sink.dead_bytes().items():
-            if number in self.metas:
-                edit.values_dead[number] = self.metas[number].dead_bytes + dead
-        self.rewritten_bytes += sink.rewritten_bytes
+        edit.values_added = edit.values_added + [
+            ValueFileMeta(number=number, size=size, records=records, value_bytes=value_bytes)
+            for number, _path, size, records, value_bytes in sink.finish()
+        ]
+        edit.values_dead = edit.values_dead | {
+            number: edit.values_dead.get(number, self.metas[number].dead_bytes) + dead
+            for number, dead in sink.dead_bytes().items()
+            if number in self.metas
+        }
+
+    def count(self, sink: ValueSink | None) -> None:
+        """For the statistics, once the step is over."""
+        if sink is not None:
+            self.written_bytes += sum(value_bytes for *_, value_bytes in sink.finish())
+            self.rewritten_bytes += sink.rewritten_bytes
 
     # -- garbage ------------------------------------------------------------------------------------------------------
     def garbage(self, *, all_of_it: bool = False) -> list[int]:

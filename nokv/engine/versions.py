@@ -21,11 +21,12 @@ from nokv._ext.engine.blockcache import BlockCache
 from nokv._ext.engine.merge import OwnedCursor
 from nokv._ext.engine.ranges import Ranges
 from nokv._ext.engine.table import Table
+from nokv._ext.engine.valuefile import ValueSink
 from nokv._ext.engine.version import Version
 from nokv._ext.engine.versionfilter import VersionFilter
 from nokv.engine.compaction.garbage import tables_garbage
 from nokv.engine.compaction.picker import Compaction, pick_compaction, pick_everything, pick_garbage, pick_range
-from nokv.engine.compaction.run import run_compaction
+from nokv.engine.compaction.run import CompactionRunner
 from nokv.engine.contents import refuse_other_store
 from nokv.engine.manifest.edit import FAMILIES_MAX, FileMeta, VersionEdit
 from nokv.engine.manifest.leftovers import file_numbers, find_leftovers
@@ -73,6 +74,7 @@ class VersionSet:
         self.read_only = read_only
         self.cache = cache if cache is not None else BlockCache(self.options.block_cache_bytes)
         self.values = ValueFiles(path, files, self.options)
+        self.runner = CompactionRunner(path, files, self.options, self.values)
         self.current = Version([[] for _ in range(self.options.levels_max)])
         self.families: dict[str, int] = {"plain": 0}
         self.dropped_families: set[int] = set()  # ids, since this was opened
@@ -120,7 +122,9 @@ class VersionSet:
         self.current = Version(self._tables(metas.values(), {} if opened is None else opened), values)
         self._next_file_number = max(self._next_file_number, 1 + max([number, *file_numbers(names), *metas, *values]))
         if torn is None and not self.read_only:
-            self._leftovers = find_leftovers(names, self._manifest_name, metas, self.values.metas)
+            kept = self.runner.recover(names, self.current.files())
+            found = find_leftovers(names, self._manifest_name, metas, self.values.metas)
+            self._leftovers = [name for name in found if name not in kept]
         return False
 
     def _create(self, names: Sequence[str], create: bool) -> bool:
@@ -427,15 +431,17 @@ class VersionSet:
             sink=sink,
             ranges=merged,
         )
-        self._count(versions)
+        self._count(versions, sink)
         if edit is not None:
-            self.values.take(sink, edit)
+            self.values.describe(sink, edit)
         if not written:
             return None
         self.flushed_bytes_written += written[0].properties["size"]
         return written[0].meta(0)
 
     def pick(self, snapshots: Iterable[int] = (), expired_ms: int = 0) -> Compaction | None:
+        if self.runner.unfinished is not None:
+            return self.runner.unfinished.compaction
         levels = self.current.files()
         compaction = pick_compaction(levels, self.options)
         if compaction is None:
@@ -448,11 +454,11 @@ class VersionSet:
         live snapshots, walked again when the inputs have been chosen, so that a reader not among them reads behind
         everything that is merged; `expired_ms`: a moment that no reader looks behind (0: none). True: something was
         done, ask again."""
-        compaction = self.pick(snapshots, expired_ms)
+        compaction = None if self.runner.stopped else self.pick(snapshots, expired_ms)
         if compaction is None:
             self.remove_obsolete()
             return False
-        self.run(compaction, snapshots, expired_ms)
+        self.run(compaction, snapshots, expired_ms, resumable=True)
         return True
 
     def compact_all(self, snapshots: Iterable[int] = (), expired_ms: int = 0) -> bool:
@@ -491,33 +497,42 @@ class VersionSet:
         return done or bool(files)
 
     def run(
-        self, compaction: Compaction, snapshots: Iterable[int], expired_ms: int = 0, *, rewrite: Sequence[int] = ()
+        self,
+        compaction: Compaction,
+        snapshots: Iterable[int],
+        expired_ms: int = 0,
+        *,
+        rewrite: Sequence[int] = (),
+        resumable: bool = False,
     ) -> VersionEdit:
+        """The edit that was applied. It is empty if a resumable compaction was stopped."""
         garbage = [*self.values.garbage(), *rewrite]
         in_place = compaction.inputs[0].level == compaction.output_level
         sink = self.values.sink(self._new_number, rewrite=garbage if in_place else [*garbage, *self.values.small()])
-        edit, versions = run_compaction(
+        edit, versions = self.runner.run(
             compaction,
             self.current,
-            self.files,
-            self.options,
             snapshots=snapshots,
             expired_ms=expired_ms,
             next_file=self.new_file,
             created_ms=self.now_ms(),
             sink=sink,
+            resumable=resumable,
         )
-        self.values.take(sink, edit)
+        if edit is None:
+            return VersionEdit()
         self.apply(edit)
+        self.runner.finish()
         self.compactions += 1
         if versions is not None:
-            self._count(versions)
+            self._count(versions, sink)
         if not compaction.move:
             self.compacted_bytes_read += sum(f.size for f in compaction.inputs)
             self.compacted_bytes_written += sum(f.size for f in edit.added)
         return edit
 
-    def _count(self, versions: VersionFilter) -> None:
+    def _count(self, versions: VersionFilter, sink: ValueSink | None) -> None:
+        self.values.count(sink)
         self.dropped_entries += versions.dropped
         self.expired_entries += versions.expired
 

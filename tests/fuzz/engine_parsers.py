@@ -24,6 +24,7 @@ from nokv._ext.engine.version import Version
 from nokv._ext.engine.versionfilter import VersionFilter
 from nokv._ext.engine.view import View
 from nokv._ext.engine.wal import TYPE_BATCH, LiveSegmentReader, SegmentReader
+from nokv.engine.compaction.progress import Record, decode_record, encode_record
 from nokv.engine.manifest.edit import FileMeta, ValueFileMeta, VersionEdit, decode_edit, encode_edit
 from nokv.engine.manifest.log import HEADER as MANIFEST_HEADER
 from nokv.engine.manifest.log import RECORD as MANIFEST_RECORD
@@ -38,7 +39,7 @@ from nokv.errors import Corruption, UsageError
 from nokv.testing.files import CrashFiles
 from tests.fuzz import references
 from tests.fuzz.references import LIMIT, Pieces, Refused
-from tests.fuzz.target import Target, put32, varint
+from tests.fuzz.target import Target, put32, seal_tail, varint
 
 
 def memory_of(payload: bytes | memoryview, number: int = 5) -> tuple[MemTable, Core]:
@@ -587,6 +588,15 @@ def parse_manifest(data: memoryview) -> None:
     assert found and (torn is None or MANIFEST_HEADER.size <= torn < len(data))
 
 
+def progress_files() -> list[bytes]:
+    return [encode_record(Record(7, 2, bottom, True, b"\0m\0", edits()[2])) for bottom in (False, True)]
+
+
+def parse_progress(data: memoryview) -> None:
+    record = decode_record(bytes(data), "COMPACTION")
+    assert decode_record(encode_record(record), "COMPACTION") == record
+
+
 def current_files() -> list[bytes]:
     files = CrashFiles()
     files.makedirs("d")
@@ -640,6 +650,7 @@ ENGINE: dict[str, Callable[[], Target]] = {  # made when needed: a process fuzze
     "value_reference": lambda: Target(value_references(), parse_reference, (3, 750, 24000), None, seal_reference),
     "manifest_edit": lambda: Target([encode_edit(edit) for edit in edits()], parse_edit, (3, 550, 17600)),
     "manifest": lambda: Target(manifests(), parse_manifest, (3, 400, 12800), None, seal_manifest),
+    "compaction": lambda: Target(progress_files(), parse_progress, (1.5, 300, 9600), None, seal_tail),
     "current": lambda: Target(current_files(), parse_current, (1.5, 300, 9600)),
     "shared_message": lambda: Target(shared_messages(), parse_shared_message, (1, 50, 1600), None, seal_shared_message),
     "shared_board": lambda: Target([HEADER + bytes(4080)], lambda data: check_header(bytes(data), "d"), (1, 50, 1600)),

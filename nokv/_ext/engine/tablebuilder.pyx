@@ -10,6 +10,7 @@ The range deletes are handed to `set_ranges`, cut to what the table covers. A ta
 they cover.
 """
 
+cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, malloc, qsort
@@ -482,8 +483,8 @@ cdef class TableBuilder:
 
     # -- the Python side ----------------------------------------------------------------------------------------------
     def fill(self, OwnedCursor source not None, VersionFilter versions not None, uint64_t table_bytes, bytes end=None):
-        """Append from where `source` stands until the table has `table_bytes` (roughly), the source ends, or its user key
-        reaches `end` (family || user key). True: there is more, start another table."""
+        """Append from where `source` stands until the table has `table_bytes` (roughly), `versions` ends it, the source ends,
+        or its user key reaches `end` (family || user key). True: the source has more, start another table."""
         cdef int status
         cdef const uint8_t* end_data = NULL
         cdef size_t end_size = 0
@@ -504,7 +505,7 @@ cdef class TableBuilder:
     cdef int _fill(self, Cursor* c, VersionFilter versions, ValueSink sink, uint64_t table_bytes, const uint8_t* end,
                    size_t end_size) noexcept nogil:
         cdef size_t prefix_size
-        cdef uint64_t packed
+        cdef uint64_t packed, rewritten
         cdef int status
         cdef uint8_t[TRAILER_SIZE] made
         cdef bint as_delete
@@ -521,6 +522,10 @@ cdef class TableBuilder:
             prefix_size = c.key.size - TRAILER_SIZE
             if end != NULL and compare_bytes(c.key.data, prefix_size, end, end_size) >= 0:
                 return FILL_DONE
+            if self.is_full(versions, table_bytes) and versions.has_last and (
+                    versions.last.size != prefix_size or memcmp(versions.last.data, c.key.data, prefix_size) != 0):
+                versions.has_last = False           # so the next table reads at least one key
+                return FILL_MORE
             trailer = c.key.data + prefix_size
             packed = read_trailer(trailer)
             kind = <int>(packed & 255)
@@ -529,17 +534,15 @@ cdef class TableBuilder:
             if verdict < 0:
                 return verdict
             if verdict:
-                if self.entries and self.file.written + self.raw.size + self.block.size >= table_bytes and (
-                        self.last_key.size != c.key.size or memcmp(self.last_key.data, c.key.data, prefix_size) != 0):
-                    versions.has_last = False       # this entry is looked at again, for the next table
-                    return FILL_MORE
                 as_delete = verdict == KEEP_AS_DELETE or versions.tombstones
                 if as_delete:
                     value.size = 0
                 elif sink is not None and sink.wants(kind, c.key.data, &value):
+                    rewritten = sink.rewritten_bytes
                     status = sink.convert(&kind, c.key.data, prefix_size, packed >> 8, &value, &self.referenced)
                     if status != CURSOR_OK:
                         return status
+                    versions.read_bytes += sink.rewritten_bytes - rewritten
                 if as_delete or versions.export or versions.settled or kind != <int>(packed & 255):
                     put_trailer(made, 0 if versions.export or versions.settled else packed >> 8,
                                 KIND_DELETE if as_delete else kind)
@@ -555,6 +558,11 @@ cdef class TableBuilder:
                     return status
             c.ops.next(c)
         return FILL_DONE if c.status == CURSOR_OK else c.status
+
+    @cython.final
+    cdef inline bint is_full(self, VersionFilter versions, uint64_t table_bytes) noexcept nogil:
+        return versions.stopped or versions.read_bytes >= versions.read_bytes_max or (
+            self.entries and self.file.written + self.raw.size + self.block.size >= table_bytes)
 
     def add(self, bytes prefix not None, value, uint64_t sequence=0, int kind=KIND_PUT):
         """Append one entry by hand (`value`: as stored; None: a delete). Keys rise; of one key the newest comes first."""
@@ -586,11 +594,6 @@ cdef class TableBuilder:
         status = self.add_entry(p, n, trailer, <const uint8_t*><const char*>data, len(data))
         if status != CURSOR_OK:
             self._raise(status)
-
-    @property
-    def after(self):
-        """The smallest key (family || user key) above the last one that was added."""
-        return PyBytes_FromStringAndSize(<const char*>self.last_key.data, <Py_ssize_t>self.last_key.size - TRAILER_SIZE) + b"\0"
 
     def set_ranges(self, Ranges ranges not None):
         """The table's range deletes; the last thing before `finish`."""

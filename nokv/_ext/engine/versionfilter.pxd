@@ -27,6 +27,9 @@ cdef class VersionFilter:
     cdef uint64_t last_sequence
     cdef readonly uint64_t dropped      # entries that go no further
     cdef readonly uint64_t expired      # values whose time had come; some live on as deletes
+    cdef readonly uint64_t read_bytes   # of keys and values
+    cdef public uint64_t read_bytes_max # from here on, the table ends at the next key
+    cdef public bint stopped            # the same, set by another thread
     cdef int stripe(self, uint64_t sequence) noexcept nogil
     cdef bint hidden(self, const uint8_t* prefix, size_t size, uint64_t sequence, int kind) noexcept nogil
     cdef int keep(self, const uint8_t* prefix, size_t size, uint64_t sequence, int kind, Slice value) noexcept nogil

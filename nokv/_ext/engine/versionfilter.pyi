@@ -5,6 +5,11 @@ from nokv._ext.engine.ranges import Ranges
 class VersionFilter:
     dropped: int
     expired: int
+    read_bytes: int
+    read_bytes_max: int
+    stopped: bool
+    @property
+    def after(self) -> bytes: ...
     def __init__(
         self,
         snapshots: Iterable[int] = (),

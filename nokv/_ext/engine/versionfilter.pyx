@@ -10,7 +10,8 @@ A value whose expiry is not above `now_ms` is a delete to every reader from then
 `now_ms` 0: nothing has expired.
 """
 
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from cpython.bytes cimport PyBytes_FromStringAndSize
+from libc.stdint cimport UINT64_MAX, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp
 
@@ -62,12 +63,18 @@ cdef class VersionFilter:
         self.settled = bottom and not ordered and not export and newest != 0
         self.newest = newest
         self.now_ms = now_ms
+        self.read_bytes_max = UINT64_MAX
         if ranges is not None and len(ranges):
             self.ranges = ranges
 
     def __dealloc__(self):
         free(self.snapshots)
         free(self.last.data)
+
+    @property
+    def after(self):
+        """The smallest key (family || user key) above the last one that was decided about."""
+        return PyBytes_FromStringAndSize(<const char*>self.last.data, <Py_ssize_t>self.last.size) + b"\0"
 
     cdef int stripe(self, uint64_t sequence) noexcept nogil:
         """How many snapshots do not see it: versions with the same number are seen by the same snapshots."""
@@ -109,6 +116,7 @@ cdef class VersionFilter:
         cdef bint same = self.has_last and self.last.size == size and memcmp(self.last.data, prefix, size) == 0
         cdef uint64_t newer = self.last_sequence
         cdef bint expired = False
+        self.read_bytes += size + value.size
         if self.export and sequence > self.snapshots[0]:
             return LEAVE_OUT            # not visible yet: as if it were not there
         if not same:

@@ -1,67 +1,170 @@
-"""Doing what the picker decided: tables in, tables out, a VersionEdit to apply. Changes nothing that anyone reads."""
+"""Doing what the picker decided: tables in, tables out, a VersionEdit to apply. Changes nothing that anyone reads.
+
+A compaction can take longer than its process lives. So one that runs in the background saves its progress after each
+table, and the next process goes on from there. The manifest still changes only once, at the end.
+"""
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable, Iterable
+import contextlib
+from collections.abc import Callable, Container, Iterable
+from dataclasses import replace
 
+from nokv._ext.engine.merge import OwnedCursor
 from nokv._ext.engine.ranges import Ranges
 from nokv._ext.engine.valuefile import ValueSink
 from nokv._ext.engine.version import Version
 from nokv._ext.engine.versionfilter import VersionFilter
-from nokv.engine.compaction.picker import Compaction
+from nokv.engine.compaction.picker import Compaction, Levels
+from nokv.engine.compaction.progress import Progress, ProgressFile
 from nokv.engine.manifest.edit import VersionEdit
+from nokv.engine.manifest.leftovers import PROGRESS
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.sst.table import write_tables
+from nokv.engine.sst.table import WrittenTable, join, write_tables
+from nokv.engine.values import ValueFiles
 from nokv.env.ports import Files
 
-__all__ = ["run_compaction"]
+__all__ = ["CompactionRunner"]
+
+SAVE_PART = 4  # see `_limit_next_table`
 
 
-def run_compaction(
-    compaction: Compaction,
-    version: Version,
-    files: Files,
-    options: LsmOptions,
-    *,
-    snapshots: Iterable[int],
-    expired_ms: int,
-    next_file: Callable[[], tuple[int, str]],
-    created_ms: int,
-    sink: ValueSink | None = None,
-) -> tuple[VersionEdit, VersionFilter | None]:
-    """The edit that replaces the inputs by what was written (synced, names not yet), and what decided about each entry
-    (None: a move). `version` must hold the inputs."""
-    numbers = [meta.number for meta in compaction.inputs]
-    edit = VersionEdit(removed=numbers)
-    if compaction.move:
-        edit.added = [dataclasses.replace(compaction.inputs[0], level=compaction.output_level)]
-        return edit, None
-    wanted = set(numbers)
+class CompactionRunner:
+    """Runs one compaction at a time. `stop` may come from any thread."""
+
+    def __init__(self, path: str, files: Files, options: LsmOptions, values: ValueFiles) -> None:
+        self._path = path
+        self._files = files
+        self._options = options
+        self._values = values
+        self._file = ProgressFile(path, files)
+        self._running: VersionFilter | None = None  # of the compaction that `stop` can end
+        self._read_bytes = 0  # by the compactions that this process has finished
+        self.interrupted = False  # the process before this one ended inside a compaction
+        self.unfinished: Progress | None = None  # what it has left
+        self.stopped = False
+
+    def recover(self, names: Container[str], levels: Levels) -> set[str]:
+        """Which of the directory's `names` are needed to go on with a compaction."""
+        self.interrupted = PROGRESS in names
+        self.unfinished = self._file.load(levels, self._values.metas) if self.interrupted else None
+        return set() if self.unfinished is None else {PROGRESS, *self.unfinished.names()}
+
+    def stop(self) -> None:
+        """A resumable compaction saves its progress and returns at the next key."""
+        self.stopped = True
+        if (running := self._running) is not None:
+            running.stopped = True
+
+    def run(
+        self,
+        compaction: Compaction,
+        version: Version,
+        *,
+        snapshots: Iterable[int],
+        expired_ms: int,
+        next_file: Callable[[], tuple[int, str]],
+        created_ms: int,
+        sink: ValueSink | None,
+        resumable: bool,
+    ) -> tuple[VersionEdit | None, VersionFilter | None]:
+        """The edit that replaces the inputs by what was written (synced, names not yet; None: it was stopped), and what
+        decided about each entry (None: a move). `version` must hold the inputs. Call `finish` after the edit."""
+        start = self._start(compaction)
+        if compaction.move:
+            return replace(start.edit, added=[replace(compaction.inputs[0], level=compaction.output_level)]), None
+        snapshots = list(snapshots)
+        source, parts = _open_inputs(start, version)
+        versions = VersionFilter(
+            snapshots,
+            bottom=compaction.bottom,
+            now_ms=expired_ms,
+            ranges=Ranges.merged(parts, snapshots) if parts else None,
+            newest=max(meta.max_sequence for meta in compaction.inputs),
+        )
+        whole = True
+
+        def save(written: list[WrittenTable], lower: bytes) -> bool:
+            nonlocal whole
+            edit = self._edit(start, written, sink)
+            self._file.save(Progress(compaction, lower, edit), version.files(), self._values.metas)
+            self._limit_next_table(versions)
+            whole = not versions.stopped
+            return whole
+
+        try:
+            if resumable:
+                self._begin(versions)
+            written = write_tables(
+                self._files,
+                source,
+                versions,
+                self._options,
+                next_file=next_file,
+                compression=self._options.compression if compaction.compress else self._options.upper_compression,
+                created_ms=created_ms,
+                table_bytes=self._options.table_bytes,
+                sink=sink,
+                ranges=Ranges.merged(parts, snapshots, bottom=compaction.bottom) if parts else None,
+                lower=start.lower,
+                go_on=save if resumable else None,
+            )
+        except Exception:
+            self.interrupted = False  # without saves, a compaction that drops everything also works on a full disk
+            self._discard(start)
+            raise
+        finally:
+            self._running = None
+        self._read_bytes += versions.read_bytes
+        return self._edit(start, written, sink) if whole else None, versions
+
+    def finish(self) -> None:
+        """The compaction is over."""
+        with contextlib.suppress(OSError):  # the file no longer fits the directory, and the next open removes it
+            self._file.remove()
+
+    def _start(self, compaction: Compaction) -> Progress:
+        left, self.unfinished = self.unfinished, None
+        if left is not None:
+            if left.compaction == compaction:
+                return left
+            self._discard(left)
+        return Progress(compaction, None, VersionEdit(removed=[meta.number for meta in compaction.inputs]))
+
+    def _begin(self, versions: VersionFilter) -> None:
+        self._file.begin()
+        self._limit_next_table(versions)
+        self._running = versions
+        if self.stopped:
+            versions.stopped = True
+
+    def _limit_next_table(self, versions: VersionFilter) -> None:
+        """One table can take any amount of input, and this process may live no longer than the last one did. So its
+        tables also end after an amount of input that grows with what it has done: a death loses a fifth of that."""
+        if self.interrupted:
+            done = self._read_bytes + versions.read_bytes
+            versions.read_bytes_max = versions.read_bytes + (self._options.table_bytes + done) // SAVE_PART
+
+    def _edit(self, start: Progress, written: list[WrittenTable], sink: ValueSink | None) -> VersionEdit:
+        tables = [table.meta(start.compaction.output_level) for table in written]
+        edit = replace(start.edit, added=start.edit.added + tables)
+        self._values.describe(sink, edit)
+        return edit
+
+    def _discard(self, progress: Progress) -> None:
+        self.finish()
+        for name in progress.names():
+            with contextlib.suppress(OSError):  # a leftover, which the next open removes
+                self._files.remove(join(self._path, name))
+
+
+def _open_inputs(start: Progress, version: Version) -> tuple[OwnedCursor, list[Ranges]]:
+    """A cursor at the first entry that has yet to be merged, and the range deletes."""
+    wanted = set(start.edit.removed)
     inputs = Version([[t for t in tables if t.meta.number in wanted] for tables in version.levels])
     source = inputs.cursor()
-    source.seek_first()
-    snapshots = list(snapshots)
-    parts = inputs.ranges()
-    ranges = Ranges.merged(parts, snapshots) if parts else None
-    versions = VersionFilter(
-        snapshots,
-        bottom=compaction.bottom,
-        now_ms=expired_ms,
-        ranges=ranges,
-        newest=max(meta.max_sequence for meta in compaction.inputs),
-    )
-    written = write_tables(
-        files,
-        source,
-        versions,
-        options,
-        next_file=next_file,
-        compression=options.compression if compaction.compress else options.upper_compression,
-        created_ms=created_ms,
-        table_bytes=options.table_bytes,
-        sink=sink,
-        ranges=Ranges.merged(parts, snapshots, bottom=compaction.bottom) if parts else None,
-    )
-    edit.added = [table.meta(compaction.output_level) for table in written]
-    return edit, versions
+    if start.lower is None:
+        source.seek_first()
+    else:
+        source.seek(start.lower + bytes(8))  # no trailer is smaller
+    return source, inputs.ranges()

@@ -7,8 +7,10 @@ from collections.abc import Container, Iterable
 
 from nokv.engine.manifest.log import CURRENT
 
-__all__ = ["file_numbers", "find_leftovers"]
+__all__ = ["PROGRESS", "PROGRESS_FILES", "file_numbers", "find_leftovers"]
 
+PROGRESS = "COMPACTION"  # see compaction/progress.py
+PROGRESS_FILES = (PROGRESS, PROGRESS + ".tmp")
 NUMBERED = re.compile(r"(\d{6,})\.(sst|val)|MANIFEST-(\d{6,})", re.ASCII)  # as table_name and so on write them
 
 
@@ -18,7 +20,7 @@ def find_leftovers(names: Iterable[str], manifest: str, tables: Container[int], 
     for name in names:
         found = NUMBERED.fullmatch(name)
         if found is None:
-            orphan = name == CURRENT + ".tmp"
+            orphan = name in (CURRENT + ".tmp", *PROGRESS_FILES)
         elif found[1] is None:
             orphan = name != manifest
         else:

@@ -153,13 +153,17 @@ def write_tables(
     table_bytes: int = EVERYTHING,
     sink: ValueSink | None = None,
     ranges: Ranges | None = None,
+    lower: bytes | None = None,
+    go_on: Callable[[list[WrittenTable], bytes], bool] | None = None,
 ) -> list[WrittenTable]:
     """Everything from where `source` stands, and the range deletes, cut where one table ends and the next begins, in
     tables of about `table_bytes` that do not overlap; large values go to `sink`, whose files are synced too. If it
-    raises, no file is left."""
+    raises, no file is left.
+
+    `lower`: the range deletes below this key have been written already. `go_on` is asked between two tables, with those
+    that have been made and the key below which they hold everything. If it says no, the rest is left out."""
     made: list[WrittenTable] = []
     more = source.valid or bool(ranges)
-    lower: bytes | None = None
     try:
         while more:
             number, path = next_file()
@@ -167,12 +171,14 @@ def write_tables(
                 files, number, path, options, compression=compression, created_ms=created_ms, sink=sink
             ) as (builder, written):
                 more = source.valid and builder.fill(source, versions, table_bytes)
+                upper = versions.after if more else None
                 if ranges:
-                    upper = builder.after if more else None
                     builder.set_ranges(ranges.cut(lower, upper))
-                    lower = upper
             if written.properties:
                 made.append(written)
+            if upper is not None and go_on is not None:
+                more = go_on(made, upper)
+            lower = upper
         if sink is not None:
             sink.finish()
     except Exception:

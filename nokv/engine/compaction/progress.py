@@ -1,0 +1,143 @@
+"""The file COMPACTION: how far a compaction has got, so that the next process need not begin it again.
+
+    file = magic (8) | version (4) | witness (4) | level (1) | flags (1) | counted key | version edit | CRC (4)
+
+It holds no data, and is never synced. If it is damaged or does not fit the directory, only the work is lost.
+See docs/formats/compaction.md.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from nokv._ext.engine.crc32c import crc32c
+from nokv._ext.engine.fields import FieldReader
+from nokv.engine.compaction.picker import Compaction, Levels
+from nokv.engine.manifest.edit import ValueFileMeta, VersionEdit, counted, decode_edit, encode_edit
+from nokv.engine.manifest.leftovers import PROGRESS_FILES
+from nokv.engine.manifest.log import write_all
+from nokv.engine.sst.table import join, table_name
+from nokv.engine.values import value_name
+from nokv.env.ports import Files
+from nokv.errors import Corruption, NotSupported
+
+__all__ = ["Progress", "ProgressFile", "Record", "decode_record", "encode_record"]
+
+MAGIC = b"NOKVCMP\x01"
+FORMAT_VERSION = 1
+HEADER = struct.Struct("<8sIIBB")
+CHECKSUM = struct.Struct("<I")
+BOTTOM, COMPRESS = 1, 2
+FILE_BYTES_MAX = 16 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The keys below `lower` have been merged (None: no key yet). `edit` removes all inputs, and adds the files that
+    have been written and synced so far."""
+
+    compaction: Compaction
+    lower: bytes | None
+    edit: VersionEdit
+
+    def names(self) -> list[str]:
+        """Of the files that have been written."""
+        edit = self.edit
+        return [table_name(m.number) for m in edit.added] + [value_name(m.number) for m in edit.values_added]
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """What the file says."""
+
+    witness: int
+    output_level: int
+    bottom: bool
+    compress: bool
+    lower: bytes
+    edit: VersionEdit
+
+
+def encode_record(record: Record) -> bytes:
+    flags = BOTTOM * record.bottom | COMPRESS * record.compress
+    head = HEADER.pack(MAGIC, FORMAT_VERSION, record.witness, record.output_level, flags)
+    body = head + counted(record.lower) + encode_edit(record.edit)
+    return body + CHECKSUM.pack(crc32c(body))
+
+
+def decode_record(data: bytes, path: str) -> Record:
+    """Corruption for anything that `encode_record` would not write; NotSupported for another version."""
+    body = data[: -CHECKSUM.size]
+    if len(body) < HEADER.size or not body.startswith(MAGIC) or not data.endswith(CHECKSUM.pack(crc32c(body))):
+        raise Corruption("the progress of a compaction is damaged", path=path, offset=0)
+    _, version, witness, level, flags = HEADER.unpack_from(body)
+    if version != FORMAT_VERSION:
+        raise NotSupported(f"{path}: format version {version}, this program reads {FORMAT_VERSION}")
+    fields = FieldReader(body, path, 0, HEADER.size)
+    lower = fields.counted()
+    edit = decode_edit(fields.take(fields.left()), path=path)
+    if flags > BOTTOM | COMPRESS or not lower or not edit.removed:
+        raise fields.damaged("the progress of a compaction is impossible")
+    return Record(witness, level, bool(flags & BOTTOM), bool(flags & COMPRESS), lower, edit)
+
+
+class ProgressFile:
+    """Of one directory. `levels` and `values` are what its manifest names. One thread at a time."""
+
+    def __init__(self, directory: str, files: Files) -> None:
+        self._directory = directory
+        self._files = files
+        self._path, self._temporary = (join(directory, name) for name in PROGRESS_FILES)
+
+    def begin(self) -> None:
+        """An empty file says that a compaction is running. It needs no room on the disk."""
+        if not self._files.exists(self._path):
+            self._files.create(self._path).close()
+
+    def save(self, progress: Progress, levels: Levels, values: Mapping[int, ValueFileMeta]) -> None:
+        assert progress.lower is not None
+        step, witness = progress.compaction, self._witness(progress, levels, values)
+        record = Record(witness, step.output_level, step.bottom, step.compress, progress.lower, progress.edit)
+        if self._files.exists(self._temporary):
+            self._files.remove(self._temporary)
+        file = self._files.create(self._temporary)
+        try:
+            write_all(file, encode_record(record))
+        finally:
+            file.close()
+        self._files.rename(self._temporary, self._path)
+
+    def load(self, levels: Levels, values: Mapping[int, ValueFileMeta]) -> Progress | None:
+        """None if there is nothing to go on with."""
+        try:
+            if self._files.size(self._path) > FILE_BYTES_MAX:
+                return None
+            record = decode_record(self._files.read_file(self._path), self._path)
+            named = {meta.number: meta for level in levels for meta in level}
+            if not named.keys() >= set(record.edit.removed):
+                return None
+            inputs = tuple(named[number] for number in record.edit.removed)
+            step = Compaction(inputs, record.output_level, record.bottom, False, record.compress, "resumed")
+            progress = Progress(step, record.lower, record.edit)
+            return progress if self._witness(progress, levels, values) == record.witness else None
+        except (OSError, Corruption, NotSupported):  # the inputs are all there, so this must not fail an open
+            return None
+
+    def remove(self) -> None:
+        for path in (self._path, self._temporary):
+            if self._files.exists(path):
+                self._files.remove(path)
+
+    def _witness(self, progress: Progress, levels: Levels, values: Mapping[int, ValueFileMeta]) -> int:
+        """It changes if another compaction has run meanwhile, or if an output is not the very file that was synced: a
+        copy may be incomplete. New tables in level 0 do not matter."""
+        words: list[int] = []
+        for meta in (*progress.compaction.inputs, *(meta for level in levels[1:] for meta in level)):
+            words += (meta.number, meta.level, meta.size, meta.crc32c)
+        words += (values[number].dead_bytes for number in progress.edit.values_dead if number in values)
+        for name in progress.names():
+            device, inode, _, changed_ns, size = self._files.identity(join(self._directory, name))
+            words += (device, inode, changed_ns, size)
+        return crc32c(struct.pack(f"<{len(words)}Q", *words))
