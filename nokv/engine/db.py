@@ -108,7 +108,7 @@ class DB(Core, StoredMapping):
     bytes."""
 
     wal: Wal
-    _log_type = Wal
+    _log_type: type[Wal] = Wal
     _family_type = Family
 
     def __init__(

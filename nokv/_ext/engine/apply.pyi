@@ -4,6 +4,8 @@ from nokv._ext.engine.view import Store
 from nokv._ext.engine.wal import LiveSegmentReader, SegmentReader, WalCore
 from nokv.engine.writer import RoomPort
 
+def skip_batches(segment: SegmentReader, end: int, path: str) -> int: ...
+
 class WritableStore(Store):
     _port: RoomPort
     wal: WalCore

@@ -109,13 +109,28 @@ cdef int _insert_range(Store core, MemTable mem, uint64_t sequence, const Record
     return 1 if done == CURSOR_OK else done
 
 
-cdef uint64_t _last_sequence(const uint8_t* data, str path, uint64_t offset) except? 0:
-    """The newest sequence of a batch that has a header, in the record at `offset`."""
+cdef uint64_t _last_sequence(const uint8_t* data, uint32_t size, str path, uint64_t offset) except? 0:
+    """The newest sequence of the batch in the record at `offset`."""
+    if size < BATCH_HEADER_SIZE:
+        raise Corruption("write batch has no header", path=path, offset=offset)
     cdef uint64_t first = get_fixed64(data)
     cdef uint32_t count = get_fixed32(data + 8)
     if not sequences_are_sound(first, count):
         raise Corruption("write batch has an impossible sequence", path=path, offset=offset, expected="1 to 2**56 - 1", found=first)
     return first + count - 1
+
+
+def skip_batches(SegmentReader segment not None, uint64_t end, str path):
+    """Move over the records that a recovery would insert. The newest sequence in them, or 0."""
+    cdef const uint8_t* data = NULL
+    cdef uint32_t size = 0
+    cdef uint64_t offset = segment.offset, last = 0
+    cdef int record_type = 0
+    while segment.next(end, &record_type, &data, &size):
+        if record_type == RECORD_BATCH:
+            last = max(last, _last_sequence(data, size, path, offset))
+        offset = segment.offset
+    return last
 
 
 cdef int _insert(Store core, MemTable mem, const uint8_t* data, size_t size, uint64_t newest_snapshot) noexcept:
@@ -423,9 +438,7 @@ cdef class WritableStore(Store):
                 return
             if record_type != RECORD_BATCH:
                 continue
-            if size < BATCH_HEADER_SIZE:
-                raise Corruption("write batch has no header", path=path, offset=offset)
-            last = _last_sequence(data, path, offset)
+            last = _last_sequence(data, size, path, offset)
             if last <= flushed:
                 continue
             done = _insert(self, mem, data, size, 0)
@@ -471,10 +484,8 @@ cdef class WritableStore(Store):
                 break
             if record_type != RECORD_BATCH:
                 continue
-            if size < BATCH_HEADER_SIZE:
-                raise Corruption("write batch has no header", path=path, offset=offset)
+            stop = _last_sequence(data, size, path, offset)
             begin = get_fixed64(data)
-            stop = _last_sequence(data, path, offset)
             if stop <= flushed:
                 continue
             done = _insert(self, mem, data, size, self.sequence)

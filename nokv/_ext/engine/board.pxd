@@ -18,6 +18,8 @@ cdef struct Page:                       # docs/formats/shared.md says what each 
     uint64_t[8] header
     uint64_t lock, sequence, end, pending, epoch, open, manifest, sync_wanted
     uint64_t segment, capacity, settled, failed, names, term, holder, beat, seats
+    uint64_t[7] unused                  # the next two have a cache line of their own
+    uint64_t pace, due
 
 cdef struct Listed:
     int fd
@@ -32,8 +34,12 @@ cdef class Board:
     cdef readonly Descriptor descriptor
     cdef uint64_t seat
     cdef unsigned long thread           # that is inside `with board`, or 0
+    cdef uint64_t owed_ns               # what the writes since the last `keep_pace` that looked at the clock have cost
+    cdef readonly uint64_t pauses
+    cdef readonly double paused_s
     cdef readonly str path
     cdef public double patience_s
     cdef int acquire(self) except -1
     cdef void release(self) noexcept
+    cdef int keep_pace(self, uint64_t size) except -1
     cpdef mend(self, SegmentWriter writer)

@@ -1,7 +1,7 @@
 """The board: one page of memory that all processes of a shared directory map. Layout: docs/formats/shared.md.
 
-Owns: the lock of the log's end, and the question whether the owner of that lock still lives. Does not own: what is appended
-(sharing.pyx), who holds the directory (nokv/engine/shared).
+Owns: the lock of the log's end, the question whether the owner of that lock still lives, and the pauses of writers. Does not own:
+what is appended (sharing.pyx), who holds the directory and sets the pace (nokv/engine/shared).
 
 Each Board has a seat: a number that is never given twice, and a lock of the kernel on the byte of that number in the board's file.
 The lock word names a seat. The kernel frees the byte when the process dies, and only then may another process take the lock over.
@@ -21,6 +21,7 @@ from posix.unistd cimport close, getpid
 from nokv._ext.engine.batch cimport BATCH_HEADER_SIZE
 from nokv._ext.engine.codec cimport get_fixed32, get_fixed64
 from nokv._ext.engine.wal cimport RECORD_BATCH, SegmentReader, SegmentWriter
+from nokv._ext.threads.clock cimport nokv_monotonic_ns
 
 import os
 import time
@@ -76,6 +77,8 @@ cdef enum:
 
 cdef double PAUSE_MIN_S = 0.00005
 cdef double PAUSE_MAX_S = 0.001
+cdef uint64_t PACE_MIN_NS = 2_000_000       # smaller costs are saved up
+cdef uint64_t PACE_MAX_NS = 250_000_000     # no write waits longer for its pace
 
 cdef Listed* descriptors = NULL     # all open ones; the GIL guards the list
 
@@ -152,9 +155,13 @@ cdef class Board:
         if not checked(nokv_take_byte(descriptor.entry.fd, self.seat)):
             raise Corruption("the board gave the same seat twice", path=path, hint="close the directory in all processes")
 
-    def has_others(self):
-        """Whether another seat is taken."""
-        return checked(nokv_bytes_are_taken(self.descriptor.entry.fd, SEATS_START, 0)) == 1
+    def has_others(self, Board besides=None):
+        """Whether a seat is taken that is neither this one nor `besides`."""
+        cdef int fd = self.descriptor.entry.fd
+        cdef uint64_t seat = self.seat if besides is None else besides.seat
+        if seat > SEATS_START and checked(nokv_bytes_are_taken(fd, SEATS_START, seat - SEATS_START)):
+            return True
+        return checked(nokv_bytes_are_taken(fd, seat + 1, 0)) == 1
 
     def has_holder(self):
         return checked(nokv_bytes_are_taken(self.descriptor.entry.fd, HOLDER_BYTE, 1)) == 1
@@ -208,6 +215,25 @@ cdef class Board:
     def __exit__(self, *exc):
         self.thread = 0
         self.release()
+
+    cdef int keep_pace(self, uint64_t size) except -1:
+        """Wait for as long as `size` bytes cost, behind what the other members have written. The caller does not hold the lock.
+
+        All members move one moment forward, `due`, so that they share the pace and take turns. Time in which nobody writes counts
+        as waiting. Two members may move it at once; then one of them has written for free."""
+        cdef uint64_t now, due
+        self.owed_ns += <uint64_t>min(size / 1024.0 * load(&self.page.pace), <double>PACE_MAX_NS)
+        if self.owed_ns < PACE_MIN_NS:
+            return 0
+        now = <uint64_t>nokv_monotonic_ns()
+        due = min(max(load(&self.page.due) + self.owed_ns, now), now + PACE_MAX_NS)
+        store(&self.page.due, due)
+        self.owed_ns = 0
+        if due > now:
+            self.pauses += 1
+            self.paused_s += (due - now) / 1e9
+            time.sleep((due - now) / 1e9)
+        return 0
 
     cpdef mend(self, SegmentWriter writer):
         """Move `writer` to the end of the log. The caller holds the lock, and `writer` maps the segment that the board names.

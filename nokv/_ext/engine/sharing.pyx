@@ -245,10 +245,14 @@ cdef class SharedCore(Core):
         self.written_bytes += batch.size
         return True
 
-    cdef int after_log(self, object sync) except -1:
+    @cython.final
+    cdef int after_append(self, uint64_t size, object sync) except -1:
+        cdef Board board = self._board
         self.dirty = True
         if self.durability == DURABILITY_SYNC if sync is None else sync:
             self._sync_log()
+        if board is not None and load(&board.page.pace):
+            board.keep_pace(size)
         if gil_needed[0] > 0:
             gil_give_way()
         return 0
@@ -274,7 +278,7 @@ cdef class SharedCore(Core):
             self.deletes += 1
         else:
             self.puts += 1
-        return self.after_log(sync)
+        return self.after_append(size, sync)
 
     cdef int _put_many(self, int family, object pairs, object sync) except -1:
         cdef WriteBatch batch = WriteBatch()
@@ -308,7 +312,7 @@ cdef class SharedCore(Core):
         finally:
             batch.frozen = False
         if written:
-            self.after_log(sync)
+            self.after_append(batch.size, sync)
         return written
 
     def _write_checked(self, WriteBatch batch not None, check, sync):
@@ -320,7 +324,7 @@ cdef class SharedCore(Core):
             self.check_batch(batch)
             if batch.count and not (self.fits(batch.size) and self.append(batch)):
                 return False
-        self.after_log(sync)
+        self.after_append(batch.size, sync)
         return True
 
     @cython.final

@@ -298,6 +298,7 @@ class SharedDB(SharedCore, DB):
         found["entries"].update(memtable=len(tail.view.mem), sequence=tail.sequence, snapshots=snapshots)
         found["write"].update(puts=self.puts, deletes=self.deletes, range_deletes=self.range_deletes)
         found["write"].update(batches=self.batches, bytes=self.written_bytes)
+        found["write"].update(pauses=board.pauses, paused_ms=int(board.paused_s * 1000))
         found["read"] = {"gets": self._reads["gets"] + tail.gets, "scans": self._reads["scans"] + tail.scans}
         found["shared"] = {
             "holder_pid": board[Word.HOLDER],

@@ -59,6 +59,8 @@ class Word(enum.IntEnum):
     TERM = 21
     HOLDER = 22
     BEAT = 23
+    PACE = 32
+    DUE = 33
 
 
 def check_header(data: bytes, path: str) -> None:

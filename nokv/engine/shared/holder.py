@@ -2,7 +2,7 @@
 
 It makes and syncs segments of the log, flushes, compacts and writes the manifest. Its engine gets the members' writes
 by reading the log, as a recovery does. No user reads or writes that engine: the holder's own program is a member like
-the others. So a takeover is an ordinary open of the directory.
+the others. So a takeover is an open of the directory that leaves the reading of the log for later.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from nokv.engine.opening import check_new, typed_os_errors
 from nokv.engine.options import EngineOptions
 from nokv.engine.shared.folder import Folder, Word
 from nokv.engine.shared.log import LentWal
+from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.shared.requests import Server
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.steps import Step, StepQueue
@@ -66,8 +67,10 @@ class Holder:
     def __init__(self, setup: Setup, folder: Folder, board: Board) -> None:
         self._setup = setup
         self._board = board
+        self._member = folder.board  # the seat that this process has as a member
         self._synced = -1  # the board's SYNC_WANTED at the last sync
         self._rotating = threading.Lock()
+        self._compacting = threading.Lock()  # on request
         self._turn = threading.RLock()  # of whoever reads the log or has taken it back; before the engine's locks
         self._opened = threading.Event()
         self._reading = StepQueue(reader := ThreadExecutor("nokv-read-log", aside=False))
@@ -84,16 +87,16 @@ class Holder:
                 board[Word.OPEN] = 0
                 board.count(Word.EPOCH)
                 board.count(Word.TERM)
-            self._server = Server(folder, self._answer)  # now, because its beat keeps members waiting for the recovery
+            self._server = Server(folder, self._answer, self._beat)  # now: members wait for a recovery that beats
             undo.callback(self._server.stop)
             undo.callback(self._opened.set)
             self._engine = engine = _open_engine(setup)
             undo.callback(engine.close)
             self._wal = engine.wal
-            self._wal.attach(board)
             board[Word.FAILED] = 0
-            self._wal.lend(engine.sequence)
+            self._wal.attach(board, engine.sequence)
             self._opened.set()
+            self._soon(self._reading, self._take_up)
             undo.pop_all()
 
     # -- in the background --------------------------------------------------------------------------------------------
@@ -109,9 +112,31 @@ class Holder:
             with contextlib.suppress(ReadOnly):  # the board says so, and the next write raises it
                 self._wal.sync_all(background=True)
 
+    def _beat(self) -> None:
+        """Ten times a second, or more often. It must not wait for anything."""
+        self._board.count(Word.BEAT)
+        if hasattr(self, "_wal"):
+            self._board[Word.PACE] = self._pace()
+
+    def _pace(self) -> int:
+        view, setup = self._engine.view, self._setup
+        if self._engine._access.last_error is not None:  # a compaction that has failed is not worth waiting for
+            return 0
+        unflushed = sum(mem.used_bytes for mem in (view.mem, *view.immutables))
+        return pace_ns_per_kib(view.version.files(), unflushed, setup.options, setup.lsm_options)
+
     def _soon(self, steps: StepQueue, step: Step) -> None:
         with contextlib.suppress(RuntimeError):  # there is no thread: `on_room` does the work when it is needed
             steps.submit(self._engine, step)
+
+    def _take_up(self, _engine: object) -> None:
+        """The work that earlier holders have left."""
+        with contextlib.suppress(OSError, ReadOnly, RuntimeError):  # the next flush tries again
+            background = self._engine._writable()
+            background.compactor.submit(self._engine)
+            with self._turn:
+                self._read_log()
+                background.shorten_log(self._engine)
 
     def _keep_up(self, _engine: object) -> None:
         with contextlib.suppress(OSError, ReadOnly):  # the member that runs out of room meets it again, and raises it
@@ -171,8 +196,19 @@ class Holder:
         method: Callable[..., object] | None = getattr(self, f"on_{verb}", None)
         if method is None:
             raise NotSupported(f"the holder of {self._setup.path} knows no request {verb!r}")
-        with typed_os_errors(self._setup.path, "written"):
+        with self._turn_of(verb), typed_os_errors(self._setup.path, "written"):
             return method(*arguments)
+
+    @contextlib.contextmanager
+    def _turn_of(self, verb: str) -> Iterator[None]:
+        """A holder that is leaving begins no compaction."""
+        if not verb.startswith("compact"):
+            yield
+            return
+        with self._compacting:
+            if self._wal.leaving:
+                raise ConnectionAbortedError  # the member asks the next holder
+            yield
 
     def on_wait(self) -> None:
         """Returns when the log is lent. Raises why it cannot be."""
@@ -240,11 +276,18 @@ class Holder:
         """Any thread: a close is coming."""
         self._wal.leaving = True
 
+    def may_close(self) -> bool:
+        """Not yet during a compaction that was asked for. It cannot be handed over, and may take minutes, in which
+        members still need new segments and syncs."""
+        return not self._compacting.locked()
+
     def close(self) -> None:
-        """The directory is as after any close, and another member can take it."""
+        """Another member can take the directory. If there is none, it is as after any close."""
         engine = self._engine
         try:
             self.hurry()
+            if self._board.has_others(self._member):  # they wait for this close, and one of them goes on
+                engine._versions.runner.stop()
             self._server.stop()
             for thread in self._threads:
                 thread.close()
@@ -275,7 +318,8 @@ def _open_engine(setup: Setup) -> _Engine:
         executor=None,
         durability="process",  # `tick` syncs for the members that want it
         mode=STANDALONE,
-        options=setup.options,
+        # Up to `l0_files_slow` the pace holds members back. Only batches too large for it get this far, and wait.
+        options=dataclasses.replace(setup.options, l0_files_slow=2 * setup.options.l0_files_slow),
         lsm_options=setup.lsm_options,
         lock=_MembersLock(),
         read_only=False,

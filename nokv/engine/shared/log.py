@@ -10,13 +10,15 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
-from typing import cast
+from typing import Any, cast
 
+from nokv._ext.engine.apply import skip_batches
 from nokv._ext.engine.board import Board
 from nokv._ext.engine.wal import DATA_START, SegmentReader
 from nokv.engine.shared.folder import Word
 from nokv.engine.wal import Wal
 from nokv.engine.wal.log import PAGE
+from nokv.engine.wal.recovery import Walk
 from nokv.errors import Busy, ReadOnly
 
 __all__ = ["LentWal"]
@@ -52,9 +54,21 @@ class LentWal(Wal):
     _named = 0  # the segment that this holder has last put on the board
     _read_to = (0, 0)  # segment and offset up to which the engine's memtables have the members' records
 
-    def attach(self, board: Board) -> None:
+    def __init__(self, *arguments: Any, walk: Walk, first_needed: int, **options: Any) -> None:
+        """The engine's `walk` sees no record. What is there counts as unread, so that members need not wait for it and
+        it is flushed one memtable at a time: a holder that dies soon has still left less for the next one."""
+        self._found_sequence = 0
+        super().__init__(*arguments, walk=self._pass_over, first_needed=first_needed, **options)
+        self._read_to = max(first_needed, self._segments[0].number), DATA_START
+
+    def _pass_over(self, reader: SegmentReader, stop: int, path: str) -> None:
+        self._found_sequence = max(self._found_sequence, skip_batches(reader, stop, path))
+
+    def attach(self, board: Board, flushed: int) -> None:
+        """Lend the log for the first time. `flushed` is the newest sequence in the tables."""
         self._board = board
         self._lock = cast("threading.RLock", _EndLock(self, self._lock))
+        self._lend_at(max(flushed, self._found_sequence))
 
     @property
     def board(self) -> Board:
@@ -67,6 +81,10 @@ class LentWal(Wal):
         with self._lock:
             assert self.active is not None
             self._read_to = self.active.number, self.active.end
+            self._lend_at(sequence)
+
+    def _lend_at(self, sequence: int) -> None:
+        with self._lock:
             self.board.count(Word.MANIFEST)
             self.board.count(Word.NAMES)
             self.board[Word.SEQUENCE] = sequence

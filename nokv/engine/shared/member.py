@@ -81,7 +81,7 @@ class Member:
                 self._folder = Folder(self._setup.files, self._setup.path)
                 stack.callback(self._folder.leave)
                 stack.callback(self._resign)
-                while not self._leaving:
+                while not self._leaving or (self.holder is not None and not self.holder.may_close()):
                     pause_s = self._step()
                     self._joined.set()
                     with contextlib.suppress(queue.Empty):

@@ -20,7 +20,7 @@ from typing import Any
 from nokv import errors
 from nokv._ext.engine.crc32c import crc32c
 from nokv._ext.threads import gilturn
-from nokv.engine.shared.folder import PATIENCE_S, SOCKET, Folder, Word
+from nokv.engine.shared.folder import PATIENCE_S, SOCKET, Folder
 from nokv.errors import Corruption, InvariantError, NoKVError, UsageError
 
 __all__ = ["Server", "connect", "encode", "outcome", "read_message"]
@@ -100,11 +100,12 @@ def connect(connection: socket.socket, folder: Folder) -> bool:
 
 
 class Server:
-    """Answers each request on a thread of its own. While it waits for requests, it shows on the board that it lives."""
+    """Answers each request on a thread of its own. While it waits for requests, it calls `beat`."""
 
-    def __init__(self, folder: Folder, answer: Callable[..., object]) -> None:
+    def __init__(self, folder: Folder, answer: Callable[..., object], beat: Callable[[], None]) -> None:
         self._folder = folder
         self._answer = answer
+        self._beat = beat
         self._stopping = False
         self._serving: list[threading.Thread] = []
         self._thread = threading.Thread(target=self._listen, name="nokv-holder", daemon=True)
@@ -131,7 +132,7 @@ class Server:
             except OSError:  # no descriptor is left: without a beat, members report the holder
                 time.sleep(BEAT_S)
                 continue
-            self._folder.board.count(Word.BEAT)
+            self._beat()
 
     def _begin(self, connection: socket.socket) -> None:
         thread = threading.Thread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)
@@ -177,5 +178,5 @@ class Server:
         self.listener.close()
         for thread in self._serving:
             while thread.is_alive():
-                self._folder.board.count(Word.BEAT)
+                self._beat()
                 thread.join(BEAT_S)

@@ -596,9 +596,9 @@ class Wal(WalCore):
             return [info.number for info in self._segments]
 
     def bytes_after(self, segment: int) -> int:
-        """What the segments behind this one take of the disk."""
+        """What the segments behind this one take of the disk, up to `active_segment`."""
         with self._lock:
-            return sum(info.capacity for info in self._segments if info.number > segment)
+            return sum(info.capacity for info in self._segments if segment < info.number <= self.active_segment)
 
     @property
     def active_segment(self) -> int:

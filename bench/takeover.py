@@ -1,0 +1,156 @@
+"""How long writers of a shared directory wait while its holder ends again and again: python -m bench.takeover
+
+Each process puts random keys as fast as it can. The holder is killed or closes at fixed intervals, and a new process
+takes its place. At the end, the directory must hold every write that had returned.
+"""
+
+from __future__ import annotations
+
+import argparse
+import mmap
+import multiprocessing
+import random
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+
+import nokv
+from nokv.engine.shared.folder import Word
+
+LOOK_S = 0.01
+PROCESSES_MAX = 1 << 16  # in one run
+STRIDE = 8  # words: each process has a cache line, for its count and for the request to close
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    ending: str = "kill"  # or "close", or "none"
+    every_s: float = 1.2
+    rounds: int = 50
+    processes: int = 4
+    value_bytes: int = 100
+    reads: bool = False  # each put is followed by a get
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    writes: int
+    whole: bool  # the directory holds exactly the keys that were written
+    ended: int  # holders
+    pauses_s: list[float]  # of each round: the longest time in which a process finished no write
+
+
+def keys(writer: int) -> Iterator[bytes]:
+    dice = random.Random(writer)
+    while True:
+        yield dice.randbytes(16)
+
+
+def write(path: Path, load: Load, me: int, words: memoryview) -> None:
+    values = [random.Random(n).randbytes(load.value_bytes) for n in range(1024)]
+    with nokv.open(path, shared=True) as db:
+        for count, key in enumerate(keys(me), 1):
+            db.put(key, values[count & 1023])
+            words[0] = count
+            if load.reads and db.get(key) is None:
+                raise SystemExit(f"process {me} does not see its write {count}")
+            if words[1]:
+                return
+
+
+class Writers:
+    def __init__(self, path: Path, load: Load, clock: Callable[[], float]) -> None:
+        self.path, self.load, self.clock = path, load, clock
+        self.words = memoryview(mmap.mmap(-1, 8 * STRIDE * PROCESSES_MAX)).cast("Q")
+        self.all: list[BaseProcess] = []
+        self.running: dict[int, tuple[int, float]] = {}  # its count, and since when it has had it
+
+    def start(self) -> None:
+        me = len(self.all)
+        arguments = (self.path, self.load, me, self.words[me * STRIDE :])
+        self.all.append(multiprocessing.get_context("fork").Process(target=write, args=arguments))
+        self.all[me].start()
+        self.running[me] = 0, self.clock()
+
+    def watch(self) -> float:
+        """The longest pause of one round. One that has not ended counts too."""
+        longest, end = 0.0, self.clock() + self.load.every_s
+        while (now := self.clock()) < end:
+            for me, (count, since) in self.running.items():
+                longest = max(longest, now - since)
+                if self.words[me * STRIDE] != count:
+                    self.running[me] = self.words[me * STRIDE], now
+            time.sleep(LOOK_S)
+        if not all(self.all[me].is_alive() for me in self.running):
+            raise RuntimeError("a writer has failed")
+        return longest
+
+    def replace_holder(self) -> None:
+        holder = memoryview((self.path / "shared" / "board").read_bytes()).cast("Q")[Word.HOLDER]
+        for me in [me for me in self.running if self.all[me].pid == holder]:
+            del self.running[me]
+            if self.load.ending == "kill":
+                self.all[me].kill()
+            else:
+                self.words[me * STRIDE + 1] = 1
+            self.start()
+
+    def kill_all(self) -> None:
+        for process in self.all:
+            process.kill()
+            process.join()
+
+
+def is_whole(db: nokv.DB, counts: list[int]) -> bool:
+    """A scan and a sum of the keys, because tens of millions of gets would take longer than the run."""
+    missing = -sum(map(hash, db))
+    for me, count in enumerate(counts):
+        written = keys(me)
+        missing += sum(map(hash, islice(written, count)))
+        if (doubtful := next(written)) in db:  # its process died before it could count it
+            missing += hash(doubtful)
+    return missing == 0
+
+
+def run(path: Path, load: Load, clock: Callable[[], float] = time.monotonic) -> Result:
+    writers, pauses = Writers(path, load, clock), []
+    try:
+        for _ in range(load.processes):
+            writers.start()
+        for _ in range(load.rounds):
+            pauses.append(writers.watch())
+            if load.ending != "none":
+                writers.replace_holder()
+    finally:
+        writers.kill_all()
+    counts = list(writers.words[: len(writers.all) * STRIDE : STRIDE])
+    with nokv.open(path) as db:
+        db.check()
+        return Result(sum(counts), is_whole(db, counts), len(counts) - load.processes, pauses)
+
+
+def main() -> None:
+    parser, usual = argparse.ArgumentParser(description=__doc__), Load()
+    parser.add_argument("ending", nargs="?", choices=["kill", "close", "none"], default=usual.ending)
+    parser.add_argument("--every-s", type=float, default=usual.every_s)
+    parser.add_argument("--rounds", type=int, default=usual.rounds)
+    parser.add_argument("--processes", type=int, default=usual.processes)
+    parser.add_argument("--value-bytes", type=int, default=usual.value_bytes)
+    parser.add_argument("--reads", action="store_true", help="each put is followed by a get")
+    load = Load(**vars(parser.parse_args()))
+    with tempfile.TemporaryDirectory() as folder:
+        result = run(Path(folder, "data"), load)
+    print("longest pause of each round, in s:", *(f"{pause:.2f}" for pause in result.pauses_s))
+    rate = result.writes / (load.rounds * load.every_s)
+    print(f"{result.ended} holders ended; {result.writes:,} writes, {rate:,.0f} a second;", end=" ")
+    print(f"longest pause {max(result.pauses_s):.2f} s")
+    if not result.whole:
+        raise SystemExit("the directory does not hold the keys that were written")
+
+
+if __name__ == "__main__":
+    main()
