@@ -95,9 +95,12 @@ class Holder:
             self._wal = engine.wal
             board[Word.FAILED] = 0
             self._wal.attach(board, engine.sequence)
-            self._opened.set()
-            self._soon(self._reading, self._take_up)
             undo.pop_all()
+
+    def begin(self) -> None:
+        """Requests are answered from now on."""
+        self._opened.set()
+        self._soon(self._reading, self._take_up)
 
     # -- in the background --------------------------------------------------------------------------------------------
     def tick(self) -> None:

@@ -103,8 +103,9 @@ class Member:
         elif not self._folder.board.has_holder():
             try:
                 with typed_os_errors(self._setup.path):
-                    board = self._folder.claim()
-                    self.holder = None if board is None else Holder(self._setup, self._folder, board)
+                    if (board := self._folder.claim()) is not None:
+                        self.holder = Holder(self._setup, self._folder, board)
+                        self.holder.begin()  # whoever gets an answer finds `holder` set
             except Busy:  # a member is stopped with the board's lock: `ask` waits for that
                 return WATCH_S
             except Exception as error:  # `ask` raises it
