@@ -26,7 +26,8 @@ from nokv.env.ports import Files
 
 __all__ = ["CompactionRunner"]
 
-SAVE_PART = 4  # see `_limit_next_table`
+READ_PART = 4  # see `_limit_next_table`
+SAVE_TABLES = 16  # a save costs more with each table, so it waits until this part of them is new
 
 
 class CompactionRunner:
@@ -82,14 +83,15 @@ class CompactionRunner:
             ranges=Ranges.merged(parts, snapshots) if parts else None,
             newest=max(meta.max_sequence for meta in compaction.inputs),
         )
-        whole = True
+        whole, saved = True, 0
 
         def save(written: list[WrittenTable], lower: bytes) -> bool:
-            nonlocal whole
-            edit = self._edit(start, written, sink)
-            self._file.save(Progress(compaction, lower, edit), version.files(), self._values.metas)
-            self._limit_next_table(versions)
+            nonlocal whole, saved
             whole = not versions.stopped
+            if not whole or len(written) - saved >= len(written) // SAVE_TABLES:
+                edit, saved = self._edit(start, written, sink), len(written)
+                self._file.save(Progress(compaction, lower, edit), version.files(), self._values.metas)
+            self._limit_next_table(versions)
             return whole
 
         try:
@@ -143,7 +145,7 @@ class CompactionRunner:
         tables also end after an amount of input that grows with what it has done: a death loses a fifth of that."""
         if self.interrupted:
             done = self._read_bytes + versions.read_bytes
-            versions.read_bytes_max = versions.read_bytes + (self._options.table_bytes + done) // SAVE_PART
+            versions.read_bytes_max = versions.read_bytes + (self._options.table_bytes + done) // READ_PART
 
     def _edit(self, start: Progress, written: list[WrittenTable], sink: ValueSink | None) -> VersionEdit:
         tables = [table.meta(start.compaction.output_level) for table in written]

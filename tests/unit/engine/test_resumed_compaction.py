@@ -149,6 +149,15 @@ def test_deaths_and_power_losses_at_any_moment(seed):
             check("db", image, model, **options)
 
 
+def test_a_compaction_of_many_tables_saves_few_times():
+    files = CrashFiles()
+    fill("db", files, scattered)
+    before = files.operation_count
+    assert not live(files, 1 << 30, table_bytes=64)
+    made = [each.path for each in files.operations[before:] if each.kind == "create"]
+    assert sum(path.endswith(".sst") for path in made) > 500 and made.count("db/COMPACTION.tmp") < 120
+
+
 def half_done(path):
     """On the real disk. The compaction has been stopped after some tables."""
     model = fill(path, None, scattered)
