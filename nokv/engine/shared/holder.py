@@ -93,6 +93,7 @@ class Holder:
             self._engine = engine = _open_engine(setup)
             undo.callback(engine.close)
             self._wal = engine.wal
+            self._finds_work = len(self._wal.segments()) > 1 or engine._versions.pick() is not None
             board[Word.FAILED] = 0
             self._wal.attach(board, engine.sequence)
             undo.pop_all()
@@ -100,7 +101,8 @@ class Holder:
     def begin(self) -> None:
         """Requests are answered from now on."""
         self._opened.set()
-        self._soon(self._reading, self._take_up)
+        if self._finds_work:  # most opens need no more threads
+            self._soon(self._reading, self._take_up)
 
     # -- in the background --------------------------------------------------------------------------------------------
     def tick(self) -> None:
