@@ -206,11 +206,12 @@ def test_an_interrupted_open_gives_the_directory_back(tmp_path: Path) -> None:
     program = f"""
 import random, signal, nokv
 def handler(*_):
-    raise KeyboardInterrupt
+    if armed:  # on a busy machine an alarm can arrive after the timer was stopped
+        raise KeyboardInterrupt
 signal.signal(signal.SIGALRM, handler)
 dice, interrupted, path = random.Random({SEED}), 0, {str(tmp_path / "db")!r}
 for attempt in range(400):
-    db = None
+    db, armed = None, True
     try:
         signal.setitimer(signal.ITIMER_REAL, dice.uniform(0.00001, 0.0015))
         db = nokv.open(path)
@@ -220,6 +221,7 @@ for attempt in range(400):
     except KeyboardInterrupt:
         interrupted += 1
     finally:
+        armed = False
         signal.setitimer(signal.ITIMER_REAL, 0)
         if db is not None:
             db.close()
