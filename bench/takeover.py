@@ -84,7 +84,7 @@ class Writers:
                 longest = max(longest, now - since)
                 if self.words[me * STRIDE] != count:
                     self.running[me] = self.words[me * STRIDE], now
-            time.sleep(LOOK_S)
+            time.sleep(LOOK_S)  # the counts are sampled, so that the writers need not look at a clock
         if not all(self.all[me].is_alive() for me in self.running):
             raise RuntimeError("a writer has failed")
         return longest

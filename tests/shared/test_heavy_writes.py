@@ -64,6 +64,7 @@ def test_members_are_slowed_and_not_stopped_while_compaction_is_behind(join):
 
 
 def test_members_share_one_pace(join, monkeypatch):
+    """The pace is fixed, or the holder would overwrite it. A slow machine cannot break a lower bound of the time."""
     monkeypatch.setattr("nokv.engine.shared.holder.pace_ns_per_kib", lambda *_: 1_000_000)
     members = [join() for _ in range(3)]
     until(lambda: members[0]._board[Word.PACE])
@@ -85,7 +86,8 @@ def test_a_pause_is_short_whatever_the_board_says(join, monkeypatch):
 
 # -- takeovers --------------------------------------------------------------------------------------------------------
 class Gate:
-    """Makes a method of every `VersionSet` in this process wait until the gate is opened."""
+    """Makes a method of every `VersionSet` in this process wait until the gate is opened. A shared directory takes no
+    executor through which a test could hold a step back."""
 
     def __init__(self, monkeypatch, name, passes=0):
         self.reached, self.opened, self.passes = threading.Event(), threading.Event(), passes

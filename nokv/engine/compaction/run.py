@@ -111,7 +111,7 @@ class CompactionRunner:
                 lower=start.lower,
                 go_on=save if resumable else None,
             )
-        except Exception:
+        except Exception:  # whatever failed, the room of the outputs must come back
             self.interrupted = False  # without saves, a compaction that drops everything also works on a full disk
             self._discard(start)
             raise

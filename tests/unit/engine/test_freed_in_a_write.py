@@ -40,7 +40,7 @@ def test_no_write_is_lost_if_another_thread_flushes_meanwhile(tmp_path, monkeypa
                     put(nokv.DB.put)
                 db.flush()
 
-    monkeypatch.setattr(name, Freed)
+    monkeypatch.setattr(name, Freed)  # real threads meet this moment only now and then
     sizes = {"write_buffer_bytes": 1 << 14, "wal_segment_bytes": 4096}
     with nokv.open(tmp_path, executor=StepExecutor(inline=True), durability="process", **sizes) as db:
         for _ in range(300):
