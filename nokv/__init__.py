@@ -16,6 +16,7 @@ from nokv._source import package_folder
 
 __path__ = [package_folder(__path__[0])]  # before anything else is loaded from it
 
+from nokv._version import __version__ as __version__
 from nokv.errors import (
     Busy,
     BytesRequired,
@@ -59,8 +60,6 @@ if TYPE_CHECKING:
     from nokv.engine.opening import open_db as open
     from nokv.engine.repair import check, destroy, repair
     from nokv.engine.transaction import Transaction
-
-__version__ = "0.1.0"
 
 __all__ = [
     "DB",

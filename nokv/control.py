@@ -13,9 +13,11 @@ from nokv.region import Peer, Region, Store
 
 __all__ = [
     "ENABLE_HINT",
+    "FORMATS",
     "NEW_FORMAT",
     "LeaderReport",
     "OperationOutcome",
+    "Release",
     "ReplicaProblem",
     "StoreOperation",
     "StoreRecord",
@@ -25,6 +27,18 @@ __all__ = [
 NEW_FORMAT = "cluster-v2"
 """The name for all that release 0.1.0 cannot read. It is on in a cluster that has an id."""
 ENABLE_HINT = f"when every process runs this release: nokv upgrade enable {NEW_FORMAT}"
+FORMATS: dict[str, str] = {NEW_FORMAT: "0.1.0"}
+"""The named formats of a cluster that this release supports, in the order in which they are switched on. Each name maps
+to the newest release that cannot read the format."""
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """The version of a process, the named formats that it supports, and those that it knows to be switched on."""
+
+    version: str
+    formats: tuple[str, ...] = ()
+    enabled: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,7 +51,7 @@ def _loaded(*arguments: str, environment: str = "") -> tuple[set[str], set[str]]
 def test_import_loads_the_errors_and_no_more() -> None:
     assert (
         _run("import sys, nokv; print(*sorted(m for m in sys.modules if m.startswith('nokv.')))")
-        == "nokv._source nokv.errors"
+        == "nokv._source nokv._version nokv.errors"
     )
     complete = "set(nokv.__all__) <= set(dir(nokv)) and all(hasattr(nokv, name) for name in nokv.__all__)"
     assert _run(f"import nokv; print({complete})") == "True"
@@ -62,7 +62,7 @@ def test_version_help_and_completion_load_no_engine() -> None:
     for arguments, environment in ((["--version"], ""), (["--help"], ""), ([], complete)):
         modules, folders = _loaded(*arguments, environment=environment)
         assert not modules & HEAVY, (arguments, modules & HEAVY)
-        assert folders == {"_source", "errors", "cli"}, arguments
+        assert folders == {"_source", "_version", "errors", "cli"}, arguments
 
 
 def test_get_on_a_directory_loads_the_engine_alone(tmp_path: Path) -> None:
@@ -85,7 +85,7 @@ async def test_one_call_to_a_cluster_loads_the_client_alone() -> None:
             if arguments[0] == "get":
                 assert "asyncio" not in modules and "engine" not in folders
                 continue
-            light = {"_ext", "_source", "cli", "engine", "errors", "literal"}
+            light = {"_ext", "_source", "_version", "cli", "engine", "errors", "literal"}
             assert folders == light | {"client", "gateway", "pb", "region", "rpc"}, arguments
     finally:
         await cluster.stop()

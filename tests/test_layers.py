@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[1]
 
 # Bottom row first. Folders of one row are siblings and never import each other. The groups of `_ext` are folders too.
 ROWS: tuple[frozenset[str], ...] = (
-    frozenset({"_source", "errors", "region", "literal", "rows", "varint"}),
+    frozenset({"_source", "_version", "errors", "region", "literal", "rows", "varint"}),
     frozenset({"_ext.threads", "pb", "control"}),
     frozenset({"_ext.engine"}),
     frozenset({"env", "_ext.rpc", "_ext.redis"}),  # the real files are compiled classes

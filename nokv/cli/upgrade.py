@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import shlex
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +14,8 @@ from nokv.cli.confirm import ask_name, confirm_option, dry_run_option
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, note, output_option, table
 from nokv.cli.region import cluster_options
-from nokv.cli.target import current_tls, load_cluster
+from nokv.cli.target import current_tls, current_tls_dir, load_cluster
+from nokv.control import FORMATS
 
 if TYPE_CHECKING:
     from nokv.operator.leader import Waiter
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
 __all__ = ["upgrade"]
 
 COMMANDS = {
-    "status": ("nokv.cli.upgrade:status", "The release of each process, and whether the new format is on."),
+    "status": ("nokv.cli.upgrade:status", "The release of each process, and which formats are on."),
     "prepare": ("nokv.cli.upgrade:prepare", "Wait until one process may be stopped; move its leaders away."),
     "restart": ("nokv.cli.upgrade:restart", "Restart a local cluster with this release, one process at a time."),
     "enable": ("nokv.cli.upgrade:enable", "Switch a new format on. This ends the way back."),
@@ -62,7 +64,7 @@ def _upgrade(coordinators: list[str]) -> Upgrade:
 @cluster_options
 @output_option
 def status(coordinators: list[str], output: str) -> None:
-    """The release of each process, and whether the new format is on. Name every coordinator.
+    """Show the release of each process, the formats that it supports, and which formats are on. Name every coordinator.
 
     \b
     Example:
@@ -72,12 +74,29 @@ def status(coordinators: list[str], output: str) -> None:
 
 
 def _text(found: dict[str, Any]) -> str:
-    rows = [(one["name"], one["address"], one["release"] or "no answer") for one in found["processes"]]
-    text = f"{table(['process', 'address', 'release'], rows)}\n\nformat {found['format']} is "
-    if found["enabled"]:
-        return text + "on: no process can go back to release 0.1.0"
-    steps = [f"not yet: {blocker}" for blocker in found["blockers"]] or [f"next: nokv upgrade enable {found['format']}"]
-    return "\n  ".join([text + "off: every process can go back to release 0.1.0", *steps])
+    rows = [
+        (one["name"], one["address"], one["release"] or "no answer", ", ".join(one["formats"]) or "-")
+        for one in found["processes"]
+    ]
+    lines = [table(["process", "address", "release", "supports"], rows), ""]
+    for one in found["formats"]:
+        name = one["format"]
+        if one["enabled"]:
+            lines.append(f"format {name} is on: no process can go back to release {FORMATS[name]}")
+            continue
+        lines.append(f"format {name} is off: every process can go back to release {FORMATS[name]}")
+        lines += [f"  not yet: {blocker}" for blocker in one["blockers"]] or [f"  next: {_enable_command(name)}"]
+    return "\n".join(lines)
+
+
+def _enable_command(name: str) -> str:
+    """Return the command that switches a format on in the cluster that the running command addresses."""
+    given = click.get_current_context().params
+    words = ["nokv", "upgrade", "enable", name]
+    words += ["--dir", given["directory"]] if given.get("directory") else []
+    words += ["--coordinator", ",".join(given["coordinator"])] if given.get("coordinator") else []
+    tls_dir = current_tls_dir()
+    return shlex.join([*words, *(["--tls-dir", tls_dir] if tls_dir else [])])
 
 
 @click.command()
@@ -120,7 +139,7 @@ def restart(directory: str, waiter: Waiter, output: str) -> None:
 @wait_option
 @output_option
 def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, waiter: Waiter, output: str) -> None:
-    """Switch FORMAT on for good. It is refused until every process runs this release.
+    """Switch FORMAT on for good. It is refused until every process supports it.
 
     \b
     Example:
@@ -128,7 +147,7 @@ def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, wait
     """
 
     def agreed() -> bool:
-        note(f"{name} can be switched on. After that, no process of this cluster can go back to release 0.1.0.")
+        note(f"{name} can be switched on. After that, no process can go back to release {FORMATS[name]}.")
         if not dry_run:
             ask_name(name, confirm)
         return not dry_run

@@ -9,6 +9,7 @@ import click
 
 import nokv
 from nokv.cli.output import emit, output_option
+from nokv.control import FORMATS
 
 __all__ = ["version"]
 
@@ -36,6 +37,7 @@ def version(output: str) -> None:
             packages[name] = "missing"
     payload = {
         "nokv": nokv.__version__,
+        "formats": list(FORMATS),
         "python": platform.python_version(),
         "platform": f"{sys.platform} {platform.machine()}",
         "packages": packages,
@@ -45,7 +47,8 @@ def version(output: str) -> None:
         payload,
         output,
         lambda p: "\n".join(
-            [f"nokv      {p['nokv']}", f"python    {p['python']}", f"platform  {p['platform']}"]
+            [f"nokv      {p['nokv']}", f"formats   {', '.join(p['formats'])}"]
+            + [f"python    {p['python']}", f"platform  {p['platform']}"]
             + [f"{name}  {found}" for name, found in p["packages"].items()]
         ),
     )

@@ -35,6 +35,7 @@ from nokv.pb import coordinator_pb2 as pb
 from nokv.pb import coordinator_pb2_grpc, root_pb2
 from nokv.rpc.errors import NOT_LEASE_HOLDER
 from nokv.rpc.regions import peer_from_pb, region_from_pb, store_from_pb, store_to_pb
+from nokv.rpc.release import formats_on, own_release
 
 __all__ = ["CoordinatorService"]
 
@@ -296,6 +297,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             operations_ended=self._node.scheduler.ended,
             cluster_id=truth.cluster_id,
             format=FORMAT_VERSION,
+            release=own_release(formats_on(truth.cluster_id)),
             meta_roots=[root_peer_to_pb(root) for root in truth.roots.values() or self._roots if root.address],
             replicas=self._node.scheduler.replicas,
             operations=map(under_way_to_pb, self._node.scheduler.pending[:OPERATIONS_MAX]),

@@ -1,6 +1,7 @@
 """A rolling upgrade: which release each process runs, when one may be stopped, and the switch to the new format.
 
-Every call here works with processes of release 0.1.0. They tell no version, and are known by what their answers lack.
+Each process reports its version and the named formats that it supports. Releases 0.1.0 and 0.2.0 report nothing, so
+`_release` recognises these two by their answers.
 """
 
 from __future__ import annotations
@@ -9,19 +10,20 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from nokv.control import NEW_FORMAT
+from nokv.control import FORMATS, NEW_FORMAT, Release
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, UsageError
 from nokv.operator.client import AdminClient, CoordinatorAdmin, RegionStatus, RootAdmin
 from nokv.operator.facts import Facts, gather
 from nokv.operator.health import judge
 from nokv.operator.leader import Waiter
 from nokv.operator.root_members import enable_format
+from nokv.pb import meta_pb2
 from nokv.region import PeerRole
+from nokv.rpc.release import release_from_pb
 from nokv.rpc.tls import Tls
 
 __all__ = ["Upgrade"]
 
-OLD, CURRENT = "0.1.0", "current"
 SETTLE_S = 1.0
 """After a hand-over, clients that are at work find the new leader within this time."""
 
@@ -35,7 +37,11 @@ class Upgrade:
     meta_roots: Mapping[int, str] | None = None
 
     def status(self) -> dict[str, Any]:
-        """The release of each process, whether the new format is on, and what keeps it from being switched on."""
+        """Return the release of each process, and for each format whether it is on and what keeps it off.
+
+        The top-level `format`, `enabled` and `blockers` describe the first format that is off, or the last one if all
+        are on.
+        """
         facts = self._facts()
         processes = [self._about("coordinator", one.address, one.address) for one in facts.coordinators]
         named = {one["name"] for one in processes} | set(self.coordinators)
@@ -44,35 +50,34 @@ class Upgrade:
         processes += [self._about("meta-root", f"meta-root-{one.node_id}", one.address) for one in facts.meta_roots]
         stores = [store for _, store in sorted(facts.stores.items()) if store.state != "tombstone"]
         processes += [self._about("store", f"store-{one.store_id}", one.address) for one in stores]
-        blockers = [
-            f"{one['name']} runs release {OLD}" if one["release"] else f"{one['name']} does not answer"
-            for one in processes
-            if one["release"] != CURRENT
-        ]
-        if not facts.meta_roots:
-            blockers.append("the meta-roots are not known, or cannot be reached from here")
-        enabled = any(one["enabled"] for one in processes)
-        return {"format": NEW_FORMAT, "enabled": enabled, "processes": processes, "blockers": blockers}
+        unknown = [] if facts.meta_roots else ["the meta-roots are not known, or cannot be reached from here"]
+        formats = _formats(processes, unknown)
+        first = next((one for one in formats if not one["enabled"]), formats[-1])
+        for one in processes:
+            one["enabled"] = first["format"] in one["formats_enabled"]
+        return {**first, "formats": formats, "processes": processes}
 
     def _about(self, role: str, name: str, address: str) -> dict[str, Any]:
-        found = {"name": name, "role": role, "address": address, "release": None, "enabled": False}
+        found = {"name": name, "role": role, "address": address, "release": None, "formats": [], "formats_enabled": []}
         said: Any
         try:
             if role == "coordinator":
                 with CoordinatorAdmin(address, tls=self.tls) as coordinator:
                     said = coordinator.status()
-                name, new = said.coordinator_id, said.format
+                name, since_0_2 = said.coordinator_id, bool(said.format)
             elif role == "meta-root":
                 with RootAdmin(address, tls=self.tls) as root:
                     said = root.status()
-                new = said.format
+                since_0_2 = bool(said.format)
             else:
                 with AdminClient(address, tls=self.tls) as store:
                     said = store.execution_status(brief=True)
-                new = said.HasField("figures")
+                since_0_2 = said.HasField("figures")
         except NoKVError as error:
             return {**found, "error": str(error)}
-        return {**found, "name": name, "release": CURRENT if new else OLD, "enabled": bool(said.cluster_id)}
+        release = _release(said.release, said.cluster_id, since_0_2=since_0_2)
+        formats = {"formats": list(release.formats), "formats_enabled": list(release.enabled)}
+        return {**found, "name": name, "release": release.version, **formats}
 
     def _facts(self) -> Facts:
         return gather(self.coordinators, None, self.meta_roots, tls=self.tls)
@@ -132,24 +137,51 @@ class Upgrade:
 
         `agreed` is asked after all checks and before the change.
         """
-        if name != NEW_FORMAT:
-            raise UsageError(f"there is no format {name!r}", hint=f"this release has one: {NEW_FORMAT}")
+        if name not in FORMATS:
+            raise UsageError(f"there is no format {name!r}", hint=f"this release has: {', '.join(FORMATS)}")
         status = self.status()
-        if not status["enabled"]:
-            if status["blockers"]:
-                hint = "every process has to run this release: nokv upgrade status"
-                raise PreconditionFailed(f"{name} stays off: {'; '.join(status['blockers'])}", hint=hint)
+        state = next(one for one in status["formats"] if one["format"] == name)
+        if not state["enabled"]:
+            if state["blockers"]:
+                hint = "every process has to answer and to support the format; `nokv upgrade status` lists them"
+                raise PreconditionFailed(f"{name} stays off: {'; '.join(state['blockers'])}", hint=hint)
             if not agreed():
                 return status
             enable_format([one["address"] for one in status["processes"] if one["role"] == "meta-root"], name, self.tls)
 
         def waits_for() -> str:
             status.update(self.status())
-            late = [one["name"] for one in status["processes"] if not one["enabled"]]
+            late = [one["name"] for one in status["processes"] if name not in one["formats_enabled"]]
             return f"{name} is on, and {late[0]} does not use it yet" if late else ""
 
         waiter.until(waits_for)
         return status
+
+
+def _release(reported: meta_pb2.Release, cluster_id: str, *, since_0_2: bool) -> Release:
+    """Return what a process reports, or what is known about the two releases that report nothing.
+
+    `since_0_2` says that the answer has a field that release 0.2.0 added.
+    """
+    if (release := release_from_pb(reported)) is not None:
+        return release
+    return Release("0.2.0", (NEW_FORMAT,), (NEW_FORMAT,) if cluster_id else ()) if since_0_2 else Release("0.1.0")
+
+
+def _formats(processes: list[dict[str, Any]], common_blockers: list[str]) -> list[dict[str, Any]]:
+    """Return the state of each format of this release. A format is on as soon as one process knows that it is."""
+    formats: list[dict[str, Any]] = []
+    for name in FORMATS:
+        blockers = [
+            f"{one['name']} runs release {one['release']}" if one["release"] else f"{one['name']} does not answer"
+            for one in processes
+            if name not in one["formats"]
+        ]
+        blockers += common_blockers
+        blockers += [f"{one['format']} has to be switched on first" for one in formats if not one["enabled"]]
+        enabled = any(name in one["formats_enabled"] for one in processes)
+        formats.append({"format": name, "enabled": enabled, "blockers": blockers})
+    return formats
 
 
 def _trouble(facts: Facts) -> str:

@@ -24,19 +24,19 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x12nokv/pb/meta.proto\x12\x07nokv.v1\"4\n\x0bRegionEpoch\x12\x14\n\x0c\x63onf_version\x18\x01 \x01(\x04\x12\x0f\n\x07version\x18\x02 \x01(\x04\"J\n\x04Peer\x12\x0f\n\x07peer_id\x18\x01 \x01(\x04\x12\x10\n\x08store_id\x18\x02 \x01(\x04\x12\x1f\n\x04role\x18\x03 \x01(\x0e\x32\x11.nokv.v1.PeerRole\"\xa7\x01\n\x06Region\x12\x11\n\tregion_id\x18\x01 \x01(\x04\x12\x11\n\tstart_key\x18\x02 \x01(\x0c\x12\x0f\n\x07\x65nd_key\x18\x03 \x01(\x0c\x12#\n\x05\x65poch\x18\x04 \x01(\x0b\x32\x14.nokv.v1.RegionEpoch\x12\x1c\n\x05peers\x18\x05 \x03(\x0b\x32\r.nokv.v1.Peer\x12#\n\x05state\x18\x06 \x01(\x0e\x32\x14.nokv.v1.RegionState\"N\n\x05Store\x12\x10\n\x08store_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\"\n\x05state\x18\x03 \x01(\x0e\x32\x13.nokv.v1.StoreState\":\n\tRootToken\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x04*6\n\x08PeerRole\x12\x13\n\x0fPEER_ROLE_VOTER\x10\x00\x12\x15\n\x11PEER_ROLE_LEARNER\x10\x01*t\n\x0bRegionState\x12\x14\n\x10REGION_STATE_NEW\x10\x00\x12\x18\n\x14REGION_STATE_RUNNING\x10\x01\x12\x19\n\x15REGION_STATE_REMOVING\x10\x02\x12\x1a\n\x16REGION_STATE_TOMBSTONE\x10\x03*T\n\nStoreState\x12\x12\n\x0eSTORE_STATE_UP\x10\x00\x12\x17\n\x13STORE_STATE_OFFLINE\x10\x01\x12\x19\n\x15STORE_STATE_TOMBSTONE\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x12nokv/pb/meta.proto\x12\x07nokv.v1\"4\n\x0bRegionEpoch\x12\x14\n\x0c\x63onf_version\x18\x01 \x01(\x04\x12\x0f\n\x07version\x18\x02 \x01(\x04\"J\n\x04Peer\x12\x0f\n\x07peer_id\x18\x01 \x01(\x04\x12\x10\n\x08store_id\x18\x02 \x01(\x04\x12\x1f\n\x04role\x18\x03 \x01(\x0e\x32\x11.nokv.v1.PeerRole\"\xa7\x01\n\x06Region\x12\x11\n\tregion_id\x18\x01 \x01(\x04\x12\x11\n\tstart_key\x18\x02 \x01(\x0c\x12\x0f\n\x07\x65nd_key\x18\x03 \x01(\x0c\x12#\n\x05\x65poch\x18\x04 \x01(\x0b\x32\x14.nokv.v1.RegionEpoch\x12\x1c\n\x05peers\x18\x05 \x03(\x0b\x32\r.nokv.v1.Peer\x12#\n\x05state\x18\x06 \x01(\x0e\x32\x14.nokv.v1.RegionState\"N\n\x05Store\x12\x10\n\x08store_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\"\n\x05state\x18\x03 \x01(\x0e\x32\x13.nokv.v1.StoreState\":\n\tRootToken\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x04\"<\n\x07Release\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x0f\n\x07\x66ormats\x18\x02 \x03(\t\x12\x0f\n\x07\x65nabled\x18\x03 \x03(\t*6\n\x08PeerRole\x12\x13\n\x0fPEER_ROLE_VOTER\x10\x00\x12\x15\n\x11PEER_ROLE_LEARNER\x10\x01*t\n\x0bRegionState\x12\x14\n\x10REGION_STATE_NEW\x10\x00\x12\x18\n\x14REGION_STATE_RUNNING\x10\x01\x12\x19\n\x15REGION_STATE_REMOVING\x10\x02\x12\x1a\n\x16REGION_STATE_TOMBSTONE\x10\x03*T\n\nStoreState\x12\x12\n\x0eSTORE_STATE_UP\x10\x00\x12\x17\n\x13STORE_STATE_OFFLINE\x10\x01\x12\x19\n\x15STORE_STATE_TOMBSTONE\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'nokv.pb.meta_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_PEERROLE']._serialized_start=471
-  _globals['_PEERROLE']._serialized_end=525
-  _globals['_REGIONSTATE']._serialized_start=527
-  _globals['_REGIONSTATE']._serialized_end=643
-  _globals['_STORESTATE']._serialized_start=645
-  _globals['_STORESTATE']._serialized_end=729
+  _globals['_PEERROLE']._serialized_start=533
+  _globals['_PEERROLE']._serialized_end=587
+  _globals['_REGIONSTATE']._serialized_start=589
+  _globals['_REGIONSTATE']._serialized_end=705
+  _globals['_STORESTATE']._serialized_start=707
+  _globals['_STORESTATE']._serialized_end=791
   _globals['_REGIONEPOCH']._serialized_start=31
   _globals['_REGIONEPOCH']._serialized_end=83
   _globals['_PEER']._serialized_start=85
@@ -47,4 +47,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STORE']._serialized_end=409
   _globals['_ROOTTOKEN']._serialized_start=411
   _globals['_ROOTTOKEN']._serialized_end=469
+  _globals['_RELEASE']._serialized_start=471
+  _globals['_RELEASE']._serialized_end=531
 # @@protoc_insertion_point(module_scope)

@@ -87,3 +87,13 @@ class RootToken(_message.Message):
     index: int
     revision: int
     def __init__(self, term: _Optional[int] = ..., index: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...
+
+class Release(_message.Message):
+    __slots__ = ("version", "formats", "enabled")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    FORMATS_FIELD_NUMBER: _ClassVar[int]
+    ENABLED_FIELD_NUMBER: _ClassVar[int]
+    version: str
+    formats: _containers.RepeatedScalarFieldContainer[str]
+    enabled: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, version: _Optional[str] = ..., formats: _Optional[_Iterable[str]] = ..., enabled: _Optional[_Iterable[str]] = ...) -> None: ...

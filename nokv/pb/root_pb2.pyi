@@ -398,7 +398,7 @@ class RootStatusRequest(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ...) -> None: ...
 
 class RootStatusResponse(_message.Message):
-    __slots__ = ("node_id", "leader_id", "leader_address", "term", "commit_index", "applied_index", "last", "members", "first_revision", "cluster_id", "format", "standing", "reason", "directory", "peer_id", "last_index", "last_term", "roots", "copied", "founders")
+    __slots__ = ("node_id", "leader_id", "leader_address", "term", "commit_index", "applied_index", "last", "members", "first_revision", "cluster_id", "format", "standing", "reason", "directory", "peer_id", "last_index", "last_term", "roots", "copied", "founders", "release")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -419,6 +419,7 @@ class RootStatusResponse(_message.Message):
     ROOTS_FIELD_NUMBER: _ClassVar[int]
     COPIED_FIELD_NUMBER: _ClassVar[int]
     FOUNDERS_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     leader_id: int
     leader_address: str
@@ -439,7 +440,8 @@ class RootStatusResponse(_message.Message):
     roots: _containers.RepeatedCompositeFieldContainer[RootPeer]
     copied: bool
     founders: _containers.RepeatedCompositeFieldContainer[RootPeer]
-    def __init__(self, node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., members: _Optional[_Iterable[_Union[RootMember, _Mapping]]] = ..., first_revision: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format: _Optional[int] = ..., standing: _Optional[str] = ..., reason: _Optional[str] = ..., directory: _Optional[str] = ..., peer_id: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., copied: bool = ..., founders: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ...) -> None: ...
+    release: _meta_pb2.Release
+    def __init__(self, node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., members: _Optional[_Iterable[_Union[RootMember, _Mapping]]] = ..., first_revision: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format: _Optional[int] = ..., standing: _Optional[str] = ..., reason: _Optional[str] = ..., directory: _Optional[str] = ..., peer_id: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., copied: bool = ..., founders: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ...) -> None: ...
 
 class RootMember(_message.Message):
     __slots__ = ("node_id", "address", "voter", "peer_id", "match_index", "active")

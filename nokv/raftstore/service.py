@@ -39,6 +39,7 @@ from nokv.region import PeerRole, Region
 from nokv.rpc.access import Caller, caller_of
 from nokv.rpc.errors import said_by_store
 from nokv.rpc.regions import epoch_from_pb, peer_from_pb, region_from_pb, region_to_pb
+from nokv.rpc.release import formats_on, own_release
 from nokv.rpc.roles import Role
 
 if TYPE_CHECKING:
@@ -530,6 +531,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         store, diagnostics = self._store, self._store.diagnostics
         response = admin_pb2.ExecutionStatusResponse(store_id=store.store_id, mode=self._node.mode)
         response.cluster_id = self._node.cluster_id
+        response.release.CopyFrom(own_release(formats_on(self._node.cluster_id)))
         response.leader_region_ids.extend(peer.region_id for peer in store.leaders.led())
         response.problems.extend(filter(None, [*self._node.problems(), self._node.control_problem]))
         if request.brief:

@@ -13,7 +13,16 @@ from typing import Any
 
 import click
 
-MODULES = ("nokv", "nokv.errors", "nokv.aio", "nokv.client", "nokv.compat.plyvel")
+MODULES = (
+    "nokv",
+    "nokv.aio",
+    "nokv.backup.create",
+    "nokv.client",
+    "nokv.compat.plyvel",
+    "nokv.errors",
+    "nokv.local.etcd",
+    "nokv.local.faults",
+)
 Parameters = list[list[Any]]  # [name, kind, whether it may be left out]
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import tarfile
+import tomllib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,9 +19,10 @@ import pytest
 
 import nokv
 from nokv.compat import plyvel
+from nokv.control import FORMATS
 from nokv.migrate.rollback import rollback
 from tests.compat.surface import broken, surface
-from tests.e2e.commands import ok
+from tests.e2e.commands import ROOT, ok
 
 RELEASES = sorted((Path(__file__).parents[1] / "data" / "released").iterdir())
 CASES = [
@@ -29,6 +31,8 @@ CASES = [
     for name, want in json.loads((release / "expected.json").read_text())["directories"].items()
 ]
 DIRECTORIES = [case for case in CASES if case.values[2]["shape"] == "standalone"]
+FIRST = "803c394"  # release 0.1.0
+BACKUPS = [case for case in CASES if case.values[2]["shape"] == "backup"]
 CLUSTERS = [case for case in CASES if case.values[2]["shape"] in ("seeded", "cluster")]
 
 
@@ -52,7 +56,7 @@ def test_a_directory_opens_whole_and_again_after_a_write(
 ) -> None:
     path = unpack(release, name, tmp_path)
     for _ in range(2):
-        with nokv.open(path) as db:
+        with nokv.open(path, **want.get("options", {})) as db:
             assert digest(db.scan()) == want["plain"]
             assert digest(db.family("users").scan()) == want["users"]
             db.put(b"zz", b"1")
@@ -87,6 +91,20 @@ def test_a_promotion_of_an_earlier_release_is_undone(release: Path, tmp_path: Pa
             rollback(str(cluster / part))
 
 
+@pytest.mark.parametrize(("release", "name", "want"), BACKUPS)
+def test_a_backup_is_verified_and_restored(release: Path, name: str, want: dict[str, Any], tmp_path: Path) -> None:
+    path = unpack(release, name, tmp_path)
+    ok("backup", "verify", path)
+    ok("backup", "restore", path, "--workdir", tmp_path / "restored")
+    with nokv.open(tmp_path / "restored") as db:
+        assert digest(db.scan()) == want["plain"]
+
+
+def test_the_package_declares_the_version_that_it_reports() -> None:
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    assert declared == nokv.__version__
+
+
 @contextmanager
 def served(path: Path, want: dict[str, Any], top: Path) -> Iterator[list[str]]:
     """The coordinators' addresses of a local cluster over what was unpacked."""
@@ -114,8 +132,12 @@ def test_a_cluster_starts_and_keeps_its_data(release: Path, name: str, want: dic
             assert digest(db.scan()) == want["plain"]
             db.put(b"zz", b"1")
             assert db.get(b"zz") == b"1"
-            if want["shape"] == "cluster":  # the release has founded it, so the new format waits for its operator
+            if want["shape"] == "cluster" and release.name == FIRST:  # the format waits for the cluster's operator
                 with pytest.raises(nokv.NotSupported, match="nokv upgrade enable cluster-v2"):
                     db.put(b"zz", b"2", ttl=60)
                 ok("upgrade", "enable", "cluster-v2", "--confirm", "cluster-v2", "--coordinator", coordinators[0])
             db.put(b"zz", b"2", ttl=60)
+        status = json.loads(ok("upgrade", "status", "--json", "--coordinator", coordinators[0]))
+        assert {one["role"] for one in status["processes"]} == {"coordinator", "meta-root", "store"}
+        for one in status["processes"]:
+            assert (one["release"], one["formats"]) == (nokv.__version__, list(FORMATS))

@@ -192,10 +192,10 @@ def test_forward_back_forward_and_the_new_format(machines: Machines, old: Path) 
         return {one["release"] for one in status["processes"]}
 
     with load(old, coordinators, "ca/admin"), nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db:
-        assert roll(forward, 1, 2) == {"0.1.0", "current"}
+        assert roll(forward, 1, 2) == {"0.1.0", nokv.__version__}
         refused = call(*enable.split()[1:]).stderr
         assert all(f"{role}-3 runs release 0.1.0" in refused for role in ("coordinator", "meta-root", "store"))
-        assert roll(forward, 3) == {"current"}
+        assert roll(forward, 3) == {nokv.__version__}
         machines.run([dry_run])
         db.put(b"large", LARGE)
         for new in (
@@ -209,7 +209,7 @@ def test_forward_back_forward_and_the_new_format(machines: Machines, old: Path) 
         assert "nokv upgrade enable cluster-v2" in call("region", "split", "--key", "o").stderr
         assert roll(back, *NODES) == {"0.1.0"}
         assert db.get(b"large") == LARGE
-        assert roll(forward, *NODES) == {"current"}
+        assert roll(forward, *NODES) == {nokv.__version__}
         machines.run([enable, enable])
         ok("region", "split", "--key", "o")
         db.run(lambda txn: (txn.put(b"a", b"1"), txn.put(b"z", b"2")))

@@ -30,6 +30,7 @@ from nokv.metaroot.wire import FORMAT_VERSION, root_peer_to_pb, token_to_pb
 from nokv.pb import root_pb2
 from nokv.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange
 from nokv.raft.errors import LogLost
+from nokv.rpc.release import formats_on, own_release
 
 __all__ = ["MemberNode", "Seat"]
 
@@ -277,6 +278,7 @@ class MemberNode:
             first_revision=node.machine.first_revision,
             cluster_id=node.machine.state.cluster_id,
             format=FORMAT_VERSION,
+            release=own_release(formats_on(node.machine.state.cluster_id)),
             standing=standing,
             reason=self.reason,
             directory=me.directory,

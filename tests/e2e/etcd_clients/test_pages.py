@@ -15,6 +15,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
+import nokv
 from nokv.gateway.etcd.front.json_gateway import ROUTES
 from nokv.gateway.etcd.server import EtcdConfig, EtcdServer
 from nokv.local.cluster import free_ports
@@ -50,7 +51,8 @@ def test_every_metric_has_a_name_and_a_type_of_etcd(both: tuple[str, str]) -> No
 
 
 def test_health_tells_of_alarms(address: str) -> None:
-    assert ask(address, "/version") == (200, {"etcdserver": "3.5.13", "etcdcluster": "3.5.0"})
+    ours = {"nokv": nokv.__version__, "nokv_formats": "etcd-v1"}
+    assert ask(address, "/version") == (200, {"etcdserver": "3.5.13", "etcdcluster": "3.5.0", **ours})
     for action, expected in (("ACTIVATE", (503, "false", "ALARM NOSPACE")), ("DEACTIVATE", (200, "true", ""))):
         ask(address, "/v3/maintenance/alarm", {"action": action, "memberID": 1, "alarm": "NOSPACE"})
         status, said = ask(address, "/health")

@@ -6,7 +6,9 @@ from urllib.parse import parse_qs
 
 from prometheus_client import generate_latest
 
+from nokv._version import __version__
 from nokv.gateway.etcd.binding import bind_services, identify
+from nokv.gateway.etcd.core.commands import FORMAT
 from nokv.gateway.etcd.front.election import add_election
 from nokv.gateway.etcd.front.json_gateway import ROUTES, answer, json_response
 from nokv.gateway.etcd.front.lock import add_lock
@@ -24,6 +26,13 @@ from nokv.rpc.service import add_common_services
 __all__ = ["serve_clients"]
 
 BODY_BYTES_MAX = 4 << 20
+VERSIONS = {
+    "etcdserver": VERSION,
+    "etcdcluster": VERSION.rpartition(".")[0] + ".0",
+    "nokv": __version__,
+    "nokv_formats": ",".join(f"etcd-v{number}" for number in range(1, FORMAT + 1)),
+}
+"""The answer to /version. All values are strings, because some clients decode it as a map of strings."""
 
 
 async def serve_clients(server: Server, services: Services) -> None:
@@ -53,7 +62,7 @@ class _Pages:
         if request.method not in ("GET", "HEAD"):
             return Response.of_status(405)
         if path == "/version":
-            return json_response({"etcdserver": VERSION, "etcdcluster": VERSION.rpartition(".")[0] + ".0"})
+            return json_response(VERSIONS)
         if path == "/metrics":
             return Response(200, generate_latest(self._metrics), "text/plain; version=0.0.4; charset=utf-8")
         if path == "/health":

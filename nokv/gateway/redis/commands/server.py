@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import nokv
 from nokv._ext.redis.replies import Verbatim
 from nokv._ext.redis.text import matches
+from nokv.gateway.redis import layout
 from nokv.gateway.redis.arguments import options, syntax_error
 from nokv.gateway.redis.call import NO_REPLY, OK, Call, Later, Reply
 from nokv.gateway.redis.settings import REDIS_VERSION, Settings
@@ -59,6 +60,7 @@ def _sections(server: RedisServer) -> dict[str, dict[str, Reply]]:
             "redis_version": REDIS_VERSION,
             "redis_mode": "standalone",
             "nokv_version": nokv.__version__,
+            "nokv_formats": ",".join(f"redis-v{number}" for number in range(1, layout.VERSION + 1)),
             "nokv_backend": "cluster" if server.state.has_peers else "directory",
             "os": f"{platform.system()} {platform.release()} {platform.machine()}",
             "arch_bits": sys.maxsize.bit_length() + 1,

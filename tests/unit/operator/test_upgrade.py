@@ -1,0 +1,77 @@
+"""`Upgrade.status` and `enable` over the answers of stores of several releases."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+import nokv
+from nokv.operator import upgrade
+from nokv.operator.facts import Facts, RootFacts, StoreFacts
+from nokv.operator.leader import Waiter
+from nokv.pb.admin_pb2 import ExecutionStatusResponse, StoreFigures
+from nokv.pb.meta_pb2 import Release
+from nokv.pb.root_pb2 import RootStatusResponse
+
+BOTH = ["cluster-v2", "later"]
+FIRST = ExecutionStatusResponse()
+SECOND = ExecutionStatusResponse(figures=StoreFigures())
+SECOND_ON = ExecutionStatusResponse(figures=StoreFigures(), cluster_id="c")
+
+
+def reporting(version, formats, enabled=()):
+    return ExecutionStatusResponse(release=Release(version=version, formats=formats, enabled=enabled))
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    """Return a function that makes an `Upgrade` of one meta-root and of stores with these answers; None is silent."""
+
+    def make(*answers):
+        def store(address, tls):
+            if (answer := answers[int(address) - 1]) is None:
+                raise nokv.Unavailable("no answer")
+            return nullcontext(SimpleNamespace(execution_status=lambda brief: answer))
+
+        root = SimpleNamespace(status=lambda: RootStatusResponse(release=Release(version="9", formats=BOTH)))
+        stores = {number: StoreFacts(number, str(number)) for number in range(1, len(answers) + 1)}
+        monkeypatch.setattr(upgrade, "FORMATS", {"cluster-v2": "0.1.0", "later": "0.2.0"})
+        monkeypatch.setattr(upgrade, "gather", lambda *_, **__: Facts(0, [], [RootFacts(1, "root")], stores))
+        monkeypatch.setattr(upgrade, "RootAdmin", lambda address, tls: nullcontext(root))
+        monkeypatch.setattr(upgrade, "AdminClient", store)
+        return upgrade.Upgrade([])
+
+    return make
+
+
+def test_reported_versions_are_shown_and_silent_releases_are_recognised(cluster):
+    status = cluster(FIRST, SECOND, reporting("7.1", [*BOTH, "future"]), None).status()
+    assert [(one["release"], one["formats"]) for one in status["processes"][1:]] == [
+        ("0.1.0", []),
+        ("0.2.0", ["cluster-v2"]),
+        ("7.1", [*BOTH, "future"]),
+        (None, []),
+    ]
+    assert (status["format"], status["enabled"]) == ("cluster-v2", False)
+    assert status["blockers"] == ["store-1 runs release 0.1.0", "store-4 does not answer"]
+
+
+def test_release_0_2_0_blocks_only_the_formats_after_its_own(cluster):
+    status = cluster(SECOND_ON, reporting("9", BOTH, ["cluster-v2"])).status()
+    assert status["formats"] == [
+        {"format": "cluster-v2", "enabled": True, "blockers": []},
+        {"format": "later", "enabled": False, "blockers": ["store-1 runs release 0.2.0"]},
+    ]
+    assert (status["format"], status["enabled"]) == ("later", False)
+
+
+def test_the_reported_formats_decide_and_not_the_version(cluster):
+    with pytest.raises(nokv.PreconditionFailed, match=r"later stays off: store-2 runs release 9\n"):
+        cluster(reporting("9", BOTH, ["cluster-v2"]), reporting("9", ["cluster-v2"])).enable("later", Waiter(0))
+
+
+def test_formats_are_switched_on_in_order(cluster):
+    with pytest.raises(nokv.PreconditionFailed, match="cluster-v2 has to be switched on first"):
+        cluster(reporting("9", BOTH)).enable("later", Waiter(0))
