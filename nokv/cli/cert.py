@@ -58,7 +58,7 @@ def init(ca: str, name: str, days: int, output: str) -> None:
     type=click.Choice([role.value for role in Role]),
     help="What it may do.  [default: node with --host, else admin; --renew keeps the role]",
 )
-@click.option("--renew", is_flag=True, help="Replace the certificate and key that are there.")
+@click.option("--renew", is_flag=True, help="Replace the certificate and key. Keeps the hosts, unless --host is given.")
 @output_option
 def issue(ca: str, name: str, hosts: tuple[str, ...], days: int, role: str | None, renew: bool, output: str) -> None:
     """Make the identity NAME in CA/NAME: with --host for a server, without for a client.

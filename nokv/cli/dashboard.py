@@ -11,8 +11,11 @@ from nokv.cli.output import note
 from nokv.cli.target import coordinator_option, coordinators_of, current_tls, load_cluster, tls_option
 from nokv.dashboard.tokens import links, load_tokens, new_tokens
 from nokv.errors import UsageError
-from nokv.local.daemon import check_listen, is_loopback, run_daemon, run_loop
 from nokv.local.dashboard import seed_of
+from nokv.server.addresses import is_loopback
+from nokv.server.config import configurable
+from nokv.server.daemon import run_daemon, run_loop
+from nokv.server.options import DaemonOptions
 
 if TYPE_CHECKING:
     from nokv.dashboard.server import DashboardConfig
@@ -20,6 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["dashboard"]
 
 
+@configurable("dashboard")
 @click.command()
 @coordinator_option
 @click.option("--dir", "directory", type=click.Path(), help="Watch the local cluster of this directory.")
@@ -51,8 +55,7 @@ def dashboard(
       nokv dashboard --coordinator 127.0.0.1:2379
       nokv dashboard --dir c --drills
     """
-    from nokv.dashboard.server import DashboardConfig
-    from nokv.local.logs import configure_logging
+    from nokv.dashboard.server import CONNECTIONS_MAX, DashboardConfig
 
     if coordinator and directory is not None:
         raise UsageError("--coordinator and --dir exclude each other", hint="give one of them")
@@ -65,8 +68,6 @@ def dashboard(
         if https_dir is None and not insecure_listen:
             hint = "--https-dir DIR, or listen on 127.0.0.1, or say --insecure-listen on a trusted network"
             raise UsageError(f"refusing to listen on {addr} in plain text: others could read the tokens", hint=hint)
-    if metrics_addr is not None:
-        check_listen(metrics_addr, insecure_listen, "--metrics-addr")
     cluster = None if directory is None else load_cluster(directory)
     config = DashboardConfig(
         address=addr,
@@ -79,11 +80,18 @@ def dashboard(
         https_dir=https_dir,
         hosts=hosts,
     )
-    configure_logging()
-    run_loop(_serve(config, tokens, metrics_addr))
+    options = DaemonOptions.settle(
+        None,
+        metrics_addr=metrics_addr,
+        insecure_listen=insecure_listen,
+        log_level="info",
+        tls=config.tls,
+        max_connections=CONNECTIONS_MAX,
+    )
+    run_loop(_serve(config, tokens, options))
 
 
-async def _serve(config: DashboardConfig, tokens: Path | None, metrics_addr: str | None) -> None:
+async def _serve(config: DashboardConfig, tokens: Path | None, options: DaemonOptions) -> None:
     from nokv.dashboard.server import DashboardServer
 
     server = DashboardServer(config)
@@ -96,4 +104,4 @@ async def _serve(config: DashboardConfig, tokens: Path | None, metrics_addr: str
                 click.echo(f"open as {role}: {link}")
         return f"dashboard url={server.url}"
 
-    await run_daemon(server, ready, metrics_addr, refused=server.failed)
+    await run_daemon(server, ready, options, refused=server.failed)

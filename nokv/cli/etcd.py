@@ -11,8 +11,8 @@ from nokv.cli.target import POSITIVE, parse_peers
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
-    from nokv.cli.server import DaemonOptions
     from nokv.gateway.etcd.config import EtcdConfig
+    from nokv.server.options import DaemonOptions
 
 __all__ = ["etcd"]
 
@@ -63,9 +63,10 @@ def etcd(
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
-    from nokv.cli.server import DaemonOptions
     from nokv.gateway.etcd.config import EtcdConfig
-    from nokv.local.daemon import check_listen, run_loop
+    from nokv.server.addresses import check_listen
+    from nokv.server.daemon import run_loop
+    from nokv.server.options import DaemonOptions
 
     if not workdir:
         raise UsageError("nokv etcd needs a directory", hint="--workdir DIR")
@@ -75,19 +76,19 @@ def etcd(
     config = EtcdConfig(node_id, addr, workdir, members, tick_interval_s=tick_ms / 1000, **options)
     if node_id in members and common["tls_dir"] is None:
         check_listen(members[node_id], common["insecure_listen"])
-    run_loop(_serve(config, DaemonOptions.settle(addr, **common)))
+    run_loop(_serve(config, DaemonOptions.settle(addr, workdir=workdir, **common)))
 
 
 async def _serve(config: EtcdConfig, options: DaemonOptions) -> None:
     from nokv.gateway.etcd.server import EtcdServer
-    from nokv.local.daemon import run_daemon
     from nokv.metaroot.server import ServerPorts
+    from nokv.server.daemon import run_daemon
 
-    server = EtcdServer(config, ports=ServerPorts.over(options.tls))
+    server = EtcdServer(config, ports=ServerPorts.over(options.tls, options.limits))
 
     def ready() -> str:
         return f"etcd node={config.node_id} addr={server.address}"
 
-    await run_daemon(server, ready, options.metrics_addr, server.waits_for, server.refused)
+    await run_daemon(server, ready, options, server.waits_for, server.refused)
     if server.refusal is not None:
         raise server.refusal

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import gc
-import logging
 import os
-import resource
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option
-from nokv.cli.server import DaemonOptions
+from nokv.cli.server import certificate_options
 from nokv.cli.target import Target, coordinator_option, coordinators_of, current_tls_dir
 from nokv.errors import UsageError
-from nokv.local.daemon import run_daemon, run_loop
+from nokv.server.config import configurable
+from nokv.server.daemon import run_daemon, run_loop
+from nokv.server.directory import private_directory
+from nokv.server.options import DaemonOptions, tls_of
 
 if TYPE_CHECKING:
     from nokv.gateway.atomic import ClusterSteps, DirectorySteps
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
 __all__ = ["commands", "open_steps", "redis"]
 
 CLUSTER_TIMEOUT_S = 15.0
-OWN_FILES = 512
 SUBCOMMANDS = {
     "import": ("nokv.cli.redis_transfer:import_", "Take in an RDB file, or all that a running Redis holds."),
     "export": ("nokv.cli.redis_transfer:export", "Write an RDB file, or send all keys to a running Redis."),
@@ -31,6 +31,7 @@ SUBCOMMANDS = {
 }
 
 
+@configurable("redis")
 @click.group("redis", cls=LazyGroup, lazy=SUBCOMMANDS, invoke_without_command=True)
 @click.option("--addr", metavar="HOST:PORT", default="127.0.0.1:6379", show_default=True, help="Listen here.")
 @click.option("--workdir", type=click.Path(), help="Serve this directory; it is created if it is missing.")
@@ -48,9 +49,18 @@ SUBCOMMANDS = {
 @click.option("--cache-mib", type=click.IntRange(1), default=128, show_default=True, help="Read cache of a directory.")
 @click.option("--requirepass", envvar="NOKV_REDIS_PASSWORD", help="Clients must log in.  [env: NOKV_REDIS_PASSWORD]")
 @click.option("--notify-keyspace-events", "events", default="", metavar="LETTERS", help="As in Redis, such as KEA.")
-@click.option("--maxclients", type=click.IntRange(1), default=10_000, show_default=True, help="Connections at once.")
+@click.option(
+    "--maxclients",
+    "--max-connections",
+    "maxclients",
+    type=click.IntRange(1),
+    default=10_000,
+    show_default=True,
+    help="Connections at once.",
+)
 @click.option("--tls-dir", type=click.Path(), help="ca.crt, tls.crt, tls.key: clients connect with TLS.")
-@click.option("--no-client-certificates", is_flag=True, help="With --tls-dir: clients need no certificate.")
+@certificate_options
+@click.option("--no-client-certificates", is_flag=True, help="With TLS: clients need no certificate.")
 @click.option("--cluster-tls-dir", type=click.Path(), envvar="NOKV_TLS_DIR", help="Certificate for the cluster.")
 @click.option("--insecure-listen", is_flag=True, help="Allow an address that others can reach, in plain text.")
 @click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz, /readyz here.")
@@ -89,17 +99,21 @@ def redis(
     target = _target(workdir, coordinator, directory, config, scope)
     if (letters := parse_events(events)) is None:
         raise UsageError(f"--notify-keyspace-events {events} has an unknown letter", hint="use those of Ag$lshzxtnKE")
-    options = DaemonOptions.settle(addr, **common)
+    files = [common.pop(name) for name in ("tls_dir", "cert_file", "key_file", "ca_file")]
+    identity = tls_of(*files, client_certificates=not no_client_certificates)
+    options = DaemonOptions.settle(addr, tls=identity, workdir=target.workdir, max_connections=maxclients, **common)
     if no_client_certificates and not requirepass and not common["insecure_listen"]:
         raise UsageError("--no-client-certificates would let everybody in", hint="add --requirepass")
     tls = listening_context(options.tls, checks_clients=not no_client_certificates) if options.tls else None
-    settings = Settings(os.fsencode(requirepass or ""), appendfsync, letters, _room_for_clients(maxclients))
+    settings = Settings(os.fsencode(requirepass or ""), appendfsync, letters, options.limits.connections_max)
 
     async def serve() -> None:
+        if target.workdir is not None:
+            private_directory(target.workdir)
         steps = open_steps(target, tls_dir=cluster_tls_dir, cache_mib=cache_mib)
         server = RedisServer(Database(steps), addr, settings, tls)
         gc.freeze()
-        await run_daemon(server, lambda: f"redis addr={server.address}", options.metrics_addr, refused=server.shutdown)
+        await run_daemon(server, lambda: f"redis addr={server.address}", options, refused=server.shutdown)
 
     run_loop(serve())
 
@@ -168,18 +182,3 @@ def _target(
     if not (found := coordinators_of(coordinators, directory)):
         raise UsageError("nothing to serve", hint="--workdir DIRECTORY, --coordinator HOST:PORT or --raft-config FILE")
     return Target(None, found)
-
-
-def _room_for_clients(wanted: int) -> int:
-    """Raise the limit of open files. Clients must not take those that the engine needs."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    files = wanted + OWN_FILES if hard == resource.RLIM_INFINITY else min(wanted + OWN_FILES, hard)
-    if 0 <= soft < files:
-        try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (files, hard))
-        except (ValueError, OSError):  # macOS has a lower limit than the one that it reports
-            files = soft
-    allowed = min(wanted, max(files - OWN_FILES, files // 2))
-    if allowed < wanted:
-        logging.getLogger("nokv.redis").warning("the limit of open files (ulimit -n) allows only %d clients", allowed)
-    return allowed

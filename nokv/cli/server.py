@@ -2,14 +2,15 @@
 
 A server process logs to stderr, prints one line that begins with "ready " to stdout once it works, stops in order on
 SIGTERM or SIGINT (exit code 0), and refuses to listen beyond loopback without --tls-dir, unless --insecure-listen says
-that the network is trusted. What a topology file (--config) says is overridden by the options.
+that the network is trusted. An option comes from its flag, its environment variable, the --config-file or the topology
+file (--config), whichever names it first.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -19,67 +20,81 @@ from nokv.cli.main import LazyGroup
 from nokv.cli.output import bound
 from nokv.cli.target import POSITIVE, coordinators_of, parse_peers
 from nokv.errors import UsageError
-from nokv.local.daemon import check_listen, run_daemon, run_loop
-from nokv.rpc.tls import Tls, load_tls, split_address
+from nokv.rpc.limits import CONNECTIONS_MAX, STREAMS_MAX
+from nokv.rpc.tls import split_address
+from nokv.server.addresses import advertised_address, is_wildcard
+from nokv.server.config import configurable
+from nokv.server.daemon import run_daemon, run_loop
+from nokv.server.options import DaemonOptions, tls_of
 
 if TYPE_CHECKING:
     from nokv.local.topology import Topology
 
-__all__ = ["coordinator", "meta_root", "serve"]
+__all__ = ["DaemonOptions", "certificate_options", "coordinator", "meta_root", "serve"]
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
-@dataclass(slots=True, frozen=True)
-class DaemonOptions:
-    """What every server is told alike."""
-
-    metrics_addr: str | None
-    tls: Tls | None
-
-    @classmethod
-    def settle(
-        cls, addr: str, *, metrics_addr: str | None, tls_dir: str | None, insecure_listen: bool, log_level: str
-    ) -> DaemonOptions:
-        """Check addresses and certificates, and set logging up. UsageError."""
-        tls = load_tls(tls_dir)
-        if tls is None:
-            check_listen(addr, insecure_listen)
-        else:
-            split_address(addr, "--addr")
-        if metrics_addr is not None:
-            check_listen(metrics_addr, insecure_listen, "--metrics-addr")
-
-        from nokv.local.logs import configure_logging
-
-        configure_logging(log_level)
-        return cls(metrics_addr, tls)
+def certificate_options(function: _F) -> _F:
+    """Add the three options that take the place of --tls-dir."""
+    for flag, text in (
+        ("--ca-file", "The authorities whose certificates are trusted (PEM)."),
+        ("--key-file", "The private key of --cert-file (PEM)."),
+        ("--cert-file", "This server's certificate and its intermediates (PEM), in place of --tls-dir."),
+    ):
+        function = click.option(flag, type=click.Path(), help=text)(function)
+    return function
 
 
 def server_options(function: _F) -> _F:
-    """Collected as `config`, `scope` and `settle(addr)`, which makes the DaemonOptions."""
+    """The command gets `topology`, `advertise_addr`, and `settle(addr, workdir)`, which makes the DaemonOptions."""
 
     def collect(**kwargs: Any) -> Any:
-        names = ("metrics_addr", "tls_dir", "insecure_listen", "log_level")
+        names = ("metrics_addr", "insecure_listen", "log_level", "max_connections", "max_streams")
         common = {name: kwargs.pop(name) for name in names}
+        files = [kwargs.pop(name) for name in ("tls_dir", "cert_file", "key_file", "ca_file")]
+
+        def settle(addr: str, workdir: str | None) -> DaemonOptions:
+            return DaemonOptions.settle(addr, tls=tls_of(*files), workdir=workdir, **common)
+
         path, scope = kwargs.pop("config"), kwargs.pop("scope")
         topology = None
         if path is not None:
             from nokv.local.topology import load_scoped
 
             topology = load_scoped(path, scope)
-        return function(topology=topology, settle=lambda addr: DaemonOptions.settle(addr, **common), **kwargs)
+        return function(topology=topology, settle=settle, **kwargs)
 
     collect.__name__ = function.__name__
     collect.__doc__ = function.__doc__
     collect.__click_params__ = getattr(function, "__click_params__", [])  # type: ignore[attr-defined]
     for option in (
         click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz, /readyz here."),
+        click.option(
+            "--max-concurrent-streams",
+            "max_streams",
+            type=click.IntRange(1, 1 << 30),
+            default=STREAMS_MAX,
+            show_default=True,
+            help="Refuse more open calls on one connection.",
+        ),
+        click.option(
+            "--max-connections",
+            type=click.IntRange(1),
+            default=CONNECTIONS_MAX,
+            show_default=True,
+            help="Refuse more clients than this.",
+        ),
+        certificate_options,
         click.option("--tls-dir", type=click.Path(), help="ca.crt, tls.crt, tls.key: mutual TLS on every connection."),
         click.option("--insecure-listen", is_flag=True, help="Allow an address that others can reach, in plain text."),
         click.option("--config", type=click.Path(), help="Addresses and directories of a topology file."),
         click.option(
-            "--scope", type=click.Choice(["host", "docker"]), default="host", show_default=True, help="Which ones."
+            "--scope",
+            type=click.Choice(["host", "docker"]),
+            default="host",
+            show_default=True,
+            help="Use the host addresses or the Docker addresses from --config.",
         ),
         click.option(
             "--log-level",
@@ -88,14 +103,18 @@ def server_options(function: _F) -> _F:
             show_default=True,
             help="What goes to stderr.",
         ),
+        click.option(
+            "--advertise-addr", metavar="HOST:PORT", show_default="--addr", help="Tell others to call this address."
+        ),
     ):
         collect = option(collect)
     return cast(_F, collect)
 
 
-Settle = Callable[[str], DaemonOptions]
+Settle = Callable[[str, str | None], DaemonOptions]
 
 
+@configurable("meta-root")
 @click.command("meta-root")
 @click.option("--addr", metavar="HOST:PORT", show_default="127.0.0.1:2380", help="Listen here.")
 @click.option("--workdir", type=click.Path(), help="This peer's directory; created if it is missing.")
@@ -111,6 +130,7 @@ def meta_root(
     peers: tuple[str, ...],
     joins: bool,
     tick_ms: int,
+    advertise_addr: str | None,
     topology: Topology | None,
     settle: Settle,
 ) -> None:
@@ -121,7 +141,9 @@ def meta_root(
 
         mine = root_peer(topology, node_id)
         addr, workdir = addr or mine.addr, workdir or mine.work_dir
-        members = members or {p.node_id: p.addr for p in topology.meta_root.peers} | {node_id: addr}
+        members = members or {p.node_id: p.addr for p in topology.meta_root.peers} | {
+            node_id: mine.addr if is_wildcard(addr) else addr
+        }
     addr = addr or "127.0.0.1:2380"
     members = members or {node_id: addr}
     if not workdir:
@@ -132,7 +154,10 @@ def meta_root(
         raise UsageError(f"{len(members)} peers: 1, 3 or 5 make sense")
     if joins and len(members) == 1:
         raise UsageError("--join needs a member to ask", hint="--peer ID=HOST:PORT of one that runs")
-    run_loop(_meta_root(addr, workdir, node_id, members, joins, tick_ms, settle(addr)))
+    daemon = settle(addr, workdir)
+    others = [address for number, address in members.items() if number != node_id]
+    members[node_id] = advertised_address(members[node_id], advertise_addr, others)
+    run_loop(_meta_root(addr, workdir, node_id, members, joins, tick_ms, daemon))
 
 
 async def _meta_root(
@@ -141,7 +166,7 @@ async def _meta_root(
     from nokv.metaroot.server import RootConfig, RootServer, ServerPorts
 
     config = RootConfig(node_id, addr, workdir, members, tick_interval_s=tick_ms / 1000, joins=joins)
-    server = RootServer(config, ports=ServerPorts.over(options.tls))
+    server = RootServer(config, ports=ServerPorts.over(options.tls, options.limits))
 
     def waits_for() -> str:
         if server.member is not None and server.member.reason:
@@ -149,11 +174,12 @@ async def _meta_root(
         return "" if server.node is not None and server.node.leader_id else "no leader is known"
 
     ready = f"meta-root node={node_id} addr={addr}"
-    await run_daemon(server, lambda: ready, options.metrics_addr, waits_for, server.refused)
+    await run_daemon(server, lambda: ready, options, waits_for, server.refused)
     if server.refusal is not None:
         raise server.refusal
 
 
+@configurable("coordinator")
 @click.group(
     "coordinator",
     cls=LazyGroup,
@@ -197,6 +223,7 @@ def coordinator(
     ts_start: int,
     replicas: int,
     store_grace_s: float,
+    advertise_addr: str | None,
     topology: Topology | None,
     settle: Settle,
 ) -> None:
@@ -208,6 +235,7 @@ def coordinator(
         return
     roots = parse_peers(root_peers, "--root-peer")
     if topology is not None:
+        advertise_addr = advertise_addr or _listed(addr, topology.coordinator.addr)
         addr = addr or topology.coordinator.addr
         if not roots and workdir is None:
             roots = {peer.node_id: peer.addr for peer in topology.meta_root.peers}
@@ -222,7 +250,14 @@ def coordinator(
         raise UsageError("--lease-renew-before must be smaller than --lease-ttl")
     options = {"lease_ttl_s": lease_ttl_s, "lease_renew_before_s": renew_s, "id_start": id_start, "ts_start": ts_start}
     options |= {"replicas": replicas, "store_grace_s": store_grace_s}
-    run_loop(_coordinator(addr, coordinator_id, roots, workdir, options, settle(addr)))
+    daemon = settle(addr, workdir)
+    address = {"advertise_address": advertised_address(addr, advertise_addr, roots.values())}
+    run_loop(_coordinator(addr, coordinator_id, roots, workdir, {**options, **address}, daemon))
+
+
+def _listed(addr: str | None, listed: str) -> str | None:
+    """A server that listens on every interface is known by its address in the topology file."""
+    return listed if addr and is_wildcard(addr) and not is_wildcard(listed) else None
 
 
 async def _coordinator(
@@ -239,14 +274,15 @@ async def _coordinator(
     config = CoordinatorConfig(
         coordinator_id=coordinator_id, address=addr, root_peers=roots or None, workdir=workdir, **options
     )
-    server = CoordinatorServer(config, ports=ServerPorts.over(daemon.tls))
+    server = CoordinatorServer(config, ports=ServerPorts.over(daemon.tls, daemon.limits))
 
     def waits_for() -> str:
         return "" if server.node is not None and server.node.figures()["holder"] else "nobody holds the lease"
 
-    await run_daemon(server, lambda: f"coordinator id={coordinator_id} addr={addr}", daemon.metrics_addr, waits_for)
+    await run_daemon(server, lambda: f"coordinator id={coordinator_id} addr={addr}", daemon, waits_for)
 
 
+@configurable("serve")
 @click.command()
 @click.option("--addr", metavar="HOST:PORT", show_default="127.0.0.1:20160", help="Listen here.")
 @click.option("--workdir", type=click.Path(), help="A promoted directory, or an empty or missing one.")
@@ -258,6 +294,7 @@ async def _coordinator(
     "coordinators",
     multiple=True,
     metavar="HOST:PORT",
+    envvar="NOKV_COORDINATOR",
     help="A coordinator (repeatable).  [env: NOKV_COORDINATOR]",
 )
 @click.option("--store-addr", "store_addrs", multiple=True, metavar="ID=HOST:PORT", help="Another store (repeatable).")
@@ -287,7 +324,17 @@ async def _coordinator(
     "--label", "labels", multiple=True, metavar="zone=NAME", help="Where it is: a region has one replica a zone."
 )
 @click.option(
-    "--snapshot-rate", "rate_mib", type=click.IntRange(1), metavar="MIB", help="Send replicas no faster, a second."
+    "--snapshot-rate",
+    "rate_mib",
+    type=click.IntRange(1),
+    metavar="MIB",
+    help="Limit outgoing snapshots to this many MiB per second.",
+)
+@click.option(
+    "--cache-mib", type=click.IntRange(1, 1 << 24), show_default="the engine's", help="Size of the block cache."
+)
+@click.option(
+    "--write-buffer-mib", type=click.IntRange(1, 1024), show_default="the engine's", help="Size of one memtable."
 )
 @server_options
 def serve(
@@ -304,6 +351,9 @@ def serve(
     split_ops: int | None,
     labels: tuple[str, ...],
     rate_mib: int | None,
+    cache_mib: int | None,
+    write_buffer_mib: int | None,
+    advertise_addr: str | None,
     topology: Topology | None,
     settle: Settle,
 ) -> None:
@@ -314,6 +364,7 @@ def serve(
         from nokv.local.topology import store_section
 
         mine = store_section(topology, store_id)
+        advertise_addr = advertise_addr or _listed(addr, mine.addr)
         addr, workdir = addr or mine.addr, workdir or mine.work_dir
         found = found or [topology.coordinator.addr]
         peers = {s.store_id: s.addr for s in topology.stores if s.store_id != store_id} | peers
@@ -333,7 +384,11 @@ def serve(
     options |= {"election_ticks": election_tick, "heartbeat_ticks": heartbeat_tick}
     options |= {"labels": parse_labels(labels), "snapshot_bytes_per_s": (rate_mib or 0) << 20}
     splits = {"split_above_bytes": (split_mib or 0) << 20, "split_above_ops": split_ops or 0}
-    run_loop(_serve(addr, Path(workdir), store_id, found, peers, options, splits, settle(addr)))
+    memory = {"block_cache_bytes": cache_mib, "write_buffer_bytes": write_buffer_mib}
+    options["engine_options"] = {name: mib << 20 for name, mib in memory.items() if mib is not None}
+    daemon = settle(addr, workdir)
+    options["advertise_address"] = advertised_address(addr, advertise_addr, found)
+    run_loop(_serve(addr, Path(workdir), store_id, found, peers, options, splits, daemon))
 
 
 def parse_labels(texts: tuple[str, ...]) -> dict[str, str]:
@@ -364,6 +419,7 @@ async def _serve(
     from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
     from nokv.rpc.client import with_cluster
     from nokv.rpc.cluster import ClusterId
+    from nokv.rpc.server import open_server
 
     text = os.environ.get("NOKV_STORE_OPTIONS", "")
     options |= store_options(text, splits, **options)
@@ -373,7 +429,8 @@ async def _serve(
     cluster = ClusterId()
     client = CoordinatorClient(coordinators, dial=with_cluster(dial_with(daemon.tls), cluster))
     unlocker = Unlocker(coordinators, daemon.tls)
-    node = StoreNode(config, client, cluster=cluster, ports=StorePorts(finish_lock=unlocker.finish))
+    ports = StorePorts(server=partial(open_server, limits=daemon.limits), finish_lock=unlocker.finish)
+    node = StoreNode(config, client, cluster=cluster, ports=ports)
 
     def ready() -> str:
         for line in catalog_summary(node.regions()):
@@ -381,13 +438,19 @@ async def _serve(
         return f"store id={store_id} addr={addr} regions={len(node.regions())}"
 
     try:
-        await run_daemon(node, ready, daemon.metrics_addr, node.waits_for)
+        await run_daemon(node, ready, daemon, node.waits_for)
     finally:
         await unlocker.close()
 
 
 def store_options(
-    text: str, splits: dict[str, int], *, election_ticks: int, heartbeat_ticks: int, **_: Any
+    text: str,
+    splits: dict[str, int],
+    *,
+    election_ticks: int,
+    heartbeat_ticks: int,
+    engine_options: dict[str, int] | None = None,
+    **_: Any,
 ) -> dict[str, Any]:
     """NOKV_STORE_OPTIONS, `name=number,...`: limits of the store and the engine, for tests that need small ones."""
     from dataclasses import fields
@@ -404,7 +467,7 @@ def store_options(
     engine = {name: value for name, value in values.items() if name not in known}
     given = {"election_ticks": election_ticks, "heartbeat_ticks": heartbeat_ticks} | splits
     limits = StoreOptions(**given | {name: value for name, value in values.items() if name in known})
-    return {"options": limits, "engine_options": engine}
+    return {"options": limits, "engine_options": (engine_options or {}) | engine}
 
 
 def catalog_summary(regions: Any) -> list[str]:

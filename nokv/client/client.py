@@ -54,7 +54,7 @@ from nokv.errors import (
 from nokv.pb import kv_pb2
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.regions import epoch_to_pb, peer_from_pb, region_from_pb
-from nokv.rpc.tls import load_tls
+from nokv.rpc.tls import Tls, load_tls
 
 if TYPE_CHECKING:
     from nokv.client.steps import Steps
@@ -81,7 +81,7 @@ class AsyncClusterClient(AsyncClient):
         coordinators: str | Sequence[str],
         *,
         timeout_s: float = 5.0,
-        tls_dir: str | os.PathLike[str] | None = None,
+        tls_dir: str | os.PathLike[str] | Tls | None = None,
         read: ReadFrom = "leader",
         randrange: Callable[[int], int] = random.randrange,
     ) -> None:

@@ -258,6 +258,8 @@ class _Elsewhere(Exception):
 
 def _was_unread(error: Exception, number: int) -> bool:
     """A store that stops in order says how far it has read."""
+    if isinstance(error, LineBroken) and error.unprocessed:
+        return True
     trailers: Metadata = error.trailers if isinstance(error, LineBroken) else ()
     last = dict(trailers).get(LAST_READ, "")
     return isinstance(last, str) and last.isdigit() and number > int(last)

@@ -194,6 +194,9 @@ class StoreStream:
             untrusted = await asyncio.to_thread(refusal, self.address, self._tls, "failed to connect")
             reason = f"{untrusted}; {untrusted.hint}" if untrusted is not None else str(error)
         except RpcError as error:
+            if error.unprocessed and not self.lost:  # `lost`: the failed call was the probe, and not the stream
+                for pending in self._waiting.values():
+                    pending.sent = False
             reason = f"{error.code().name.lower().replace('_', ' ')}: {in_few_words(error.details() or '')}"
         except asyncio.InvalidStateError as error:  # the call ended under a write
             reason = str(error) or "the stream ended under a write"

@@ -18,7 +18,7 @@ class Unlocker:
 
     def __init__(self, coordinators: Sequence[str], tls: Tls | None) -> None:
         self._coordinators = coordinators
-        self._tls_dir = None if tls is None else tls.directory
+        self._tls = tls
         self._client: AsyncClusterClient | None = None
 
     async def finish(self, key: bytes, lock: Lock, read_ts: int) -> int:
@@ -26,7 +26,7 @@ class Unlocker:
         if self._client is None:
             from nokv.client.client import AsyncClusterClient
 
-            self._client = AsyncClusterClient(self._coordinators, tls_dir=self._tls_dir)
+            self._client = AsyncClusterClient(self._coordinators, tls_dir=self._tls)
         return await self._client._steps.finish(key, lock, self._client._deadline(None), read_ts)
 
     async def close(self) -> None:

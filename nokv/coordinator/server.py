@@ -50,6 +50,8 @@ class CoordinatorConfig:
     store_grace_s: float = 300.0
     """A store may be silent for so long before others get its replicas."""
     root: dict[str, Any] = field(default_factory=dict)  # options of the inner RootConfig
+    advertise_address: str = ""
+    """The address that others are told, if it is not `address`."""
 
     def validate(self) -> None:
         if not self.coordinator_id:
@@ -88,7 +90,7 @@ class CoordinatorServer:
     async def _start(self) -> None:
         config, ports = self.config, self._ports
         self._server = ports.open_server()
-        self.address = bind(self._server, config.address, ports.tls)
+        self.address = bind(self._server, config.address, ports.tls, config.advertise_address)
         names = [coordinator_pb2.DESCRIPTOR.services_by_name["Coordinator"].full_name]
         if config.root_peers:
             self._root = RootClient(

@@ -23,13 +23,12 @@ from typing import Any, NamedTuple
 
 import nokv
 from nokv._ext.engine.disk import sync_data
-from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE, Tls, client_context, split_address
+from nokv.rpc.tls import RENEW_DAYS, Tls, client_context, split_address
 
 __all__ = ["OK", "PROBLEM", "Finding", "certificates", "clock", "cluster_clock", "disk", "limits", "ports", "versions"]
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 SYNCS, SYNC_S_MAX, SLOW_SYNC_MS = 100, 1.0, 10.0
-RENEW_DAYS = 30
 UNSAFE_FILE_SYSTEMS = {
     **dict.fromkeys(("tmpfs", "ramfs"), "it keeps nothing over a restart"),
     **dict.fromkeys(("nfs", "nfs4", "cifs", "smb3"), "locks and mapped files are not reliable over a network"),
@@ -163,11 +162,11 @@ def certificates(directory: str) -> Iterator[Finding]:
     try:
         own = _shown_to_itself(tls)
     except ssl.SSLCertVerificationError as error:
-        yield Finding(PROBLEM, f"{tls.directory / CERTIFICATE_FILE}: {error.verify_message}", renew)
+        yield Finding(PROBLEM, f"{tls.files.certificate}: {error.verify_message}", renew)
         return
     authority = max(map(_days_left, tls.client_context().get_ca_certs()), default=RENEW_DAYS)
     if authority < RENEW_DAYS:
-        yield Finding(WARNING, f"{tls.directory / CA_FILE} ends in {authority} days", "make a new authority")
+        yield Finding(WARNING, f"{tls.files.ca} ends in {authority} days", "make a new authority")
     days = _days_left(own)
     soon = days < RENEW_DAYS
     yield Finding(WARNING if soon else OK, f"{directory} is valid for {days:,} more days", renew if soon else "")

@@ -34,6 +34,8 @@ import nokv
 from nokv.env.text import decode_text
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
+from nokv.server.cable import LOCAL_VARIABLE
+from nokv.server.directory import private_directory
 
 __all__ = ["LocalCluster", "Place", "ProcessRecord", "free_ports"]
 
@@ -45,10 +47,9 @@ LEASE = ("--lease-ttl", "2.5", "--lease-renew-before", "1.3")
 """On one machine a killed holder need not be waited for as long as over a network: at most 2.4 s instead of 9.5, so
 that ids and timestamps are back within 3 s. A renewal still has 1.3 s to get through."""
 
+SERVER_VARIABLES = ("NOKV_SERVE_", "NOKV_COORDINATOR_", "NOKV_META_ROOT_", "NOKV_CONFIG_FILE", "NOTIFY_SOCKET")
 DROPPED = frozenset({"NOKV_COORDINATOR", "NOKV_FAILPOINT", "NOKV_TLS_DIR"})
 """What a user's environment says to commands is not meant for the processes."""
-LOCAL_VARIABLE = "NOKV_LOCAL_CLUSTER"
-"""Tells a process that it belongs to a local cluster, where drills may partition it."""
 DASHBOARD = "dashboard"
 """Name and role of the process that serves the page. It starts last and stops first."""
 
@@ -206,7 +207,7 @@ class LocalCluster:
             raise PreconditionFailed(
                 f"{path} already holds a cluster", hint=f"nokv cluster status --dir {shlex.quote(str(path))}"
             )
-        path.mkdir(parents=True, exist_ok=True)
+        private_directory(path)
         ports = iter(free_ports(2 * len(plan)))
         ca = str(Path(tls_dir).absolute()) if tls_dir is not None else ""
         cluster = cls(path, [], tls_dir=ca, options=options)
@@ -370,7 +371,7 @@ class LocalCluster:
         record = self.get(name)
         if record.state == "running":
             raise PreconditionFailed(f"{name} already runs with pid {record.pid}")
-        Path(record.workdir).mkdir(parents=True, exist_ok=True)
+        private_directory(record.workdir)
         with processes.uninterrupted(), open(record.log, "ab") as log:
             child = subprocess.Popen(
                 [sys.executable, "-P", "-m", "nokv.cli", *record.arguments],
@@ -472,7 +473,7 @@ class LocalCluster:
 def _child_environment() -> dict[str, str]:
     root = str(Path(next(iter(nokv.__path__))).parent)
     path = [root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
-    environment = {k: v for k, v in os.environ.items() if k not in DROPPED}
+    environment = {k: v for k, v in os.environ.items() if k not in DROPPED and not k.startswith(SERVER_VARIABLES)}
     return {**environment, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1", LOCAL_VARIABLE: "1"}
 
 

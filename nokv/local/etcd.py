@@ -9,9 +9,9 @@ from concurrent.futures import Future
 from typing import Any
 
 from nokv.gateway.etcd.server import EtcdConfig, EtcdServer
-from nokv.local.daemon import check_listen
 from nokv.metaroot.server import ServerPorts
 from nokv.rpc.tls import split_address
+from nokv.server.addresses import check_listen
 
 __all__ = ["EtcdThread"]
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
-from nokv.local.cable import PLUG, PULL
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.operator.leader import Waiter
+from nokv.server.cable import PLUG, PULL
 
 __all__ = ["FAULTS", "check_fault", "inflict"]
 

@@ -203,6 +203,7 @@ class Redirector(Generic[S]):
                     self._preferred = ""
                 raise
             except RpcError as rpc_error:
+                sent = not rpc_error.unprocessed
                 untrusted = await self.untrusted(address, rpc_error)
                 error = last = untrusted if untrusted is not None else error_from_rpc(rpc_error)
                 if untrusted is not None or _said_nothing(rpc_error):
@@ -221,7 +222,7 @@ class Redirector(Generic[S]):
                 if hops <= 3:  # two servers may name each other for a while
                     continue
             elif isinstance(error, (NotLeader, Unavailable, Busy)):
-                unknown = unknown or (isinstance(error, Unavailable) and not isinstance(error, NotTrusted))
+                unknown = unknown or (isinstance(error, Unavailable) and not isinstance(error, NotTrusted) and sent)
                 self._preferred = ""
                 address = self._other(address, now())
             else:

@@ -40,6 +40,7 @@ from nokv.raft.rawnode import RaftStatus, RawNode
 from nokv.raft.types import ConfState, Entry, RaftSnapshot, SnapshotMetadata
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId
+from nokv.rpc.limits import Limits
 from nokv.rpc.server import open_server
 from nokv.rpc.service import add_common_services
 from nokv.rpc.tls import Tls
@@ -103,6 +104,7 @@ class ServerPorts:
     tls: Tls | None = None
     """Of the listening port, and of Raft's connections."""
     cluster: ClusterId = field(default_factory=ClusterId)
+    limits: Limits = field(default_factory=Limits)
 
     def __post_init__(self) -> None:
         self.dial = with_cluster(self.dial, self.cluster)
@@ -110,12 +112,12 @@ class ServerPorts:
             self.transport = self._introduced_transport
 
     @classmethod
-    def over(cls, tls: Tls | None) -> ServerPorts:
+    def over(cls, tls: Tls | None, limits: Limits | None = None) -> ServerPorts:
         """The real world, with TLS on all that comes in and goes out."""
-        return cls(dial=dial_with(tls), tls=tls)
+        return cls(dial=dial_with(tls), tls=tls, limits=limits or Limits())
 
     def open_server(self) -> Any:
-        return open_server(MESSAGE_BYTES_MAX, self.cluster) if self.server is None else self.server()
+        return open_server(MESSAGE_BYTES_MAX, self.cluster, self.limits) if self.server is None else self.server()
 
     def _introduced_transport(self, node_id: int, resolve: Resolve) -> RaftTransport:
         return RaftTransport(

@@ -39,7 +39,7 @@ __all__ = [
 ]
 
 MESSAGE_BYTES_MAX = 64 << 20
-_OPTIONS = [("grpc.max_receive_message_length", MESSAGE_BYTES_MAX), ("grpc.enable_retries", 0)]
+_OPTIONS = [("grpc.max_receive_message_length", MESSAGE_BYTES_MAX)]
 _P = TypeVar("_P", bound="_Plane")
 _T = TypeVar("_T")
 

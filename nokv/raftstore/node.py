@@ -95,6 +95,8 @@ class StoreConfig:
     store_id: int
     address: str
     """host:port to listen on and to be known by; port 0 = any free one."""
+    advertise_address: str = ""
+    """The address that others are told, if it is not `address`."""
     store_addresses: dict[int, str] = field(default_factory=dict)
     """Other stores that are known beforehand; the coordinator and AddPeer teach the rest."""
     tick_interval_s: float = 0.1
@@ -392,7 +394,7 @@ class StoreNode:
 
     async def _listen(self) -> None:
         server = self._server = self._ports.server(MESSAGE_BYTES_MAX, self.cluster)
-        self.address = bind(server, self.config.address, self.config.tls)
+        self.address = bind(server, self.config.address, self.config.tls, self.config.advertise_address)
 
     def _make_store(self, raftlog: RaftLog) -> None:
         """The store with its transport and its Raft groups. Replicas that need no control plane start."""

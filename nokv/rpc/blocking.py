@@ -30,4 +30,4 @@ def open_blocking_channel(address: str, options: Options = (), tls: Tls | None =
 
 
 def _channel_credentials(material: TlsMaterial) -> grpc.ChannelCredentials:
-    return grpc.ssl_channel_credentials(material.ca, material.key, material.certificate)
+    return grpc.ssl_channel_credentials(material.ca or None, material.key, material.certificate)

@@ -89,6 +89,7 @@ def issue(
     """Make CA/NAME. With `renew`, replace the certificate and key that are there (servers notice by themselves).
 
     Without `role` a renewed identity keeps the role that it has. Any other is a node if it has hosts, else an admin.
+    Without `hosts` a renewed identity keeps its hosts.
     """
     _require_cryptography()
     from cryptography import x509
@@ -104,6 +105,7 @@ def issue(
     target = path / name
     if (target / CERTIFICATE_FILE).exists() and not renew:
         raise PreconditionFailed(f"{target} already exists", hint="--renew replaces its certificate and key")
+    hosts = hosts or _hosts_in(target / CERTIFICATE_FILE)
     if role is None:
         role = _role_in(target / CERTIFICATE_FILE) or (Role.NODE if hosts else Role.ADMIN)
     unit = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, UNIT_PREFIX + parse_role(role))
@@ -133,6 +135,18 @@ def issue(
     _write(target / KEY_FILE, _key_pem(key))
     _write(target / CERTIFICATE_FILE, _pem(certificate))
     return replace(_describe(name, target, list(hosts), certificate), role=str(role))
+
+
+def _hosts_in(path: Path) -> list[str]:
+    """Return the names and addresses of a certificate. A missing or damaged one has none: no server can use it."""
+    from cryptography import x509
+
+    try:
+        extensions = x509.load_pem_x509_certificate(path.read_bytes()).extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (FileNotFoundError, ValueError, x509.ExtensionNotFound):
+        return []
+    return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
 
 
 def _role_in(path: Path) -> Role | None:

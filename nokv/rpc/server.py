@@ -12,11 +12,28 @@ from nokv.rpc.errors import said_by_control
 from nokv.rpc.http2.metadata import Metadata
 from nokv.rpc.http2.server import Server
 from nokv.rpc.http2.status import StatusCode
+from nokv.rpc.limits import Limits
+from nokv.rpc.roles import Role, rule_of
 
 __all__ = ["open_server", "refusal_of"]
 
+REQUEST_BYTES_MAX = 4 << 20
+_ROUTING = frozenset(f"/nokv.v1.Coordinator/{name}" for name in ("GetRegionByKey", "GetTimestamp", "Tso"))
+
 
 class _GuardedServer(Server):
+    def is_vital(self, path: str) -> bool:
+        """Everything but the data path: members reach each other, and an operator can look at a server that is full."""
+        return path.startswith("/nokv.") and not path.startswith("/nokv.v1.Kv/") and path not in _ROUTING
+
+    def bytes_max_of(self, path: str) -> int:
+        """Only members and the data path of a store send large messages."""
+        if path.startswith("/nokv.v1."):
+            call = path.removeprefix("/nokv.v1.")
+            if call == "Kv/Batch" or rule_of(call).role is Role.NODE:
+                return self.message_bytes_max
+        return self.request_bytes_max
+
     def add_unary(self, path: str, handler: Any) -> None:
         if path.startswith("/nokv."):
             raise InvariantError(f"{path} would be served without a check of the caller's role")
@@ -39,7 +56,7 @@ def refusal_of(cluster: ClusterId, metadata: Any) -> str:
     return ""
 
 
-def open_server(message_bytes_max: int, cluster: ClusterId) -> Server:
+def open_server(message_bytes_max: int, cluster: ClusterId, limits: Limits | None = None) -> Server:
     """For one event loop. It is given its services, then a port (`transport.bind`), and then it starts."""
 
     def refuses(method: str, metadata: Metadata) -> tuple[StatusCode, str, Metadata] | None:
@@ -49,4 +66,6 @@ def open_server(message_bytes_max: int, cluster: ClusterId) -> Server:
         name, status = said_by_control(WrongCluster(reason))
         return StatusCode[status], reason, (("nokv-error", name),)
 
-    return _GuardedServer(message_bytes_max=message_bytes_max, refuses=refuses)
+    server = _GuardedServer(message_bytes_max=message_bytes_max, refuses=refuses, limits=limits)
+    server.request_bytes_max = min(message_bytes_max, REQUEST_BYTES_MAX)
+    return server

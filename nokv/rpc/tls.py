@@ -1,16 +1,20 @@
-"""One process's identity: the directory of `--tls-dir`, and why a connection with it fails.
+"""One process's identity: its certificate files, and why a connection with them fails.
 
-    DIR/ca.crt    PEM, who is trusted: the other side's certificate must come from here
+    DIR/ca.crt    PEM, who is trusted: a root, or an intermediate authority without its root
     DIR/tls.crt   PEM, this process's certificate (and what leads from it to the CA, if anything)
-    DIR/tls.key   PEM, its private key; nobody else may read the file (0600)
+    DIR/tls.key   PEM, its private key; only the owner and the group may read the file (0600, 0640 or 0440)
 
-Both sides of a connection show a certificate. The files are read again when they change, so that a renewed certificate
-needs no restart; a half-written pair is passed over until it fits. Any thread. No gRPC in here.
+`Tls.from_files` takes the same three files under any names. The files are read again when they change, so that a
+renewed certificate needs no restart. While they do not fit together the last good ones stay in use, and the log says
+so. Any thread. No gRPC in here.
 """
 
 from __future__ import annotations
 
+import binascii
+import calendar
 import codecs
+import logging
 import os
 import re
 import socket
@@ -21,13 +25,29 @@ from pathlib import Path
 
 from nokv.errors import NotSupported, NotTrusted, UsageError
 
-__all__ = ["CA_FILE", "CERTIFICATE_FILE", "KEY_FILE", "Tls", "TlsMaterial", "load_tls", "refusal", "split_address"]
+__all__ = [
+    "CA_FILE",
+    "CERTIFICATE_FILE",
+    "KEY_FILE",
+    "RENEW_DAYS",
+    "Tls",
+    "TlsFiles",
+    "TlsMaterial",
+    "expiry_text",
+    "load_tls",
+    "refusal",
+    "split_address",
+]
 
 CA_FILE = "ca.crt"
 CERTIFICATE_FILE = "tls.crt"
 KEY_FILE = "tls.key"
 PEM_BYTES_MAX = 1 << 20
 PROBE_TIMEOUT_S = 1.0
+RENEW_DAYS = 30
+"""A certificate with fewer days left is reported."""
+
+logger = logging.getLogger("nokv.tls")
 
 
 def split_address(address: str, what: str = "address", *, port_min: int = 0) -> tuple[str, int]:
@@ -44,8 +64,22 @@ def split_address(address: str, what: str = "address", *, port_min: int = 0) -> 
 
 
 @dataclass(slots=True, frozen=True)
+class TlsFiles:
+    """Where an identity is stored. Without `ca` the system's authorities are trusted."""
+
+    certificate: Path
+    key: Path
+    ca: Path | None
+    client_certificates: bool = True
+    """Whether a server asks each client for a certificate, and refuses one that has none."""
+
+    def paths(self) -> list[Path]:
+        return [path for path in (self.ca, self.certificate, self.key) if path is not None]
+
+
+@dataclass(slots=True, frozen=True)
 class TlsMaterial:
-    """PEM bytes that fit together. `stamp` changes when the files do."""
+    """PEM bytes that fit together. `stamp` changes when the files do. Times are Unix seconds."""
 
     ca: bytes
     certificate: bytes
@@ -53,72 +87,151 @@ class TlsMaterial:
     stamp: tuple[tuple[int, int, int], ...]
     client: ssl.SSLContext
     server: ssl.SSLContext
+    expires_at_s: int
+    """When the first certificate of this process's own chain expires."""
+    ca_expires_at_s: int
+    """When the last trusted authority expires; 0 if those of the system are trusted."""
 
 
 class Tls:
-    """The identity in `directory`. UsageError, which names the file, if it cannot be used."""
+    """The identity in a directory, or in separate files. UsageError, which names the file, if it cannot be used."""
 
-    def __init__(self, directory: str | os.PathLike[str]) -> None:
-        self.directory = Path(directory)
+    def __init__(self, source: str | os.PathLike[str] | TlsFiles) -> None:
+        self.directory: Path | None = None
+        if not isinstance(source, TlsFiles):
+            directory = self.directory = Path(source)
+            source = TlsFiles(directory / CERTIFICATE_FILE, directory / KEY_FILE, directory / CA_FILE)
+        self.files = source
+        self.reload_error = ""
+        """Why the files, as they were at the last look, are not in use. Empty if they are."""
         self._lock = threading.Lock()
         self._material = self._read()
 
-    def __repr__(self) -> str:
-        return f"Tls({str(self.directory)!r})"
+    @classmethod
+    def from_files(
+        cls,
+        cert_file: str | os.PathLike[str],
+        key_file: str | os.PathLike[str],
+        ca_file: str | os.PathLike[str] | None = None,
+        *,
+        client_certificates: bool = True,
+    ) -> Tls:
+        """Use files that somebody else issues and mounts. A key that every user can read only gets a warning."""
+        if client_certificates and ca_file is None:  # or any public authority could issue a client's certificate
+            raise UsageError("client certificates need an authority to check them against", hint="add --ca-file FILE")
+        ca = None if ca_file is None else Path(ca_file)
+        return cls(TlsFiles(Path(cert_file), Path(key_file), ca, client_certificates))
 
-    def material(self) -> TlsMaterial:
-        """What the files hold now; what they held before while they do not fit together."""
+    def __repr__(self) -> str:
+        return f"Tls({str(self.directory or self.files.certificate)!r})"
+
+    def material(self, *, reread: bool = False) -> TlsMaterial:
+        """Return what the files hold now, or what they held before while they do not fit together."""
         with self._lock:
+            problem, before = "", self._material
             try:
-                if self._stamp() != self._material.stamp:
+                if reread or self._stamp() != before.stamp:
                     self._material = self._read()
-            except (UsageError, OSError):
-                return self._material  # being replaced right now, or damaged: what works goes on working
+            except (UsageError, OSError) as error:
+                problem = str(error)
+            if problem and problem != self.reload_error:
+                logger.warning("the certificate was not reloaded, and the previous one stays in use: %s", problem)
+            elif self._material.certificate != before.certificate:
+                logger.info("the certificate was reloaded from %s", self.files.certificate)
+            self.reload_error = problem
             return self._material
+
+    def expiry_warning(self, now_s: float) -> str:
+        """Return a sentence if the certificate in use, or its authority, expires soon. Otherwise an empty string."""
+        material = self.material()
+        for path, end_s in ((self.files.certificate, material.expires_at_s), (self.files.ca, material.ca_expires_at_s)):
+            if end_s and end_s - now_s < RENEW_DAYS * 86400:
+                return f"the certificate {path} {expiry_text(end_s - now_s)}"
+        return ""
 
     def client_context(self) -> ssl.SSLContext:
         """For a new connection to a server, which must have a certificate for the name that we call it by."""
         return self.material().client
 
     def server_context(self) -> ssl.SSLContext:
-        """For a new connection of a client, which must show a certificate."""
+        """For a new connection of a client."""
         return self.material().server
 
-    def _paths(self) -> tuple[Path, Path, Path]:
-        return self.directory / CA_FILE, self.directory / CERTIFICATE_FILE, self.directory / KEY_FILE
-
     def _stamp(self) -> tuple[tuple[int, int, int], ...]:
-        found = [path.stat() for path in self._paths()]
+        found = [path.stat() for path in self.files.paths()]
         return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in found)
 
     def _read(self) -> TlsMaterial:
-        ca, certificate, key = self._paths()
-        for path in (ca, certificate, key):
+        files = self.files
+        for path in files.paths():
             if not path.is_file():
-                raise UsageError(f"--tls-dir {self.directory} has no {path.name}", hint=self._missing_hint())
+                raise self._missing(path)
             if path.stat().st_size > PEM_BYTES_MAX:
                 raise UsageError(f"{path} is too large for a PEM file")
-        if key.stat().st_mode & 0o077:
-            raise UsageError(f"{key} can be read by others", hint=f"chmod 600 {key}")
+        if files.key.stat().st_mode & 0o007:
+            if self.directory is not None:
+                raise UsageError(f"{files.key} can be read by others", hint=f"chmod 600 {files.key}")
+            logger.warning("every user of this machine can read the private key %s", files.key)
         for _ in range(3):  # a file may be replaced while we read
             stamp = self._stamp()
-            pem = _pem(ca), _pem(certificate), _pem(key)
-            material = TlsMaterial(*pem, stamp, client_context(self), server_context(self))
+            ca = b"" if files.ca is None else _pem(files.ca, "CERTIFICATE")
+            certificate, key = _pem(files.certificate, "CERTIFICATE"), _pem(files.key, "PRIVATE KEY")
+            contexts = client_context(self), server_context(self)
             if self._stamp() == stamp:
-                return material
-        raise UsageError(f"{self.directory} keeps changing")
+                ends = min(_expiries(certificate), default=0), max(_expiries(ca), default=0)
+                return TlsMaterial(ca, certificate, key, stamp, *contexts, *ends)
+        raise UsageError(f"{files.certificate} or its key keeps changing")
 
-    def _missing_hint(self) -> str:
+    def _missing(self, path: Path) -> UsageError:
+        if self.directory is None:
+            return UsageError(f"{path} is not a file")
+        hint = "nokv cert init CA, then nokv cert issue CA NAME --host HOST makes CA/NAME"
         if (self.directory / "ca.key").exists():
-            return f"it is a CA: nokv cert issue {self.directory} NAME --host HOST makes {self.directory}/NAME"
-        return "nokv cert init CA, then nokv cert issue CA NAME --host HOST makes CA/NAME"
+            hint = f"it is a CA: nokv cert issue {self.directory} NAME --host HOST makes {self.directory}/NAME"
+        return UsageError(f"--tls-dir {self.directory} has no {path.name}", hint=hint)
 
 
-def _pem(path: Path) -> bytes:
+def expiry_text(left_s: float) -> str:
+    """Return words such as "expires in 3 days"."""
+    if left_s <= 0:
+        return "has expired"
+    count, unit = (round(left_s / 86400), "day") if left_s >= 2 * 86400 else (-int(-left_s // 3600), "hour")
+    return f"expires in {count} {unit}{'s' * (count != 1)}"
+
+
+def _expiries(pem: bytes) -> list[int]:
+    """Return the end of each certificate's validity. The `ssl` module tells it only after a handshake."""
+    found = []
+    for body in re.findall(rb"^-----BEGIN [A-Z0-9 ]*CERTIFICATE-----(.*?)-----END", pem, re.MULTILINE | re.DOTALL):
+        fields = _der_items(_der_items(_der_items(binascii.a2b_base64(body))[0][1])[0][1])
+        validity = fields[4 if fields[0][0] == 0xA0 else 3][1]  # RFC 5280, 4.1: the version is optional
+        tag, digits = _der_items(validity)[1]
+        if tag == 0x17:  # UTCTime has two digits for the year
+            digits = (b"19" if digits[:2] >= b"50" else b"20") + digits
+        found.append(calendar.timegm((int(digits[:4]), *(int(digits[at : at + 2]) for at in range(4, 14, 2)))))
+    return found
+
+
+def _der_items(data: bytes) -> list[tuple[int, bytes]]:
+    """Split DER, which OpenSSL has accepted already, into (tag, content)."""
+    items, at = [], 0
+    while at + 2 <= len(data):
+        tag, size, at = data[at], data[at + 1], at + 2
+        if size & 0x80:
+            size, at = int.from_bytes(data[at : at + size - 0x80]), at + size - 0x80
+        items.append((tag, data[at : at + size]))
+        at += size
+    return items
+
+
+def _pem(path: Path, kind: str) -> bytes:
     """What a file holds, as gRPC takes it: without the byte-order mark that editors of Windows add. UsageError, which
     names the file, if it is no PEM file or holds the other kind."""
-    data = path.read_bytes().removeprefix(codecs.BOM_UTF8)
-    kind, tool = ("PRIVATE KEY", "pkey") if path.name == KEY_FILE else ("CERTIFICATE", "x509")
+    try:
+        data = path.read_bytes().removeprefix(codecs.BOM_UTF8)
+    except PermissionError:
+        raise UsageError(f"{path} cannot be read by this user", hint=f"ls -l {path}") from None
+    tool = "x509" if kind == "CERTIFICATE" else "pkey"
     if re.search(rb"^-----BEGIN [A-Z0-9 ]*%s-----" % kind.encode(), data, re.MULTILINE):
         return data
     hint = f"a line in it begins with -----BEGIN {kind}-----"
@@ -140,14 +253,19 @@ def server_context(tls: Tls) -> ssl.SSLContext:
 
 
 def _context(tls: Tls, protocol: int) -> ssl.SSLContext:
-    ca, certificate, key = tls._paths()
+    ca, certificate, key = tls.files.ca, tls.files.certificate, tls.files.key
     context = ssl.SSLContext(protocol)
-    context.verify_mode = ssl.CERT_REQUIRED
+    serves = protocol == ssl.PROTOCOL_TLS_SERVER
+    context.verify_mode = ssl.CERT_NONE if serves and not tls.files.client_certificates else ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # a trusted authority need not be a root
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION  # `http2/secure.py` writes without waiting for anything to read
-    context.set_alpn_protocols(["h2"])
+    context.set_alpn_protocols(["h2", "http/1.1"] if serves else ["h2"])
     try:
-        context.load_verify_locations(ca)
+        if ca is not None:
+            context.load_verify_locations(ca)
+        elif not serves:
+            context.load_default_certs()
     except ssl.SSLError as error:
         raise UsageError(f"{ca} is not a certificate: {_reason(error)}") from None
     try:
@@ -158,12 +276,12 @@ def _context(tls: Tls, protocol: int) -> ssl.SSLContext:
 
 
 def _no_password() -> bytes:
-    raise UsageError("the private key is encrypted", hint="a --tls-dir needs a key without a password")
+    raise UsageError("the private key is encrypted", hint="use a key without a password")
 
 
-def load_tls(directory: str | os.PathLike[str] | None) -> Tls | None:
-    """None for None: without TLS."""
-    return None if directory is None else Tls(directory)
+def load_tls(directory: str | os.PathLike[str] | Tls | None) -> Tls | None:
+    """Load the certificates in `directory`. None, and an identity that is loaded already, are returned as they are."""
+    return directory if directory is None or isinstance(directory, Tls) else Tls(directory)
 
 
 def refusal(address: str, tls: Tls | None, details: str, *, timeout_s: float = PROBE_TIMEOUT_S) -> NotTrusted | None:
@@ -200,7 +318,7 @@ def _ask_plain(connection: socket.socket) -> tuple[str, str]:
 
 
 def _ask(connection: socket.socket, host: str, tls: Tls) -> tuple[str, str]:
-    mine = f"look at {tls.directory / CERTIFICATE_FILE}: expired, or from another CA than the server's?"
+    mine = f"look at {tls.files.certificate}: expired, or from another CA than the server's?"
     try:
         context = client_context(tls)
     except (UsageError, OSError):
@@ -213,7 +331,7 @@ def _ask(connection: socket.socket, host: str, tls: Tls) -> tuple[str, str]:
         if "mismatch" in text or "doesn't match" in text or "not valid for" in text:
             hint = f"issue the server's certificate with --host {host}, or use the name that it has"
         else:
-            hint = f"is the server's certificate from {tls.directory / CA_FILE}, and still valid?"
+            hint = f"is the server's certificate from {tls.files.ca or 'a public authority'}, and still valid?"
         return f"its certificate is refused: {text}", hint
     except ssl.SSLError as error:
         if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):

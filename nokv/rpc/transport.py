@@ -39,15 +39,19 @@ def in_few_words(details: str) -> str:
     return reason.lower() if wrapped else details
 
 
-def bind(server: Server, address: str, tls: Tls | None = None) -> str:
-    """Listen; returns the address with the real port. Unavailable if somebody else does, on any of the addresses that a
-    name stands for: otherwise two servers would be ready on "the same" port."""
+def bind(server: Server, address: str, tls: Tls | None = None, advertise: str = "") -> str:
+    """Listen; returns `advertise` or else the address, with the real port in place of 0.
+
+    Unavailable if another process listens on any of the addresses that a name stands for: otherwise two servers would
+    be ready on "the same" port.
+    """
     try:
         port = server.listen(split_address(address), None if tls is None else tls.server_context)
     except OSError as error:
         why = (error.strerror or str(error)).lower()
         raise Unavailable(f"cannot listen on {address}: {why}", hint="is another process using the port?") from error
-    return f"{address.rpartition(':')[0]}:{port}"
+    host, _, told = (advertise or address).rpartition(":")
+    return f"{host}:{int(told) or port}"
 
 
 def open_channel(address: str, tls: Tls | None = None, *, message_bytes_max: int = MESSAGE_BYTES) -> Channel:

@@ -9,6 +9,8 @@ PREFACE: bytes
 class Stream:
     handler: Handler
     plain: bool
+    message_bytes_max: int
+    window_bits: int
     number: int
     pending: Sized | None
     ended_here: bool
@@ -22,6 +24,10 @@ class Core:
     broken: str
     calls_max: int
     strained: bool
+    header_bytes_max: int
+    farewell: str
+    changed: bool
+    backlogged: bool
     def __init__(
         self, accept: Callable[[Stream, Headers], Handler] | None, *, message_bytes_max: int, streams_max: int = 1024
     ) -> None: ...
@@ -34,6 +40,7 @@ class Core:
     def reset(self, stream: Stream, code: int) -> None: ...
     def consumed(self, stream: Stream, size: int) -> None: ...
     def hold(self, held: bool) -> None: ...
+    def ping(self) -> None: ...
     def forgive(self) -> None: ...
     def go_away(self, code: int = 0, why: str = "") -> None: ...
     def lost(self, why: str) -> None: ...

@@ -4,8 +4,9 @@ Owns: frames, flow control in both directions, and the limits that protect this 
 hands it what has arrived (`receive`) and takes from it what has to go out (`take`). The callbacks are those of
 `Handler` in nokv/rpc/http2/core.py. One thread at a time.
 
-A message has five bytes in front of it: a 0, because we compress nothing, and its length. Messages that the application
-has not read yet count against the windows, so that a slow reader costs a stated amount of memory.
+A message has five bytes in front of it: a flag that says whether it is compressed, and its length. We read compressed
+messages and send none. Messages that the application has not read yet count against the windows, so that a slow reader
+costs a stated amount of memory.
 """
 
 cimport cython
@@ -17,6 +18,7 @@ from nokv._ext.engine.buffer cimport Buffer, append, reserve
 from nokv._ext.engine.codec cimport Reader, left, read_byte, reader, take
 
 import struct
+import zlib
 from collections import deque
 
 from nokv._ext.rpc.headers import HeaderDecoder
@@ -28,11 +30,11 @@ cdef enum:  # their flags
     END_STREAM = 1, ACK = 1, END_HEADERS = 4, PADDED = 8, WITH_PRIORITY = 32
 
 cdef enum:  # settings
-    ENABLE_PUSH = 2, STREAMS_MAX, FIRST_WINDOW, FRAME_MAX, HEADER_LIST_MAX
+    HEADER_TABLE = 1, ENABLE_PUSH, STREAMS_MAX, FIRST_WINDOW, FRAME_MAX, HEADER_LIST_MAX
 
 cdef enum:  # error codes
-    NO_ERROR = 0, PROTOCOL_ERROR = 1, FLOW_CONTROL_ERROR = 3, FRAME_SIZE_ERROR = 6, REFUSED_STREAM = 7
-    COMPRESSION_ERROR = 9, ENHANCE_YOUR_CALM = 11
+    NO_ERROR = 0, PROTOCOL_ERROR = 1, FLOW_CONTROL_ERROR = 3, STREAM_CLOSED = 5, FRAME_SIZE_ERROR = 6
+    REFUSED_STREAM = 7, COMPRESSION_ERROR = 9, ENHANCE_YOUR_CALM = 11
 
 cdef enum:
     FRAME_BYTES = 64 << 10  # what this side takes in one frame
@@ -43,7 +45,11 @@ cdef enum:
     INT31_MAX = 0x7FFFFFFF  # of windows and of the numbers of streams
     HEADER_BYTES_MAX = 16 << 10
     EMPTY_MAX = 1000  # frames in a row that carry nothing: pings, settings, empty data
-    TAKEN_BACK_MAX = 1000  # calls in a row that their caller took back before they ended
+    TAKEN_BACK_MAX = 1000  # calls in a row that arrived together with their own reset
+    HEADER_TABLE_BYTES = 4096  # the size of HPACK's dynamic table until a setting changes it
+    BUFFERED_BYTES_MAX = 512 << 20  # incomplete and unread messages of all streams together
+    BACKLOG_STREAMS_MAX = 1024  # `backlogged` needs both: this many streams that wait for a window,
+    BACKLOG_BYTES_MAX = 64 << 20  # and this many bytes in them
     KEPT_BYTES_MAX = 128 << 10  # a larger buffer is freed when it becomes empty
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -84,11 +90,15 @@ cdef class Stream:
 
     cdef public object handler
     cdef public bint plain  # an ordinary HTTP request: each piece of its body counts as a message
+    cdef public int64_t message_bytes_max
+    cdef public int window_bits  # zlib's name for the format of compressed messages; 0 if none was announced
     cdef readonly uint32_t number
     cdef readonly object pending  # None, or what waits for a window: (bytes, are they headers?, the last?)
     cdef readonly bint ended_here, ended_there
     cdef bint open  # the connection knows it
     cdef int64_t sent  # bytes of the first item of `pending`
+    cdef int64_t waiting  # bytes of all items of `pending`
+    cdef int64_t counted  # the part of the connection's backlog that is this stream's
     cdef int64_t room  # bytes that the other side takes
     cdef int64_t owed  # bytes that have arrived, and that the other side may not send again yet
     cdef int64_t unread  # bytes of messages that the application has not read yet
@@ -103,6 +113,7 @@ cdef class Stream:
         if self.pending is None:
             self.pending = deque()
         self.pending.append((data, headers, last))
+        self.waiting += len(data)
         return 0
 
 
@@ -116,24 +127,33 @@ cdef class Core:
     cdef readonly str broken  # why the connection has to end now
     cdef readonly int64_t calls_max  # how many calls the other side lets run at the same time
     cdef readonly bint strained  # the other side has used half of its empty frames or of its resets
+    cdef readonly int64_t header_bytes_max  # the largest list of headers that the other side takes
+    cdef readonly str farewell  # the reason in the other side's GOAWAY
+    cdef public bint changed  # SETTINGS or GOAWAY has arrived; the owner clears the flag
     cdef object _accept, _decode
     cdef int64_t _message_bytes_max, _streams_max
     cdef bint _prefaced, _held
+    cdef bint _table_shrunk, _table_update_due
     cdef bytes _rest
     cdef int64_t _next  # the number of our next call
     cdef int64_t _last  # the greatest number of their calls
+    cdef int64_t _last_taken  # the greatest one that was not refused, which is what GOAWAY reports
+    cdef int64_t _last_before  # `_last` when the current `receive` began
     cdef Buffer _block  # headers that are arriving
     cdef uint32_t _block_number  # their stream; 0 between blocks
     cdef uint8_t _block_flags
     cdef int64_t _owed, _unread, _room, _first_room, _frame_bytes
     cdef dict _blocked
     cdef int64_t _empty, _taken_back
+    cdef int64_t _late_resets  # how many resets may still cross the end of a stream on their way here
+    cdef int64_t _incomplete, _backlog  # bytes of messages that are arriving, and of those that wait for a window
     cdef Buffer _out
 
     def __cinit__(self, accept, *, int64_t message_bytes_max, int64_t streams_max=1024):
         self.streams = {}
-        self.broken = ""
-        self.calls_max = self._streams_max = streams_max
+        self.broken = self.farewell = ""
+        self.calls_max = self.header_bytes_max = INT31_MAX
+        self._streams_max = streams_max
         self._accept = accept
         self._message_bytes_max = message_bytes_max
         self._decode = HeaderDecoder(HEADER_BYTES_MAX).decode
@@ -208,6 +228,16 @@ cdef class Core:
         self._held = held and self._accept is not None
         self._push_blocked()
 
+    @property
+    def backlogged(self):
+        """Whether the other side has left so many answers unread that it should not begin another call."""
+        return self._backlog > BACKLOG_BYTES_MAX and len(self._blocked) >= BACKLOG_STREAMS_MAX
+
+    def ping(self):
+        """Ask the other side for a sign of life."""
+        cdef bytes payload = bytes(8)
+        self._send(PING, 0, 0, payload, 8)
+
     def forgive(self):
         """Count empty frames and resets from 0 again. A keep-alive ping now and then is no flood."""
         self._empty = self._taken_back = 0
@@ -215,7 +245,7 @@ cdef class Core:
 
     def go_away(self, code=0, str why=""):
         """No further call begins; those that run go on."""
-        cdef bytes payload = struct.pack(">II", self._last, code) + why.encode()[:200]
+        cdef bytes payload = struct.pack(">II", self._last_taken, code) + why.encode()[:200]
         if not self.closing or code:
             self.closing = True
             self._send(GOAWAY, 0, 0, payload, len(payload))
@@ -250,10 +280,12 @@ cdef class Core:
         return self._send_headers(stream, headers, last)
 
     cdef int _send_headers(self, Stream stream, bytes headers, bint last) except -1:
-        cdef Reader r = reader(headers, len(headers))
         cdef uint8_t kind = HEADERS, flags = END_STREAM if last else 0
         if not stream.open:
             return 0
+        if self._table_update_due:  # RFC 7541, 4.2. We never use the table, so the size 0 satisfies every setting.
+            headers, self._table_update_due = b"\x20" + headers, False
+        cdef Reader r = reader(headers, len(headers))
         while <int64_t>left(&r) > self._frame_bytes:
             self._send(kind, flags, stream.number, take(&r, self._frame_bytes), self._frame_bytes)
             kind, flags = CONTINUATION, 0
@@ -292,12 +324,15 @@ cdef class Core:
             data, headers, last = stream.pending[0]
             if headers:
                 stream.pending.popleft()
+                stream.waiting -= len(data)
                 self._send_headers(stream, data, last)
                 continue
             rest = len(data) - stream.sent
             size = min(rest, self._sendable(stream))
             if rest and not size:
                 self._blocked[stream.number] = stream
+                self._backlog += stream.waiting - stream.counted
+                stream.counted = stream.waiting
                 return 0
             self._send(DATA, last and size == rest, stream.number, <const uint8_t*>data + stream.sent, size)
             stream.room -= size
@@ -306,11 +341,17 @@ cdef class Core:
             if size == rest:
                 stream.pending.popleft()
                 stream.sent = 0
+                stream.waiting -= len(data)
                 if last:
                     self._end_here(stream)
-        stream.pending = None
-        self._blocked.pop(stream.number, None)
+        self._unblock(stream)
         return 1
+
+    cdef int _unblock(self, Stream stream) except -1:
+        self._blocked.pop(stream.number, None)
+        self._backlog -= stream.counted
+        stream.pending, stream.waiting, stream.counted = None, 0, 0
+        return 0
 
     cdef int _resume(self, Stream stream) except -1:
         handler = stream.handler
@@ -319,6 +360,8 @@ cdef class Core:
         return 0
 
     cdef int _push_blocked(self) except -1:
+        if self._room <= 0 or self._held:
+            return 0
         for stream in list(self._blocked.values()):
             if self._room <= 0 or self._held:
                 break
@@ -329,6 +372,7 @@ cdef class Core:
     cdef Stream _open(self, uint32_t number):
         cdef Stream stream = Stream.__new__(Stream)
         stream.number, stream.room, stream.open = number, self._first_room, True
+        stream.message_bytes_max = self._message_bytes_max
         self.streams[number] = stream
         return stream
 
@@ -336,12 +380,16 @@ cdef class Core:
         stream.ended_here = True
         if self._accept is not None:
             self._taken_back = 0
+            self._expect_late_reset()
             if not stream.ended_there:  # we have answered: nothing that may follow is of interest
                 _put32(self._frame(RESET, 0, stream.number, 4), NO_ERROR)
                 stream.ended_there = True
         if stream.ended_there:
             self._forget(stream)
         return 0
+
+    cdef void _expect_late_reset(self) noexcept:
+        self._late_resets = min(self._late_resets + 1, self._streams_max)
 
     cdef int _end_there(self, Stream stream) except -1:
         stream.ended_there = True
@@ -353,9 +401,9 @@ cdef class Core:
             self.reset(stream, NO_ERROR)
         return 0
 
-    cdef int _fail(self, Stream stream, str why) except -1:
-        _put32(self._frame(RESET, 0, stream.number, 4), PROTOCOL_ERROR)
-        self._forget(stream).on_failure(PROTOCOL_ERROR, why)
+    cdef int _fail(self, Stream stream, str why, uint32_t code=PROTOCOL_ERROR) except -1:
+        _put32(self._frame(RESET, 0, stream.number, 4), code)
+        self._forget(stream).on_failure(code, why)
         return 0
 
     cdef object _forget(self, Stream stream):
@@ -364,8 +412,11 @@ cdef class Core:
         stream.open = False
         self.streams.pop(stream.number, None)
         if stream.pending is not None:
-            self._blocked.pop(stream.number, None)
-            stream.pending = None
+            self._unblock(stream)
+        if stream.part.size:
+            self._incomplete -= stream.part.size
+            free(stream.part.data)
+            stream.part.data, stream.part.size, stream.part.room = NULL, 0, 0
         self._unread -= stream.unread  # these messages may never be read
         stream.unread = 0
         self._give_back(None)
@@ -387,6 +438,7 @@ cdef class Core:
         """After it `broken` says whether the connection has to end."""
         if self.broken:
             return
+        self._last_before = self._last
         try:
             self._rest = self._read(self._rest + data if self._rest else data)
         except _Broken as error:
@@ -417,6 +469,8 @@ cdef class Core:
     cdef int _on_frame(self, uint8_t kind, uint8_t flags, uint32_t number, Reader payload) except -1:
         if self._block_number and (kind != CONTINUATION or number != self._block_number):
             raise _Broken(PROTOCOL_ERROR, "a header block is interrupted")
+        if not self.greeted and kind != GOAWAY and (kind != SETTINGS or flags & ACK):
+            raise _Broken(PROTOCOL_ERROR, "the first frame is not SETTINGS")
         if kind == DATA:
             return self._on_data(number, flags, payload)
         if kind == HEADERS:
@@ -439,14 +493,16 @@ cdef class Core:
         if kind == SETTINGS:
             return self._on_settings(number, flags, payload)
         if kind == GOAWAY:
-            return self._on_go_away(payload)
+            return self._on_go_away(number, payload)
         if kind == PUSH:
             raise _Broken(PROTOCOL_ERROR, "a push, which nobody allowed")
         if kind == PING:
             if left(&payload) != 8 or number:
-                raise _Broken(FRAME_SIZE_ERROR, "a malformed ping")
+                raise _Broken(PROTOCOL_ERROR if number else FRAME_SIZE_ERROR, "a malformed ping")
             if not flags & ACK:
                 self._send(PING, ACK, 0, payload.pos, 8)
+        elif kind == PRIORITY and (left(&payload) != 5 or not number):
+            raise _Broken(FRAME_SIZE_ERROR if number else PROTOCOL_ERROR, "a malformed priority")
         return self._note_empty()  # also priorities, and kinds of later versions
 
     cdef int _note_empty(self) except -1:
@@ -471,6 +527,8 @@ cdef class Core:
         cdef Stream stream = self.streams.get(number)
         if stream is None or stream.ended_there:
             self._check_began(number)
+            if stream is not None:
+                self._fail(stream, "data after the end of the stream", STREAM_CLOSED)
             return self._give_back(None)
         stream.owed += size
         if stream.owed > STREAM_WINDOW:
@@ -501,24 +559,45 @@ cdef class Core:
                 if not read_byte(&r, &stream.prefix[stream.prefix_bytes]):
                     return 0
                 stream.prefix_bytes += 1
-            if stream.prefix[0]:
-                return self._fail(stream, "a message is compressed")
+            if stream.prefix[0] > (stream.window_bits != 0):
+                return self._fail(stream, "a message is compressed, and no known grpc-encoding was announced")
             length = _get32(&stream.prefix[1])
-            if <int64_t>length > self._message_bytes_max:
+            if <int64_t>length > stream.message_bytes_max:
                 stream.handler.on_oversize(length)
                 return 0
             size = min(length - stream.part.size, left(&r))
+            if self._incomplete + self._unread > BUFFERED_BYTES_MAX:
+                return self._fail(stream, "too many bytes of this connection wait to be read", ENHANCE_YOUR_CALM)
             if size == length:
                 message = take(&r, size)[:size]
             else:
                 if not append(&stream.part, take(&r, size), size):
                     raise MemoryError
+                self._incomplete += size
                 if stream.part.size < length:
                     return 0
+                self._incomplete -= length
                 message = _drain(&stream.part)
             stream.prefix_bytes = 0
-            self._deliver(stream, message)
+            if stream.prefix[0]:
+                self._deliver_compressed(stream, message)
+            else:
+                self._deliver(stream, message)
         return 0
+
+    cdef int _deliver_compressed(self, Stream stream, bytes packed) except -1:
+        """Unpack no more than one byte beyond the limit, however much the message would expand."""
+        unpacker = zlib.decompressobj(stream.window_bits)
+        try:
+            message = unpacker.decompress(packed, stream.message_bytes_max + 1)
+        except zlib.error as error:
+            return self._fail(stream, f"a compressed message cannot be read: {error}")
+        if len(message) > stream.message_bytes_max:
+            stream.handler.on_oversize(len(message))
+            return 0
+        if not unpacker.eof or unpacker.unused_data:
+            return self._fail(stream, "a compressed message does not end where its frame ends")
+        return self._deliver(stream, message)
 
     cdef int _join_headers(self, uint8_t flags, Reader payload) except -1:
         cdef uint32_t number = self._block_number
@@ -539,6 +618,8 @@ cdef class Core:
             stream = self._accept_call(number, headers)
         elif stream is not None and not stream.ended_there:
             stream.handler.on_headers(headers)
+        elif stream is not None:
+            return self._fail(stream, "headers after the end of the stream", STREAM_CLOSED)
         else:
             return self._check_began(number)
         if stream is not None and stream.open and self._block_flags & END_STREAM:
@@ -547,9 +628,11 @@ cdef class Core:
 
     cdef Stream _accept_call(self, uint32_t number, list headers):
         if self.closing or len(self.streams) >= self._streams_max:
-            self._note_empty()
+            if not self.closing:  # after GOAWAY any number of calls may have been on their way
+                self._note_empty()
             _put32(self._frame(RESET, 0, number, 4), REFUSED_STREAM)
             return None
+        self._last_taken = number
         cdef Stream stream = self._open(number)
         stream.handler = self._accept(stream, headers)
         return stream
@@ -567,7 +650,7 @@ cdef class Core:
             return self._push_blocked()
         cdef Stream stream = self.streams.get(number)
         if stream is None:
-            return 0
+            return self._check_began(number)
         stream.room += more
         if stream.room > INT31_MAX:
             raise _Broken(FLOW_CONTROL_ERROR, "a window is too large")
@@ -575,11 +658,17 @@ cdef class Core:
 
     cdef int _on_reset(self, uint32_t number, Reader payload) except -1:
         if left(&payload) != 4 or not number:
-            raise _Broken(FRAME_SIZE_ERROR, "a malformed reset")
+            raise _Broken(FRAME_SIZE_ERROR if number else PROTOCOL_ERROR, "a malformed reset")
         cdef Stream stream = self.streams.get(number)
         if stream is None:
-            return self._note_empty()
-        if self._accept is not None:
+            self._check_began(number)
+            if self._accept is None:  # a server may reset each call after its answer
+                return 0
+            if not self._late_resets:
+                return self._note_empty()
+            self._late_resets -= 1
+            return 0
+        if self._accept is not None and number > self._last_before:  # cancelling many long calls is no flood
             self._taken_back += 1
             self.strained |= self._taken_back > TAKEN_BACK_MAX // 2
             if self._taken_back > TAKEN_BACK_MAX:
@@ -591,14 +680,20 @@ cdef class Core:
         cdef Stream stream
         cdef int64_t key, value, first_room = self._first_room
         if number or left(&payload) % 6 or (flags & ACK and left(&payload)):
-            raise _Broken(FRAME_SIZE_ERROR, "malformed settings")
+            raise _Broken(PROTOCOL_ERROR if number else FRAME_SIZE_ERROR, "malformed settings")
         if flags & ACK:
             return 0
-        self.greeted = True
+        self.greeted = self.changed = True
         self._note_empty()
         for key, value in struct.iter_unpack(">HI", payload.pos[:left(&payload)]):
             if key == STREAMS_MAX and self._accept is None:
                 self.calls_max = value
+            elif key == HEADER_TABLE and value < HEADER_TABLE_BYTES and not self._table_shrunk:
+                self._table_shrunk = self._table_update_due = True
+            elif key == HEADER_LIST_MAX:
+                self.header_bytes_max = value
+            elif key == ENABLE_PUSH and value > (self._accept is not None):
+                raise _Broken(PROTOCOL_ERROR, "an invalid setting for pushes")
             elif key == FIRST_WINDOW:
                 if value > INT31_MAX:
                     raise _Broken(FLOW_CONTROL_ERROR, "a window is too large")
@@ -609,15 +704,19 @@ cdef class Core:
                 self._frame_bytes = min(value, FRAME_BYTES)
         for stream in self.streams.values():
             stream.room += first_room - self._first_room
+            if stream.room > INT31_MAX:
+                raise _Broken(FLOW_CONTROL_ERROR, "a window is too large")
         self._first_room = first_room
         self._frame(SETTINGS, ACK, 0, 0)
         return self._push_blocked()
 
-    cdef int _on_go_away(self, Reader payload) except -1:
+    cdef int _on_go_away(self, uint32_t number, Reader payload) except -1:
         cdef Stream stream
-        if left(&payload) < 8:
-            raise _Broken(FRAME_SIZE_ERROR, "a malformed farewell")
-        self.closing = True
+        if left(&payload) < 8 or number:
+            raise _Broken(PROTOCOL_ERROR if number else FRAME_SIZE_ERROR, "a malformed GOAWAY")
+        self.closing = self.changed = True
+        reason = payload.pos[8:min(<int64_t>left(&payload), 208)].decode("ascii", "replace")
+        self.farewell = reason if reason.isprintable() else ascii(reason)
         if self._accept is None:
             for stream in list(self.streams.values()):
                 if stream.open and stream.number > _get32(payload.pos) & INT31_MAX:

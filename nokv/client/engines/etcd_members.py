@@ -94,7 +94,7 @@ class Members:
         except TimeoutError:
             raise self._failure(at, RpcError(StatusCode.DEADLINE_EXCEEDED, "no answer"), wrote=False) from None
         except RpcError as error:
-            raise self._failure(at, error, wrote=write and sent) from None
+            raise self._failure(at, error, wrote=write and sent and not error.unprocessed) from None
         self._patience_s = PATIENCE_S
         return answer
 
@@ -113,6 +113,8 @@ class Members:
             return AnswerTooLarge(message)
         for words, kind, hint in _REFUSALS:
             if words in details:
+                if wrote and kind is ReadOnly:  # etcd applies the write that passes its quota, and then says this
+                    return Indeterminate(message, hint=f"read the key to learn whether the write happened; {hint}")
                 return kind(message, hint=hint)
         if error.code() is StatusCode.UNIMPLEMENTED:
             return NotSupported(message, hint="does this address speak version 3 of etcd's API?")
@@ -138,6 +140,7 @@ class Members:
 
 def _system_context() -> ssl.SSLContext:
     context = ssl.create_default_context()
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.set_alpn_protocols(["h2"])
     return context

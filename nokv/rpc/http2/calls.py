@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from nokv.rpc.http2.core import Headers, Stream, encode_headers
-from nokv.rpc.http2.metadata import Metadata, status_headers, to_headers
+from nokv.rpc.http2.metadata import Metadata, list_bytes, status_headers, to_headers
 from nokv.rpc.http2.status import StatusCode
 from nokv.rpc.http2.wire import Wire
 
@@ -27,6 +27,7 @@ logger = logging.getLogger("nokv.rpc")
 
 _OPENING: Headers = [(":status", "200"), ("content-type", "application/grpc")]
 _ANSWER = encode_headers(_OPENING)
+_OPENING_BYTES = list_bytes(_OPENING)
 _OK = encode_headers([("grpc-status", "0")])
 _SUBJECT = {"commonName": "x509_common_name", "organizationalUnitName": "x509_organizational_unit"}
 
@@ -102,7 +103,7 @@ class Call:
             return
         self.over = True
         try:
-            last = status_headers(code, details, metadata)
+            last = status_headers(code, details, metadata, self._wire.core.header_bytes_max - _OPENING_BYTES)
         except ValueError as error:
             last = status_headers(StatusCode.INTERNAL, str(error))
         self._wire.core.send_headers(self._stream, encode_headers(last if self._opened else _OPENING + last), last=True)
@@ -122,7 +123,7 @@ class Call:
     def on_drained(self) -> None: ...
 
     def on_oversize(self, size: int) -> None:
-        limit = self._server.message_bytes_max
+        limit = self._stream.message_bytes_max
         self.abandon(StatusCode.RESOURCE_EXHAUSTED, f"Received message larger than max ({size} vs. {limit})")
 
     def on_failure(self, code: int, why: str) -> None:
@@ -130,10 +131,15 @@ class Call:
 
 
 class UnaryCall(Call):
-    """One request and one answer, without a task or a timer. The handler calls `answer` or `fail`, now or later."""
+    """One request and one answer, without a task. The handler calls `answer` or `fail`, now or later."""
 
     handler: Callable[[bytes, UnaryCall], None]
+    left_s: float | None = None
+    """The caller's timeout. A timer runs only if the handler does not answer at once."""
+    on_gone: Callable[[], None] | None = None
+    """Called if the caller cancels the call, loses its connection or reaches its deadline before the answer."""
     _request: bytes | None = None
+    _timer: asyncio.TimerHandle | None = None
 
     def answer(self, message: bytes) -> None:
         """Does nothing if the call is over. The answers of one turn of the loop leave in one write."""
@@ -144,11 +150,23 @@ class UnaryCall(Call):
                 self._wire.flush_soon()
             else:  # no other answer could go with it
                 self._wire.flush()
-            self._server.ended(self)
+            self._ended()
+
+    def _ended(self) -> None:
+        self.on_gone = None
+        if self._timer is not None:
+            self._timer.cancel()
+        self._server.ended(self)
+
+    def abandon(self, code: StatusCode, details: str) -> None:
+        on_gone = self.on_gone
+        self.fail(code, details)
+        if on_gone is not None:
+            on_gone()
 
     def fail(self, code: StatusCode, details: str, metadata: Metadata = ()) -> None:
         super().fail(code, details, metadata)
-        self._server.ended(self)
+        self._ended()
 
     def on_message(self, message: bytes) -> None:
         if self._request is not None:
@@ -157,6 +175,8 @@ class UnaryCall(Call):
         self._wire.core.consumed(self._stream, len(message))
 
     def on_end(self) -> None:
+        if self.over:
+            return
         if self._request is None:
             self.fail(StatusCode.INTERNAL, "the request is missing")
             return
@@ -165,10 +185,15 @@ class UnaryCall(Call):
         except Exception as error:
             logger.exception("a request failed")
             self.fail(StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")
+        if self.left_s is not None and not self.over:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(
+                self.left_s, self.abandon, StatusCode.DEADLINE_EXCEEDED, "the deadline passed"
+            )
 
     def on_failure(self, code: int, why: str) -> None:
         self.over = True
-        self._server.ended(self)
+        self.abandon(StatusCode.CANCELLED, why)
 
 
 class _Requests:

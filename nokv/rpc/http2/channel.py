@@ -2,21 +2,34 @@
 
 Nothing is dialled before the first call. A connection that breaks fails the calls on it with UNAVAILABLE, and the next
 call dials again; after a failed attempt it waits a moment first. A failed call raises `RpcError` (`status.py`).
+
+A call that the server rejects with GOAWAY or REFUSED_STREAM was not executed (RFC 9113, 8.7), so it is sent again
+without its caller noticing. No other call is ever repeated here.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 import ssl
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from nokv.rpc.http2.core import Core, ErrorCode, Headers, Stream, encode_headers
-from nokv.rpc.http2.metadata import from_headers, opening, status_of, timeout_header, to_headers
-from nokv.rpc.http2.secure import Secured, shake_hands
-from nokv.rpc.http2.status import EOF, Connectivity, RpcError, StatusCode
-from nokv.rpc.http2.wire import Wire
+from nokv.rpc.http2.core import ErrorCode, Headers, Stream, encode_headers
+from nokv.rpc.http2.dial import dial
+from nokv.rpc.http2.metadata import (
+    WINDOW_BITS,
+    from_headers,
+    list_bytes,
+    opening,
+    status_of,
+    status_of_other_answer,
+    timeout_header,
+    to_headers,
+)
+from nokv.rpc.http2.status import EOF, UNPROCESSED, Connectivity, RpcError, StatusCode
+from nokv.rpc.http2.wire import PING_S, Wire
 
 __all__ = ["Channel"]
 
@@ -26,6 +39,13 @@ SHUTDOWN = Connectivity.SHUTDOWN
 CONNECT_S = 20.0
 PAUSE_S, PAUSE_S_MAX = 0.05, 1.0
 """After a failed attempt to connect; each further one doubles it."""
+RESENDS_MAX = 8
+"""A call that is rejected more often than this fails. The pause doubles from the second time on."""
+RESEND_PAUSE_S = 0.01
+REPLAY_BYTES_MAX = 256 << 10
+"""A streaming call keeps its first messages up to this size, so that it can be sent again."""
+OPENING_BYTES = 512
+"""An upper estimate of the headers that every call has."""
 _CODES = {
     ErrorCode.REFUSED_STREAM: StatusCode.UNAVAILABLE,
     ErrorCode.CANCEL: StatusCode.CANCELLED,
@@ -54,6 +74,7 @@ class Channel:
         self._changed = asyncio.Event()
         self._failure: tuple[float, str] = (0.0, "")
         self._pause_s = PAUSE_S
+        self._ping_s = PING_S
         self._prefixes: dict[str, bytes] = {}
         self._waiting: deque[asyncio.Future[None]] = deque()
 
@@ -157,6 +178,9 @@ class Channel:
         """A call is over: the next one that waits for a place may begin."""
         if wire is not None and wire in self._old:
             asyncio.get_running_loop().call_soon(self._let_go, wire)  # the call has left it by then
+        self._wake_next()
+
+    def _wake_next(self) -> None:
         while self._waiting:
             waiter = self._waiting.popleft()
             if not waiter.done():
@@ -169,7 +193,12 @@ class Channel:
             if wire.alive:
                 waiter = asyncio.get_running_loop().create_future()
                 self._waiting.append(waiter)
-                await waiter
+                try:
+                    await waiter
+                except asyncio.CancelledError:
+                    if not waiter.cancelled():  # it was woken, and leaves the place to the next one
+                        self._wake_next()
+                    raise
         return wire
 
     async def _connected(self) -> Wire:
@@ -177,10 +206,10 @@ class Channel:
         if wire is not None:
             return wire
         if self._state is SHUTDOWN:
-            raise RpcError(StatusCode.CANCELLED, "the channel was closed")
+            raise RpcError(StatusCode.CANCELLED, "the channel was closed", unprocessed=True)
         until, why = self._failure
         if self._dialling is None and asyncio.get_running_loop().time() < until:
-            raise RpcError(StatusCode.UNAVAILABLE, why)
+            raise RpcError(StatusCode.UNAVAILABLE, why, unprocessed=True)
         return await asyncio.shield(self._dialling or self._dial())
 
     def _dial(self) -> asyncio.Task[Wire]:
@@ -199,30 +228,26 @@ class Channel:
         host, port = self.address
         try:
             async with asyncio.timeout(CONNECT_S):
-                # Other loops than asyncio's, such as uvloop's, do not know it.
-                options: dict[str, Any] = (
-                    {"happy_eyeballs_delay": 0.25} if isinstance(loop, asyncio.BaseEventLoop) else {}
-                )
-                if self._context is None:
-                    _, wire = await loop.create_connection(self._new_wire, host, port, **options)
-                else:
-                    wire, context = self._new_wire(), self._context()
-                    await shake_hands(
-                        loop.create_connection(lambda: Secured(wire, context, host), host, port, **options)
-                    )
+                context = None if self._context is None else self._context()
+                wire = await dial(self.address, context, self.message_bytes_max, self._lost)
         except (OSError, TimeoutError) as error:
             why = f"failed to connect to {host}:{port}: {_reason(error)}"
-            self._failure = loop.time() + self._pause_s, why
+            self._failure = loop.time() + self._pause_s * random.uniform(0.8, 1.2), why
             self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
             self._set(FAILED)
-            raise RpcError(StatusCode.UNAVAILABLE, why) from error
+            raise RpcError(StatusCode.UNAVAILABLE, why, unprocessed=True) from error
         self._pause_s = PAUSE_S
+        wire.on_change, wire.ping_s = self._changed_there, self._ping_s
         self._wire = wire
         self._set(READY)
         return wire
 
-    def _new_wire(self) -> Wire:
-        return Wire(Core(None, message_bytes_max=self.message_bytes_max), self._lost)
+    def _changed_there(self, wire: Wire) -> None:
+        """The connection takes no more calls, or another number of them."""
+        if wire.core.farewell == "too_many_pings" and wire.ping_s is not None:
+            self._ping_s = 2 * wire.ping_s  # as gRPC's keepalive rules ask
+        self.live()
+        self._wake_all()
 
     def _let_go(self, wire: Wire) -> None:
         """Of a connection that takes no more calls, when the last one is over."""
@@ -234,6 +259,9 @@ class Channel:
         if self._wire is wire:
             self._wire = None
             self._set(IDLE)
+        self._wake_all()
+
+    def _wake_all(self) -> None:
         for waiter in self._waiting:
             if not waiter.done():
                 waiter.set_result(None)
@@ -283,7 +311,11 @@ class _Call:
         self._status: tuple[StatusCode, str] | None = None
         self._last: Any = ()
         self._connecting: asyncio.Task[None] | None = None
-        self._early: tuple[bytes, bool] | None = None
+        self._replay: list[tuple[bytes | None, bool]] | None = []
+        """What a new stream has to send: (message, is it the last?). None once the call cannot be sent again."""
+        self._replay_bytes = 0
+        self._resends = 0
+        self._unprocessed = True
         self._take: Callable[[Any], bool] | None = None
         wire = channel.place()
         if wire is not None:
@@ -294,6 +326,8 @@ class _Call:
     # -- its beginning ------------------------------------------------------------------------------------------------
     async def _connect(self) -> None:
         try:
+            if self._resends > 1:
+                await asyncio.sleep(RESEND_PAUSE_S * 2 ** (self._resends - 2))
             wire = await self._channel.found_place()
         except RpcError as error:
             self._end(error.code(), error.details() or "")
@@ -303,25 +337,46 @@ class _Call:
             raise
         if not self._over.done():
             self._begin(wire)
-            if self._early is not None:
-                message, last = self._early
-                assert self._stream is not None
-                wire.core.send_message(self._stream, message, last=last)
             wire.flush()
 
     def _begin(self, wire: Wire) -> None:
         headers = self._metadata
         if self._deadline is not None:
             headers = [("grpc-timeout", timeout_header(self._deadline - self._loop.time())), *headers]
-        self._wire = wire
-        self._stream = wire.core.begin(self, self._channel.opening(self._path) + encode_headers(headers))
+        if self._metadata and list_bytes(headers) + OPENING_BYTES > wire.core.header_bytes_max:
+            limit = wire.core.header_bytes_max
+            self._end(StatusCode.INTERNAL, f"the metadata is larger than the server takes ({limit} bytes)")
+            return
+        self._wire, self._unprocessed = wire, False
+        stream = self._stream = wire.core.begin(self, self._channel.opening(self._path) + encode_headers(headers))
+        if self._replay:
+            for message, last in self._replay:
+                if message is None:
+                    wire.core.end(stream)
+                else:
+                    wire.core.send_message(stream, message, last=last)
+            if not stream.pending:
+                self.on_drained()
+
+    def _resend(self) -> None:
+        """The server has rejected the stream without looking at it."""
+        self._channel.ended(self._wire)
+        self._wire = self._stream = None
+        self._resends += 1
+        self._connecting = self._loop.create_task(self._connect())
+
+    def _keep(self, message: bytes) -> None:
+        assert self._replay is not None
+        self._replay.append((message, False))
+        self._replay_bytes += len(message) + 64
+        if self._replay_bytes > REPLAY_BYTES_MAX:
+            self._replay = None
 
     def send(self, request: Any, *, last: bool) -> None:
         """The only request of a call. Without a connection it goes out when there is one."""
         message = self._serialize(request)
-        if self._stream is None or self._wire is None:
-            self._early = message, last
-        else:
+        self._replay = [(message, last)]
+        if self._stream is not None and self._wire is not None:
             self._wire.core.send_message(self._stream, message, last=last)
             self._wire.flush()
 
@@ -330,7 +385,7 @@ class _Call:
             self._wire.flush()
 
     async def wait_for_connection(self) -> None:
-        if self._connecting is not None:
+        while self._connecting is not None and not self._connecting.done():
             await asyncio.wait({self._connecting})
         self._raise_if_failed()
 
@@ -343,20 +398,26 @@ class _Call:
             self._raise_if_failed()
             raise asyncio.InvalidStateError("the call has ended")
         assert self._stream is not None and self._wire is not None
-        sent = self._wire.core.send_message(self._stream, self._serialize(request))
-        self._wire.flush()
+        wire, message = self._wire, self._serialize(request)
+        if self._replay is not None:
+            self._keep(message)
+        sent = wire.core.send_message(self._stream, message)
+        wire.flush()
         if not sent:
             self._drained = self._loop.create_future()
             await self._drained
             self._raise_if_failed()
-        if self._wire.full:
-            await self._wire.room()
+        if wire.full:
+            await wire.room()
 
     def write_now(self, request: Any) -> bool:
         """Send it if that needs no waiting. False: nothing was done."""
         if self._stream is None or self._wire is None or self._wire.full or self._stream.pending or self._over.done():
             return False
-        self._wire.core.send_message(self._stream, self._serialize(request))
+        message = self._serialize(request)
+        if self._replay is not None:
+            self._keep(message)
+        self._wire.core.send_message(self._stream, message)
         self._wire.flush()
         return True
 
@@ -368,6 +429,8 @@ class _Call:
         if self._stream is None:
             await self.wait_for_connection()
         if not self._over.done() and self._wire is not None and self._stream is not None:
+            if self._replay is not None:
+                self._replay.append((None, True))
             self._wire.core.end(self._stream)
             self._wire.flush()
 
@@ -419,7 +482,7 @@ class _Call:
             if code is StatusCode.CANCELLED and self._cancelled_here:
                 raise asyncio.CancelledError
             if code is not StatusCode.OK:
-                raise RpcError(code, details, last)
+                raise RpcError(code, details, last, unprocessed=self._unprocessed or UNPROCESSED in last)
 
     _cancelled_here = False
 
@@ -428,6 +491,7 @@ class _Call:
             return
         if self._timer is not None:
             self._timer.cancel()
+        self._replay = None
         self._over.set_result((code, details, last))
         if not self._first.done():
             self._first.set_result(())
@@ -479,9 +543,14 @@ class _Call:
         status = status_of(headers)
         if not self._first.done():
             said = dict(headers)
-            if status is None and said.get(":status") != "200":
-                self._give_up(StatusCode.UNAVAILABLE, f"HTTP status {said.get(':status')}")
+            if said.get(":status", "").startswith("1"):  # informational: the answer follows
                 return
+            self._replay = None
+            if status is None and (other := status_of_other_answer(headers)) is not None:
+                self._give_up(*other)
+                return
+            if "grpc-encoding" in said and self._stream is not None:
+                self._stream.window_bits = WINDOW_BITS.get(said["grpc-encoding"], 0)
             self._first.set_result(() if status is not None else metadata)
         if status is not None:
             self._status, self._last = status, metadata
@@ -511,5 +580,13 @@ class _Call:
     def on_failure(self, code: int, why: str) -> None:
         if self._status is not None:  # a server may end its side of a call that it has answered
             self.on_end()
+            return
+        if code == ErrorCode.REFUSED_STREAM and not self._first.done():
+            self._unprocessed = True
+            if self._replay is not None and self._resends < RESENDS_MAX:
+                self._resend()
+                return
+        elif code == ErrorCode.CANCEL and self._deadline is not None and self._loop.time() >= self._deadline:
+            self._end(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")  # a server may reset a call at its deadline
             return
         self._end(_CODES.get(code, StatusCode.INTERNAL), why)

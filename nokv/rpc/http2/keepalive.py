@@ -1,22 +1,33 @@
-"""Socket options of every connection, with an event loop or without one."""
+"""Tells a machine that is gone from a peer that is only slow, with an event loop or without one.
+
+`TCP_USER_TIMEOUT` cannot do that: it also fires when the peer acknowledges everything and keeps its window closed, as
+the kernel of a paused process does. So the owner of a connection asks `is_unreachable` while it waits for the peer.
+"""
 
 from __future__ import annotations
 
 import socket
+import struct
+import sys
 from typing import Any
 
-__all__ = ["watch"]
+__all__ = ["CHECK_S", "has_unacknowledged_data", "is_unreachable", "watch"]
 
+CHECK_S = 1.0
+"""The time between two looks at a connection that waits for its peer."""
 UNACKNOWLEDGED_MS_MAX = 5_000
-"""What was sent and is not acknowledged by the other machine for so long: the connection is gone."""
 SILENT_S_MAX = 60
+REPEATS_MIN = 3
+ANSWER_MS = 500
+"""The newest retransmission gets this long to be acknowledged."""
+_TCP_INFO = struct.Struct("=2xBB20xI16xI8xI")
+"""From Linux's `struct tcp_info`: retransmits, probes, unacked, last_data_sent, last_ack_recv."""
 
 
 def watch(connection: Any) -> None:
-    """Have the kernel notice a machine that is gone."""
+    """Have the kernel probe an idle connection, and close it if the other machine is gone."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
-        ("TCP_USER_TIMEOUT", UNACKNOWLEDGED_MS_MAX),
         ("TCP_KEEPIDLE", SILENT_S_MAX),
         ("TCP_KEEPALIVE", SILENT_S_MAX),  # macOS's name for it
         ("TCP_KEEPINTVL", 5),
@@ -24,3 +35,29 @@ def watch(connection: Any) -> None:
     ):
         if hasattr(socket, option):
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+
+
+def is_unreachable(connection: Any) -> bool:
+    """Return True if the other machine has acknowledged nothing for 5 seconds, although we kept sending to it."""
+    retransmits, probes, _, sent_ms_ago, acknowledged_ms_ago = _tcp_info(connection)
+    if acknowledged_ms_ago < UNACKNOWLEDGED_MS_MAX:
+        return False
+    # A machine that drops data for lack of memory still answers each retransmission, right after it was sent.
+    unanswered = ANSWER_MS <= sent_ms_ago < acknowledged_ms_ago
+    return probes >= REPEATS_MIN or (retransmits >= REPEATS_MIN and unanswered)
+
+
+def has_unacknowledged_data(connection: Any) -> bool:
+    """Return True while the kernel waits for the other machine to acknowledge data or a probe."""
+    return any(_tcp_info(connection)[:3])
+
+
+def _tcp_info(connection: Any) -> tuple[int, ...]:
+    """All zeros on other systems than Linux, and for a socket that is closed or is not TCP."""
+    raw = b""
+    if sys.platform == "linux" and connection is not None and connection.fileno() >= 0:
+        try:
+            raw = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        except OSError:
+            raw = b""
+    return _TCP_INFO.unpack(raw.ljust(_TCP_INFO.size, b"\0"))

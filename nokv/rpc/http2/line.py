@@ -13,9 +13,18 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from nokv.rpc.http2.core import Core, Headers, encode_headers
-from nokv.rpc.http2.keepalive import watch
-from nokv.rpc.http2.metadata import Metadata, from_headers, opening, status_of, to_headers
+from nokv.rpc.http2.core import Core, ErrorCode, Headers, encode_headers
+from nokv.rpc.http2.keepalive import CHECK_S, is_unreachable, watch
+from nokv.rpc.http2.metadata import (
+    WINDOW_BITS,
+    Metadata,
+    from_headers,
+    opening,
+    status_of,
+    status_of_other_answer,
+    to_headers,
+)
+from nokv.rpc.http2.status import UNPROCESSED
 
 __all__ = ["Line", "LineBroken"]
 
@@ -23,10 +32,12 @@ READ_BYTES = 256 << 10
 
 
 class LineBroken(Exception):
-    """The call has ended. `trailers`: what the server said last, if it ended the call in order."""
+    """The call has ended. `trailers`: what the server said last, if it ended the call in order.
+    `unprocessed` is as in `RpcError`."""
 
-    def __init__(self, why: str, trailers: Metadata = ()) -> None:
+    def __init__(self, why: str, trailers: Metadata = (), *, unprocessed: bool = False) -> None:
         super().__init__(why)
+        self.unprocessed = unprocessed or UNPROCESSED in trailers
         self.trailers = trailers
 
 
@@ -43,17 +54,34 @@ class Line:
         context: Callable[[], ssl.SSLContext] | None = None,
         timeout_s: float,
     ) -> None:
-        self._answers: deque[bytes] = deque()
-        self._broken: LineBroken | None = None
-        self._core = Core(None, message_bytes_max=message_bytes_max)
+        headers = opening(address, path, secure=context is not None) + encode_headers(to_headers(metadata))
         deadline = time.monotonic() + timeout_s
-        self._socket = socket.create_connection(address, timeout_s)
+        places = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
+        for tried, (family, _, _, _, place) in enumerate(places, 1):
+            now = time.monotonic()
+            share_s = max(deadline - now, 0.001) / (len(places) - tried + 1)  # a dead address leaves time for the rest
+            self._answers: deque[bytes] = deque()
+            self._broken: LineBroken | None = None
+            self._answered = False
+            self._core = Core(None, message_bytes_max=message_bytes_max)
+            try:
+                self._socket = socket.socket(family)
+                self._connect(place, address[0], context, headers, now + share_s)
+                return
+            except (OSError, LineBroken):
+                if tried == len(places):
+                    raise
+
+    def _connect(
+        self, place: Any, name: str, context: Callable[[], ssl.SSLContext] | None, headers: bytes, deadline: float
+    ) -> None:
         try:
+            self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
+            self._socket.connect(place)
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             watch(self._socket)
             if context is not None:
-                self._socket = context().wrap_socket(self._socket, server_hostname=address[0])
-            headers = opening(address, path, secure=context is not None) + encode_headers(to_headers(metadata))
+                self._socket = context().wrap_socket(self._socket, server_hostname=name)
             self._stream = self._core.begin(self, headers)
             self._flush()
             while not self._core.greeted:
@@ -106,8 +134,14 @@ class Line:
         left = deadline - time.monotonic()
         if left <= 0:
             raise TimeoutError("no answer")
-        self._socket.settimeout(left)
-        self._take(self._socket.recv(READ_BYTES))
+        self._socket.settimeout(min(left, CHECK_S))
+        try:
+            data = self._socket.recv(READ_BYTES)
+        except TimeoutError:  # the caller comes back until the deadline
+            if is_unreachable(self._socket):
+                raise LineBroken("the other machine acknowledges nothing") from None
+            return
+        self._take(data)
 
     def _take(self, data: bytes) -> None:
         if not data:
@@ -124,6 +158,10 @@ class Line:
     # -- the stream ---------------------------------------------------------------------------------------------------
     def on_headers(self, headers: Headers) -> None:
         status = status_of(headers)
+        if status is None and not self._answered:
+            status = status_of_other_answer(headers)
+            self._stream.window_bits = WINDOW_BITS.get(dict(headers).get("grpc-encoding", ""), 0)
+        self._answered = True
         if status is not None:
             code, details = status
             self._broken = LineBroken(
@@ -138,9 +176,12 @@ class Line:
 
     def on_oversize(self, size: int) -> None:
         self._broken = LineBroken(f"an answer of {size:,} bytes")
+        self._core.reset(self._stream, ErrorCode.CANCEL)
 
     def on_drained(self) -> None:
         """`send` looks at what is pending."""
 
     def on_failure(self, code: int, why: str) -> None:
-        self._broken = self._broken or LineBroken(why)
+        self._broken = self._broken or LineBroken(
+            why, unprocessed=code == ErrorCode.REFUSED_STREAM and not self._answered
+        )

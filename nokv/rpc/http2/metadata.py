@@ -11,11 +11,15 @@ from nokv.rpc.http2.core import Headers, encode_headers
 from nokv.rpc.http2.status import StatusCode
 
 __all__ = [
+    "ACCEPT_ENCODING",
+    "WINDOW_BITS",
     "Metadata",
     "from_headers",
+    "list_bytes",
     "opening",
     "status_headers",
     "status_of",
+    "status_of_other_answer",
     "timeout_header",
     "timeout_s",
     "to_headers",
@@ -23,10 +27,23 @@ __all__ = [
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 
+WINDOW_BITS = {"identity": 0, "deflate": 15, "gzip": 31}
+"""The values of `grpc-encoding` that we read, and how zlib names each format."""
+ACCEPT_ENCODING = ("grpc-accept-encoding", ",".join(WINDOW_BITS))
+DETAILS_BYTES_MAX = 4096
+"""A longer status message is cut. gRPC's libraries take 8 KiB of trailers by default."""
+
 _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _BY_NUMBER = {code.value[0]: code for code in StatusCode}
 _OWN = frozenset({"content-type", "te", "user-agent", "grpc-timeout", "grpc-status", "grpc-message"})
-_OWN |= {":method", ":scheme", ":path", ":authority"}
+_OWN |= {":method", ":scheme", ":path", ":authority", "grpc-encoding", "grpc-accept-encoding"}
+_BY_HTTP_STATUS = {
+    "400": StatusCode.INTERNAL,
+    "401": StatusCode.UNAUTHENTICATED,
+    "403": StatusCode.PERMISSION_DENIED,
+    "404": StatusCode.UNIMPLEMENTED,
+    **dict.fromkeys(("429", "502", "503", "504"), StatusCode.UNAVAILABLE),
+}
 _SAID = "".join(map(chr, range(32, 127))).replace("%", "")  # what a status message holds as it is
 
 
@@ -82,14 +99,37 @@ def timeout_header(seconds: float) -> str:
 def timeout_s(text: str) -> float:
     """ValueError if it is none."""
     digits, unit = text[:-1], text[-1:]
-    if not digits.isdigit() or len(digits) > 8 or unit not in _UNITS:
+    if not (digits.isascii() and digits.isdigit()) or len(digits) > 8 or unit not in _UNITS:
         raise ValueError(f"{text!r} is no timeout")
     return int(digits) * _UNITS[unit]
 
 
-def status_headers(code: StatusCode, details: str, metadata: Metadata | None = None) -> Headers:
-    said = [("grpc-message", quote(details, safe=_SAID))] if details else []
-    return [("grpc-status", str(code.value[0])), *said, *to_headers(metadata)]
+def list_bytes(headers: Headers) -> int:
+    """Return the size of a header list as SETTINGS_MAX_HEADER_LIST_SIZE counts it."""
+    return sum(len(name) + len(value) + 32 for name, value in headers)
+
+
+def status_headers(
+    code: StatusCode, details: str, metadata: Metadata | None = None, bytes_max: int = 1 << 30
+) -> Headers:
+    """Return the trailers of a call. The message is cut so that they fit into `bytes_max`."""
+    headers = [("grpc-status", str(code.value[0])), *to_headers(metadata)]
+    room = max(0, min(DETAILS_BYTES_MAX, bytes_max - list_bytes([*headers, ("grpc-message", "")])))
+    details = details[:room]
+    while len(said := quote(details, safe=_SAID, errors="replace")) > room:
+        details = details[: len(details) * room // len(said)]
+    return [headers[0], *([("grpc-message", said)] if said else []), *headers[1:]]
+
+
+def status_of_other_answer(headers: Headers) -> tuple[StatusCode, str] | None:
+    """Return the status that stands for an answer that is not gRPC's, such as a proxy's error page, or else None."""
+    said = dict(headers)
+    status, kind = said.get(":status", ""), said.get("content-type", "")
+    if status != "200":
+        return _BY_HTTP_STATUS.get(status, StatusCode.UNKNOWN), f"HTTP status {status[:16]!r}".replace("'", "")
+    if not kind.startswith("application/grpc"):
+        return StatusCode.UNKNOWN, f"the answer is not gRPC: its content type is {kind[:64]!r}"
+    return None
 
 
 def status_of(headers: Headers) -> tuple[StatusCode, str] | None:
@@ -98,5 +138,5 @@ def status_of(headers: Headers) -> tuple[StatusCode, str] | None:
     if "grpc-status" not in said:
         return None
     number = said["grpc-status"]
-    code = _BY_NUMBER.get(int(number)) if number.isdigit() else None
+    code = _BY_NUMBER.get(int(number)) if number.isascii() and number.isdigit() and len(number) < 4 else None
     return code or StatusCode.UNKNOWN, unquote(said.get("grpc-message", ""))

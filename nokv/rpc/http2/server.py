@@ -9,18 +9,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import itertools
 import logging
 import socket
 import ssl
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nokv.rpc.http2.calls import Call, Method, TaskCall, UnaryCall
-from nokv.rpc.http2.core import Core, Handler, Headers, Stream, encode_headers
-from nokv.rpc.http2.metadata import Metadata, from_headers, timeout_s
+from nokv.rpc.http2.core import Core, ErrorCode, Handler, Headers, Stream, encode_headers
+from nokv.rpc.http2.metadata import ACCEPT_ENCODING, WINDOW_BITS, Metadata, from_headers, timeout_s
 from nokv.rpc.http2.secure import Secured, shake_hands
-from nokv.rpc.http2.status import StatusCode
+from nokv.rpc.http2.status import UNPROCESSED, StatusCode
 from nokv.rpc.http2.wire import Wire
+from nokv.rpc.limits import RESERVED_CONNECTIONS, Limits
 
 if TYPE_CHECKING:
     from nokv.rpc.http2.web import Site
@@ -29,11 +32,14 @@ __all__ = ["Refusal", "Server", "UnaryCall"]
 
 logger = logging.getLogger("nokv.rpc")
 
-CONNECTIONS_MAX = 4096
-STREAMS_MAX = 1024
-"""Of one connection; a client that wants more waits."""
+SPARE_STREAMS = 1024
+"""SETTINGS allow this many calls beyond the limit. A client then sends such a call and gets an error, where it would
+otherwise wait for a place without a word."""
 HANDSHAKE_S = 10.0
-BACKLOG = 128
+BACKLOG = 4096
+ACCEPTS_IN_A_ROW = 64
+WARN_S = 10.0
+"""The log reports a limit at most this often."""
 PORTS_TRIED = 10
 """When any port will do, and the one that the first address got is taken on another."""
 PAUSE_S = 0.1
@@ -52,15 +58,23 @@ class _Details:
 
 
 class Server:
-    """`refuses(path, metadata)` says why a call is not served, or returns None."""
+    """`refuses(path, metadata)` says why a call is not served, or returns None.
+
+    A connection beyond the limit is still accepted, as a surplus one. Its calls get an error that names the limit,
+    except those for which `is_vital(path)` holds, so clients cannot cut a server off from its cluster.
+    """
 
     def __init__(
         self,
         *,
         message_bytes_max: int,
         refuses: Callable[[str, Metadata], Refusal | None] = lambda *_: None,
+        limits: Limits | None = None,
     ) -> None:
         self.message_bytes_max = message_bytes_max
+        self.request_bytes_max = message_bytes_max
+        """The limit of the methods that `bytes_max_of` makes no exception for."""
+        self.limits = limits if limits is not None else Limits()
         self.refuses = refuses
         self.site: Site | None = None
         """Answers the requests that are not gRPC."""
@@ -70,10 +84,20 @@ class Server:
         self._generic: list[Any] = []
         self._listeners: list[tuple[socket.socket, Callable[[], ssl.SSLContext] | None]] = []
         self._accepting: list[asyncio.Task[None]] = []
-        self._greeting: set[asyncio.Task[None]] = set()
+        self._greeting: dict[Wire, asyncio.Task[None]] = {}
         self._wires: set[Wire] = set()
+        self._surplus: dict[Wire, bool] = {}  # oldest first; True if it has made a vital call
+        self._warned_at = -WARN_S
         self._stopping = False
         self._idle = asyncio.Event()  # it stops, and no call is left
+
+    def is_vital(self, path: str) -> bool:
+        """Return True if the method is served on a surplus connection."""
+        return False
+
+    def bytes_max_of(self, path: str) -> int:
+        """Return the size of the largest request of the method. A larger one is refused before it is read."""
+        return self.request_bytes_max
 
     # -- as generated code uses it ------------------------------------------------------------------------------------
     def add_generic_rpc_handlers(self, handlers: Sequence[Any]) -> None:
@@ -92,7 +116,7 @@ class Server:
 
     # -- without generated code ---------------------------------------------------------------------------------------
     def add_unary(self, path: str, handler: Callable[[bytes, UnaryCall], None]) -> None:
-        """`handler(request, call)` runs as the request arrives, and must not block. It keeps its own time-outs."""
+        """`handler(request, call)` runs as the request arrives, and must not block."""
         self._unary[path] = handler
 
     def add_method(
@@ -122,9 +146,9 @@ class Server:
 
     async def stop(self, grace: float | None = None) -> None:
         """Take no further call, and give those that run so many seconds."""
-        for accepting in (*self._accepting, *self._greeting):
+        for accepting in (*self._accepting, *self._greeting.values()):
             accepting.cancel()
-        await asyncio.gather(*self._accepting, *self._greeting, return_exceptions=True)
+        await asyncio.gather(*self._accepting, *self._greeting.values(), return_exceptions=True)
         for listener, _ in self._listeners:
             listener.close()
         for wire in list(self._wires):
@@ -146,61 +170,141 @@ class Server:
 
     async def _accept(self, listener: socket.socket, context: Callable[[], ssl.SSLContext] | None) -> None:
         loop = asyncio.get_running_loop()
-        while True:
+        for accepted in itertools.count(1):
+            if accepted % ACCEPTS_IN_A_ROW == 0 or self._surplus:
+                await asyncio.sleep(0)  # `sock_accept` does not yield while connections are waiting
             try:
                 connection, _ = await loop.sock_accept(listener)
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
+                    self._warn(f"no connection can be accepted: {error}")
                     await asyncio.sleep(PAUSE_S)
                     continue
-                if error.errno == errno.ECONNABORTED:
-                    continue
-                raise
-            if len(self._wires) >= CONNECTIONS_MAX:
+                if error.errno in (errno.EBADF, errno.EINVAL, errno.ENOTSOCK):
+                    raise
+                continue  # accept(2) also reports the network errors of the new connection
+            full = self.limits.connections >= self.limits.connections_max
+            if full and not self._make_surplus_room():
                 connection.close()
                 continue
-            greeting = loop.create_task(self._greet(connection, context))
-            self._greeting.add(greeting)
-            greeting.add_done_callback(self._greeting.discard)
+            wire = self._new_wire(surplus=full)
+            greeting = self._greeting[wire] = loop.create_task(self._greet(wire, connection, context))
+            greeting.add_done_callback(partial(self._greeted, wire, connection))
 
-    async def _greet(self, connection: socket.socket, context: Callable[[], ssl.SSLContext] | None) -> None:
-        loop, wire = asyncio.get_running_loop(), self._new_wire()
-        loop.call_later(HANDSHAKE_S, _check_greeted, wire)
-        try:
-            if context is None:
-                await loop.connect_accepted_socket(lambda: wire, connection)
-            else:
-                async with asyncio.timeout(HANDSHAKE_S):
-                    await shake_hands(loop.connect_accepted_socket(lambda: Secured(wire, context()), connection))
-        except BaseException as error:
-            self._wires.discard(wire)
+    def _make_surplus_room(self) -> bool:
+        """Close the oldest surplus connection if that is needed. Return False if all of them are vital."""
+        self.limits.refused_connections += 1
+        self._warn(f"the limit of {self.limits.connections_max} connections is reached (--max-connections, ulimit -n)")
+        if len(self._surplus) < RESERVED_CONNECTIONS:
+            return True
+        oldest = next((wire for wire, vital in self._surplus.items() if not vital), None)
+        if oldest is not None:
+            self._forget(oldest)
+            oldest.core.go_away(0, "too many connections")
+            oldest.flush()
+            oldest.abort()
+            if oldest in self._greeting:
+                self._greeting[oldest].cancel()
+        return oldest is not None
+
+    def _warn(self, message: str) -> None:
+        now = asyncio.get_running_loop().time()
+        if now >= self._warned_at + WARN_S:
+            self._warned_at = now
+            logger.warning("%s", message)
+
+    async def _greet(self, wire: Wire, connection: socket.socket, context: Callable[[], ssl.SSLContext] | None) -> None:
+        loop = asyncio.get_running_loop()
+        loop.call_later(HANDSHAKE_S, self._check_greeted, wire)
+        if context is None:
+            await loop.connect_accepted_socket(lambda: wire, connection)
+        else:
+            async with asyncio.timeout(HANDSHAKE_S):
+                await shake_hands(loop.connect_accepted_socket(lambda: Secured(wire, context()), connection))
+
+    def _greeted(self, wire: Wire, connection: socket.socket, greeting: asyncio.Task[None]) -> None:
+        del self._greeting[wire]
+        error = None if greeting.cancelled() else greeting.exception()
+        if greeting.cancelled() or error is not None:
+            self._forget(wire)
             connection.close()
-            if not isinstance(error, OSError):
-                raise
+        if isinstance(error, OSError):
             logger.debug("a connection was not accepted: %s", error)  # TLS errors are among them
+        elif error is not None:
+            raise error
 
-    def _new_wire(self) -> Wire:
+    def _check_greeted(self, wire: Wire) -> None:
+        """Close a connection that has said nothing, and a surplus one that has made no vital call."""
+        if (not wire.core.greeted and wire.other is None) or self._surplus.get(wire) is False:
+            wire.core.go_away()
+            wire.flush()
+            wire.abort()
+
+    def _new_wire(self, *, surplus: bool) -> Wire:
         def accept(stream: Stream, headers: Headers) -> Handler:
             return self._begin(wire, stream, headers)
 
-        core = Core(accept, message_bytes_max=self.message_bytes_max, streams_max=STREAMS_MAX)
-        wire = Wire(core, self._wires.discard, None if self.site is None else self.site.http1)
+        streams_max = min(self.limits.streams_max + SPARE_STREAMS, (1 << 31) - 1)
+        core = Core(accept, message_bytes_max=self.message_bytes_max, streams_max=streams_max)
+        wire = Wire(core, self._forget, None if self.site is None else self._http1)
         self._wires.add(wire)
+        if surplus:
+            self._surplus[wire] = False
+        else:
+            self.limits.connections += 1
         return wire
+
+    def _http1(self, wire: Wire) -> asyncio.Protocol:
+        assert self.site is not None
+        return self.site.http1(wire, busy=wire in self._surplus)
+
+    def _forget(self, wire: Wire) -> None:
+        if wire in self._wires:
+            self._wires.remove(wire)
+            if self._surplus.pop(wire, None) is None:
+                self.limits.connections -= 1
+
+    def _limit_reached(self, wire: Wire, path: str) -> str:
+        """Return the limit that keeps a new call from being served, or an empty string."""
+        limits = self.limits
+        if wire in self._surplus:
+            if limits.connections < limits.connections_max:
+                del self._surplus[wire]
+                limits.connections += 1
+            elif self.is_vital(path):
+                self._surplus[wire] = True
+            else:
+                return f"too many connections: the server takes {limits.connections_max} (--max-connections)"
+        if len(wire.core.streams) > limits.streams_max and not self.is_vital(path):
+            return f"too many calls on one connection: the server takes {limits.streams_max} (--max-concurrent-streams)"
+        return "too many answers on this connection have not been read" if wire.core.backlogged else ""
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def _begin(self, wire: Wire, stream: Stream, headers: Headers) -> Handler:
         said = dict(headers)
         path = said.get(":path", "")
+        if reached := self._limit_reached(wire, path):
+            self.limits.refused_calls += 1
+            self._warn(f"a call of {wire.peer} was refused: {reached}")
         if said.get(":method") != "POST" or not said.get("content-type", "").startswith("application/grpc"):
-            if self.site is not None:
+            if not path or ":method" not in said:
+                wire.core.reset(stream, ErrorCode.PROTOCOL_ERROR)
+            elif self.site is not None and not reached:
                 return self.site.http2(wire, stream, headers)
-            wire.core.send_headers(stream, encode_headers([(":status", "415")]), last=True)
+            wire.core.send_headers(stream, encode_headers([(":status", "503" if reached else "415")]), last=True)
             return Call(self, wire, stream, ())
+        if reached:
+            return self._refuse(wire, stream, (StatusCode.RESOURCE_EXHAUSTED, reached, (UNPROCESSED,)))
+        if "grpc-encoding" in said:
+            if (encoding := said["grpc-encoding"]) not in WINDOW_BITS:
+                unknown = f"the compression {encoding[:64]!r} is not supported"
+                return self._refuse(wire, stream, (StatusCode.UNIMPLEMENTED, unknown, (ACCEPT_ENCODING,)))
+            stream.window_bits = WINDOW_BITS[encoding]
+        stream.message_bytes_max = self.bytes_max_of(path)
         handler = self._unary.get(path)
         try:
             metadata = from_headers(headers)
-            left_s = timeout_s(said["grpc-timeout"]) if handler is None and "grpc-timeout" in said else None
+            left_s = timeout_s(said["grpc-timeout"]) if "grpc-timeout" in said else None
         except ValueError as error:
             return self._refuse(wire, stream, (StatusCode.INTERNAL, str(error), ()))
         refusal = self.refuses(path, metadata)
@@ -209,7 +313,7 @@ class Server:
         call: UnaryCall | TaskCall
         if handler is not None:
             call = UnaryCall(self, wire, stream, metadata)
-            call.handler = handler
+            call.handler, call.left_s = handler, left_s
         elif (method := self.method(path, metadata)) is not None:
             call = TaskCall(self, wire, stream, metadata)
             call.begin(method if isinstance(method, Method) else Method.of_handler(method), path, left_s)
@@ -268,9 +372,3 @@ def _listener(family: int, kind: int, protocol: int, place: tuple[Any, ...]) -> 
         listener.close()
         raise
     return listener
-
-
-def _check_greeted(wire: Wire) -> None:
-    """Whoever connects and says nothing gives the connection back."""
-    if not wire.core.greeted and wire.other is None:
-        wire.abort()

@@ -10,10 +10,12 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import Any
 
-__all__ = ["EOF", "Connectivity", "RpcError", "StatusCode"]
+__all__ = ["EOF", "UNPROCESSED", "Connectivity", "RpcError", "StatusCode"]
 
 EOF: Any = type("EOF", (), {"__repr__": lambda _: "EOF"})()
 """What `read` returns after the last message."""
+UNPROCESSED = ("nokv-unprocessed", "1")
+"""The trailer of a call that one of our servers refused for a limit, before any service saw it."""
 
 
 class StatusCode(Enum):
@@ -47,10 +49,22 @@ class Connectivity(Enum):
 
 
 class RpcError(Exception):
-    """A call that failed. It is asked as gRPC's own errors are."""
+    """A call that failed. It is asked as gRPC's own errors are.
 
-    def __init__(self, code: StatusCode, details: str = "", trailers: Iterable[tuple[str, str | bytes]] = ()) -> None:
+    `unprocessed` is True only if no service can have seen the call: it was never sent, or the server rejected it with
+    GOAWAY, REFUSED_STREAM or the trailer `UNPROCESSED`. No status code proves that.
+    """
+
+    def __init__(
+        self,
+        code: StatusCode,
+        details: str = "",
+        trailers: Iterable[tuple[str, str | bytes]] = (),
+        *,
+        unprocessed: bool = False,
+    ) -> None:
         super().__init__(code, details)
+        self.unprocessed = unprocessed
         self._code = code
         self._details = details
         self._trailers = tuple(trailers)

@@ -74,8 +74,9 @@ class Site:
         self._respond = respond
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def http1(self, wire: Wire) -> asyncio.Protocol:
-        return _Http1(self, wire)
+    def http1(self, wire: Wire, *, busy: bool = False) -> asyncio.Protocol:
+        """With `busy` the first request gets the status 503, and the connection is closed."""
+        return _Http1(self, wire, busy=busy)
 
     def http2(self, wire: Wire, stream: Stream, headers: Headers) -> _Http2:
         return _Http2(self, wire, stream, headers)
@@ -102,8 +103,9 @@ class Site:
 class _Http1(asyncio.Protocol):
     """The requests of one connection, one after the other."""
 
-    def __init__(self, site: Site, wire: Wire) -> None:
+    def __init__(self, site: Site, wire: Wire, *, busy: bool) -> None:
         self._site = site
+        self._busy = busy
         self._wire = wire
         self._parser = h11.Connection(h11.SERVER, HEAD_BYTES_MAX)
         self._arrived = asyncio.Event()
@@ -154,6 +156,8 @@ class _Http1(asyncio.Protocol):
         head = await self._event()
         if len(head.target) + sum(len(name) + len(value) for name, value in head.headers) > HEAD_BYTES_MAX:
             raise h11.RemoteProtocolError("the headers are too long", 431)
+        if self._busy:
+            raise h11.RemoteProtocolError("too many connections", 503)
         headers = {name.decode(): value.decode("latin-1") for name, value in head.headers}
         self._check_size(float(headers.get("content-length", 0)))
         if self._parser.they_are_waiting_for_100_continue:
@@ -195,6 +199,10 @@ class _Http2:
         self._body = bytearray()
         self._drained = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        length = self._headers.get("content-length", "")
+        # A body that is only a little too long is read first: curl 7 drops an answer that interrupts its upload.
+        if length.isascii() and length.isdigit() and float(length) > 2 * site.body_bytes_max:
+            self.on_oversize(0)
 
     def on_headers(self, headers: Headers) -> None:
         """Trailers of a request mean nothing here."""

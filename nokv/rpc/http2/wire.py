@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from nokv.rpc.http2.core import PREFACE, Core
-from nokv.rpc.http2.keepalive import watch
+from nokv.rpc.http2.keepalive import CHECK_S, has_unacknowledged_data, is_unreachable, watch
 
 __all__ = ["GOODBYE_S", "Wire"]
 
@@ -15,6 +15,12 @@ GOODBYE_S = 1.0
 WRITE_BUFFER_BYTES = 256 << 10
 FORGIVE_S = 1.0
 """Empty frames and resets are a flood only if they come faster than half of their limit in this time."""
+PING_S = 10.0
+"""A client with open calls pings a server that has been silent for this long. etcd allows one ping in 5 seconds."""
+RETIRE_S, GIVE_UP_S = 10.0, 60.0
+"""Without an answer to the ping, new calls first take another connection, and later the open ones fail."""
+OVERFLOW_BYTES_MAX = 32 << 20
+"""A server writes only headers and control frames to a full socket. A client that provokes more is disconnected."""
 
 
 class Wire(asyncio.Protocol):
@@ -32,7 +38,15 @@ class Wire(asyncio.Protocol):
         self.peer_certificate: dict[str, Any] = {}
         self.peer = ""
         self.full = False  # not a property, because it is read for each event of each watcher
+        self.on_change: Callable[[Wire], None] | None = None
+        """Called when the other side has sent SETTINGS or GOAWAY, and when this side retires the connection."""
+        self.ping_s: float | None = None
+        """A client sets it. A server sends no pings, because a paused client keeps its connection."""
         self._on_lost = on_lost
+        self._socket: Any = None
+        self._checking: asyncio.TimerHandle | None = None
+        self._silent_checks = 0
+        self._overflow = 0
         self._transport: asyncio.Transport | None = None
         self._receiving = False
         self._room: asyncio.Future[None] | None = None
@@ -49,9 +63,9 @@ class Wire(asyncio.Protocol):
         transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
         self.peer_certificate = transport.get_extra_info("peercert") or {}
         self.peer = _name(transport.get_extra_info("peername"))
-        connection = transport.get_extra_info("socket")
-        if connection is not None:
-            watch(connection)
+        self._socket = transport.get_extra_info("socket")
+        if self._socket is not None:
+            watch(self._socket)
         self.flush()
 
     def data_received(self, data: bytes) -> None:
@@ -62,11 +76,16 @@ class Wire(asyncio.Protocol):
             self._forgiven_at = self._loop.time()
             self.core.forgive()
         self._receiving = True
+        self._silent_checks = 0
         try:
             self.core.receive(data)
         finally:
             self._receiving = False
         self.flush()
+        if self.core.changed:
+            self.core.changed = False
+            if self.on_change is not None:
+                self.on_change(self)
 
     def _tell_apart(self, data: bytes, otherwise: Callable[[Wire], asyncio.Protocol]) -> None:
         data, self._first = self._first + data, b""
@@ -84,8 +103,10 @@ class Wire(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
+        if self._checking is not None:
+            self._checking.cancel()
         why = "the other side closed the connection" if error is None else f"the connection broke: {error}"
-        self.core.lost(why if self.core.greeted else f"failed to connect: {why}")
+        self.core.lost(f"{why} ({self.core.farewell})" if self.core.farewell else why)
         self.resume_writing()
         if self.other is not None:
             self.other.connection_lost(error)
@@ -100,10 +121,39 @@ class Wire(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         room, self._room, self.full = self._room, None, False
+        self._overflow = 0
         if room is not None and not room.done():
             room.set_result(None)
             self.core.hold(False)
             self.flush_soon()
+
+    # -- a peer that may be gone --------------------------------------------------------------------------------------
+    def _check(self) -> None:
+        """Runs once a second from a write until nothing is outstanding. Silence is counted in checks and not by the
+        clock, so a pause of this process is not held against the other side."""
+        self._checking = None
+        ping_s = self.ping_s if self.core.streams else None
+        self._silent_checks = 0 if ping_s is None else self._silent_checks + 1
+        if is_unreachable(self._socket):
+            self._give_up("the other machine acknowledges nothing")
+            return
+        if ping_s is not None:
+            unanswered_s = (self._silent_checks - round(ping_s / CHECK_S)) * CHECK_S
+            if unanswered_s >= GIVE_UP_S:
+                self._give_up("the server does not answer a ping")
+                return
+            if unanswered_s == 0:
+                self.core.ping()
+            elif unanswered_s >= RETIRE_S and not self.core.closing and self.on_change is not None:
+                self.core.go_away()
+                self.on_change(self)
+        if ping_s is not None or self.full or has_unacknowledged_data(self._socket):
+            self._checking = self._loop.call_later(CHECK_S, self._check)
+            self.flush()
+
+    def _give_up(self, why: str) -> None:
+        self.core.lost(f"the connection broke: {why}")
+        self.abort()
 
     # -- the calls' side ----------------------------------------------------------------------------------------------
     @property
@@ -122,7 +172,14 @@ class Wire(asyncio.Protocol):
             return
         out = self.core.take()
         if out:
+            if self.full and self.ping_s is None:
+                self._overflow += len(out)
+                if self._overflow > OVERFLOW_BYTES_MAX:
+                    self.abort()
+                    return
             transport.write(out)
+            if self._checking is None:
+                self._checking = self._loop.call_later(CHECK_S, self._check)
         if self.core.broken:
             transport.close()
 
@@ -140,11 +197,13 @@ class Wire(asyncio.Protocol):
         """For the `other` protocol."""
         if self._transport is not None and data:
             self._transport.write(data)
+            if self._checking is None:
+                self._checking = self._loop.call_later(CHECK_S, self._check)
 
     async def close(self) -> None:
         """Returns when the connection is gone. What was written is still sent, if the other side takes it soon."""
         if self._transport is not None:
-            self.core.hold(False)
+            self.resume_writing()
             self.flush()
             self._transport.close()
             timer = asyncio.get_running_loop().call_later(GOODBYE_S, self.abort)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 import nokv
-from nokv.local.metrics import flatten
+from nokv.server.metrics import flatten
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles

@@ -27,7 +27,6 @@ from nokv.region import Store
 from nokv.rpc.blocking import open_blocking_channel
 from nokv.rpc.certificates import init_ca, issue
 from nokv.rpc.cluster import ClusterId
-from nokv.rpc.http2.server import STREAMS_MAX
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.server import open_server
 from nokv.rpc.tls import Tls, load_tls, refusal
@@ -312,7 +311,7 @@ def test_a_directory_that_cannot_be_used_says_why(identities: Path, tmp_path: Pa
     assert "nokv cert issue" in a_ca.value.hint
     mine = tmp_path / "mine"
     shutil.copytree(identities / "ca/node", mine)
-    (mine / "tls.key").chmod(0o640)
+    (mine / "tls.key").chmod(0o644)
     with pytest.raises(UsageError, match="read by others") as open_key:
         Tls(mine)
     assert "chmod 600" in open_key.value.hint
@@ -373,58 +372,3 @@ async def test_a_message_over_the_limit_is_refused() -> None:  # S4
         with pytest.raises(RpcError) as failed:
             await ask(address, None, b"x" * (MESSAGE_BYTES_MAX + 1))
         assert failed.value.code() is StatusCode.RESOURCE_EXHAUSTED
-
-
-async def test_connections_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:  # S4
-    monkeypatch.setattr("nokv.rpc.http2.server.CONNECTIONS_MAX", 2)
-    async with serving(None) as address:
-        async with open_channel(address) as one, open_channel(address) as two:
-            for channel in (one, two):
-                await channel.unary_unary("/test/WhoAmI")(b"", timeout=10.0)
-            async with open_channel(address) as three:
-                with pytest.raises(RpcError) as failed:
-                    await three.unary_unary("/test/WhoAmI")(b"", timeout=1.0)
-            assert failed.value.code() in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
-            assert await one.unary_unary("/test/WhoAmI")(b"", timeout=10.0) == b""
-
-
-async def test_a_connection_has_a_limited_number_of_streams() -> None:  # S4
-    arrived, done = 0, asyncio.Event()
-    full = asyncio.Event()
-
-    class Hold(grpc.GenericRpcHandler):
-        def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
-            async def wait(_request: bytes, _context: Any) -> bytes:
-                nonlocal arrived
-                arrived += 1
-                if arrived == STREAMS_MAX:
-                    full.set()
-                await done.wait()
-                return b""
-
-            return grpc.unary_unary_rpc_method_handler(wait)
-
-    server = open_server(MESSAGE_BYTES_MAX, ClusterId())
-    server.add_generic_rpc_handlers((Hold(),))
-    address = bind(server, "127.0.0.1:0")
-    await server.start()
-    async with open_channel(address) as channel:
-        await channel.channel_ready()  # it knows the server's limit then
-        method = channel.unary_unary("/test/Hold")
-        calls = [asyncio.ensure_future(method(b"", timeout=30.0)) for _ in range(STREAMS_MAX + 50)]
-        await asyncio.wait_for(full.wait(), 30.0)
-        async with open_channel(address) as other:  # its own connection
-
-            async def free() -> None:
-                await other.unary_unary("/test/Hold")(b"", timeout=30.0)
-
-            another = asyncio.ensure_future(free())
-            while arrived == STREAMS_MAX:
-                await asyncio.sleep(0)  # the second connection's call gets in; the 50 of the first one never do
-            assert arrived == STREAMS_MAX + 1
-            done.set()
-            await another
-        # those above the limit waited, or were turned away by the server
-        answers = await asyncio.gather(*calls, return_exceptions=True)
-        assert sum(answer == b"" for answer in answers) >= STREAMS_MAX
-    await server.stop(0)

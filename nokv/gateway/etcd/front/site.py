@@ -42,6 +42,7 @@ async def serve_clients(server: Server, services: Services) -> None:
     SnapshotService(services.gate).register()
     pages = _Pages(services, Metrics(services.node, bind_services(server, services)))
     server.site = Site(pages.respond, body_bytes_max=max(BODY_BYTES_MAX, 2 * services.node.config.request_bytes_max))
+    server.request_bytes_max = services.node.config.request_bytes_max + (512 << 10)  # etcd's allowance for gRPC
     names = sorted({method.path.split("/")[1] for method in METHODS.values()})
     await add_common_services(server, *names, files=service_descriptors())
 

@@ -7,24 +7,31 @@ appear in `/metrics`. A scrape that fails answers 500 and counts; it never takes
 
 from __future__ import annotations
 
+import contextlib
 import json
+import logging
 import re
 import socket
+import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from nokv.errors import NoKVError, UsageError
 from nokv.rpc.tls import split_address
 
-__all__ = ["MetricsServer", "flatten"]
+__all__ = ["MetricsServer", "Page", "flatten"]
 
 Collect = Callable[[], dict[str, Any]]
+Page = tuple[int, str, bytes]
+"""Status, content type and body."""
+CONNECTIONS_MAX = 64
+CLIENT_TIMEOUT_S = 10.0
 _NAME = re.compile(r"[^a-zA-Z0-9_]")
 LABELLED = {"regions": "region", "groups": "group", "peers": "peer", "families": "family", "levels": "level"}
 
@@ -51,13 +58,14 @@ def flatten(figures: dict[str, Any], prefix: str = "nokv") -> Iterator[tuple[str
 
 
 class _Figures(Collector):
-    def __init__(self, collect: Collect) -> None:
+    def __init__(self, collect: Collect, more: Callable[[], Iterable[Metric]]) -> None:
         self._collect = collect
+        self._more = more
 
     def describe(self) -> list[GaugeMetricFamily]:
         return []  # nothing is known before the first scrape
 
-    def collect(self) -> Iterator[GaugeMetricFamily]:
+    def collect(self) -> Iterator[Metric]:
         families: dict[tuple[str, tuple[str, ...]], GaugeMetricFamily] = {}
         for name, labels, value in flatten(self._collect()):
             key = (name, tuple(labels))
@@ -65,19 +73,62 @@ class _Figures(Collector):
                 families[key] = GaugeMetricFamily(name, name.replace("_", " "), labels=list(labels))
             families[key].add_metric(list(labels.values()), value)
         yield from families.values()
+        yield from self._more()
+
+
+class _Listener(ThreadingHTTPServer):
+    """Holds a bounded number of connections. The oldest gives way, so idle clients cannot lock a probe out."""
+
+    request_queue_size = 128
+
+    def __init__(self, address: tuple[str, int], handler: type[BaseHTTPRequestHandler]) -> None:
+        self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
+        self._open: dict[socket.socket, None] = {}
+        self._lock = threading.Lock()
+        super().__init__(address, handler)
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        with self._lock:
+            if len(self._open) >= CONNECTIONS_MAX:
+                oldest = next(iter(self._open))
+                del self._open[oldest]
+                with contextlib.suppress(OSError):  # the client may have gone already
+                    oldest.shutdown(socket.SHUT_RDWR)
+            self._open[request] = None
+        super().process_request(request, client_address)
+
+    def shutdown_request(self, request: Any) -> None:
+        with self._lock:
+            self._open.pop(request, None)
+        super().shutdown_request(request)
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        if not isinstance(sys.exception(), OSError):
+            logging.getLogger("nokv.server").exception("a request to the metrics port failed")
 
 
 class MetricsServer:
     """Listens when the constructor returns. `address` is where (port 0 was replaced by the real one)."""
 
-    def __init__(self, address: str, collect: Collect, *, alive: Callable[[], str], ready: Callable[[], str]) -> None:
+    def __init__(
+        self,
+        address: str,
+        collect: Collect,
+        *,
+        alive: Callable[[], str],
+        ready: Callable[[], str],
+        more: Callable[[], Iterable[Metric]] = list,
+        pages: Mapping[str, Callable[[str], Page]] | None = None,
+    ) -> None:
         """`alive` answers /healthz and `ready` /readyz: empty is 200, a reason 503, an exception 500."""
         host, port = split_address(address, "--metrics-addr")
         registry = CollectorRegistry()
-        registry.register(_Figures(collect))
+        registry.register(_Figures(collect, more))
         failures = [0]
 
         class Handler(BaseHTTPRequestHandler):
+            timeout = CLIENT_TIMEOUT_S
+
             def do_GET(self) -> None:
                 try:
                     kind, body, status = self._answer()
@@ -91,25 +142,25 @@ class MetricsServer:
                 self.wfile.write(body)
 
             def _answer(self) -> tuple[str, bytes, int]:
-                path = self.path.partition("?")[0]
+                path, _, query = self.path.partition("?")
+                if pages and path in pages:
+                    status, kind, body = pages[path](query)
+                    return kind, body, status
                 if path == "/metrics":
                     return "text/plain; version=0.0.4; charset=utf-8", generate_latest(registry), 200
                 if path == "/debug/vars":
                     figures = {**collect(), "scrape_failures": failures[0]}
                     return "application/json", json.dumps(figures, default=str).encode(), 200
-                if path in ("/healthz", "/readyz"):
-                    waits_for = alive() if path == "/healthz" else ready()
+                if path in ("/healthz", "/livez", "/readyz"):
+                    waits_for = ready() if path == "/readyz" else alive()
                     return "text/plain", f"{waits_for or 'ok'}\n".encode(), 503 if waits_for else 200
                 return "text/plain", b"/metrics /debug/vars /healthz /readyz\n", 404
 
             def log_message(self, format: str, *args: object) -> None:
                 return  # a scrape every few seconds is no news
 
-        class Server(ThreadingHTTPServer):
-            address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-
         try:
-            self._server = Server((host, port), Handler)
+            self._server = _Listener((host, port), Handler)
         except OSError as error:
             raise UsageError(f"--metrics-addr {address}: {error.strerror}", hint="choose another port") from None
         self._server.daemon_threads = True

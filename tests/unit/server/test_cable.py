@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from nokv.local.cable import Cable
+from nokv.server.cable import Cable
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])

@@ -18,8 +18,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-__all__ = ["PLUG", "PULL", "Cable"]
+__all__ = ["LOCAL_VARIABLE", "PLUG", "PULL", "Cable"]
 
+LOCAL_VARIABLE = "NOKV_LOCAL_CLUSTER"
+"""A local cluster sets this variable for its processes."""
 PULL, PLUG = signal.SIGUSR1, signal.SIGUSR2
 OUT_S_MAX = 180.0
 """The cable goes back in by itself, because whoever pulled it may have been killed."""

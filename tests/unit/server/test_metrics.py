@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from nokv.errors import Unavailable, UsageError
-from nokv.local.metrics import MetricsServer, flatten
 from nokv.rpc.tls import split_address
+from nokv.server.metrics import MetricsServer, flatten
 
 FIGURES = {"wal": {"syncs": 3, "path": "x"}, "regions": {1: {"applied": 7}, 2: {"applied": 9}}, "ok": True}
 

@@ -3,23 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
-import ipaddress
 import logging
 import os
 import signal
-from collections.abc import Callable, Coroutine
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from nokv.errors import InvariantError, Locked, UsageError
-from nokv.local.cable import Cable
-from nokv.local.cluster import LOCAL_VARIABLE
-from nokv.local.metrics import MetricsServer
-from nokv.rpc.tls import split_address
+from prometheus_client.registry import Collector
 
-__all__ = ["Daemon", "check_listen", "is_loopback", "run_daemon", "run_loop"]
+from nokv.errors import InvariantError, Locked
+from nokv.rpc.tls import Tls
+from nokv.server.cable import LOCAL_VARIABLE, Cable
+from nokv.server.directory import private_directory
+from nokv.server.metrics import MetricsServer, Page
+from nokv.server.options import DaemonOptions
+from nokv.server.systemd import notify, watchdog_interval_s
 
+__all__ = ["Daemon", "run_daemon", "run_loop"]
+
+CERTIFICATE_CHECK_S = 10.0
+EXPIRY_WARNING_S = 3600.0
+"""The log repeats that a certificate is about to expire this often."""
 T = TypeVar("T")
 logger = logging.getLogger("nokv.server")
 
@@ -40,7 +47,7 @@ def run_loop(main: Coroutine[Any, Any, T]) -> T:
         from uvloop import run
     except ModuleNotFoundError:  # an installation that has the packages of an earlier release
         return asyncio.run(main)
-    before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
+    before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
     try:
         return run(main)
     finally:  # uvloop leaves its handlers behind, and they would swallow these signals
@@ -52,21 +59,28 @@ def run_loop(main: Coroutine[Any, Any, T]) -> T:
 async def run_daemon(
     server: Daemon,
     ready: Callable[[], str],
-    metrics_address: str | None,
+    options: DaemonOptions,
     waits_for: Callable[[], str] = lambda: "",
     refused: asyncio.Event | None = None,
+    *,
+    collectors: Sequence[Collector] = (),
+    pages: Mapping[str, Callable[[str], Awaitable[Page]]] | None = None,
 ) -> None:
     """Start, say so, wait for SIGTERM or SIGINT, stop. Whatever happens, `stop` runs.
 
     `waits_for` says, once the server has started, what work still waits for; empty: nothing. A broken invariant in any
     task ends the process at once, without another write: the replicas carry on. `refused` is set when the others do not
-    take this process for what it says it is: it stops too.
+    take this process for what it says it is: it stops too. SIGHUP reads the certificate files again.
+
+    `collectors` add metrics, and `pages` add paths or replace the usual ones: `page(query)` returns the status, the
+    content type and the body. Both run on the event loop, and only while the server is started.
     """
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     phase = "starting"
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
+    loop.add_signal_handler(signal.SIGHUP, _reload, options.tls)
 
     def unhandled(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
@@ -82,16 +96,29 @@ async def run_daemon(
 
         return asyncio.run_coroutine_threadsafe(run(), loop).result(timeout=5.0)
 
+    def page_of(page: Callable[[str], Awaitable[Page]], query: str) -> Page:
+        async def run() -> Page:
+            return (503, "text/plain", f"{phase}\n".encode()) if phase else await page(query)
+
+        return asyncio.run_coroutine_threadsafe(run(), loop).result(timeout=30.0)
+
+    chores = [loop.create_task(chore) for chore in (_watch_certificate(options.tls), _feed_watchdog())]
     about_cable = _lay_cable(loop)
     metrics: MetricsServer | None = None
     try:
-        if metrics_address is not None:  # before the start, which may have a long log to replay
+        if options.metrics_addr is not None:  # before the start, which may have a long log to replay
             metrics = MetricsServer(
-                metrics_address,
+                options.metrics_addr,
                 lambda: on_loop(lambda: {} if phase else server.stats() | about_cable()),
                 alive=lambda: on_loop(str),
                 ready=lambda: on_loop(lambda: phase or waits_for()),
+                more=lambda: on_loop(
+                    lambda: [] if phase else [one for source in collectors for one in source.collect()]
+                ),
+                pages={path: partial(page_of, page) for path, page in (pages or {}).items()},
             )
+        if options.workdir is not None:
+            private_directory(options.workdir)
         try:
             await server.start()
         except Locked as error:
@@ -100,16 +127,52 @@ async def run_daemon(
         gc.freeze()  # modules stay, so no collection needs to walk them again
         where = f" metrics={metrics.address}" if metrics is not None else ""
         print(f"ready {ready()}{where} pid={os.getpid()}", flush=True)
+        notify("READY=1")
         ends = [loop.create_task(event.wait()) for event in (stop, refused) if event is not None]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         for task in ends:
             task.cancel()
         phase = "stopping"
         logger.info("stopping")
+        notify("STOPPING=1")
     finally:
+        for chore in chores:
+            chore.cancel()
         if metrics is not None:
             await asyncio.to_thread(metrics.close)
         await server.stop()
+
+
+def _reload(tls: Tls | None) -> None:
+    if tls is None:
+        logger.info("SIGHUP: there is no certificate to reload; other options change only at a restart")
+        return
+    tls.material(reread=True)
+    if tls.reload_error:
+        logger.warning("SIGHUP: the previous certificate stays in use: %s", tls.reload_error)
+    else:
+        logger.info("SIGHUP: the certificate files were read again; other options change only at a restart")
+
+
+async def _watch_certificate(tls: Tls | None) -> None:
+    """Look at the files even if no client connects, so that the log reports a failed renewal before it matters."""
+    quiet_until_s = 0.0
+    while tls is not None:
+        warning = tls.expiry_warning(time.time())
+        if not warning:
+            quiet_until_s = 0.0
+        elif time.monotonic() >= quiet_until_s:
+            quiet_until_s = time.monotonic() + EXPIRY_WARNING_S
+            logger.warning("%s", warning)
+        await asyncio.sleep(CERTIFICATE_CHECK_S)
+
+
+async def _feed_watchdog() -> None:
+    """It runs on the event loop, so systemd restarts a process whose loop is stuck."""
+    interval_s = watchdog_interval_s()
+    while interval_s is not None:
+        notify("WATCHDOG=1")
+        await asyncio.sleep(interval_s)
 
 
 def _lay_cable(loop: asyncio.AbstractEventLoop) -> Callable[[], dict[str, bool]]:
@@ -119,21 +182,3 @@ def _lay_cable(loop: asyncio.AbstractEventLoop) -> Callable[[], dict[str, bool]]
     cable = Cable(loop)
     cable.obey_signals()
     return lambda: {"partitioned": cable.out}
-
-
-def is_loopback(address: str, option: str = "--addr") -> bool:
-    host, _ = split_address(address, option)
-    with contextlib.suppress(ValueError):
-        return ipaddress.ip_address(host).is_loopback
-    return host == "localhost"
-
-
-def check_listen(address: str, insecure: bool, option: str = "--addr") -> None:
-    """UsageError for an address that others could reach in plain text, unless the operator says so."""
-    if not is_loopback(address, option) and not insecure:
-        raise UsageError(
-            f"refusing to listen on {address} in plain text: everybody who reaches it could read and write",
-            hint="--tls-dir DIR, or listen on 127.0.0.1, or say --insecure-listen on a trusted network"
-            if option == "--addr"
-            else "listen on 127.0.0.1, or say --insecure-listen on a trusted network",
-        )

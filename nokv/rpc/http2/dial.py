@@ -1,0 +1,106 @@
+"""Opens a client's connection: it tries every address of a name, and counts one only when the server has greeted.
+
+The name is resolved anew for each connection. Attempts start a quarter of a second apart and run side by side
+(RFC 8305), each through TCP, TLS and the server's SETTINGS, so an address that is dead or frozen delays the next one
+only by that much.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import itertools
+import socket
+import ssl
+from collections.abc import Callable
+
+from nokv.rpc.http2.core import Core
+from nokv.rpc.http2.secure import Secured, shake_hands
+from nokv.rpc.http2.wire import Wire
+
+__all__ = ["dial"]
+
+STAGGER_S = 0.25
+
+
+async def dial(
+    address: tuple[str, int], context: ssl.SSLContext | None, message_bytes_max: int, on_lost: Callable[[Wire], None]
+) -> Wire:
+    """Return a connection on which the server's SETTINGS have arrived. OSError if no address gives one."""
+    name, port = address
+    waiting = await _resolve(name, port)
+    running: set[asyncio.Task[Wire]] = set()
+    failures: list[OSError] = []
+    try:
+        while waiting or running:
+            if waiting:
+                attempt = _attempt((waiting.pop(0), port), name, context, message_bytes_max, on_lost)
+                running.add(asyncio.create_task(attempt))
+            patience_s = STAGGER_S if waiting else None
+            done, _ = await asyncio.wait(running, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                running.remove(task)
+                try:
+                    return task.result()
+                except OSError as error:
+                    failures.append(error)
+    finally:
+        for task in running:
+            task.cancel()
+            task.add_done_callback(_discard)
+    # An address without a listener says least about why the others failed.
+    raise min(failures, key=lambda error: isinstance(error, ConnectionRefusedError))
+
+
+def _discard(attempt: asyncio.Task[Wire]) -> None:
+    if not attempt.cancelled() and attempt.exception() is None:
+        attempt.result().abort()
+
+
+async def _resolve(name: str, port: int) -> list[str]:
+    """Return the numeric addresses of `name`, with IPv6 and IPv4 taking turns."""
+    try:
+        return [str(ipaddress.ip_address(name))]
+    except ValueError:
+        pass
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(name, port, type=socket.SOCK_STREAM)
+    except UnicodeError as error:
+        raise OSError(f"the name cannot be resolved: {error}") from None
+    families: dict[int, list[str]] = {}
+    for family, _, _, _, place in found:
+        scope = f"%{place[3]}" if len(place) == 4 and place[3] and "%" not in str(place[0]) else ""
+        families.setdefault(family, []).append(f"{place[0]}{scope}")
+    hosts = [host for turn in itertools.zip_longest(*families.values()) for host in turn if host]
+    if not hosts:
+        raise OSError("the name has no address")
+    return list(dict.fromkeys(hosts))
+
+
+async def _attempt(
+    place: tuple[str, int],
+    name: str,
+    context: ssl.SSLContext | None,
+    message_bytes_max: int,
+    on_lost: Callable[[Wire], None],
+) -> Wire:
+    loop, decided = asyncio.get_running_loop(), asyncio.Event()
+
+    def lost(wire: Wire) -> None:
+        decided.set()
+        on_lost(wire)
+
+    wire = Wire(Core(None, message_bytes_max=message_bytes_max), lost)
+    wire.on_change = lambda _: decided.set()
+    try:
+        if context is None:
+            await loop.create_connection(lambda: wire, *place)
+        else:
+            await shake_hands(loop.create_connection(lambda: Secured(wire, context, name), *place))
+        await decided.wait()
+        if not wire.alive:
+            raise ConnectionError(wire.core.broken or wire.core.farewell or "the server is going away")
+    except BaseException:
+        wire.abort()
+        raise
+    return wire

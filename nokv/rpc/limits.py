@@ -1,0 +1,24 @@
+"""How many connections and calls the servers of one process take. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+__all__ = ["CONNECTIONS_MAX", "RESERVED_CONNECTIONS", "STREAMS_MAX", "Limits"]
+
+CONNECTIONS_MAX = 10_000
+STREAMS_MAX = 100_000
+RESERVED_CONNECTIONS = 64
+"""Each server takes this many beyond the limit, to tell clients that it is full and to serve its cluster."""
+
+
+@dataclass(slots=True)
+class Limits:
+    """Servers that get the same object share `connections_max`. `streams_max` counts the open calls of a connection."""
+
+    connections_max: int = CONNECTIONS_MAX
+    streams_max: int = STREAMS_MAX
+    connections: int = 0
+    """The number of open connections that count against the limit."""
+    refused_connections: int = 0
+    refused_calls: int = 0

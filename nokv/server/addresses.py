@@ -1,0 +1,70 @@
+"""Where a server may listen, and which address it gives to others."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import logging
+import socket
+from collections.abc import Iterable
+
+from nokv.errors import UsageError
+from nokv.rpc.tls import split_address
+
+__all__ = ["advertised_address", "check_listen", "is_loopback", "is_wildcard"]
+
+logger = logging.getLogger("nokv.server")
+
+
+def is_loopback(address: str, option: str = "--addr") -> bool:
+    host, _ = split_address(address, option)
+    with contextlib.suppress(ValueError):
+        return ipaddress.ip_address(host).is_loopback
+    return host == "localhost"
+
+
+def is_wildcard(address: str, option: str = "--addr") -> bool:
+    """Return True for 0.0.0.0 and [::], which stand for every interface and which no other machine can call."""
+    host, _ = split_address(address, option)
+    with contextlib.suppress(ValueError):
+        return ipaddress.ip_address(host).is_unspecified
+    return host == "0"
+
+
+def check_listen(address: str, insecure: bool, option: str = "--addr") -> None:
+    """UsageError for an address that others could reach in plain text, unless the operator says so."""
+    if not is_loopback(address, option) and not insecure:
+        raise UsageError(
+            f"refusing to listen on {address} in plain text: everybody who reaches it could read and write",
+            hint="--tls-dir DIR, or listen on 127.0.0.1, or say --insecure-listen on a trusted network"
+            if option == "--addr"
+            else "listen on 127.0.0.1, or say --insecure-listen on a trusted network",
+        )
+
+
+def advertised_address(listen: str, advertise: str | None, peers: Iterable[str] = ()) -> str:
+    """Return the address at which others call a server that listens on `listen`.
+
+    A server that listens on every interface and was told no address takes that of the interface that leads to the
+    first of its `peers`, or else that of its host name.
+    """
+    if advertise:
+        if is_wildcard(advertise, "--advertise-addr"):
+            hint = "give a name or an address of this machine"
+            raise UsageError(f"no other machine can call --advertise-addr {advertise}", hint=hint)
+        return advertise
+    if not is_wildcard(listen):
+        return listen
+    host, port = split_address(listen)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    places = [*(split_address(peer) for peer in peers), (socket.gethostname(), 1), ("localhost", 1)]
+    for place in places:
+        with contextlib.suppress(OSError, UnicodeError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(place)  # it only chooses a route: nothing is sent
+            host = probe.getsockname()[0]
+            found = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+            logger.warning(
+                "listening on %s and advertising %s; --advertise-addr chooses another address", listen, found
+            )
+            return found
+    raise UsageError(f"others cannot call {listen}", hint="add --advertise-addr HOST:PORT")

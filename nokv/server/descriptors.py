@@ -1,0 +1,35 @@
+"""The limit of open files: a server raises it, and keeps clients from taking the descriptors that its engine needs."""
+
+from __future__ import annotations
+
+import logging
+import resource
+
+__all__ = ["room_for_connections"]
+
+logger = logging.getLogger("nokv.server")
+
+OWN_FILES = 512
+"""The least that is kept for the engine, for connections to other members and for the metrics port."""
+WANTED_FILES = (1 << 20, 1 << 16, 10_240)
+"""Limits to try in turn. macOS refuses values that the hard limit which it reports would allow."""
+
+
+def room_for_connections(wanted: int) -> int:
+    """Raise the soft limit of open files to the hard one. Return how many of the `wanted` connections fit."""
+    files, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if files == resource.RLIM_INFINITY:
+        return wanted
+    for limit in WANTED_FILES:
+        limit = limit if hard == resource.RLIM_INFINITY else min(limit, hard)
+        if limit <= files:
+            break
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+        except (ValueError, OSError):
+            continue
+        files = limit
+    allowed = min(wanted, max(files - max(OWN_FILES, files // 8), files // 2))
+    if allowed < wanted:
+        logger.warning("the limit of %d open files (ulimit -n) allows only %d clients", files, allowed)
+    return allowed

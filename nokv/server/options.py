@@ -1,0 +1,68 @@
+"""What every server is told alike, and the checks and preparations before it starts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from nokv.errors import UsageError
+from nokv.rpc.limits import CONNECTIONS_MAX, STREAMS_MAX, Limits
+from nokv.rpc.tls import Tls, load_tls
+from nokv.server.addresses import check_listen
+from nokv.server.descriptors import room_for_connections
+
+__all__ = ["DaemonOptions", "tls_of"]
+
+
+@dataclass(slots=True, frozen=True)
+class DaemonOptions:
+    metrics_addr: str | None
+    tls: Tls | None
+    limits: Limits
+    workdir: str | None = None
+    """The data directory. `run_daemon` makes a new one private, and reports the free space of its disk."""
+
+    @classmethod
+    def settle(
+        cls,
+        addr: str | None,
+        *,
+        metrics_addr: str | None,
+        insecure_listen: bool,
+        log_level: str,
+        tls_dir: str | None = None,
+        tls: Tls | None = None,
+        workdir: str | None = None,
+        max_connections: int = CONNECTIONS_MAX,
+        max_streams: int = STREAMS_MAX,
+    ) -> DaemonOptions:
+        """Set logging up, check addresses and certificates, and raise the limit of open files. UsageError.
+
+        `addr` is None if the caller has checked the address itself.
+        """
+        from nokv.server.logs import configure_logging
+
+        tls = tls or load_tls(tls_dir)
+        if addr is not None:
+            check_listen(addr, insecure_listen or tls is not None)
+        if metrics_addr is not None:
+            check_listen(metrics_addr, insecure_listen, "--metrics-addr")
+        configure_logging(log_level)
+        return cls(metrics_addr, tls, Limits(room_for_connections(max_connections), max_streams), workdir)
+
+
+def tls_of(
+    tls_dir: str | None,
+    cert_file: str | None,
+    key_file: str | None,
+    ca_file: str | None,
+    *,
+    client_certificates: bool = True,
+) -> Tls | None:
+    """Load the identity that --tls-dir, or --cert-file, --key-file and --ca-file, name. None if they name none."""
+    if not (cert_file or key_file or ca_file):
+        return load_tls(tls_dir)
+    if tls_dir:
+        raise UsageError("--tls-dir excludes --cert-file, --key-file and --ca-file", hint="give one or the other")
+    if not (cert_file and key_file):
+        raise UsageError("TLS needs both --cert-file and --key-file")
+    return Tls.from_files(cert_file, key_file, ca_file, client_certificates=client_certificates)

@@ -1,0 +1,33 @@
+"""Tells systemd how the process is (sd_notify(3)). Without NOTIFY_SOCKET in the environment it does nothing."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+
+__all__ = ["notify", "watchdog_interval_s"]
+
+logger = logging.getLogger("nokv.server")
+
+
+def notify(*lines: str) -> None:
+    """Send assignments such as "READY=1". A failure is logged, because the server works without its supervisor."""
+    path = os.environ.get("NOTIFY_SOCKET", "")
+    if not path.startswith(("/", "@")):
+        return
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            sender.setblocking(False)
+            message = "\n".join(" ".join(line.split()) for line in lines).encode(errors="replace")
+            sender.sendto(message, "\0" + path[1:] if path.startswith("@") else path)
+    except OSError as error:
+        logger.warning("NOTIFY_SOCKET %s cannot be reached: %s", path, error)
+
+
+def watchdog_interval_s() -> float | None:
+    """Return how often to send WATCHDOG=1, or None if the unit has no WatchdogSec for this process."""
+    micros, pid = os.environ.get("WATCHDOG_USEC", ""), os.environ.get("WATCHDOG_PID", "")
+    if not (micros.isascii() and micros.isdigit() and int(micros)) or pid not in ("", str(os.getpid())):
+        return None
+    return int(micros) / 3e6
