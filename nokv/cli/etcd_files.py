@@ -17,10 +17,14 @@ __all__ = ["export", "import_"]
 
 @click.command("import")
 @click.argument("file", type=click.Path(dir_okay=False))
-@click.option("--workdir", type=click.Path(), required=True, help="The new directory.")
+@click.option("--workdir", "--data-dir", type=click.Path(), required=True, help="The new directory.")
+@click.option("--bump-revision", type=click.IntRange(0, 1 << 62), default=0, help="Add this to the newest revision.")
+@click.option("--mark-compacted", is_flag=True, help="Compact at the newest revision, so that clients list again.")
 @click.option("--skip-hash-check", is_flag=True, help="FILE is member/snap/db of a stopped etcd, without a checksum.")
 @output_option
-def import_(file: str, workdir: str, skip_hash_check: bool, output: str) -> None:
+def import_(
+    file: str, workdir: str, bump_revision: int, mark_compacted: bool, skip_hash_check: bool, output: str
+) -> None:
     """Make a member's directory of the file that `etcdctl snapshot save` wrote.
 
     Keys, their history, leases, users and roles are kept. For several members, import the same file for each.
@@ -32,10 +36,18 @@ def import_(file: str, workdir: str, skip_hash_check: bool, output: str) -> None
     from nokv.gateway.etcd.files.snapshot import read_snapshot
     from nokv.gateway.etcd.member.directory import load_directory
 
+    if bump_revision and not mark_compacted:
+        hint = "without it, a client that resumes a watch would keep data that the snapshot does not have"
+        raise UsageError("--bump-revision needs --mark-compacted", hint=hint)
     if not os.path.isfile(file):
         raise NotFound(f"there is no ordinary file {file}", hint="etcdctl snapshot save FILE makes one")
     with open(file, "rb") as source:
         dump = read_snapshot(source, file, check_hash=not skip_hash_check)
+        dump.revision += bump_revision
+        if dump.revision >= 1 << 63:
+            raise UsageError("--bump-revision is too large for this snapshot")
+        if mark_compacted:
+            dump.compacted = dump.revision
         load_directory(workdir, dump)
     text = f"imported revision {dump.revision}\nnext: nokv etcd --workdir {shlex.quote(workdir)}"
     emit("etcd-import", {"workdir": workdir, "revision": dump.revision}, output, lambda _: text)

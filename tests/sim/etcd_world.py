@@ -290,7 +290,8 @@ def simulate(seed: int, seconds: float = 12.0) -> Counter[str]:
         return workload.seen + Counter(snapshots=sum(node.host.snapshots_installed for node in nodes))
 
     try:
-        return World(seed, dice.choice([1, 3, 3, 3, 5]), log_bytes_max=dice.choice([3000, 3000, 1 << 20])).run(scenario)
+        size, log_bytes_max = dice.choice([1, 3, 3, 3, 5]), dice.choice([3000, 3000, 1 << 20])
+        return World(seed, size, log_bytes_max=log_bytes_max, apply_slice_cost=1 if seed % 2 else 1000).run(scenario)
     except Exception as error:
         error.add_note(f"again: python -m tests.sim.etcd_world {seed} 1")
         raise

@@ -248,3 +248,16 @@ async def test_tokens_hold_at_every_member_and_guard_watches(world: World) -> No
         await world.until(responses.__len__)
         watching.cancel()
         assert responses[0].canceled == (caller is not root)
+
+
+def test_a_restarted_follower_tells_the_time_that_a_lease_has_left() -> None:
+    async def scenario(world: World) -> None:
+        await world.whole()
+        follower = next(node_id for node_id in world.ids if node_id != world.leader())
+        await world.call(world.leader(), "LeaseGrant", ID=5, TTL=60)
+        await asyncio.sleep(30)
+        world.members[follower].kill()
+        await world.whole()
+        assert 20 <= (await world.call(follower, "LeaseTimeToLive", ID=5)).TTL <= 30
+
+    World().run(scenario)

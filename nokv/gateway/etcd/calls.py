@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.roles import Role
 
-__all__ = ["Caller", "Reply", "Stream", "Unary", "caller_of"]
+__all__ = ["Caller", "Reply", "Stream", "Unary", "caller_of", "is_abandoned"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +31,11 @@ Unary = Callable[[bytes, Caller, Reply], None]
 
 Stream = Callable[[AsyncIterator[bytes], Caller], AsyncGenerator[bytes, None]]
 """Raises RpcError. The caller must close the generator."""
+
+
+def is_abandoned(reply: Reply) -> bool:
+    """Return True if nobody waits for the reply any more. A reply that can tell has the attribute `abandoned`."""
+    return bool(getattr(reply, "abandoned", False))
 
 
 def caller_of(

@@ -38,6 +38,8 @@ class EtcdConfig:
     heartbeat_ticks: int = 2
     log_bytes_max: int = 16 << 20
     """A longer Raft log is cut to half of this. A member that is further behind gets a snapshot."""
+    apply_slice_cost: int = 1000
+    """An entry that changes or reads more keys than about this is applied in several iterations of the event loop."""
     engine_options: Options = field(default_factory=lambda: Options())
 
     def validate(self) -> None:

@@ -15,6 +15,7 @@ from nokv.gateway.etcd.member.directory import Directory
 from nokv.gateway.etcd.member.membership import Membership
 from nokv.gateway.etcd.member.node import EtcdNode
 from nokv.gateway.etcd.member.peers import Peers, serve_peers
+from nokv.gateway.etcd.member.questions import Questions
 from nokv.gateway.etcd.services import Services
 from nokv.metaroot.membership.decide import node_of
 from nokv.metaroot.server import ServerPorts
@@ -80,11 +81,18 @@ class EtcdServer:
         self.node = node = EtcdNode(config, directory, host, ports)
         parts.push_async_callback(node.stop)
         self.membership = membership = Membership(node, peers, peer_address, client_address)
-        self.services = Services(node, membership)
+        questions = Questions(node, peers)
+        self.services = Services(node, membership, questions)
         parts.push_async_callback(self.services.close)
         transport.attach(host, node.snapshots)
         transport.register(peer_server)
-        serve_peers(peer_server, Ask=membership.standing, Join=membership.admit)
+        serve_peers(
+            peer_server,
+            Ask=membership.standing,
+            Join=membership.admit,
+            Lease=questions.answer_lease,
+            Hash=questions.answer_hash,
+        )
         if self._serves_clients:
             await serve_clients(server, self.services)
         host.start()

@@ -16,6 +16,7 @@ from nokv.gateway.etcd.core.auth import TOKEN_IDLE_S, Tokens
 from nokv.gateway.etcd.core.commands import Op, Proposal, arguments, encode
 from nokv.gateway.etcd.core.dump import hash_all
 from nokv.gateway.etcd.core.encoding import nested, number
+from nokv.gateway.etcd.core.steps import advance, complete
 from nokv.gateway.etcd.core.watches import Watches, WatchStream
 from nokv.gateway.etcd.member.directory import GROUP_ID, Directory, dump_directory, load_directory
 from nokv.gateway.etcd.member.requests import Reads
@@ -119,15 +120,84 @@ def test_batches_and_sweeps_change_no_answer_and_leave_no_row(store: Store, tmp_
     assert rows == [(b"k", 36), (b"r", store.keyspace.size_bytes)] and store.keyspace.key_count == 1
 
 
-def test_a_page_is_the_start_of_the_whole_range(store: Store) -> None:
-    dice, keys = random.Random(1), [b"%03d" % number for number in range(120)]
+def test_pages_of_the_past_equal_a_model(store: Store) -> None:
+    dice, keys = random.Random(1), [b"%03d" % number for number in range(400)]
     store.apply(*map(put, keys[::2]))
-    for _ in range(300):
-        key = dice.choice(keys)
-        store.apply(dice.choice([put(key), delete(key=key)]))
-        asked = dice.choice(keys[:40]), dice.choice([b"\0", b"090"]), store.keyspace.revision - dice.randrange(12)
-        heads, limit = store.keyspace.heads(*asked), dice.randrange(30)
-        assert store.keyspace.page(*asked, limit) == (heads[:limit], len(heads))
+    state = {key: revision for revision, key in enumerate(keys[::2], 2)}
+    states = {store.keyspace.revision: dict(state)}
+    for _ in range(120):
+        key, other = dice.choices(keys, k=2)
+        if dice.random() < 0.7:
+            store.apply(txn(*({"request_put": {"key": one}} for one in keys if key <= one < other)))
+            state |= {one: store.keyspace.revision for one in keys if key <= one < other}
+        else:
+            store.apply(delete(key=key, range_end=other))
+            state = {one: revision for one, revision in state.items() if not key <= one < other}
+        states[store.keyspace.revision] = dict(state)
+        revision, start, limit = dice.choice(list(states)), dice.choice(keys[:40]), dice.randrange(30, 250)
+        left = sorted(item for item in states[revision].items() if item[0] >= start)
+        while left:
+            request = pb.RangeRequest(key=start, range_end=b"\0", revision=revision, limit=limit)
+            page = pb.RangeResponse.FromString(b"".join(complete(store.machine.kv.range(request))))
+            assert [(kv.key, kv.mod_revision) for kv in page.kvs] == left[:limit]
+            assert (page.count, page.more) == (len(left), len(left) > limit)
+            start, left = page.kvs[-1].key + b"\0", left[limit:]
+
+
+@pytest.mark.parametrize(
+    "fields", [{}, {"count_only": True}, {"sort_target": "MOD", "sort_order": "DESCEND"}, {"sort_target": "VALUE"}]
+)
+def test_no_step_of_a_long_read_is_long(store: Store, fields: dict[str, Any]) -> None:
+    store.apply(*(put(b"%04d" % number, b"%04d" % -number) for number in range(4500)))
+    request = pb.RangeRequest(**ALL, **fields)
+    costs = list(store.machine.kv.range(request))
+    assert len(costs) > 5 and max(costs) <= 500
+    response = pb.RangeResponse.FromString(b"".join(complete(store.machine.kv.range(request))))
+    order = {"MOD": lambda kv: -kv.mod_revision, "VALUE": lambda kv: kv.value}.get(fields.get("sort_target"))
+    assert response.count == 4500 and len(response.kvs) == (0 if request.count_only else 4500)
+    assert list(response.kvs) == sorted(response.kvs, key=order or (lambda kv: kv.key))
+
+
+@pytest.mark.parametrize("command", [delete(**ALL), (Op.REVOKE, arguments(1, 0))])
+def test_an_unfinished_entry_is_invisible_and_a_crash_takes_it_back(tmp_path: Path, command: tuple[Op, bytes]) -> None:
+    with closing(Store(tmp_path / "data")) as store:
+        store.apply((Op.GRANT, arguments(1, 60)), *(put(b"%d" % number, lease=1) for number in range(450)))
+        before, digest = dict(store.directory.db.scan()), store.hash()
+        commands = [(op, "", data) for op, data in (put(b"new", lease=1), put(b"7"), command)]
+        store.machine.advance(2, 1)
+        steps = store.machine.apply_in_steps(Proposal(1, 2, 1, commands), answers=True)
+        for _ in range(3):
+            assert advance(steps, 100) is None
+            store.directory.write_part()
+            assert len(store.directory.keyspace.heads(b"\0", b"\0")) == 450 and store.hash() == digest
+        store.directory.db.flush()
+        assert store.directory.db.count(b"k", b"l") < 200 and store.directory.flushed_index() == 1
+    with closing(Store(tmp_path / "data")) as store:
+        assert {row: value for row, value in store.directory.db.scan() if not row.startswith(b"d")} == before
+
+
+def test_resuming_watchers_share_one_reading_of_the_history(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    store.apply(*(put(b"%04d" % number) for number in range(3000)))
+    history, read = store.keyspace.history, []
+    monkeypatch.setattr(store.keyspace, "history", lambda *given: (read.append(one) or one for one in history(*given)))
+    for at in random.Random(2).sample(range(2900), 100):
+        stream = WatchStream(store.watches, lambda: None)
+        stream.create(pb.WatchCreateRequest(key=b"%04d" % (at + 50), start_revision=at + 1))
+        assert [event.kv.mod_revision for one in drain(stream) for event in one.events] == [at + 52]
+    assert len(read) < 3200
+
+
+@pytest.mark.parametrize("fragment", [False, True])
+def test_a_huge_revision_reaches_watchers_whole(store: Store, fragment: bool) -> None:
+    keys = [b"%04d" % number for number in range(limits.PUBLISHED_EVENTS_MAX + 1)]
+    store.apply(*(put(key, bytes(300)) for key in keys))
+    stream = store.watch(prev_kv=True, fragment=fragment)
+    store.apply(delete(**ALL))
+    stream.catch_up()
+    assert stream.behind and stream.take() is None
+    responses = drain(stream)
+    assert [one.fragment for one in responses] == [True] * fragment + [False]
+    assert [event.prev_kv.key for one in responses for event in one.events] == keys
 
 
 def test_a_deletion_beyond_the_size_of_a_batch(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,7 +260,7 @@ def test_a_token_lasts_while_it_is_used() -> None:
 
 
 def test_previous_values_count_for_a_step_through_the_history(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "HISTORY_BYTES", 20_000)
+    monkeypatch.setattr(limits, "CATCH_UP_COST", 10)
     keys = [b"%d" % n for n in range(50)]
     store.apply(*[put(key, bytes(10_000)) for key in keys])
     start = store.keyspace.revision + 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from nokv.varint import varint as unsigned
 
-__all__ = ["key_value", "nested", "number", "varint"]
+__all__ = ["key_value", "nested", "nested_parts", "number", "varint"]
 
 _LOW = [unsigned(n | 1 << 14)[:2] for n in range(1 << 14)]  # 14 bits that more bits follow
 _LAST = [unsigned(n) for n in range(1 << 14)]
@@ -28,6 +28,11 @@ def number(field: int, value: int) -> bytes:
 def nested(field: int, data: bytes) -> bytes:
     """A field with bytes, a string or a message."""
     return _LAST[field << 3 | 2] + varint(len(data)) + data
+
+
+def nested_parts(field: int, parts: list[bytes]) -> list[bytes]:
+    """Like `nested`, for a message that is a list of pieces and too large to copy."""
+    return [_LAST[field << 3 | 2] + varint(sum(map(len, parts))), *parts]
 
 
 def key_value(key: bytes, created: int, modified: int, version: int, lease: int, value: bytes) -> bytes:

@@ -14,14 +14,16 @@ depends on how far it is.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from struct import Struct
 
 from nokv.errors import Corruption
 from nokv.gateway.etcd import errors
 from nokv.gateway.etcd.core.encoding import key_value, nested, number
-from nokv.gateway.etcd.core.rows import Rows
+from nokv.gateway.etcd.core.rows import Rows, Source
+from nokv.gateway.etcd.core.steps import Steps
 
-__all__ = ["HEAD", "OPEN_END", "PLACE", "RECORD", "Event", "Keyspace", "is_deletion", "value_of"]
+__all__ = ["HEAD", "OPEN_END", "PLACE", "RECORD", "Event", "Heads", "Keyspace", "is_deletion", "slice_cost", "value_of"]
 
 PLACE = Struct(">QI")
 HEAD = Struct(">QIQQq")
@@ -33,13 +35,18 @@ _LEASE = Struct(">q")
 _NOWHERE = bytes(PLACE.size)
 _NO_VERSION = bytes(8)
 
-CHANGE_COST = 4
-"""Reading one change from the history costs about as much as reading so many heads."""
+SLICE_KEYS = 100
+"""A range is read in slices of so many keys."""
+COUNTED_PER_UNIT = 8
+"""Counting so many keys costs as much as reading one."""
+COUNTS_MAX = 256
 OPEN_END = b"\0"
 """As the end of a range: all keys from its start on. An empty end means the start alone."""
 
 Event = tuple[int, bytes, bytes]
 """Revision, key, record."""
+Heads = list[tuple[bytes, bytes]]
+"""(row key, head) in the order of the keys. A row key has one byte before the key."""
 
 
 def is_deletion(record: bytes) -> bool:
@@ -58,6 +65,11 @@ def _replaced(key: bytes, place: bytes) -> bytes:
     return b"o%b%b%b" % (len(key).to_bytes(2), key, place)
 
 
+def slice_cost(heads: Heads, revision: int) -> int:
+    """A slice of the past can be empty although a full slice of rows was read for it."""
+    return max(len(heads), SLICE_KEYS // 2 if revision > 0 else 1)
+
+
 class Keyspace:
     """`put` and `delete` belong to the next revision, which `finish` completes. Only then does `revision` rise."""
 
@@ -73,8 +85,15 @@ class Keyspace:
         self.events: list[Event] = []
         """For the watches. The owner takes them away."""
         self._swept = _NOWHERE
+        self._counts: dict[tuple[bytes, bytes, int], int] = {}  # by the key, end and revision of a list's next page
         if stored := rows.get(b"mcounters"):
             self.revision, self.compacted, self._swept, self.key_count, self.size_bytes = _COUNTERS.unpack(stored)
+
+    def on(self, source: Source) -> Keyspace:
+        """Return a keyspace for reading from a snapshot of the written rows."""
+        other = Keyspace(Rows(source))
+        other._counts = self._counts
+        return other
 
     def save(self) -> None:
         counters = self.revision, self.compacted, self._swept, self.key_count, self.size_bytes
@@ -99,40 +118,77 @@ class Keyspace:
             return old if old < later else None
         return None
 
-    def heads(self, key: bytes, end: bytes, revision: int = 0) -> list[tuple[bytes, bytes]]:
-        """(row key, head) of the keys of a range, in order. A row key has one byte before the key. Revision 0: now."""
-        past = 0 < revision < self.revision + bool(self.changes)
-        if not end:
-            head = self.head_at(key, revision) if past else self.head(key)
-            return [] if head is None else [(b"k" + key, head)]
-        found = list(self.rows.scan(*_bounds(b"k", key, end)))
-        if not past:
-            return found
-        later = PLACE.pack(revision + 1, 0)
-        deleted = self.rows.scan(*_bounds(b"d", key, end))
-        changed = {row[1:] for rows in (found, deleted) for row, place in rows if place >= later}
-        if changed:
-            found = [pair for pair in found if pair[1] < later]
-            found += [(b"k" + name, old) for name in changed if (old := self.head_at(name, revision))]
-            found.sort()
-        return found
+    def heads(self, key: bytes, end: bytes, revision: int = 0) -> Heads:
+        """Return the keys of a range all at once. Revision 0 means the newest state."""
+        if end:
+            return [pair for heads in self.slices(key, end, revision) for pair in heads]
+        head = self.head_at(key, revision) if self._is_past(revision) else self.head(key)
+        return [] if head is None else [(b"k" + key, head)]
 
-    def page(self, key: bytes, end: bytes, revision: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
-        """The first `limit` of `heads`, and the number of all. Each page of a list needs that number, so the engine
-        counts the keys of today, and the few changes since `revision` correct the result."""
-        first, last = _bounds(b"k", key, end)
-        count = self.rows.source.count(first, last) if end and first < last and not self.rows.pending else 0
-        revision = revision if revision > 0 else self.revision + bool(self.changes)
-        if count <= limit or self.revision - revision > count // CHANGE_COST:
-            heads = self.heads(key, end, revision)
-            return heads[:limit], len(heads)
-        changed = {
-            b"k" + name for _, name, _ in self.history(PLACE.pack(revision + 1, 0)) if first <= b"k" + name < last
-        }
-        heads = [(row, old) for row in changed if (old := self.head_at(row[1:], revision))]
-        count += len(heads) - sum(self.rows.get(row) is not None for row in changed)
-        heads += [pair for pair in self.rows.scan(first, last, limit + len(changed)) if pair[0] not in changed]
-        return sorted(heads)[:limit], count
+    def _is_past(self, revision: int) -> bool:
+        return 0 < revision < self.revision + bool(self.changes)
+
+    def slices(
+        self, key: bytes, end: bytes, revision: int = 0, *, size: int = SLICE_KEYS, names_only: bool = False
+    ) -> Iterator[Heads]:
+        """Yield the keys of a range in slices. A slice can be empty. The caller may delete the keys that it has got.
+
+        With `names_only` the heads may be those of later versions, which saves a look-up for each changed key."""
+        if not end:
+            yield self.heads(key, end, revision)
+            return
+        past = self._is_past(revision)
+        later = PLACE.pack(revision + 1, 0) if past else b""
+        while True:
+            found = list(self.rows.scan(*_bounds(b"k", key, end), size))
+            following = found[-1][0][1:] + b"\0" if len(found) == size else b""
+            if past:
+                deleted = list(self.rows.scan(*_bounds(b"d", key, following or end), size))
+                if len(deleted) == size:
+                    following = deleted[-1][0][1:] + b"\0"
+                    found = [pair for pair in found if pair[0][1:] < following]
+                # A key that was created later existed at the revision only if it has been deleted in between.
+                found = [pair for pair in found if pair[1][12:20] < later[:8]]
+                changed = {b"k" + row[1:] for row, place in deleted if place >= later}
+                if not names_only:
+                    changed.update(row for row, head in found if head >= later)
+                if changed:
+                    found = [pair for pair in found if pair[0] not in changed]
+                    found += [(row, old) for row in changed if (old := self.head_at(row[1:], revision))]
+                    found.sort()
+            yield found
+            if not following:
+                return
+            key = following
+
+    def count(self, key: bytes, end: bytes, revision: int) -> Steps[int]:
+        total, size = 0, SLICE_KEYS * COUNTED_PER_UNIT
+        for heads in self.slices(key, end, revision, size=size, names_only=True):
+            total += len(heads)
+            yield max(slice_cost(heads, revision) // COUNTED_PER_UNIT, slice_cost([], revision))
+        return total
+
+    def page(self, key: bytes, end: bytes, revision: int, limit: int) -> Steps[tuple[Heads, int]]:
+        """Return the first `limit` keys of a range, and the number of all its keys.
+
+        Each page of a list reports how many keys are left. That number is remembered for the request that continues
+        after this page, so only the first page has to count."""
+        found: Heads = []
+        for heads in self.slices(key, end, revision, size=min(limit + 1, SLICE_KEYS) if revision <= 0 else SLICE_KEYS):
+            found += heads
+            if len(found) > limit:
+                break
+            yield slice_cost(heads, revision)
+        else:
+            return found, len(found)
+        del found[limit:]
+        following, at = found[-1][0][1:] + b"\0", revision if revision > 0 else self.revision + bool(self.changes)
+        count = self._counts.get((key, end, at)) or limit + (yield from self.count(following, end, revision))
+        if at <= self.revision:
+            self._counts[following, end, at] = count - limit
+            if len(self._counts) > COUNTS_MAX:
+                del self._counts[next(iter(self._counts))]
+        return found, count
 
     def record(self, head: bytes) -> bytes:
         """The record at the place that `head` starts with."""
@@ -140,10 +196,6 @@ class Keyspace:
         if record is None:
             raise Corruption(f"the record of revision {PLACE.unpack_from(head)[0]} is missing")
         return record
-
-    def previous_size(self, record: bytes) -> int:
-        """The size of the record that this one replaced, or 0 if there is none any more."""
-        return len(self.rows.get(b"r" + record[:12]) or b"")
 
     def encode(self, key: bytes, head: bytes, *, keys_only: bool = False) -> bytes:
         """As a KeyValue."""
@@ -170,10 +222,19 @@ class Keyspace:
         for row, record in self.rows.scan(b"r" + start, b"s", limit):
             yield row[1:], record[RECORD.size : RECORD.size + RECORD.unpack_from(record)[4]], record
 
-    def attached(self, lease: int) -> list[bytes]:
-        prefix = b"a" + _LEASE.pack(lease)
+    def event_at(self, place: bytes) -> Event:
+        record = self.record(place)
+        return PLACE.unpack(place)[0], record[RECORD.size : RECORD.size + RECORD.unpack_from(record)[4]], record
+
+    def attached(self, lease: int) -> Iterator[list[bytes]]:
+        """Yield the keys of a lease in slices. The caller may delete the keys that it has got."""
+        start = prefix = b"a" + _LEASE.pack(lease)
         end = (int.from_bytes(prefix) + 1).to_bytes(len(prefix))
-        return [row[len(prefix) :] for row, _ in self.rows.scan(prefix, end)]
+        while rows := list(self.rows.scan(start, end, SLICE_KEYS)):
+            yield [row[len(prefix) :] for row, _ in rows]
+            if len(rows) < SLICE_KEYS:
+                return
+            start = rows[-1][0] + b"\0"
 
     # -- writing ------------------------------------------------------------------------------------------------------
     def put(self, key: bytes, value: bytes, lease: int, old: bytes | None) -> None:
@@ -216,6 +277,23 @@ class Keyspace:
         if self.changes:
             self.revision += 1
             self.changes = 0
+
+    def undo(self, newest_first: Iterable[tuple[bytes, bytes]]) -> int:
+        """Take back the next slice of these `r` rows, which an unfinished entry has written. Return their number.
+
+        A `d` row stays. It only tells readers of the past to look closer, and the entry will write it again."""
+        pending, rows = self.rows.pending, list(islice(newest_first, SLICE_KEYS))
+        for row, record in rows:
+            _, _, _, lease, length = RECORD.unpack_from(record)
+            key = record[RECORD.size : RECORD.size + length]
+            replaced = _replaced(key, row[1:])
+            old = pending[b"k" + key] = self.rows.get(replaced)
+            pending[row] = pending[replaced] = None
+            if lease:
+                pending[b"a" + _LEASE.pack(lease) + key] = None
+            if old is not None and any(old[28:]):
+                pending[b"a" + old[28:] + key] = b""
+        return len(rows)
 
     # -- compaction ---------------------------------------------------------------------------------------------------
     def compact(self, revision: int) -> None:

@@ -12,6 +12,7 @@ from struct import Struct
 
 from nokv.gateway.etcd import errors
 from nokv.gateway.etcd.core.keyspace import Keyspace
+from nokv.gateway.etcd.core.steps import Steps
 
 __all__ = ["Lease", "Leases"]
 
@@ -28,6 +29,8 @@ class Lease:
     ttl_s: int
     renewed_index: int
     deadline_s: float
+    restarted: bool = False
+    """True if the deadline counts from this member's start, and not from a renewal that it has applied."""
 
 
 class Leases:
@@ -39,7 +42,7 @@ class Leases:
         self._queue: list[tuple[float, int]] = []  # when to look at each lease next
         for key, row in keyspace.rows.scan(b"l", b"m"):
             ttl_s, renewed_index = _ROW.unpack(row)
-            self.live[_KEY.unpack(key)[1]] = Lease(ttl_s, renewed_index, ttl_s)
+            self.live[_KEY.unpack(key)[1]] = Lease(ttl_s, renewed_index, ttl_s, restarted=True)
         self._rebuild_queue()
 
     def _rebuild_queue(self) -> None:
@@ -61,26 +64,28 @@ class Leases:
         lease = self.live.get(lease_id)
         if lease is None:
             return 0
-        lease.renewed_index, lease.deadline_s = index, self.now_s + lease.ttl_s
+        lease.renewed_index, lease.deadline_s, lease.restarted = index, self.now_s + lease.ttl_s, False
         self._keyspace.rows.pending[_KEY.pack(b"l", lease_id)] = _ROW.pack(lease.ttl_s, index)
         return lease.ttl_s
 
-    def revoke(self, lease_id: int) -> None:
-        if self.live.pop(lease_id, None) is None:
+    def revoke(self, lease_id: int) -> Steps[None]:
+        if lease_id not in self.live:
             raise errors.LEASE_NOT_FOUND()
         keyspace = self._keyspace
-        for key in keyspace.attached(lease_id):
-            keyspace.delete(keyspace.heads(key, b""))
+        for keys in keyspace.attached(lease_id):
+            for key in keys:
+                keyspace.delete(keyspace.heads(key, b""))
+            yield len(keys)
+        del self.live[lease_id]
         keyspace.rows.pending[_KEY.pack(b"l", lease_id)] = None
         if len(self._queue) > 2 * len(self.live) + 64:
             self._rebuild_queue()
 
-    def expire(self, lease_id: int, renewed_index: int) -> bool:
+    def expire(self, lease_id: int, renewed_index: int) -> Steps[None]:
         lease = self.live.get(lease_id)
         if lease is None or lease.renewed_index != renewed_index:
-            return False
-        self.revoke(lease_id)
-        return True
+            raise errors.LEASE_NOT_FOUND()
+        yield from self.revoke(lease_id)
 
     def due(self, count_max: int) -> list[tuple[int, int]]:
         """The arguments of `expire` for leases whose time is over."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 
 from nokv.gateway.etcd import errors
@@ -17,6 +18,7 @@ from nokv.gateway.etcd.core.kv import KeyValues
 from nokv.gateway.etcd.core.leases import Leases
 from nokv.gateway.etcd.core.members import CORRUPT, NO_SPACE, Member, Roster
 from nokv.gateway.etcd.core.rows import Rows, Source
+from nokv.gateway.etcd.core.steps import Steps, complete
 from nokv.raft.types import ConfState
 from nokv.rpc.http2.status import RpcError
 
@@ -54,7 +56,8 @@ _ACCOUNT_CHANGES: _Changes = {
     Op.GRANT_PERMISSION: (Accounts.grant_permission, tuple[str, bytes, bytes, int]),
     Op.REVOKE_PERMISSION: (Accounts.revoke_permission, tuple[str, bytes, bytes]),
 }
-_PUT, _DELETE, _TXN = Op.PUT, Op.DELETE, Op.TXN  # module names are found faster than members of an enum
+_LEASE_CHANGES = frozenset({Op.GRANT, Op.REVOKE, Op.RENEW, Op.EXPIRE})
+_PUT, _TXN = Op.PUT, Op.TXN  # module names are found faster than members of an enum
 
 
 @dataclass(slots=True)
@@ -102,6 +105,10 @@ class Machine:
 
     def apply(self, proposal: Proposal, *, answers: bool) -> list[Outcome] | None:
         """The outcome of each command, or None if the proposal is void. Without `answers` responses may be empty."""
+        return complete(self.apply_in_steps(proposal, answers=answers))
+
+    def apply_in_steps(self, proposal: Proposal, *, answers: bool) -> Steps[list[Outcome] | None]:
+        """Like `apply`. Between two steps the machine is inside the proposal, and its keys must not be read."""
         applied, keyspace = self.applied, self.keyspace
         if proposal.term != applied.term or proposal.sequence <= applied.sequences.get(proposal.session, 0):
             return None
@@ -109,13 +116,24 @@ class Machine:
         outcomes: list[Outcome] = []
         for op, user, data in proposal.commands:
             try:
-                body = self._write(op, user, data, answers) if op <= _TXN else self._manage(op, user, data)
+                if op is _PUT:
+                    body = self.kv.put(self._checked(op, user, data))
+                elif op <= _TXN:
+                    run = self.kv.txn if op is _TXN else self.kv.delete
+                    body = b"".join((yield from run(self._checked(op, user, data), answers=answers)))
+                elif op in _LEASE_CHANGES:
+                    body = yield from self._change_lease(op, user, *decode(data, tuple[int, int]))
+                else:
+                    body = self._manage(op, user, data)
             except RpcError as error:
                 outcomes.append(error.with_traceback(None))
             else:
+                changes = keyspace.changes
                 keyspace.finish()
                 self.counts[op] += 1
                 outcomes.append((keyspace.revision, body))
+                if changes > 1:  # an entry has a bounded number of commands, so single changes need no pause
+                    yield changes
         return outcomes
 
     # -- keys ---------------------------------------------------------------------------------------------------------
@@ -139,7 +157,7 @@ class Machine:
     def check_lease(self, user: str, kind: int, lease_id: int) -> None:
         """The user needs the permission for every key of the lease."""
         if not self.accounts.is_admin(user):
-            for key in self.keyspace.attached(lease_id):
+            for key in chain.from_iterable(self.keyspace.attached(lease_id)):
                 self.accounts.check(user, kind, key)
 
     def _check_alarms(self, *, grows: bool) -> None:
@@ -148,13 +166,11 @@ class Machine:
         if grows and self.roster.has_alarm(NO_SPACE):
             raise errors.NO_SPACE()
 
-    def _write(self, op: Op, user: str, data: bytes, answers: bool) -> bytes:
+    def _checked(self, op: Op, user: str, data: bytes) -> Any:
         request = self._parsers[op](data)
         if self.guarded:
             self.check(user, walk(request) if op is _TXN else [(PUT if op is _PUT else DELETE, request)])
-        if op is _PUT:
-            return self.kv.put(request)
-        return self.kv.delete(request) if op is _DELETE else self.kv.txn(request, answers=answers)
+        return request
 
     # -- everything else ----------------------------------------------------------------------------------------------
     def _manage(self, op: Op, user: str, data: bytes) -> bytes:
@@ -166,14 +182,12 @@ class Machine:
             self._change_accounts(op, user, data)
         elif op is Op.AUTHENTICATE:
             self._authenticate(user, *decode(data, tuple[str, bytes]))
-        elif op is Op.COMPACT:
+        else:
             self._check_alarms(grows=False)
             self.keyspace.compact(*decode(data, tuple[int]))
-        else:
-            return self._change_lease(op, user, *decode(data, tuple[int, int]))
         return b""
 
-    def _change_lease(self, op: Op, user: str, lease_id: int, argument: int) -> bytes:
+    def _change_lease(self, op: Op, user: str, lease_id: int, argument: int) -> Steps[bytes]:
         leases, index = self.leases, self.applied.index
         if op is Op.RENEW:
             return number(2, lease_id) + number(3, leases.renew(lease_id, index))
@@ -182,9 +196,9 @@ class Machine:
             return number(2, lease_id) + number(3, leases.grant(lease_id, argument, index))
         if op is Op.REVOKE:
             self.check_lease(user, WRITE, lease_id)
-            leases.revoke(lease_id)
-        elif not leases.expire(lease_id, argument):
-            raise errors.LEASE_NOT_FOUND()
+            yield from leases.revoke(lease_id)
+        else:
+            yield from leases.expire(lease_id, argument)
         return b""
 
     def _change_accounts(self, op: Op, user: str, data: bytes) -> None:

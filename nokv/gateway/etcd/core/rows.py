@@ -17,12 +17,11 @@ class Source(Protocol):
     """A database, or a snapshot of one."""
 
     def get(self, key: bytes, /) -> bytes | None: ...
-    def count(self, start: bytes, end: bytes, /) -> int: ...
     def scan(self, start: bytes, end: bytes, /, *, limit: int | None = None) -> Iterable[tuple[bytes, bytes]]: ...
 
 
 class Rows:
-    """Reads see `pending`, where None is a deleted row. Only `take` removes keys from it."""
+    """Reads see `pending`, where None is a deleted row. Only `take` and `take_except` remove keys from it."""
 
     __slots__ = ("_ordered", "pending", "source")
 
@@ -33,6 +32,12 @@ class Rows:
 
     def take(self) -> dict[bytes, bytes | None]:
         taken, self.pending, self._ordered = self.pending, {}, []
+        return taken
+
+    def take_except(self, kinds: bytes) -> dict[bytes, bytes | None]:
+        """Like `take`, but the rows whose first byte is in `kinds` stay pending."""
+        taken = self.take()
+        self.pending = {key: taken.pop(key) for key in [key for key in taken if key[0] in kinds]}
         return taken
 
     def _pending_between(self, start: bytes, end: bytes) -> list[bytes]:

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from nokv.engine.prefix import successor
 from nokv.gateway.etcd.core.encoding import nested, number
+from nokv.gateway.etcd.core.history import HistoryIndex
 from nokv.gateway.etcd.core.keyspace import OPEN_END, PLACE, Event, Keyspace, is_deletion
+from nokv.gateway.etcd.core.steps import BYTES_PER_UNIT
 
 if TYPE_CHECKING:
     from nokv.pb import etcd_pb2 as pb
@@ -26,9 +28,10 @@ WAITING_BYTES_MAX = 2 << 20
 RESPONSE_BYTES = 512 << 10
 """A response ends at the first new revision after this size."""
 FRAGMENT_BYTES = 1 << 20
-HISTORY_RECORDS = 1000
-HISTORY_BYTES = 2 << 20
-"""One step of a watcher that is behind reads about so much."""
+CATCH_UP_COST = 500
+"""One call of `catch_up` does about so much work (`steps.py`)."""
+PUBLISHED_EVENTS_MAX = 5000
+"""More new events than this are not handed out at once. The watchers read them from the history, in steps."""
 WATCHERS_MAX = 100_000
 """Of one stream. Further ones are refused."""
 NO_WATCH = -1
@@ -39,9 +42,35 @@ _Span = tuple[bytes, bytes]
 _Shape = tuple[bool, bool, bool, bool]  # no puts, no deletes, with the previous value, in fragments
 
 
+@dataclass(slots=True)
+class _Bodies:
+    """Divides encoded events into the bodies of responses. Only a fragment may end inside a revision."""
+
+    fragments: bool
+    finished: list[bytes] = field(default_factory=list)
+    parts: list[bytes] = field(default_factory=list)
+    size: int = 0
+    revision: int = 0
+
+    def add(self, revision: int, data: bytes) -> None:
+        if revision != self.revision and self.size > RESPONSE_BYTES:
+            self.close()
+        elif self.fragments and revision == self.revision and self.size + len(data) > FRAGMENT_BYTES:
+            self.close(_FRAGMENT)
+        self.parts.append(data)
+        self.size += len(data)
+        self.revision = revision
+
+    def close(self, mark: bytes = b"") -> None:
+        if self.parts:
+            self.finished.append(mark + b"".join(self.parts))
+            self.parts, self.size = [], 0
+
+
 @dataclass(slots=True, eq=False)
 class _Watcher:
-    """It wants no event before `next_revision`. That is not moved forward while the watcher is current."""
+    """It wants no event before `next_revision`. That is not moved forward while the watcher is current. One that is
+    behind may have stopped inside that revision: then `next_change` says where, and `unsent` has the events before."""
 
     stream: WatchStream
     watch_id: int
@@ -51,6 +80,8 @@ class _Watcher:
     notifies: bool
     idle: bool = True
     id_field: bytes = b""
+    next_change: int = 0
+    unsent: _Bodies | None = None
 
     def __post_init__(self) -> None:
         self.id_field = number(2, self.watch_id)
@@ -115,12 +146,20 @@ class Watches:
         self.header = header
         self.streams: dict[WatchStream, None] = {}
         self.index = _Index()
+        self.history = HistoryIndex()
         self.events_sent = 0
 
-    def publish(self) -> None:
-        """Hand out the keyspace's new events. Call it after each change, before any other call or a sweep."""
-        events, self.keyspace.events = self.keyspace.events, []
+    def publish(self, keyspace: Keyspace | None = None) -> None:
+        """Hand out the keyspace's new events. Call it after each change, before any other call or a sweep.
+
+        While a long entry is applied, the owner sets `self.keyspace` to the state before it. It passes the live
+        `keyspace` here afterwards."""
+        keyspace = self.keyspace = keyspace or self.keyspace
+        events, keyspace.events = keyspace.events, []
         if not events or not self.index.watchers:
+            return
+        if len(events) > PUBLISHED_EVENTS_MAX:
+            self._all_fall_behind(events[0][0])
             return
         header = self.header()
         for span, matching in self.index.match(events).items():
@@ -135,7 +174,7 @@ class Watches:
                 bodies = encoded.get((watcher.shape, start))
                 if bodies is None:
                     wanted = matching if start == first else [event for event in matching if event[0] >= start]
-                    bodies = encoded[watcher.shape, start] = self.encode(wanted, watcher.shape, 0)
+                    bodies = encoded[watcher.shape, start] = self._encode_all(wanted, watcher.shape)
                 for body in bodies:
                     watcher.idle = False
                     stream.send(header + watcher.id_field + body)
@@ -143,29 +182,32 @@ class Watches:
 
     def replace(self, keyspace: Keyspace) -> None:
         """A snapshot has replaced the state. Every watcher reads what it has missed from the new history."""
-        for watchers in list(self.index.watchers.values()):
-            for watcher in list(watchers):
-                watcher.stream.fall_behind(watcher, max(watcher.next_revision, self.keyspace.revision + 1))
+        self._all_fall_behind(self.keyspace.revision + 1)
         self.keyspace = keyspace
 
-    def encode(self, events: list[Event], shape: _Shape, compacted: int) -> list[bytes]:
-        """The events as bodies of responses. The values that the revision `compacted` replaced may be gone."""
-        no_puts, no_deletes, with_previous, fragments = shape
-        bodies: list[bytes] = []
-        parts: list[bytes] = []
-        size = last = 0
+    def _all_fall_behind(self, revision: int) -> None:
+        for watchers in list(self.index.watchers.values()):
+            for watcher in list(watchers):
+                watcher.stream.fall_behind(watcher, max(watcher.next_revision, revision))
+
+    def _encode_all(self, events: list[Event], shape: _Shape) -> list[bytes]:
+        bodies = _Bodies(shape[3])
         for event in events:
-            revision, _, record = event
-            if no_deletes if is_deletion(record) else no_puts:
-                continue
-            data = nested(11, self.keyspace.encode_event(event, with_previous=with_previous and revision > compacted))
-            splits = fragments and revision == last and size + len(data) > FRAGMENT_BYTES
-            if splits or (revision != last and size > RESPONSE_BYTES):
-                bodies.append((_FRAGMENT if splits else b"") + b"".join(parts))
-                parts, size = [], 0
-            parts.append(data)
-            size, last = size + len(data), revision
-        return [*bodies, b"".join(parts)] if parts else bodies
+            self.encode(event, shape, 0, bodies)
+        bodies.close()
+        return bodies.finished
+
+    def encode(self, event: Event, shape: _Shape, compacted: int, bodies: _Bodies) -> int:
+        """Add the event to `bodies` unless it is filtered out, and return the number of bytes that were handled.
+
+        The values that the revision `compacted` replaced may be gone."""
+        no_puts, no_deletes, with_previous, _ = shape
+        revision, _, record = event
+        if no_deletes if is_deletion(record) else no_puts:
+            return len(record)
+        data = nested(11, self.keyspace.encode_event(event, with_previous=with_previous and revision > compacted))
+        bodies.add(revision, data)
+        return len(data)
 
 
 class WatchStream:
@@ -262,21 +304,21 @@ class WatchStream:
         return response
 
     def catch_up(self) -> None:
-        """One step for the watcher that has waited longest."""
+        """Do one step for the watchers that have waited longest."""
         if not self.behind:
             return
         self._wake()
-        watches, keyspace = self._watches, self._watches.keyspace
-        watcher = next(iter(self.behind.values()))
-        if watcher.next_revision < keyspace.compacted:
-            self._remove(watcher)
-            self._respond(watcher.watch_id, _CANCELED + number(5, keyspace.compacted))
-        else:
-            events = self._read_history(watcher)
-            for body in watches.encode(events, watcher.shape, keyspace.compacted):
-                watcher.idle = False
-                self._respond(watcher.watch_id, body)
-            watches.events_sent += len(events)
+        watches, keyspace, budget = self._watches, self._watches.keyspace, CATCH_UP_COST
+        while self.behind and budget > 0 and not self.full:
+            watcher = next(iter(self.behind.values()))
+            if watcher.next_revision < keyspace.compacted:
+                self._remove(watcher)
+                self._respond(watcher.watch_id, _CANCELED + number(5, keyspace.compacted))
+                budget -= 1
+                continue
+            budget -= self._read_history(watcher, budget)
+            if watcher.unsent is not None:
+                break  # it keeps its turn, so that a stream holds only one unfinished revision
             del self.behind[watcher.watch_id]
             if watcher.next_revision > keyspace.revision:
                 watches.index.add(watcher)
@@ -284,24 +326,37 @@ class WatchStream:
                 self.behind[watcher.watch_id] = watcher
         self._report_progress()
 
-    def _read_history(self, watcher: _Watcher) -> list[Event]:
-        """The watcher's events of the next whole revisions. Moves it past them."""
-        keyspace = self._watches.keyspace
-        _, _, with_previous, _ = watcher.shape
-        events: list[Event] = []
-        size = last = 0
-        for count, (place, key, record) in enumerate(keyspace.history(PLACE.pack(watcher.next_revision, 0))):
-            revision = PLACE.unpack(place)[0]
-            if revision != last and (count >= HISTORY_RECORDS or size >= HISTORY_BYTES):
-                watcher.next_revision = revision
-                return events
-            size, last = size + len(record), revision
-            if _contains(watcher.span, key):
-                events.append((revision, key, record))
-                if with_previous:
-                    size += keyspace.previous_size(record)
-        watcher.next_revision = max(watcher.next_revision, keyspace.revision + 1)
-        return events
+    def _read_history(self, watcher: _Watcher, budget: int) -> int:
+        """Move the watcher forward by about `budget`, and send it the revisions that are complete. Return the cost."""
+        watches, keyspace = self._watches, self._watches.keyspace
+        bodies = watcher.unsent or _Bodies(watcher.shape[3])
+        at, end = PLACE.pack(watcher.next_revision, watcher.next_change), PLACE.pack(keyspace.revision + 1, 0)
+        cost = 1
+        while at < end and cost <= budget:
+            places, at, searching = watches.history.find(keyspace, *watcher.span, at)
+            cost += searching
+            encoding = 0
+            for place in places:
+                if encoding > budget:
+                    at = place
+                    break
+                size = watches.encode(keyspace.event_at(place), watcher.shape, keyspace.compacted, bodies)
+                encoding += 1 + size // BYTES_PER_UNIT
+                watches.events_sent += 1
+            cost += encoding
+        watcher.next_revision, watcher.next_change = PLACE.unpack(at)
+        if watcher.next_revision > bodies.revision:
+            bodies.close()
+        # Clients join all responses that follow a fragment, so the fragments of a revision must leave together.
+        whole = len(bodies.finished)
+        while whole and bodies.finished[whole - 1].startswith(_FRAGMENT):
+            whole -= 1
+        for body in bodies.finished[:whole]:
+            watcher.idle = False
+            self._respond(watcher.watch_id, body)
+        del bodies.finished[:whole]
+        watcher.unsent = bodies if bodies.parts else None
+        return cost
 
     def fall_behind(self, watcher: _Watcher, next_revision: int) -> None:
         self._watches.index.remove(watcher)

@@ -2,6 +2,9 @@
 
 The rows of an entry go into the engine in one batch with the applied index, and are not logged a second time. After a
 crash the engine has the state of its last flush, and the Raft log has the rest.
+
+An entry that changes very many keys is written in parts. A flush can then make some of the parts durable, so the first
+part marks the rows as unfinished, and the next start takes back all changes after the stored revision.
 """
 
 from __future__ import annotations
@@ -16,9 +19,12 @@ from nokv.engine.sst.external import write_external
 from nokv.env.files import OsFiles
 from nokv.env.ports import Executor, Files
 from nokv.errors import ModeError, NotFound, PreconditionFailed
-from nokv.gateway.etcd.core.commands import Op, Proposal, decode
+from nokv.gateway.etcd.core.commands import FORMAT, Op, Proposal, decode, encode
 from nokv.gateway.etcd.core.dump import Dump, dump_of, load
+from nokv.gateway.etcd.core.keyspace import PLACE, Keyspace
 from nokv.gateway.etcd.core.machine import APPLIED_ROW, Applied, Machine, Parsers
+from nokv.gateway.etcd.core.rows import Rows
+from nokv.gateway.etcd.core.steps import Steps, advance
 from nokv.metaroot.membership.decide import node_of
 from nokv.multiraft.raftlog import GroupLog, RaftLog
 from nokv.pb import etcd_pb2 as pb
@@ -38,6 +44,11 @@ PARSERS: Parsers = {
 SHARED_ROWS = [("plain", b"a", b"z")]
 """What a snapshot carries. The rows after them belong to this directory alone."""
 _INSTALLING_ROW, _IMPORTED_ROW = b"zinstalling", b"zimported"
+_UNFINISHED = b"\2"
+"""The format number of `mapplied` while an entry is written in part. Release 0.2.0 refuses such a directory."""
+_WRITTEN_LAST = b"lm"
+"""Leases and records of the member cannot be taken back, so they wait for the last part of their entry."""
+REPLAY_SLICE_COST = 2000
 _NO_MEMBER = 0  # the member id of an imported directory until its first start
 
 
@@ -58,10 +69,13 @@ def _open_database(workdir: str, node_id: int, files: Files, executor: Executor 
     return nokv.open(workdir, mode="cluster", files=files, executor=executor, **options)
 
 
-def _write_rows(db: nokv.DB, machine: Machine, files: Files) -> None:
-    rows = machine.take_rows()
+def _applied_of(row: bytes) -> Applied:
+    return decode(bytes([FORMAT]) + row[1:] if row.startswith(_UNFINISHED) else row, Applied)
+
+
+def _write_rows(db: nokv.DB, rows: dict[bytes, bytes | None], files: Files) -> None:
     if sum(map(len, rows)) + sum(map(len, filter(None, rows.values()))) > BATCH_BYTES_MAX:
-        # A batch of the engine has a limit, and one deletion can exceed any. A table is atomic too, and has none.
+        # A batch of the engine has a limit, and a few large entries can exceed it. A table is atomic too, and has none.
         path = f"{db.path}/large-batch.tmp"
         write_external(files, path, [(0, *row) for row in sorted(rows.items())], families=db.families())
         db.ingest_sst([path])
@@ -89,7 +103,11 @@ class Directory:
                     raise PreconditionFailed(f"the import into {workdir} did not finish", hint="run it again")
                 write_mode(workdir, ModeRecord(CLUSTER, node_id, role=ROLE), files)
             self.raftlog = RaftLog.open(self.db.wal)
+            self._undo_unfinished()
             self.machine = Machine(self.db, PARSERS)
+            self.keyspace = self.machine.keyspace
+            """The keys as readers may see them: the machine's, or a snapshot while an entry is written in part."""
+            self._before: nokv.Snapshot | None = None
             if self.has_log:
                 self._replay(node_id)
         except BaseException:
@@ -107,6 +125,17 @@ class Directory:
     def log(self) -> GroupLog:
         return self.raftlog.group(GROUP_ID)
 
+    def _undo_unfinished(self) -> None:
+        row = self.db.get(APPLIED_ROW)
+        if row is None or not row.startswith(_UNFINISHED):
+            return
+        keyspace = Keyspace(Rows(self.db))
+        with closing(self.db.snapshot()) as snapshot:
+            changes = iter(snapshot.scan(b"r" + PLACE.pack(keyspace.revision + 1, 0), b"s", reverse=True))
+            while keyspace.undo(changes):
+                _write_rows(self.db, keyspace.rows.take(), self._files)
+        _write_rows(self.db, {APPLIED_ROW: bytes([FORMAT]) + row[1:]}, self._files)
+
     def _replay(self, node_id: int) -> None:
         """A power loss may set the commit index back. All that the only voter has in its log is committed anyway."""
         log, machine, applied = self.log, self.machine, self.machine.applied
@@ -121,20 +150,40 @@ class Directory:
                 change = decode_conf_change(entry.kind, entry.data).as_v2()
                 applied.membership = next_conf_state(applied.membership, change)
             elif entry.data:
-                machine.apply(decode(entry.data, Proposal), answers=False)
+                steps = self._replaying(decode(entry.data, Proposal))
+                while advance(steps, REPLAY_SLICE_COST) is None:
+                    self.write_part()
             machine.keyspace.events.clear()
             self.write()
         log.recover_applied(applied.index, applied.term, applied.membership, from_snapshot=False)
         log.set_conf_state(applied.membership)
 
+    def _replaying(self, proposal: Proposal) -> Steps[bool]:
+        yield from self.machine.apply_in_steps(proposal, answers=False)
+        return True
+
     def write(self) -> None:
-        """Give the machine's changed rows to the engine."""
-        _write_rows(self.db, self.machine, self._files)
+        """Give the machine's changed rows to the engine. The machine must be between two entries."""
+        _write_rows(self.db, self.machine.take_rows(), self._files)
+        self.keyspace, self._before = self.machine.keyspace, None
+
+    def write_part(self) -> None:
+        """Give the engine the changes of an entry that is not finished. Readers do not see them before `write`."""
+        rows = self.machine.rows.take_except(_WRITTEN_LAST)
+        if self._before is None:
+            self._before = self.db.snapshot()
+            self.keyspace = self.machine.keyspace.on(self._before)
+            rows[APPLIED_ROW] = _UNFINISHED + (self.db.get(APPLIED_ROW) or encode(Applied()))[1:]
+        _write_rows(self.db, rows, self._files)
+
+    def snapshot(self) -> nokv.Snapshot:
+        """Return the rows of the last finished entry. The snapshot may be shared: drop it, but do not close it."""
+        return self._before if self._before is not None else self.db.snapshot()
 
     def flushed_index(self) -> int:
         """The applied index that a crash would leave."""
         row = self.db.flushed_get(0, APPLIED_ROW)
-        return decode(row, Applied).index if row else 0
+        return _applied_of(row).index if row else 0
 
     def begin_log(self, founders: tuple[int, ...]) -> None:
         """Start the log of a new cluster, or without founders an empty log that waits for a snapshot. A founder's log
@@ -155,12 +204,12 @@ class Directory:
         """Replace the state by these tables, atomically and durably. `machine` is a new one afterwards."""
         self.db.ingest_sst([group for group in groups if group])
         self.machine = Machine(self.db, PARSERS)
+        self.keyspace = self.machine.keyspace
 
     @contextmanager
     def dump(self) -> Iterator[Dump]:
         """The state of this moment. Any thread may read it."""
-        with closing(self.db.snapshot()) as snapshot:
-            yield dump_of(Machine(snapshot, PARSERS))
+        yield dump_of(Machine(self.snapshot(), PARSERS))
 
 
 def load_directory(workdir: str, dump: Dump) -> None:
@@ -173,9 +222,9 @@ def load_directory(workdir: str, dump: Dump) -> None:
             db.delete_range(None, None)
         machine = Machine(db, PARSERS)
         for _ in load(machine, dump):
-            _write_rows(db, machine, files)
+            _write_rows(db, machine.take_rows(), files)
         machine.rows.pending[_IMPORTED_ROW] = b""
-        _write_rows(db, machine, files)
+        _write_rows(db, machine.take_rows(), files)
         db.flush()
 
 

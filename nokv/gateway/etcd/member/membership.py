@@ -182,7 +182,7 @@ class Membership:
     async def _rejoin(self) -> None:
         node = self._node
         served = [one.report.node_id for one in await self.ask_others() if one.report.knows_leader]
-        if not served or node.installing:
+        if not served or node.installing or node.applying:
             return
         admission = await self._peers.join(node.ports.dice.choice(served), self._introduction())
         if admission.refusal:

@@ -19,11 +19,12 @@ from typing import Any
 from nokv.gateway.etcd import errors
 from nokv.gateway.etcd.calls import Reply
 from nokv.gateway.etcd.config import EtcdConfig
-from nokv.gateway.etcd.core.commands import Op, Proposal, arguments, decode
+from nokv.gateway.etcd.core.commands import Op, arguments
 from nokv.gateway.etcd.core.dump import Dump
 from nokv.gateway.etcd.core.encoding import number, varint
 from nokv.gateway.etcd.core.machine import Outcome
 from nokv.gateway.etcd.core.watches import Watches
+from nokv.gateway.etcd.member.applier import Applier
 from nokv.gateway.etcd.member.directory import GROUP_ID, Directory
 from nokv.gateway.etcd.member.requests import TIMEOUT_S, Reads, Writes
 from nokv.gateway.etcd.member.snapshots import Snapshots
@@ -45,7 +46,9 @@ STALL_S = 0.5
 LEASE_GRACE_S = 2.0
 """A new leader lets no lease expire for so long: clients first have to find a member that works."""
 EXPIRIES_PER_TICK = 200
-SWEEP_RECORDS, SWEEP_BYTES = 1000, 4 << 20
+SWEEP_RECORDS, SWEEP_BYTES = 200, 1 << 20
+HISTORY_INDEX_S = 30.0
+"""The index of the history is dropped this often, unless a watcher is behind."""
 POLL_S = 0.01
 
 
@@ -88,7 +91,9 @@ class EtcdNode(GroupCallbacks):
         self._loop = asyncio.get_running_loop()
         session = ports.dice.getrandbits(63)
         self._writes, self._reads = Writes(session), Reads(session)
-        self._now_s = self._leader_changed_s = ports.clock.monotonic_ns() / 1e9
+        self._applier = Applier(directory, self._writes, config.apply_slice_cost, self._written)
+        self._written_index = self.machine.applied.index
+        self._now_s = self._leader_changed_s = self._written_s = self._indexed_s = ports.clock.monotonic_ns() / 1e9
         self._flush_scheduled = False
         self._sweeping = False
         self._reads_resume = False
@@ -114,6 +119,7 @@ class EtcdNode(GroupCallbacks):
             tell_commit_in_pauses=True,  # every member may have watchers
             step_down_on_removal=True,
         )
+        self._written_index = self.machine.applied.index
         self.directory.log.snapshot_source = self.snapshots.source
         self.raft, self.lost = RawNode(config, self.directory.log, self.ports.dice.randrange), None
         self.host.add_group(GROUP_ID, self.raft, self)
@@ -154,7 +160,7 @@ class EtcdNode(GroupCallbacks):
         self._writes.add((op, user, data), reply, self._now_s)
         self._flush_soon()
 
-    def read(self, read: Callable[[], bytes], reply: Reply) -> None:
+    def read(self, read: Callable[[], bytes | None], reply: Reply) -> None:
         """Linearizable: `read` sees every write that was acknowledged before this call."""
         self._reads.add(read, reply)
         self._flush_soon()
@@ -175,7 +181,7 @@ class EtcdNode(GroupCallbacks):
 
     def header(self, revision: int = 0) -> bytes:
         """The first field of every response."""
-        middle = varint(revision or self.machine.keyspace.revision)
+        middle = varint(revision or self.directory.keyspace.revision)
         start, end = self._header_start, self._header_end
         return b"\x0a%c%b%b%b" % (len(start) + len(middle) + len(end), start, middle, end)
 
@@ -202,25 +208,42 @@ class EtcdNode(GroupCallbacks):
     # -- what Raft calls ----------------------------------------------------------------------------------------------
     def apply(self, entries: list[Entry]) -> None:
         assert self.raft is not None
-        machine, writes = self.machine, self._writes
         self.read_clock()
-        done: list[tuple[Reply, Outcome]] = []
+        idle = not self.applying
         for entry in entries:
-            machine.advance(entry.index, entry.term)
-            if entry.kind is not EntryKind.NORMAL:
-                machine.applied.membership = self.raft.apply_conf_change(decode_conf_change(entry.kind, entry.data))
+            membership = None
+            if entry.kind is not EntryKind.NORMAL:  # Raft takes the entry for applied, so this part cannot wait
+                membership = self.raft.apply_conf_change(decode_conf_change(entry.kind, entry.data))
                 self.directory.raftlog.sync()  # after a power loss it must not wait for a member that has left
-            elif entry.data:
-                proposal = decode(entry.data, Proposal)
-                mine = proposal.session == writes.session
-                outcomes = machine.apply(proposal, answers=mine)
-                if mine and outcomes is not None:
-                    done += zip(writes.applied(proposal), outcomes, strict=False)
-        self.directory.write()
+            self._applier.add(entry, membership)
+        if idle:
+            self._written_s = self._now_s
+            self._apply_slice()
+            if self.applying:
+                self.spawn(self._apply_rest())
+
+    @property
+    def applying(self) -> bool:
+        """True while committed entries wait to be applied. Keys must then be read from `directory.keyspace`."""
+        return bool(self._applier.waiting)
+
+    def _apply_slice(self) -> None:
+        self._applier.run()
+        self.watches.keyspace = self.directory.keyspace
+
+    async def _apply_rest(self) -> None:
+        while self.applying:
+            await asyncio.sleep(0)
+            self.read_clock()
+            self._apply_slice()
+
+    def _written(self, done: list[tuple[Reply, Outcome]]) -> None:
+        machine, writes = self.machine, self._writes
+        self._written_index, self._written_s = machine.applied.index, self._now_s
         self._follow_state()
         for reply, outcome in done:
             reply(self.header(outcome[0]) + outcome[1] if isinstance(outcome, tuple) else outcome)
-        self.watches.publish()  # after the answers, so that no writer waits for the sockets of many watchers
+        self.watches.publish(machine.keyspace)  # after the answers, so that no writer waits for many watchers
         self._run_reads()
         writes.void_before(machine.applied.term)
         if writes.queue:
@@ -244,7 +267,7 @@ class EtcdNode(GroupCallbacks):
     def _run_reads(self) -> None:
         if self._reads_resume or not self._reads.waiting:
             return
-        if not self._reads.run(self.machine.applied.index, self.ports.clock.monotonic_ns):
+        if not self._reads.run(self._written_index, self.ports.clock.monotonic_ns):
             self._reads_resume = True
             self._loop.call_soon(self._guarded, self._resume_reads)
 
@@ -271,14 +294,17 @@ class EtcdNode(GroupCallbacks):
 
     def on_snapshot(self, snapshot: RaftSnapshot) -> bool:
         self.installing = True
-        self._writes.fail_proposed()
         self.spawn(self._install(snapshot.metadata.index))
         return False
 
     async def _install(self, index: int) -> None:
+        while self.applying:
+            await asyncio.sleep(POLL_S)
+        self._writes.fail_proposed()
         if await self.snapshots.install(index, lambda: self.raft is not None):
             self.directory.machine.counts = self.machine.counts
             self.machine = self.directory.machine
+            self._written_index = self.machine.applied.index
             self._follow_state()
             self.watches.replace(self.machine.keyspace)
             self._run_reads()
@@ -287,9 +313,9 @@ class EtcdNode(GroupCallbacks):
 
     # -- time ---------------------------------------------------------------------------------------------------------
     def read_clock(self) -> None:
-        """The time of leases passes only while a leader is known."""
+        """The time of leases passes only while a leader is known, and while renewals can be applied."""
         before, self._now_s = self._now_s, self.ports.clock.monotonic_ns() / 1e9
-        if self.leader_id:
+        if self.leader_id and not (self._applier.paused and before > self._written_s + STALL_S):
             self.machine.leases.now_s += min(self._now_s - before, self.config.tick_interval_s + STALL_S)
 
     @property
@@ -301,14 +327,19 @@ class EtcdNode(GroupCallbacks):
     def _tick(self) -> None:
         self._timer = self._loop.call_later(self.config.tick_interval_s, self._guarded, self._tick)
         self.read_clock()
-        self._writes.fail_older(self._now_s - TIMEOUT_S, errors.TIMEOUT)
-        self._reads.fail_older(self._now_s - TIMEOUT_S, errors.TIMEOUT)
+        if not (self._applier.paused and self.leader_id):  # a long entry is no reason to fail, least of all its own
+            self._writes.fail_older(self._now_s - TIMEOUT_S, errors.TIMEOUT)
+            self._reads.fail_older(self._now_s - TIMEOUT_S, errors.TIMEOUT)
+        if self._now_s > self._indexed_s + HISTORY_INDEX_S:
+            self._indexed_s = self._now_s
+            if not any(stream.behind for stream in self.watches.streams):
+                self.watches.history.clear()
         if self.orphaned:
             for wake in filter(self.streams.get, self.streams):
                 wake()
         if self.raft is None or self.installing:
             return
-        if self.leads and self._now_s > self._leader_changed_s + LEASE_GRACE_S:
+        if self.leads and self._now_s > self._leader_changed_s + LEASE_GRACE_S and not self._applier.paused:
             for expiry in self.machine.leases.due(EXPIRIES_PER_TICK):
                 self.submit(Op.EXPIRE, "", arguments(*expiry), ignore)
             keyspace, keep = self.machine.keyspace, self.config.keep_revisions
@@ -322,7 +353,9 @@ class EtcdNode(GroupCallbacks):
     def _sweep(self) -> None:
         """One step in each turn of the loop, so that requests go on meanwhile."""
         keyspace = self.machine.keyspace
-        self._sweeping = not (self.stopped or self.installing or keyspace.is_swept(keyspace.compacted))
+        self._sweeping = not (
+            self.stopped or self.installing or self._applier.paused or keyspace.is_swept(keyspace.compacted)
+        )
         if self._sweeping:
             keyspace.sweep(SWEEP_RECORDS, SWEEP_BYTES)
             self.directory.write()
@@ -330,7 +363,7 @@ class EtcdNode(GroupCallbacks):
 
     # -- what operators see -------------------------------------------------------------------------------------------
     def figures(self) -> dict[str, int]:
-        machine, keyspace, streams = self.machine, self.machine.keyspace, self.watches.streams
+        machine, keyspace, streams = self.machine, self.directory.keyspace, self.watches.streams
         return {
             "has_leader": int(bool(self.leader_id)),
             "is_leader": int(self.leads),

@@ -1,4 +1,4 @@
-"""Where the other members are, and the two calls that members make beside Raft (docs/formats/etcd_store.md)."""
+"""Where the other members are, and the calls that members make beside Raft (docs/formats/etcd_store.md)."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from nokv.metaroot.client import Dial
 from nokv.metaroot.membership.decide import Report
 from nokv.rpc.http2.status import RpcError, StatusCode
 
-__all__ = ["Admission", "Introduction", "Peers", "Standing", "serve_peers"]
+__all__ = ["Admission", "Introduction", "Peers", "Question", "Standing", "serve_peers"]
 
 T = TypeVar("T")
 log = logging.getLogger("nokv.etcd")
 
 SERVICE = "nokv.v1.EtcdMember"
-ASK_S, JOIN_S = 1.0, 3.0
+ASK_S, JOIN_S, HASH_S = 1.0, 3.0, 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +44,16 @@ class Standing:
     directory: str
     origin: str
     applied_index: int
+    token: str = ""
+    """The member's --initial-cluster-token."""
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """The request of Lease, with the lease's id, and of Hash, with a revision and the caller's compacted revision."""
+
+    subject: int
+    compacted: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,12 +64,12 @@ class Admission:
     refusal: str = ""
 
 
-def serve_peers(server: Any, **methods: Callable[[Introduction], Awaitable[object]]) -> None:
-    def handler(method: Callable[[Introduction], Awaitable[object]]) -> Any:
-        parse = partial(decode, kind=Introduction)
+def serve_peers(server: Any, **methods: Callable[[Any], Awaitable[object]]) -> None:
+    def handler(name: str, method: Callable[[Any], Awaitable[object]]) -> Any:
+        parse = partial(decode, kind=Introduction if name in ("Ask", "Join") else Question)
         return grpc.unary_unary_rpc_method_handler(lambda request, _: method(request), parse, encode)
 
-    server.add_registered_method_handlers(SERVICE, {name: handler(method) for name, method in methods.items()})
+    server.add_registered_method_handlers(SERVICE, {name: handler(name, method) for name, method in methods.items()})
 
 
 class Peers:
@@ -105,6 +115,15 @@ class Peers:
 
     async def join(self, node_id: int, me: Introduction) -> Admission:
         return await self._call(self.resolve(node_id) or "", "Join", me, Admission, JOIN_S) or Admission()
+
+    async def question(self, node_id: int, name: str, question: Question) -> int | None:
+        """Return the member's answer to Lease or Hash, or None if it has none. Raises RpcError."""
+        channel = self._dial(self.resolve(node_id) or "")
+        try:
+            call = channel.unary_unary(f"/{SERVICE}/{name}", request_serializer=encode, response_deserializer=bytes)
+            return decode(await call(question, timeout=HASH_S if name == "Hash" else ASK_S), tuple[int | None])[0]
+        finally:
+            await channel.close(None)
 
     async def _call(self, address: str, name: str, me: Introduction, kind: type[T], timeout_s: float) -> T | None:
         channel = self._dial(address)

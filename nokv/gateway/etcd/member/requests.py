@@ -27,16 +27,18 @@ WAITING_BYTES_MAX = 128 << 20
 """Beyond these a request is refused with "too many requests"."""
 
 _Write = tuple[Command, Reply, float]  # with the time of its arrival
-_Read = tuple[Callable[[], bytes], Reply]
+_Read = tuple[Callable[[], bytes | None], Reply]
 
 
-def answer(read: Callable[[], bytes], reply: Reply) -> None:
+def answer(read: Callable[[], bytes | None], reply: Reply) -> None:
+    """Run a read. One that returns None goes on in the background, and replies by itself."""
     try:
         response = read()
     except RpcError as error:
         reply(error)
     else:
-        reply(response)
+        if response is not None:
+            reply(response)
 
 
 @dataclass(slots=True)
@@ -143,7 +145,7 @@ class Reads:
         self.waiting = 0
         self._asked_s = 0.0
 
-    def add(self, read: Callable[[], bytes], reply: Reply) -> None:
+    def add(self, read: Callable[[], bytes | None], reply: Reply) -> None:
         if self.waiting >= WAITING_MAX:
             return reply(errors.TOO_MANY_REQUESTS())
         self.waiting += 1

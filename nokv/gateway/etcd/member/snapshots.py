@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import closing
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
@@ -17,6 +16,8 @@ from typing import Any
 from nokv.engine.manifest.log import write_all
 from nokv.env.ports import Files, WritableFile
 from nokv.errors import Corruption, Unavailable
+from nokv.gateway.etcd.core.commands import decode
+from nokv.gateway.etcd.core.machine import APPLIED_ROW, Applied
 from nokv.gateway.etcd.member.directory import SHARED_ROWS, Directory
 from nokv.multiraft.ports import SNAPSHOT_CHUNK_BYTES_MAX, SnapshotOffer, SnapshotPayload
 from nokv.raft.errors import SnapshotTemporarilyUnavailable
@@ -146,12 +147,12 @@ class Snapshots:
         raise SnapshotTemporarilyUnavailable
 
     async def _make_export(self) -> None:
-        db, applied, files = self._directory.db, self._directory.machine.applied, self._files
+        db, moment, files = self._directory.db, self._directory.snapshot(), self._files
+        applied = decode(moment.get(APPLIED_ROW) or b"", Applied)
         metadata = SnapshotMetadata(applied.index, applied.term, applied.membership)
         folder = self._new_folder()
         try:
-            with closing(db.snapshot()) as moment:
-                made = await asyncio.to_thread(db.export_sst, folder, SHARED_ROWS, snapshot=moment)
+            made = await asyncio.to_thread(db.export_sst, folder, SHARED_ROWS, snapshot=moment)
             # A mapped file outlives its name, so the space comes back when the last sender is done.
             tables = {table.name: memoryview(files.map_file(f"{folder}/{table.name}")) for table in made}
             self._export = _Export(metadata, tables)

@@ -11,6 +11,7 @@ from functools import partial
 from nokv.gateway.etcd.calls import Caller
 from nokv.gateway.etcd.member.membership import Membership
 from nokv.gateway.etcd.member.node import EtcdNode, replied
+from nokv.gateway.etcd.member.questions import Questions
 from nokv.gateway.etcd.services.auth import AuthService
 from nokv.gateway.etcd.services.cluster import ClusterService
 from nokv.gateway.etcd.services.gate import Gate
@@ -25,13 +26,13 @@ __all__ = ["Services"]
 class Services:
     """`unary` and `streams` have the methods by their gRPC paths."""
 
-    def __init__(self, node: EtcdNode, membership: Membership) -> None:
+    def __init__(self, node: EtcdNode, membership: Membership, questions: Questions) -> None:
         self.node = node
         self.gate = gate = Gate(node)
         self.unary, self.streams = gate.unary, gate.streams
         KvService(gate).register()
         WatchService(gate).register()
-        LeaseService(gate).register()
+        LeaseService(gate, questions).register()
         ClusterService(gate, membership).register()
         MaintenanceService(gate, membership).register()
         AuthService(gate).register()

@@ -71,7 +71,7 @@ class Gate:
                 require(caller, role)
                 request, user = self.parse(kind, data), self._known_user(caller)
                 if user is None or node.is_learner or not (node.leader_id and node.machine.roster.cluster_id):
-                    self._spawn(later(request, data, caller), reply)
+                    self.spawn(later(request, data, caller), reply)
                 else:
                     method(request, data, caller, user, reply)
             except RpcError as error:
@@ -94,9 +94,11 @@ class Gate:
                 audit.info("%s, asked by %r: done", name, self._known_user(caller) or caller.common_name)
             return response if isinstance(response, bytes) else self.node.header() + response.SerializeToString()
 
-        self._spawn(serve(), reply)
+        self.spawn(serve(), reply)
 
-    def _spawn(self, work: Coroutine[Any, Any, bytes], reply: Reply) -> None:
+    def spawn(self, work: Coroutine[Any, Any, bytes], reply: Reply) -> None:
+        """Run `work` as a task that ends with the server, and reply with its result."""
+
         def done(task: asyncio.Task[bytes]) -> None:
             self._tasks.discard(task)
             error = errors.STOPPED() if task.cancelled() else task.exception()

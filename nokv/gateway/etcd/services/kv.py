@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 from nokv.gateway.etcd.calls import Caller, Reply
 from nokv.gateway.etcd.core.checks import DELETE, PUT, RANGE, check_key, check_put, check_range, check_txn, walk
 from nokv.gateway.etcd.core.commands import Op
+from nokv.gateway.etcd.core.kv import KeyValues
+from nokv.gateway.etcd.core.steps import Steps, advance
+from nokv.gateway.etcd.member.requests import answer
 from nokv.gateway.etcd.services.gate import Gate, require
+from nokv.gateway.etcd.services.long_reads import SLICE_COST, LongReads
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.roles import Role
 
@@ -18,6 +23,7 @@ class KvService:
     def __init__(self, gate: Gate) -> None:
         self._gate = gate
         self._node = gate.node
+        self._long_reads = LongReads()
 
     def register(self) -> None:
         self._gate.add_direct("Range", Role.READER, self.range)
@@ -29,17 +35,29 @@ class KvService:
     def range(self, request: pb.RangeRequest, data: bytes, caller: Caller, user: str, reply: Reply) -> None:
         node = self._node
 
-        def read() -> bytes:
+        def read() -> bytes | None:
             if node.machine.guarded:
                 node.machine.check(user, [(RANGE, request)])
-            return node.header() + node.machine.kv.range(request)
+            if request.range_end:
+                return self._read_in_slices(lambda kv: kv.range(request), reply)
+            kv = KeyValues(node.directory.keyspace, ()) if node.applying else node.machine.kv
+            return node.header() + kv.get(request)
 
         check_range(request)
         node.ranges += 1
         if request.serializable:
-            reply(read())
+            answer(read, reply)
         else:
             node.read(read, reply)
+
+    def _read_in_slices(self, read: Callable[[KeyValues], Steps[list[bytes]]], reply: Reply) -> bytes | None:
+        """Return the response if one slice is enough. Otherwise go on in the background, and reply from there."""
+        directory, header = self._node.directory, self._node.header()
+        steps = read(KeyValues(directory.keyspace.on(directory.snapshot()), ()))
+        if (parts := advance(steps, SLICE_COST)) is not None:
+            return b"".join([header, *parts])
+        self._gate.spawn(self._long_reads.finish(header, steps, reply), reply)
+        return None
 
     def put(self, request: pb.PutRequest, data: bytes, caller: Caller, user: str, reply: Reply) -> None:
         check_put(request)
@@ -56,12 +74,12 @@ class KvService:
             require(caller, Role.WRITER)
             return self._gate.write(Op.TXN, user, data, reply, grows=PUT in kinds)
 
-        def read() -> bytes:
+        def read() -> bytes | None:
             node.machine.check(user, walk(request))
-            return node.header() + node.machine.kv.txn(request)
+            return self._read_in_slices(lambda kv: kv.txn(request), reply)
 
         if kinds and all(one.request_range.serializable for one in (*request.success, *request.failure)):
-            reply(read())
+            answer(read, reply)
         else:
             node.read(read, reply)
 

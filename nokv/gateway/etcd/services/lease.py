@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import closing
@@ -11,6 +12,7 @@ from nokv.gateway.etcd.calls import Caller
 from nokv.gateway.etcd.core.auth import READ
 from nokv.gateway.etcd.core.commands import Op, arguments
 from nokv.gateway.etcd.member.node import replied
+from nokv.gateway.etcd.member.questions import NO_LEASE, Questions
 from nokv.gateway.etcd.services.duplex import Duplex
 from nokv.gateway.etcd.services.gate import Gate, require
 from nokv.pb import etcd_pb2 as pb
@@ -24,7 +26,8 @@ RENEWALS_MAX = 1024
 
 
 class LeaseService:
-    def __init__(self, gate: Gate) -> None:
+    def __init__(self, gate: Gate, questions: Questions) -> None:
+        self._questions = questions
         self._gate = gate
         self._node = gate.node
 
@@ -48,17 +51,18 @@ class LeaseService:
 
     async def time_to_live(self, request: pb.LeaseTimeToLiveRequest, caller: Caller) -> pb.LeaseTimeToLiveResponse:
         user = await self._user(caller)
-        await self._node.barrier()
-        self._node.read_clock()
+        left_s = await self._questions.seconds_left(request.ID)
         machine = self._node.machine
         lease = machine.leases.live.get(request.ID)
-        if lease is None:
+        if lease is None or left_s == NO_LEASE:
             return pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
-        left_s = max(0, int(lease.deadline_s - machine.leases.now_s))
         response = pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=left_s, grantedTTL=lease.ttl_s)
         if request.keys:
             machine.check_lease(user, READ, request.ID)
-            response.keys.extend(machine.keyspace.attached(request.ID))
+            directory = self._node.directory
+            for keys in directory.keyspace.on(directory.snapshot()).attached(request.ID):
+                response.keys.extend(keys)
+                await asyncio.sleep(0)
         return response
 
     async def leases(self, request: pb.LeaseLeasesRequest, caller: Caller) -> pb.LeaseLeasesResponse:

@@ -90,7 +90,7 @@ class MaintenanceService:
         async with self._thread:
             with self._node.dump() as dump:
                 revision = request.revision if request.revision > 0 else dump.revision
-                self._node.machine.keyspace.check_revision(revision)
+                self._node.directory.keyspace.check_revision(revision)
                 found = await asyncio.to_thread(hash_changes, dump, revision)
         response = pb.HashKVResponse(hash=found, compact_revision=dump.compacted, hash_revision=revision)
         return self._node.header(dump.revision) + response.SerializeToString()

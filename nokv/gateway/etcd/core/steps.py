@@ -1,0 +1,39 @@
+"""Work that can be paused, so that a request over many keys does not hold the event loop.
+
+Such work is a generator. It yields the cost of what it has done since its last yield, and returns its result. One unit
+of cost is about one key that is read and encoded. Costs are counted and not timed, so a simulation pauses at the same
+points as a real server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import TypeVar
+
+__all__ = ["BYTES_PER_UNIT", "Steps", "advance", "complete"]
+
+T = TypeVar("T")
+Steps = Generator[int, None, T]
+
+BYTES_PER_UNIT = 2048
+
+
+def advance(steps: Steps[T], budget: int) -> T | None:
+    """Run the work until it has cost `budget`. Return its result, or None if it has not finished."""
+    try:
+        while budget > 0:
+            budget -= next(steps)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    return None
+
+
+def complete(steps: Steps[T]) -> T:
+    """Run the work to its end without a pause, and return its result."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        result: T = end.value
+        return result
