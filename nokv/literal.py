@@ -12,11 +12,12 @@ no escape sequence of a hostile key reaches a terminal. Pure.
 from __future__ import annotations
 
 import base64
+import json
 import re
 
 from nokv.errors import UsageError
 
-__all__ = ["format_literal", "has_form", "json_bytes", "parse_literal"]
+__all__ = ["format_literal", "has_form", "json_bytes", "parse_literal", "printable", "printable_json"]
 
 _BARE = re.compile(r"[^\s\"'\\|>;$@\-][^\s\"'\\|>;]*")
 _SIMPLE_ESCAPES = {"n": 0x0A, "t": 0x09, "r": 0x0D, "\\": 0x5C, '"': 0x22, "0": 0x00}
@@ -113,6 +114,20 @@ def _decode_prefix(data: bytes) -> str:
 
 def _escape_byte(byte: int) -> str:
     return _PRINTED_ESCAPES.get(byte) or (chr(byte) if 0x20 <= byte <= 0x7E else f"\\x{byte:02x}")
+
+
+def printable(text: str) -> str:
+    """Return `text` with an escape in place of each character that a terminal would obey instead of showing it."""
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else f"\\x{ord(c):02x}" if c <= "\xff" else ascii(c)[1:-1] for c in text)
+
+
+def printable_json(text: str) -> str:
+    """Return the same JSON document with the control characters escaped that JSON itself allows, such as U+009B."""
+    if text.replace("\n", "").isprintable():
+        return text
+    return "".join(c if c.isprintable() or c == "\n" else json.dumps(c)[1:-1] for c in text)
 
 
 def json_bytes(value: bytes) -> dict[str, str]:

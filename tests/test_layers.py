@@ -36,6 +36,7 @@ PUBLIC = "engine"
 SIDEWAYS = {
     ("literal", "errors"),
     ("rows", "errors"),
+    ("rows", "literal"),
 }
 
 # The files that may use asyncio and grpc. Everything else can be driven by a test or a simulator without either.

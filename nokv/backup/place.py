@@ -15,6 +15,7 @@ import hashlib
 import json
 import os
 import re
+import shlex
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, fields
 from typing import Any
@@ -152,7 +153,7 @@ def choose(place: str, backup_id: str | None) -> Backup:
             return backup
     if backup_id in others:
         raise Corruption(f"backup {backup_id} is not whole: {others[backup_id]}", path=f"{place}/{backup_id}")
-    raise NotFound(f"{place} holds no backup {backup_id}", hint=f"nokv backup list {place}")
+    raise NotFound(f"{place} holds no backup {backup_id}", hint=f"nokv backup list {shlex.quote(str(place))}")
 
 
 def pieces(path: str) -> Iterator[bytes]:

@@ -46,7 +46,8 @@ def main(data: str | None, directory: str, artifacts: str, keep: bool) -> int:
     summary = Summary("nokv demo", note)
     job = MigrationRun(base / "data", base / "cluster", summary, waiter=Waiter(60.0, 0.05))
     try:
-        demo(Path(data) if data else default_source(), job)
+        with summary.recording_errors():
+            demo(Path(data) if data else default_source(), job)
     finally:
         failed = sys.exc_info()[0] is not None
         with uninterrupted():

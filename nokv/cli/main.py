@@ -221,7 +221,12 @@ def run_command(
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.__stdout__.fileno() if sys.__stdout__ is not None else 1)
         return 0
     except (Exception, KeyboardInterrupt) as error:  # the outermost loop
-        ours, why = explained(error, sys.argv[1:] if argv is None else argv)
+        words = sys.argv[1:] if argv is None else argv
+        ours, why = explained(error, words)
+        if report is None:  # the shell adds its own target to a command
+            from nokv.cli.hints import completed
+
+            ours.hint = completed(ours.hint, words)
         (report or report_error)(ours, why)
         return ours.exit_code
 
@@ -290,6 +295,8 @@ def _why(error: BaseException) -> str:
 
 
 def report_error(error: NoKVError, why: str) -> None:
+    from nokv.literal import printable
+
     what, hint = str(error), error.hint
     lines = [f"nokv: error: {' '.join(what.split())}"]
     if why:
@@ -297,7 +304,7 @@ def report_error(error: NoKVError, why: str) -> None:
     if hint:
         lines.append(f"  next: {hint}")
     try:
-        sys.stderr.write("\n".join(lines) + "\n")
+        sys.stderr.write("\n".join(map(printable, lines)) + "\n")
     except OSError:
         return
 
@@ -306,7 +313,9 @@ def _debug() -> None:
     if os.environ.get("NOKV_DEBUG", "") not in ("", "0"):
         import traceback
 
-        traceback.print_exc()
+        from nokv.literal import printable
+
+        sys.stderr.write("\n".join(map(printable, traceback.format_exc().split("\n"))))
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ stderr. On a terminal, text has colours (`theme.py`) and fits its width (`layout
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -16,7 +17,7 @@ from typing import Any, TextIO, TypeVar
 import click
 
 from nokv.cli.host import current_host
-from nokv.literal import format_literal, json_bytes
+from nokv.literal import format_literal, json_bytes, printable, printable_json
 
 __all__ = [
     "SCHEMA_VERSION",
@@ -26,6 +27,7 @@ __all__ = [
     "emit",
     "emit_rows",
     "fitted",
+    "harmless",
     "json_text",
     "note",
     "output_option",
@@ -36,6 +38,7 @@ __all__ = [
 ]
 
 SCHEMA_VERSION = 1
+_LAYOUT = re.compile(r"([\n\t]|\x1b\[(?:38;5;\d{1,3}|0)m)")
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -76,7 +79,7 @@ def json_text(kind: str, payload: dict[str, Any], indent: int | None = None) -> 
 def to_json(value: dict[str, Any], indent: int | None = None) -> str:
     """Text as it is, or with escapes if standard output takes another encoding."""
     plain = (sys.stdout.encoding or "utf-8").lower().startswith("utf")
-    return json.dumps(value, indent=indent, default=_default, ensure_ascii=not plain)
+    return printable_json(json.dumps(value, indent=indent, default=_default, ensure_ascii=not plain))
 
 
 def emit(kind: str, payload: dict[str, Any], output: str, human: Callable[[dict[str, Any]], str]) -> None:
@@ -105,7 +108,7 @@ def emit_rows(
     write = sys.stdout.write
     if output == "table":
         for row in rows:
-            write(human(row) + "\n")
+            write(harmless(human(row)) + "\n")
             count += 1
         return count
     head = {"schema_version": SCHEMA_VERSION, "kind": kind}
@@ -124,7 +127,7 @@ def emit_rows(
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     """An aligned table."""
-    cells = [[str(c) for c in columns], *([str(c) for c in row] for row in rows)]
+    cells = [[str(c) for c in columns], *([printable(str(c)) for c in row] for row in rows)]
     if sys.stdout.isatty():
         from nokv.cli import layout
 
@@ -133,8 +136,16 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return "\n".join("  ".join(c.ljust(width) for c, width in zip(row, widths, strict=True)).rstrip() for row in cells)
 
 
+def harmless(text: str) -> str:
+    """Escape every control character except line feeds, tabs and the colours of `theme.paint`."""
+    if text.isprintable():
+        return text
+    return "".join(part if number % 2 else printable(part) for number, part in enumerate(_LAYOUT.split(text)))
+
+
 def fitted(text: str, stream: TextIO) -> str:
-    """The text as it is, unless the stream is a terminal."""
+    """Return the text without control characters, and wrapped to the width of the stream if that is a terminal."""
+    text = harmless(text)
     if not stream.isatty():
         return text
     from nokv.cli import layout

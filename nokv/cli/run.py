@@ -11,6 +11,7 @@ from nokv.cli.cluster import wait_for_signal
 from nokv.cli.migrate import leave_option
 from nokv.cli.output import emit, note, output_option, quoted
 from nokv.cli.summary import KIND, summary_text, write_summary
+from nokv.literal import printable
 from nokv.local.migration import PEER, REGION, STORE, MigrationRun
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 from nokv.local.summary import Summary
@@ -56,16 +57,20 @@ def run(
         return _dry_run(job, replicas, meta_roots)
     keep = keep or foreground
     try:
-        job.run(meta_roots=meta_roots, replicas=replicas)
+        with summary.recording_errors():
+            job.run(meta_roots=meta_roots, replicas=replicas)
         if foreground:
             note(f"attach: nokv scan --dir {quoted(cluster_dir)}   Ctrl-C stops it")
             wait_for_signal()
     finally:
         failed = sys.exc_info()[0] is not None
         with uninterrupted():
-            if not keep or failed or foreground:
-                job.stop()
-            write_summary(summary, folder)
+            try:
+                if not keep or failed or foreground:
+                    with summary.recording_errors():
+                        job.stop()
+            finally:
+                write_summary(summary, folder)
             emit(KIND, summary.as_dict(), output, lambda _: "\n" + summary_text(summary))
             note(f"\nwritten: {folder}/summary.json and summary.txt")
     if keep and not foreground:
@@ -79,7 +84,7 @@ def _dry_run(job: MigrationRun, replicas: int, meta_roots: int) -> int:
     found = plan(str(job.workdir), leave_behind=job.leave_behind)
     click.echo(f"{job.workdir}: {found.mode}, {'eligible' if found.eligible else 'not eligible'}")
     for blocker in found.blockers:
-        click.echo(f"blocker {blocker.name}: {blocker.detail}")
+        click.echo(printable(f"blocker {blocker.name}: {blocker.detail}"))
     click.echo(f"would promote it as store {STORE}, region {REGION}, peer {PEER}")
     click.echo(f"would start {meta_roots} meta-roots and a coordinator in {job.directory}")
     click.echo(f"would serve it, start {replicas - 1} empty stores, expand to {replicas} replicas, verify, stop")

@@ -13,12 +13,13 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, wants_name
-from nokv.cli.output import emit, note, output_option
+from nokv.cli.output import counted, emit, note, output_option, quoted
 from nokv.cli.target import Target, open_target, parse_bytes, target_options
 from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, UsageError
@@ -128,7 +129,7 @@ def _check_source(file: str | None, foreign: dict[str, str]) -> None:
         return
     kind = foreign_kind(file)
     if kind is not None:
-        raise UsageError(f"{file} is a {FOREIGN[kind]} database", hint=f"nokv import --from-{kind} {file}")
+        raise UsageError(f"{file} is a {FOREIGN[kind]} database", hint=f"nokv import --from-{kind} {quoted(file)}")
     raise UsageError(f"{file} is a directory", hint="import its files one by one")
 
 
@@ -163,6 +164,7 @@ class _Loader:
 
     def __init__(self, db: BlockingStore | _Rehearsal, progress: Progress, position: Any) -> None:
         self.rows = 0
+        self.expired = 0
         self._db = db
         self._progress = progress
         self._position = position
@@ -172,6 +174,8 @@ class _Loader:
             if batch:
                 self._db.put_many(batch)
                 self.rows += len(batch)
+                now_ms = time.time_ns() // 1_000_000
+                self.expired += sum(expiry <= now_ms for expiry in filter(None, map(itemgetter(2), batch)))
                 self._progress.update(self.rows, self._position())
 
     def so_far(self) -> str:
@@ -209,6 +213,8 @@ def _said_how_far(store: _Loader) -> Iterator[None]:
 )
 @click.option("--skip-lines", type=click.IntRange(0), default=0, help="Of CSV: leave out so many lines at the top.")
 @click.option("--verbatim", is_flag=True, help="Of CSV: cells are text and nothing else, also b64:, text:, 4.9E+11.")
+@click.option("--quoted", "quoted_cells", is_flag=True, help="Of TSV: quotes enclose cells, as a spreadsheet writes.")
+@click.option("--key-column", metavar="NAME", help="Store each row as a JSON object under this column or field.")
 @click.option(
     "--cell-mib",
     type=click.IntRange(1, 1024),
@@ -232,6 +238,8 @@ def import_(
     columns: tuple[str, ...] | None,
     skip_lines: int,
     verbatim: bool,
+    quoted_cells: bool,
+    key_column: str | None,
     cell_mib: int,
     confirm: str,
     dry_run: bool,
@@ -242,7 +250,8 @@ def import_(
 
     FILE is JSON Lines, {"key": "...", "value": "..."}, or CSV with a header that names the columns key and value; also
     packed with gzip. A cell b64:... holds bytes. text: in front of a cell is taken away if the rest begins with b64:,
-    text: or what a spreadsheet calculates (= + - @), as `nokv export` writes it.
+    text: or what a spreadsheet calculates (= + - @), as `nokv export` writes it. A value that is a JSON
+    object, list or number is stored as JSON text. With --key-column any table or list of objects can be imported.
 
     Rows are written in batches, in order; with --workdir everything is durable when the command returns.
     A bad row stops the import; the error names its line and says how many rows before it are stored. Importing again is
@@ -251,7 +260,9 @@ def import_(
     foreign = {k: d for k, d in (("leveldb", from_leveldb), ("rocksdb", from_rocksdb)) if d is not None}
     _check_source(file, foreign)
     made = target.workdir is not None and not os.path.exists(target.workdir)
-    layout = Layout(separator, columns, skip_lines, verbatim, cell_mib << 20)
+    if key_column is not None and (columns is not None or foreign):
+        raise UsageError("--key-column is for a file that names its columns", hint="leave out --key-column")
+    layout = Layout(separator, columns, skip_lines, verbatim, cell_mib << 20, key_column, quoted_cells)
     with ExitStack() as opened:
         pairs = None
         for kind, directory in foreign.items():
@@ -303,15 +314,20 @@ def _import_file(
             return None if size is None else raw.tell()
 
         store = _Loader(db, progress, position)
+        left_out: set[str] = set()
         try:
             with _said_how_far(store), packed_errors(file):
                 stream = open_text(raw, file, encoding)
                 kind = kind or kind_of(file, beginning(stream))
-                if kind == "jsonl" and layout != Layout():
+                if kind == "jsonl" and layout != Layout(key_column=layout.key_column):
                     raise UsageError("this is JSON Lines: --separator, --columns and the like are for CSV")
-                store.all(read_batches(stream, kind, file, layout))
+                store.all(read_batches(stream, kind, file, layout, left_out))
         finally:
             progress.update(store.rows, position(), final=True)
+    if left_out:
+        note(f"warning  these fields are not stored: {', '.join(sorted(left_out))}; --key-column stores whole objects")
+    if store.expired:
+        note(f"warning  {counted(store.expired, 'row')} had expired already, so reads do not find them")
     return store.rows, kind
 
 
@@ -382,7 +398,9 @@ def export(
             if bom:
                 stream.write("\ufeff")
             expiring = kind != "jsonl" and db.expiring(**bounds)  # is there a third column?
-            for rows, _ in enumerate(write_rows(db.rows(**bounds), stream, kind, expiring=expiring), 1):
+            for rows, _ in enumerate(
+                write_rows(db.rows(**bounds), stream, kind, expiring=expiring, terminal=stream.isatty()), 1
+            ):
                 progress.update(rows, None)
         progress.update(rows, None, final=True)
         left_out = db.left_out()

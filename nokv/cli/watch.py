@@ -12,7 +12,9 @@ import click
 
 from nokv.cli.live import interval_option, show_live, times_option
 from nokv.cli.main import cli, report_error, run_command
+from nokv.cli.output import harmless
 from nokv.errors import DeadlineExceeded, NoKVError, UsageError
+from nokv.literal import printable
 
 __all__ = ["watch"]
 
@@ -59,13 +61,13 @@ def watch(interval_s: float, times: int | None, until: str | None, words: tuple[
         nonlocal code
         with _Frame() as frame, redirect_stdout(frame), redirect_stderr(frame):
             code = run_command(cli, list(words), "nokv", report=report)
-            text = frame.text()
+            text = harmless(frame.text())
         if code == INTERRUPTED:
             code = 0
             raise KeyboardInterrupt
         return text, until is not None and code == 0 and until in click.unstyle(text)
 
     title = re.sub(r"://\S*@", "://", shlex.join(words))  # without a password
-    if not show_live(f"every {interval_s:g} s: {title}", look, interval_s, times) and until is not None:
+    if not show_live(f"every {interval_s:g} s: {printable(title)}", look, interval_s, times) and until is not None:
         raise DeadlineExceeded(f"{words[0]} did not print {until!r}")
     return code if times else 0

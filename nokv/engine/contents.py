@@ -107,7 +107,7 @@ def find_other_store(files: Files, path: str) -> OtherStore | None:
     if tables or (CURRENT in names and _part(files, f"{path}/{CURRENT}", 0, 9) == b"MANIFEST-"):
         rocksdb = "IDENTITY" in names or any(name.startswith("OPTIONS-") for name in names)
         what, option = ("a RocksDB directory", "rocksdb") if rocksdb else ("a LevelDB directory", "leveldb")
-        copy = f"nokv import --from-{option} {shlex.quote(path)} --workdir NEW   copies what it holds"
+        copy = f"nokv import --from-{option} {shlex.quote(path)} --workdir NEW  # copies what it holds"
         return OtherStore(what, hint=copy)
     for mark, what in MARKS.items():
         if files.exists(f"{path}/{mark}"):

@@ -6,6 +6,7 @@ running database. A Corruption says where bytes are damaged. `contents.py` knows
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
@@ -173,7 +174,7 @@ def _map(files: Files, path: str) -> Buffer:
         files.listdir(path)
     except NotADirectoryError:
         return files.map_file(path)
-    raise UsageError(f"{path} is a directory, not a file", hint=f"nokv manifest show {path} names its files")
+    raise UsageError(f"{path} is a directory, not a file", hint=f"nokv manifest show {shlex.quote(path)}")
 
 
 def table_properties(files: Files, path: str, *, check: bool = False) -> dict[str, Any]:

@@ -8,6 +8,7 @@ fsync, rename, fsync of the directory.
 from __future__ import annotations
 
 import json
+import shlex
 from dataclasses import dataclass
 
 from nokv._ext.engine.crc32c import crc32c
@@ -41,7 +42,7 @@ MODE_BYTES_MAX = 4096
 
 _TRANSITIONS = {(STANDALONE, PREPARING), (PREPARING, SEEDED), (SEEDED, CLUSTER), (CLUSTER, CLUSTER)}
 _NEXT_COMMAND = {
-    PREPARING: "nokv migrate init --workdir {path}   (it was interrupted: the same command finishes it)",
+    PREPARING: "nokv migrate init --workdir {path}  # it was interrupted, and the same command finishes it",
     SEEDED: "nokv serve --workdir {path}",
     CLUSTER: "nokv serve --workdir {path}",
     STANDALONE: "nokv migrate init --workdir {path}",
@@ -146,5 +147,5 @@ def check_open(path: str, claimed: str, record: ModeRecord) -> None:
         raise ModeError(
             f"{path} is in mode {record.mode}, not {claimed}",
             mode=record.mode,
-            hint="next: " + command.format(path=path),
+            hint=command.format(path=shlex.quote(path)),
         )

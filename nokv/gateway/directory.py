@@ -50,12 +50,12 @@ def require_readable(workdir: str, *, write: bool) -> None:
     readable = ("standalone",) if write else ("standalone", "seeded")
     if os.path.isdir(workdir) and (mode := read_mode(workdir, OsFiles()).mode) not in readable:
         if read_mode(workdir, OsFiles()).role == "etcd":
-            hint = f"nokv etcd --workdir {shlex.quote(workdir)}, then use an etcd client"
+            hint = f"nokv etcd --workdir {shlex.quote(workdir)}  # then use an etcd client"
             raise ModeError(f"{workdir} belongs to nokv etcd", mode=mode, hint=hint)
         raise ModeError(
             f"{workdir} is {mode}: its data is read through its cluster",
             mode=mode,
-            hint=f"nokv migrate status --workdir {shlex.quote(workdir)}, or use --coordinator",
+            hint=f"nokv migrate status --workdir {shlex.quote(workdir)}  # or use --coordinator",
         )
 
 

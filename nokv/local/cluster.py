@@ -127,6 +127,11 @@ class ProcessRecord:
         return "dead" if self.pid else "stopped"
 
 
+def _is_database(path: Path) -> bool:
+    """Return True if `path` holds the files of a storage engine, as a standalone directory or a store does."""
+    return (path / "CURRENT").is_file() or (path / "MODE.json").is_file()
+
+
 class LocalCluster:
     """Not thread safe. Every change is written to cluster.json before the method returns."""
 
@@ -206,6 +211,12 @@ class LocalCluster:
         if (path / "cluster.json").exists():
             raise PreconditionFailed(
                 f"{path} already holds a cluster", hint=f"nokv cluster status --dir {shlex.quote(str(path))}"
+            )
+        if _is_database(path):
+            beside = shlex.quote(f"{path}.cluster")
+            raise PreconditionFailed(
+                f"{path} is a database, and a cluster needs a directory of its own",
+                hint=f"nokv migrate run --workdir {shlex.quote(str(path))} --dir {beside} --keep --dry-run",
             )
         private_directory(path)
         ports = iter(free_ports(2 * len(plan)))
@@ -308,7 +319,11 @@ class LocalCluster:
             options = document.get("options", {})
             return cls(path, records, tls_dir=str(document.get("tls_dir", "")), options=options)
         except FileNotFoundError:
-            raise NotFound(f"{path} holds no cluster", hint=f"nokv cluster up --dir {shlex.quote(str(path))}") from None
+            place = shlex.quote(str(path))
+            if _is_database(path):
+                what = f"{path} is a database, not a cluster: name it with --workdir instead of --dir"
+                raise NotFound(what, hint=f"nokv status --workdir {place}") from None
+            raise NotFound(f"{path} holds no cluster", hint=f"nokv cluster up --dir {place}") from None
         except (ValueError, KeyError, TypeError) as error:
             if isinstance(error, NoKVError):
                 raise

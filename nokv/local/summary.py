@@ -40,6 +40,15 @@ class Summary:
             record["duration_s"] = round(time.monotonic() - begin, 3)
             self.detail(f"{'ok' if record['ok'] else 'FAILED'} in {record['duration_s']:.2f} s")
 
+    @contextlib.contextmanager
+    def recording_errors(self) -> Iterator[None]:
+        """Mark the run as failed if the body raises, also before the first stage or between two stages."""
+        try:
+            yield
+        except BaseException as error:
+            self.error = self.error or str(error) or type(error).__name__
+            raise
+
     def detail(self, line: str) -> None:
         """Say something about the stage that goes on."""
         self.say(f"    {line}")

@@ -161,7 +161,7 @@ def _check_target(client: AdminClient, region: Region, target: Target, waiter: W
     if execution.store_id != target.store_id:
         raise PreconditionFailed(
             f"the store at {target.address} is store {execution.store_id}, not {target.store_id}",
-            hint=f"nokv execution --addr {target.address} shows what runs there",
+            hint=f"nokv execution --addr {target.address}",
         )
 
     def waits_for() -> str:

@@ -65,7 +65,7 @@ def find_leader(address: str, region_id: int, tls: Tls | None = None) -> tuple[A
             if not found.hosted:
                 raise PreconditionFailed(
                     f"the store at {client.address} does not host region {region_id}",
-                    hint="give --addr of one that does: nokv regions --coordinator HOST:PORT lists them",
+                    hint="give --addr of one that does; this lists them: nokv regions --coordinator HOST:PORT",
                 )
             if found.is_leader:
                 return client, found

@@ -72,7 +72,7 @@ def led_region(facts: Facts, region_id: int) -> Region:
         raise NotFound(f"the cluster has no region {region_id}", hint="nokv region list")
     leader = facts.leaders.get(region_id)
     if leader is None or leader.region is None:
-        raise PreconditionFailed(f"no leader of region {region_id} answers", hint="nokv regions says what is wrong")
+        raise PreconditionFailed(f"no leader of region {region_id} answers", hint="nokv regions")
     return leader.region
 
 

@@ -22,7 +22,7 @@ def drain_store(
     facts = gather(coordinators, tls=tls)
     found = facts.stores.get(store_id)
     if found is None:
-        raise NotFound(f"no store {store_id}", hint="nokv stores lists them")
+        raise NotFound(f"no store {store_id}", hint="nokv stores")
     if found.error:
         raise PreconditionFailed(
             f"store {store_id} does not answer: {found.error}",
@@ -62,7 +62,7 @@ def _keeps(facts: Facts, store_id: int) -> str:
     """What keeps the store in the cluster, and passes by itself; empty if nothing does. The rest is raised."""
     found = facts.stores.get(store_id)
     if found is None:
-        raise NotFound(f"no store {store_id}", hint="nokv stores lists them")
+        raise NotFound(f"no store {store_id}", hint="nokv stores")
     moves = any(coordinator.replicas for coordinator in facts.coordinators)
     for region in facts.regions:
         leader = facts.leaders.get(region.region_id)

@@ -57,10 +57,10 @@ def _chosen(coordinators: list[str], region_id: int, tls: Tls | None) -> tuple[R
     if region_id:
         status = leaders.get(region_id)
         if status is None:
-            raise NotFound(f"no leader of region {region_id} answers", hint="nokv regions lists all regions")
+            raise NotFound(f"no leader of region {region_id} answers", hint="nokv regions")
     else:
         status = max(leaders.values(), key=lambda leader: leader.used_bytes, default=None)
         if status is None:
-            raise NotFound("no leader of any region answers", hint="nokv regions says what is wrong")
+            raise NotFound("no leader of any region answers", hint="nokv regions")
     assert status.region is not None
     return status.region, status.address

@@ -58,7 +58,8 @@ class Upgrade:
         return {**first, "formats": formats, "processes": processes}
 
     def _about(self, role: str, name: str, address: str) -> dict[str, Any]:
-        found = {"name": name, "role": role, "address": address, "release": None, "formats": [], "formats_enabled": []}
+        found: dict[str, Any] = {"name": name, "role": role, "address": address}
+        found |= {"release": None, "formats": [], "formats_enabled": []}
         said: Any
         try:
             if role == "coordinator":

@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import logging
 import random
+import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -363,7 +364,7 @@ class StoreNode:
                 raise ModeError(
                     f"{config.workdir} is a standalone directory with data",
                     mode=record.mode,
-                    hint=f"promote it first: nokv migrate init --workdir {config.workdir}",
+                    hint=f"promote it first: nokv migrate init --workdir {shlex.quote(config.workdir)}",
                 )
             if not config.allow_empty:
                 raise PreconditionFailed(f"{config.workdir} is empty")

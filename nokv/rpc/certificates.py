@@ -14,6 +14,7 @@ import datetime
 import ipaddress
 import os
 import re
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -56,7 +57,9 @@ def init_ca(directory: str | Path, *, name: str = "NoKV CA", days: int = CA_DAYS
 
     path = Path(directory)
     if (path / CA_FILE).exists() or (path / CA_KEY_FILE).exists():
-        raise PreconditionFailed(f"{path} already holds a CA", hint=f"nokv cert issue {path} NAME --host HOST")
+        raise PreconditionFailed(
+            f"{path} already holds a CA", hint=f"nokv cert issue {shlex.quote(str(path))} NAME --host HOST"
+        )
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     certificate = _sign(
@@ -188,7 +191,7 @@ def _load_ca(path: Path) -> tuple[x509.Certificate, Any]:
 
     for file in (path / CA_FILE, path / CA_KEY_FILE):
         if not file.exists():
-            raise NotFound(f"{path} has no {file.name}", hint=f"nokv cert init {path}")
+            raise NotFound(f"{path} has no {file.name}", hint=f"nokv cert init {shlex.quote(str(path))}")
     try:
         certificate = x509.load_pem_x509_certificate((path / CA_FILE).read_bytes())
         key = load_pem_private_key((path / CA_KEY_FILE).read_bytes(), password=None)

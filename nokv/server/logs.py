@@ -7,7 +7,21 @@ import sys
 
 import structlog
 
+from nokv.literal import printable
+
 __all__ = ["configure_logging"]
+
+
+def _for_terminal(render: structlog.types.Processor) -> structlog.types.Processor:
+    """Escape control characters before rendering, because a message can quote what a client sent."""
+
+    def escaped(logger: object, method: str, event: structlog.types.EventDict) -> str:
+        for name, value in event.items():
+            if isinstance(value, str):
+                event[name] = "\n".join(map(printable, value.split("\n")))
+        return str(render(logger, method, event))
+
+    return escaped
 
 
 def configure_logging(level: str = "info") -> None:
@@ -20,7 +34,7 @@ def configure_logging(level: str = "info") -> None:
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
     renderer: structlog.types.Processor = (
-        structlog.dev.ConsoleRenderer() if sys.stderr.isatty() else structlog.processors.JSONRenderer()
+        _for_terminal(structlog.dev.ConsoleRenderer()) if sys.stderr.isatty() else structlog.processors.JSONRenderer()
     )
     formatter = structlog.stdlib.ProcessorFormatter(
         foreign_pre_chain=shared,

@@ -39,7 +39,7 @@ def report(error: NoKVError, where: str = "", cause: str = "") -> None:
     """One line what, one line why, one line what next, on stderr. Never a raw control character."""
     from nokv.cli.output import fitted
     from nokv.cli.theme import paint
-    from nokv_shell.why import printable
+    from nokv.literal import printable
 
     first = ("error:", f"{where}{error}", "bad")
     if isinstance(error, Indeterminate):

@@ -25,6 +25,7 @@ from nokv.cli.output import counted, note
 from nokv.cli.theme import THEMES, paint
 from nokv.cli.words import commands_of, is_complete, tokenize
 from nokv.errors import NoKVError, UsageError
+from nokv.literal import printable
 from nokv_shell.completer import ShellCompleter
 from nokv_shell.grammar import read
 from nokv_shell.lexer import NoKVLexer
@@ -156,7 +157,8 @@ def interact(session: Session) -> int:
     """Prompt until the user leaves. Errors are printed and the prompt comes back. Returns the exit code."""
     session.interactive = True
     target, prompt = session.target, make_prompt(session)
-    click.echo(f"{paint('nokv-shell', 'accent')} {nokv.__version__}  {session.target.label}  {session.target.mode}")
+    label = printable(target.label)
+    click.echo(f"{paint('nokv-shell', 'accent')} {nokv.__version__}  {label}  {session.target.mode}")
     click.echo(paint("help lists the verbs" + ("" if session.writable else "; writes need \\writemode on"), "faint"))
     warned = False
     while True:

@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from nokv import errors
 from nokv.cli.layout import cut
-from nokv.literal import format_literal
+from nokv.literal import format_literal, printable
 from nokv_shell.grammar import Command
 from nokv_shell.target import Target, names_target
 
-__all__ = ["Failure", "printable", "why_text"]
+__all__ = ["Failure", "why_text"]
 
 MEANINGS: dict[type, tuple[str, str]] = {
     errors.UsageError: ("The line was not understood.", "help"),
@@ -46,10 +46,6 @@ class Failure(NamedTuple):
     command: Command | None
     error: errors.NoKVError
     cause: str
-
-
-def printable(text: str) -> str:
-    return "".join(c if c.isprintable() else f"\\x{ord(c):02x}" for c in text)
 
 
 def why_text(failure: Failure | None, target: Target) -> str:

@@ -104,7 +104,7 @@ def test_spreadsheets_save_tables_in_many_ways(text: str) -> None:
         (b'{"key": "a", "value": "cut \\ud83d"}\n', ["x:1: half a character"]),
         ('{"key": "a", "value": "\ud83d"}\n'.encode("utf-16", "surrogatepass"), ["x:1: half a character"]),
         (b'{"key": "a", "value": "1", "value": "2"}\n', ["x:1: the field 'value' appears twice"]),
-        (b'{"key": "a", "value": 5}\n', ["x:1: value must be text"]),
+        (b'{"key": 5, "value": "a"}\n', ["x:1: key must be text"]),
         (b'{"key": "a", "value": "1"}\n{"key": "b"}\n', ["x:2: expected"]),
         (b'[{"key": "a", "value": "1"}]\n', ["x:1: expected", "jq -c '.[]'"]),
         (b'{\n"key": "a",\n"value": "1"}\n', ["x:1: ", "jq -c ."]),
