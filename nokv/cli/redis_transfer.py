@@ -77,6 +77,11 @@ def import_(
         source = _Source(opened, file or "", remote, scratch)
         reader, now_ms = source.reader(), time.time_ns() // 1_000_000
         found = loading.survey(source.shown(reader, "checked"), now_ms)
+        if reader.is_log_base:
+            note(
+                f"warning  {source.name} is the base of an append-only log, and lacks all later writes. "
+                "To get them, let Redis load the log, and import from there with --from."
+            )
         left_out = _left_out(found, reader.function_libraries)
         if left_out and not skip_unsupported:
             raise NotSupported(

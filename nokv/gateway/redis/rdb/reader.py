@@ -106,6 +106,7 @@ class RdbReader:
         self._input = _Input(read)
         self._path = path
         self.function_libraries = 0
+        self.is_log_base = False  # the file says that it is only the first part of an append-only log
         head = self._input.take(9) if self._input.has(9) else b""
         if not (found := re.fullmatch(rb"(REDIS|VALKEY)(\d+)", head)):
             raise UsageError(f"{path} is no RDB file", hint="redis-cli --rdb dump.rdb fetches one")
@@ -155,10 +156,14 @@ class RdbReader:
                 hint="let Redis load it, and import from there with --from",
             )
 
+    def _note(self) -> None:
+        name, value = self._input.string(), self._input.string()
+        self.is_log_base |= name in (b"aof-base", b"aof-preamble") and value == b"1"
+
     def _pass_over(self, code: int) -> None:
         source = self._input
         fields: dict[int, list[Callable[[], object]]] = {
-            Code.NOTE: [source.string] * 2,
+            Code.NOTE: [self._note],
             Code.SIZES: [source.length] * 2,
             Code.SLOT_SIZES: [source.length] * 3,
             Code.IDLE: [source.length],
