@@ -571,7 +571,8 @@ class CoordinatorNode:
 
     # -- what operators see -------------------------------------------------------------------------------------------
     def figures(self) -> dict[str, object]:
-        lease = self.view.truth.lease
+        lease, now_ns = self.view.truth.lease, self._clock.monotonic_ns()
+        states = [self.view.store_state(store, now_ns) for store in self.view.truth.stores.values()]
         return {
             "coordinator_id": self.coordinator_id,
             "address": self.lease.address,
@@ -584,6 +585,7 @@ class CoordinatorNode:
             "root_lag": self.view.lag,
             "regions": len(self.view.truth.ranges),
             "stores": len(self.view.truth.stores),
+            "stores_down": sum(state not in ("up", "offline", "tombstone") for state in states),
             "reads_served": self.reads_served,
             "id_next": self._ids.next,
             "tso_last": self._tso.last,

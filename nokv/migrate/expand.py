@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar
 
-from nokv.errors import PreconditionFailed, UsageError
+from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.migrate.checkpoint import Rollout
 from nokv.migrate.rollout import RolloutLog, Target, disagree, format_target, judged
 from nokv.operator.client import AdminClient, RegionStatus
@@ -20,6 +20,8 @@ from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["ExpandResult", "expand"]
+
+_T = TypeVar("_T")
 
 Say = Callable[[str], None]
 
@@ -152,12 +154,24 @@ def _effect(region: Region, target: Target) -> str:
     return "already" if peer.role is PeerRole.VOTER else "would be promoted"
 
 
+def _when_up(ask: Callable[[], _T], waiter: Waiter) -> _T:
+    """Return `ask()`. Wait for a store that is still starting, as long as `--wait` allows."""
+    ends = waiter.monotonic() + waiter.wait_s
+    while True:
+        try:
+            return ask()
+        except Unavailable as error:
+            if isinstance(error, NotTrusted) or waiter.monotonic() >= ends:
+                raise
+        waiter.sleep(waiter.poll_interval_s)
+
+
 def _check_target(client: AdminClient, region: Region, target: Target, waiter: Waiter) -> None:
     """The target is the store it should be, and it is empty, or hosts exactly this peer of exactly this region.
 
     A replica that was removed while its store was down is waited for: the store gives it up by itself.
     """
-    execution = client.execution_status()
+    execution = _when_up(client.execution_status, waiter)
     if execution.store_id != target.store_id:
         raise PreconditionFailed(
             f"the store at {target.address} is store {execution.store_id}, not {target.store_id}",

@@ -36,10 +36,12 @@ the process with status 70, before anything else can be written or promised.
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import sys
 import traceback
 from collections.abc import Callable
+from time import perf_counter
 
 from nokv.errors import Corruption, InvariantError, UsageError
 from nokv.multiraft.liveness import BEAT_GROUP_ID, StoreLiveness, decode_beat
@@ -51,11 +53,14 @@ from nokv.raft.errors import LogLost, ProposalDropped, StepRejected
 from nokv.raft.quorum import VoteResult
 from nokv.raft.rawnode import RaftStatus, RawNode
 from nokv.raft.types import Activity, Message, MessageType, NodeRole, Ready
+from nokv.rpc.latencies import COMMITS, FSYNCS
 
 __all__ = ["MultiRaftHost", "Offload", "exit_process", "exit_saying"]
 
 Offload = Callable[[Callable[[], None], Callable[[BaseException | None], None]], None]
 """`offload(work, done)`: run `work` on another thread, then call `done(error or None)` on the scheduler's thread."""
+
+logger = logging.getLogger("nokv.raft")
 
 EXIT_STATUS_FATAL = 70
 PULSE_S = 0.002
@@ -95,12 +100,14 @@ class _Group:
         "group_id",
         "held",
         "installed",
+        "leader",
         "leads",
         "log",
         "node",
         "proposals",
         "removed",
         "resting",
+        "timed",
     )
 
     def __init__(self, group_id: int, node: RawNode, callbacks: GroupCallbacks) -> None:
@@ -111,6 +118,8 @@ class _Group:
         self.dirty = False
         self.removed = False
         self.leads = False
+        self.leader = 0  # as the log has last reported it
+        self.timed: tuple[int, float] | None = None  # an entry whose commit is being timed: its index, and since when
         self.held: Ready | None = None  # waits for its snapshot to be installed
         self.installed = False
         self.resting = False  # quiet, and known to be: not ticked, vouched for by beats
@@ -177,6 +186,7 @@ class MultiRaftHost:
         self.snapshots_failed = 0
         self.snapshots_installed = 0
         self.groups_silenced = 0
+        self.leader_changes = 0
 
     # -- life ---------------------------------------------------------------------------------------------------------
     def start(self) -> None:
@@ -456,9 +466,12 @@ class MultiRaftHost:
         ready = group.node.ready()
         if ready.soft_state is not None:
             group.leads = ready.soft_state.role is NodeRole.LEADER
+            self._report_leader(group)
             group.callbacks.on_soft_state(ready.soft_state)
             if group.removed:
                 return None
+        if group.leads and ready.entries and group.timed is None:
+            group.timed = ready.entries[-1].index, perf_counter()
         if group.leads and ready.entries and group.node.state.config.thrifty:
             if not self._pulsing:
                 self.soon(self._pulse)
@@ -470,6 +483,18 @@ class MultiRaftHost:
             group.held = None
             self.snapshots_installed += 1
         return ready
+
+    def _report_leader(self, group: _Group) -> None:
+        state, before = group.node.state, group.leader
+        group.leader, group.timed = state.leader, None
+        if state.leader == before:
+            return
+        if not state.leader:
+            logger.info("group %d lost its leader, peer %d, in term %d", group.group_id, before, state.term)
+            return
+        self.leader_changes += 1
+        where = " (this process)" if group.leads else ""
+        logger.info("group %d elected peer %d%s as leader in term %d", group.group_id, state.leader, where, state.term)
 
     def _sort_messages(self, group: _Group, ready: Ready, early: dict[int, list[GroupMessage]]) -> None:
         """Which may leave before this turn's sync, and which must wait."""
@@ -527,7 +552,10 @@ class MultiRaftHost:
                 sync = sync or ready.must_sync or snapshot is not None
         try:
             if items:
-                self.raftlog.save(items, sync=sync and self._offload is None)
+                began_s, syncs_here = perf_counter(), sync and self._offload is None
+                self.raftlog.save(items, sync=syncs_here)
+                if syncs_here:
+                    FSYNCS.observe(perf_counter() - began_s, "a sync of the Raft log")
         except BaseException as error:
             self._fail(error)
             return
@@ -558,6 +586,9 @@ class MultiRaftHost:
                 if group.removed:
                     continue
                 if ready.committed_entries:
+                    if group.timed is not None and ready.committed_entries[-1].index >= group.timed[0]:
+                        COMMITS.observe(perf_counter() - group.timed[1])
+                        group.timed = None
                     group.callbacks.apply(ready.committed_entries)
                 if group.removed:
                     continue
@@ -653,6 +684,7 @@ class MultiRaftHost:
             "groups_leading": sum(group.leads for group in self._groups.values()),
             "groups_silenced": self.groups_silenced,
             "groups_quiet": len(self._groups) - len(self._awake),
+            "leader_changes": self.leader_changes,
             "ticks": self.ticks,
             "group_ticks": self.group_ticks,
             "beats_sent": self.beats_sent,

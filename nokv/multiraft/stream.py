@@ -23,6 +23,7 @@ from nokv.multiraft.wire import GroupMessage, encode_messages, message_bytes
 from nokv.pb import raft_pb2, raft_pb2_grpc
 from nokv.rpc.http2.channel import Channel
 from nokv.rpc.http2.status import Connectivity, StatusCode
+from nokv.rpc.latencies import PEER_ROUND_TRIPS
 
 __all__ = ["PeerStream"]
 
@@ -208,6 +209,7 @@ class PeerStream:
             await self._close_channel()
             self.address = address
             self.channel = self._endpoint.open_channel(address)
+            self.channel.on_round_trip = PEER_ROUND_TRIPS.observe
             self.stub = raft_pb2_grpc.RaftTransportStub(self.channel)
         # A write to a stream that is not connected yet would succeed, so the connection is checked first.
         await self._connected(self.channel)

@@ -15,7 +15,7 @@ from nokv.errors import NoKVError, Unavailable
 from nokv.operator.client import AdminClient, CoordinatorAdmin, RegionStatus, RootAdmin, region_from_pb
 from nokv.pb.coordinator_pb2 import OperationUnderWay
 from nokv.region import Region
-from nokv.rpc.tls import Tls, split_address
+from nokv.rpc.tls import URGENT_DAYS, Tls, expiry_text, served_expiry_s, split_address
 
 __all__ = ["CoordinatorFacts", "Facts", "OperationFacts", "RootFacts", "StoreFacts", "gather", "roots_out_of_reach"]
 
@@ -84,6 +84,7 @@ class Facts:
     leaders: dict[int, RegionStatus] = field(default_factory=dict)  # region -> what the store that leads it says
     sizes: dict[int, tuple[int, int]] = field(default_factory=dict)  # region -> (bytes, keys) that a coordinator heard
     loads: dict[int, tuple[int, int]] = field(default_factory=dict)  # region -> (reads, writes) a second, likewise
+    certificates: list[str] = field(default_factory=list)  # of coordinators and meta-roots, if they expire soon
 
 
 @dataclass(slots=True)
@@ -136,6 +137,13 @@ def gather(
             raise Unavailable(errors[0] if errors else "no address to ask", hint="nobody of this cluster answers")
         if meta_roots is None and roots_out_of_reach(facts):
             facts.meta_roots = []
+        if tls is not None:  # a store reports its own certificate among its problems
+            names = {c.address: "the coordinator" for c in facts.coordinators if not c.error}
+            names |= {root.address: f"meta-root-{root.node_id}" for root in facts.meta_roots if not root.error}
+            ends = pool.map(lambda address: served_expiry_s(address, tls, timeout_s), names)
+            for (address, name), end_s in zip(names.items(), ends, strict=True):
+                if end_s is not None and (left_s := end_s - facts.now_ms / 1000) < URGENT_DAYS * 86400:
+                    facts.certificates.append(f"the certificate of {name} at {address} {expiry_text(left_s)}")
         if not facts.regions:  # no coordinator knows them: what the stores host
             facts.regions = _hosted(living)
         leading = [(store, region_id) for store in living for region_id in store.leads]

@@ -51,7 +51,7 @@ def judge(facts: Facts) -> dict[str, Any]:
     for grave, slight in (_judge_meta_roots(facts.meta_roots), _judge_coordinators(facts.coordinators, holder)):
         lost += grave
         weak += slight
-    problems = [*lost, *weak, *silent, *late, *told]
+    problems = [*lost, *weak, *silent, *late, *told, *facts.certificates, *_unreplicated(regions, facts)]
     return {
         "healthy": not problems,
         "problems": problems,
@@ -235,6 +235,18 @@ def _judge_region(region: Region, facts: Facts) -> tuple[dict[str, Any], list[st
         shown["there"] = _is_there(region, peer, facts)
         shown["behind"] = behind.get(peer.peer_id)
     return row, grave, slight
+
+
+def _unreplicated(regions: list[dict[str, Any]], facts: Facts) -> list[str]:
+    """A cluster of one store is what its owner chose. Empty stores beside a single replica mean a forgotten step."""
+    alone = [row["id"] for row in regions if len(row["peers"]) == 1]
+    stores = [store for _, store in sorted(facts.stores.items()) if store.state == "up" and not store.error]
+    empty = [str(store.store_id) for store in stores if not store.regions and not store.drains]
+    if not alone or not empty or any(c.replicas == 1 for c in facts.coordinators):
+        return []
+    who = f"region {alone[0]} has" if len(alone) == 1 else f"{len(alone)} regions have"
+    idle = f"store {empty[0]} is" if len(empty) == 1 else f"stores {_listed(empty)} are"
+    return [f"{who} only one replica while {idle} empty: add replicas with nokv migrate expand"]
 
 
 def _is_there(region: Region, peer: Peer, facts: Facts) -> bool:

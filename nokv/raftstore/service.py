@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -38,6 +39,7 @@ from nokv.raftstore.transport import Outbox
 from nokv.region import PeerRole, Region
 from nokv.rpc.access import Caller, caller_of
 from nokv.rpc.errors import said_by_store
+from nokv.rpc.latencies import request_ended
 from nokv.rpc.regions import epoch_from_pb, peer_from_pb, region_from_pb, region_to_pb
 from nokv.rpc.release import formats_on, own_release
 from nokv.rpc.roles import Role
@@ -166,6 +168,13 @@ class KvService(kv_pb2_grpc.KvServicer):
         if group.request_id > outbox.last_read:  # a group in pieces may end after a later one
             outbox.last_read = group.request_id
         context, meter = group.context, self._store.meter
+        reply = meter.timed(outbox.reply) if meter.watched else outbox.reply
+        path, began_s = "/nokv.v1.Kv/write" if group.write else "/nokv.v1.Kv/read", time.perf_counter()
+
+        def timed_reply(request: KvRequest, error: NoKVError | None, results: bytes, commit_ts: int) -> None:
+            request_ended(path, began_s)
+            reply(request, error, results, commit_ts)
+
         self._store.submit(
             request_id=group.request_id,
             region_id=context.region_id,
@@ -173,7 +182,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             epoch=epoch_from_pb(context.epoch),
             write=group.write,
             commands=commands,
-            reply=meter.timed(outbox.reply) if meter.watched else outbox.reply,
+            reply=timed_reply,
             deadline_ms=group.deadline_ms,
             read_ts=group.read_ts,
             answer_bytes_max=group.answer_bytes_max,
@@ -534,6 +543,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         response.release.CopyFrom(own_release(formats_on(self._node.cluster_id)))
         response.leader_region_ids.extend(peer.region_id for peer in store.leaders.led())
         response.problems.extend(filter(None, [*self._node.problems(), self._node.control_problem]))
+        if (tls := self._node.config.tls) is not None:
+            response.problems.extend(tls.problems(time.time()))
         if request.brief:
             response.figures.CopyFrom(store_figures(store))
             return response

@@ -30,12 +30,14 @@ __all__ = [
     "CERTIFICATE_FILE",
     "KEY_FILE",
     "RENEW_DAYS",
+    "URGENT_DAYS",
     "Tls",
     "TlsFiles",
     "TlsMaterial",
     "expiry_text",
     "load_tls",
     "refusal",
+    "served_expiry_s",
     "split_address",
 ]
 
@@ -46,6 +48,8 @@ PEM_BYTES_MAX = 1 << 20
 PROBE_TIMEOUT_S = 1.0
 RENEW_DAYS = 30
 """A certificate with fewer days left is reported."""
+URGENT_DAYS = 7
+"""With fewer days left it is a problem of the cluster."""
 
 logger = logging.getLogger("nokv.tls")
 
@@ -141,13 +145,19 @@ class Tls:
             self.reload_error = problem
             return self._material
 
-    def expiry_warning(self, now_s: float) -> str:
+    def expiry_warning(self, now_s: float, days: int = RENEW_DAYS) -> str:
         """Return a sentence if the certificate in use, or its authority, expires soon. Otherwise an empty string."""
         material = self.material()
         for path, end_s in ((self.files.certificate, material.expires_at_s), (self.files.ca, material.ca_expires_at_s)):
-            if end_s and end_s - now_s < RENEW_DAYS * 86400:
+            if end_s and end_s - now_s < days * 86400:
                 return f"the certificate {path} {expiry_text(end_s - now_s)}"
         return ""
+
+    def problems(self, now_s: float) -> list[str]:
+        """Return what an operator has to act on now: an expiry within a week, and files that could not be loaded."""
+        expiry = self.expiry_warning(now_s, URGENT_DAYS)
+        reload = self.reload_error and f"the certificate was not reloaded: {self.reload_error}"
+        return [text for text in (expiry, reload) if text]
 
     def client_context(self) -> ssl.SSLContext:
         """For a new connection to a server, which must have a certificate for the name that we call it by."""
@@ -300,6 +310,19 @@ def refusal(address: str, tls: Tls | None, details: str, *, timeout_s: float = P
     with connection:
         why, hint = _ask_plain(connection) if tls is None else _ask(connection, host, tls)
     return NotTrusted(f"{address}: {why}", hint=hint) if why else None
+
+
+def served_expiry_s(address: str, tls: Tls, timeout_s: float) -> float | None:
+    """Return when the certificate that a server shows expires, or None if there is no handshake. It blocks."""
+    host, port = split_address(address)
+    try:
+        with (
+            socket.create_connection((host, port), timeout_s) as connection,
+            tls.client_context().wrap_socket(connection, server_hostname=host) as secured,
+        ):
+            return float(ssl.cert_time_to_seconds(str((secured.getpeercert() or {})["notAfter"])))
+    except OSError:
+        return None
 
 
 def _ask_plain(connection: socket.socket) -> tuple[str, str]:

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from nokv.errors import InvariantError, Locked
@@ -21,6 +22,7 @@ from nokv.server.directory import private_directory
 from nokv.server.metrics import MetricsServer, Page
 from nokv.server.options import DaemonOptions
 from nokv.server.systemd import notify, watchdog_interval_s
+from nokv.server.vitals import vitals
 
 __all__ = ["Daemon", "run_daemon", "run_loop"]
 
@@ -96,6 +98,9 @@ async def run_daemon(
 
         return asyncio.run_coroutine_threadsafe(run(), loop).result(timeout=5.0)
 
+    def more_metrics() -> list[Metric]:
+        return [*vitals(options), *(one for source in collectors if not phase for one in source.collect())]
+
     def page_of(page: Callable[[str], Awaitable[Page]], query: str) -> Page:
         async def run() -> Page:
             return (503, "text/plain", f"{phase}\n".encode()) if phase else await page(query)
@@ -112,9 +117,7 @@ async def run_daemon(
                 lambda: on_loop(lambda: {} if phase else server.stats() | about_cable()),
                 alive=lambda: on_loop(str),
                 ready=lambda: on_loop(lambda: phase or waits_for()),
-                more=lambda: on_loop(
-                    lambda: [] if phase else [one for source in collectors for one in source.collect()]
-                ),
+                more=lambda: on_loop(more_metrics),
                 pages={path: partial(page_of, page) for path, page in (pages or {}).items()},
             )
         if options.workdir is not None:

@@ -1,8 +1,9 @@
 """`--metrics-addr`: `/metrics` (Prometheus text), `/debug/vars` (JSON), `/healthz`, `/readyz`, on threads of its own.
 
 `collect()` returns a plain nested dict. It runs on this server's thread, so whoever passes it in brings it to
-the right place first (`daemon.py` runs it on the event loop). Numbers become gauges named by their path; strings do not
-appear in `/metrics`. A scrape that fails answers 500 and counts; it never takes the process down.
+the right place first (`daemon.py` runs it on the event loop). Numbers become metrics named by their path, with the
+types of `catalog.py`; strings do not appear in `/metrics`.
+A scrape that fails answers 500 and counts; it never takes the process down.
 """
 
 from __future__ import annotations
@@ -19,11 +20,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from nokv.errors import NoKVError, UsageError
 from nokv.rpc.tls import split_address
+from nokv.server.catalog import COUNTER, GAUGE, counter_name, describe
 
 __all__ = ["MetricsServer", "Page", "flatten"]
 
@@ -66,12 +68,29 @@ class _Figures(Collector):
         return []  # nothing is known before the first scrape
 
     def collect(self) -> Iterator[Metric]:
-        families: dict[tuple[str, tuple[str, ...]], GaugeMetricFamily] = {}
-        for name, labels, value in flatten(self._collect()):
+        families: dict[tuple[str, tuple[str, ...]], GaugeMetricFamily | CounterMetricFamily] = {}
+
+        def add(
+            kind: type[GaugeMetricFamily | CounterMetricFamily],
+            name: str,
+            text: str,
+            labels: dict[str, str],
+            value: float,
+        ) -> None:
             key = (name, tuple(labels))
             if key not in families:
-                families[key] = GaugeMetricFamily(name, name.replace("_", " "), labels=list(labels))
+                families[key] = kind(name, text, labels=list(labels))
             families[key].add_metric(list(labels.values()), value)
+
+        for name, labels, value in flatten(self._collect()):
+            kind, text = describe(name) or (GAUGE, f"The figure {name.removeprefix('nokv_')} of /debug/vars.")
+            if kind == COUNTER:
+                counter, factor = counter_name(name)
+                add(CounterMetricFamily, counter, text, labels, value * factor)
+                if counter == name:
+                    continue
+                text = f"{text} An earlier name of {counter}."
+            add(GaugeMetricFamily, name, text, labels, value)
         yield from families.values()
         yield from self._more()
 

@@ -27,6 +27,7 @@ class Core:
     header_bytes_max: int
     farewell: str
     changed: bool
+    pinging: bool
     backlogged: bool
     def __init__(
         self, accept: Callable[[Stream, Headers], Handler] | None, *, message_bytes_max: int, streams_max: int = 1024

@@ -129,6 +129,7 @@ cdef class Core:
     cdef readonly bint strained  # the other side has used half of its empty frames or of its resets
     cdef readonly int64_t header_bytes_max  # the largest list of headers that the other side takes
     cdef readonly str farewell  # the reason in the other side's GOAWAY
+    cdef public bint pinging  # a ping of ours has not been answered yet
     cdef public bint changed  # SETTINGS or GOAWAY has arrived; the owner clears the flag
     cdef object _accept, _decode
     cdef int64_t _message_bytes_max, _streams_max
@@ -236,6 +237,7 @@ cdef class Core:
     def ping(self):
         """Ask the other side for a sign of life."""
         cdef bytes payload = bytes(8)
+        self.pinging = True
         self._send(PING, 0, 0, payload, 8)
 
     def forgive(self):
@@ -501,6 +503,9 @@ cdef class Core:
                 raise _Broken(PROTOCOL_ERROR if number else FRAME_SIZE_ERROR, "a malformed ping")
             if not flags & ACK:
                 self._send(PING, ACK, 0, payload.pos, 8)
+            elif self.pinging:
+                self.pinging = False
+                return 0
         elif kind == PRIORITY and (left(&payload) != 5 or not number):
             raise _Broken(FRAME_SIZE_ERROR if number else PROTOCOL_ERROR, "a malformed priority")
         return self._note_empty()  # also priorities, and kinds of later versions

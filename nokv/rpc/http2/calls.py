@@ -11,12 +11,14 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from time import perf_counter
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from nokv.rpc.http2.core import Headers, Stream, encode_headers
 from nokv.rpc.http2.metadata import Metadata, list_bytes, status_headers, to_headers
 from nokv.rpc.http2.status import StatusCode
 from nokv.rpc.http2.wire import Wire
+from nokv.rpc.latencies import request_ended
 
 if TYPE_CHECKING:
     from nokv.rpc.http2.server import Server
@@ -134,11 +136,13 @@ class UnaryCall(Call):
     """One request and one answer, without a task. The handler calls `answer` or `fail`, now or later."""
 
     handler: Callable[[bytes, UnaryCall], None]
+    path: str
     left_s: float | None = None
     """The caller's timeout. A timer runs only if the handler does not answer at once."""
     on_gone: Callable[[], None] | None = None
     """Called if the caller cancels the call, loses its connection or reaches its deadline before the answer."""
     _request: bytes | None = None
+    _began_s = 0.0
     _timer: asyncio.TimerHandle | None = None
 
     def answer(self, message: bytes) -> None:
@@ -154,6 +158,9 @@ class UnaryCall(Call):
 
     def _ended(self) -> None:
         self.on_gone = None
+        if self._began_s:
+            request_ended(self.path, self._began_s)
+            self._began_s = 0.0
         if self._timer is not None:
             self._timer.cancel()
         self._server.ended(self)
@@ -180,6 +187,7 @@ class UnaryCall(Call):
         if self._request is None:
             self.fail(StatusCode.INTERNAL, "the request is missing")
             return
+        self._began_s = perf_counter()
         try:
             self.handler(self._request, self)
         except Exception as error:
@@ -243,6 +251,7 @@ class TaskCall(Call):
     # -- the service --------------------------------------------------------------------------------------------------
     async def _serve(self, method: Method, path: str) -> None:
         code, details, trailers = StatusCode.OK, "", self._trailers
+        began_s = perf_counter()
         try:
             await self._answer(method)
             trailers = self._trailers
@@ -254,6 +263,8 @@ class TaskCall(Call):
             logger.exception("%s failed", path)
             code, details = StatusCode.UNKNOWN, f"{type(error).__name__}: {error}"
         self._finish(code, details, trailers)
+        if not (method.request_streaming or method.response_streaming):
+            request_ended(path, began_s)
 
     async def _answer(self, method: Method) -> None:
         self._deserialize = method.deserialize or _same

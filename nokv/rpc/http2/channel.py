@@ -66,6 +66,8 @@ class Channel:
     ) -> None:
         self.address = address
         self.message_bytes_max = message_bytes_max
+        self.on_round_trip: Callable[[float], None] | None = None
+        """Given to each new connection: see `Wire`."""
         self._context = context
         self._wire: Wire | None = None
         self._old: set[Wire] = set()  # calls still run on them
@@ -238,6 +240,7 @@ class Channel:
             raise RpcError(StatusCode.UNAVAILABLE, why, unprocessed=True) from error
         self._pause_s = PAUSE_S
         wire.on_change, wire.ping_s = self._changed_there, self._ping_s
+        wire.on_round_trip = self.on_round_trip
         self._wire = wire
         self._set(READY)
         return wire

@@ -313,7 +313,7 @@ class Server:
         call: UnaryCall | TaskCall
         if handler is not None:
             call = UnaryCall(self, wire, stream, metadata)
-            call.handler, call.left_s = handler, left_s
+            call.handler, call.path, call.left_s = handler, path, left_s
         elif (method := self.method(path, metadata)) is not None:
             call = TaskCall(self, wire, stream, metadata)
             call.begin(method if isinstance(method, Method) else Method.of_handler(method), path, left_s)

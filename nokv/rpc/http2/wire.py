@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -42,6 +43,10 @@ class Wire(asyncio.Protocol):
         """Called when the other side has sent SETTINGS or GOAWAY, and when this side retires the connection."""
         self.ping_s: float | None = None
         """A client sets it. A server sends no pings, because a paused client keeps its connection."""
+        self.on_round_trip: Callable[[float], None] | None = None
+        """If it is set, a client with open calls pings once in `ping_s`, and reports the seconds until the answer."""
+        self._pinged_at_s = 0.0
+        self._checks = 0
         self._on_lost = on_lost
         self._socket: Any = None
         self._checking: asyncio.TimerHandle | None = None
@@ -82,6 +87,10 @@ class Wire(asyncio.Protocol):
         finally:
             self._receiving = False
         self.flush()
+        if self._pinged_at_s and not self.core.pinging:
+            if self.on_round_trip is not None:
+                self.on_round_trip(time.perf_counter() - self._pinged_at_s)
+            self._pinged_at_s = 0.0
         if self.core.changed:
             self.core.changed = False
             if self.on_change is not None:
@@ -142,7 +151,10 @@ class Wire(asyncio.Protocol):
             if unanswered_s >= GIVE_UP_S:
                 self._give_up("the server does not answer a ping")
                 return
-            if unanswered_s == 0:
+            self._checks += 1
+            measures = self.on_round_trip is not None and self._checks * CHECK_S >= ping_s
+            if (unanswered_s == 0 or measures) and not self.core.pinging:
+                self._pinged_at_s, self._checks = time.perf_counter(), 0
                 self.core.ping()
             elif unanswered_s >= RETIRE_S and not self.core.closing and self.on_change is not None:
                 self.core.go_away()

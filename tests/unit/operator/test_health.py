@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import replace
 
 import pytest
@@ -148,3 +149,13 @@ def test_coordinators_that_hear_nothing(facts: Facts) -> None:
 
 def test_durations() -> None:
     assert [duration(ms) for ms in (-5, 61_999, 120_000, 7_200_000)] == ["0 s", "61 s", "2 min", "2 h"]
+
+
+def test_a_single_replica_beside_empty_stores_is_not_healthy(facts: Facts) -> None:
+    alone = dataclasses.replace(REGION, peers=REGION.peers[:1])
+    facts.regions, facts.leaders = [alone], {1: leading(101, {101: 5}, alone)}
+    facts.stores = {1: StoreFacts(1, "h:1", regions={1: alone}, leads=(1,))}
+    assert judge(facts)["healthy"]
+    facts.stores |= {n: StoreFacts(n, f"h:{n}") for n in (2, 3)}
+    (problem,) = judge(facts)["problems"]
+    assert problem.startswith("region 1 has only one replica while stores 2 and 3 are empty")

@@ -1,0 +1,70 @@
+# Alert rules for Prometheus. NoKVServerDown expects the scrape job to be called "nokv".
+groups:
+  - name: nokv
+    rules:
+      - alert: NoKVServerDown
+        expr: up{job="nokv"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer. Run nokv status."
+      - alert: NoKVStoreDown
+        expr: max(nokv_stores_down and on (instance) nokv_lease_holder == 1) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A store sends no heartbeats. Run nokv stores."
+      - alert: NoKVNoLeaseHolder
+        expr: max(nokv_lease_holder) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No coordinator holds the lease. Run nokv lease."
+      - alert: NoKVRegionWithoutLeader
+        expr: nokv_store_leaderless > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has regions without a leader. Run nokv status."
+      - alert: NoKVEngineReadOnly
+        expr: nokv_engine_write_read_only == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes. Read its log."
+      - alert: NoKVDiskFilling
+        expr: nokv_disk_free_bytes / nokv_disk_size_bytes < 0.1 or predict_linear(nokv_disk_free_bytes[1h], 4 * 3600) < 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is 90% full, or will be full in four hours."
+      - alert: NoKVCertificateExpiring
+        expr: nokv_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires within 14 days."
+      - alert: NoKVCertificateNotReloaded
+        expr: nokv_tls_reload_failed == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot load its new certificate. Read its log."
+      - alert: NoKVConnectionsNearLimit
+        expr: nokv_connections / nokv_connections_limit > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is close to --max-connections."
+      - alert: NoKVSlowDisk
+        expr: histogram_quantile(0.99, sum by (instance, le) (rate(nokv_fsync_duration_seconds_bucket[5m]))) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Syncs on {{ $labels.instance }} take more than 250 ms."
+      - alert: NoKVFrequentElections
+        expr: increase(nokv_raft_leader_changes_total[15m]) > 4 * nokv_raft_groups
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Leaders change often on {{ $labels.instance }}."

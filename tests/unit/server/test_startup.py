@@ -1,0 +1,93 @@
+"""Options from files and variables, addresses, directories, certificates as others mount them, and the metric table."""
+
+from __future__ import annotations
+
+import datetime
+import os
+from pathlib import Path
+
+import click
+import pytest
+
+from nokv.errors import UsageError
+from nokv.rpc.certificates import init_ca, issue
+from nokv.rpc.tls import Tls
+from nokv.server.addresses import advertised_address
+from nokv.server.catalog import reference
+from nokv.server.config import configurable
+from nokv.server.directory import private_directory
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@configurable("serve")
+@click.command()
+@click.option("--max-connections", "count", type=click.IntRange(1), default=1)
+@click.option("--coordinator-addr", "addresses", multiple=True)
+@click.option("--workdir", type=click.Path())
+@click.option("--insecure-listen", is_flag=True)
+def serve(**options: object) -> dict[str, object]:
+    return options
+
+
+def options_of(tmp_path: Path, text: str, *words: str) -> dict[str, object]:
+    (tmp_path / "nokv.toml").write_text(text)
+    return serve.main(["--config-file", str(tmp_path / "nokv.toml"), *words], standalone_mode=False)
+
+
+def test_a_flag_beats_a_variable_and_a_variable_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    text = 'max-connections = 2\ninsecure-listen = true\n[serve]\nworkdir = "d"\ncoordinator-addr = ["a:1", "b:2"]\n'
+    expected = {"count": 2, "addresses": ("a:1", "b:2"), "workdir": str(tmp_path / "d"), "insecure_listen": True}
+    assert options_of(tmp_path, text) == expected
+    monkeypatch.setenv("NOKV_SERVE_MAX_CONNECTIONS", "3")
+    assert options_of(tmp_path, text)["count"] == 3
+    assert options_of(tmp_path, text, "--max-connections", "4")["count"] == 4
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["[serve]\nworkdirs = 'd'", "workdir = 'd'", "[store]", "max-connections = 0", "insecure-listen = 'no'", "{}"],
+)
+def test_a_wrong_file_is_named(tmp_path: Path, text: str) -> None:
+    with pytest.raises(UsageError, match=r"nokv\.toml"):
+        options_of(tmp_path, text)
+
+
+def test_a_wildcard_is_never_advertised() -> None:
+    assert advertised_address("0.0.0.0:7", None, ["127.0.0.1:1"]) == "127.0.0.1:7"
+    assert advertised_address("0.0.0.0:7", "db.test:8") == "db.test:8"
+    with pytest.raises(UsageError, match="no other machine"):
+        advertised_address("127.0.0.1:7", "[::]:7")
+
+
+def test_only_a_new_directory_is_made_private(tmp_path: Path) -> None:
+    for name in ("empty", "used"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "used/CURRENT").touch()
+    for name, mode in (("missing", 0o700), ("empty", 0o750), ("used", 0o755)):
+        private_directory(tmp_path / name)
+        assert (tmp_path / name).stat().st_mode & 0o777 == mode
+
+
+def test_a_renewal_keeps_the_hosts_and_a_failed_reload_is_reported(tmp_path: Path) -> None:
+    now = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
+    init_ca(tmp_path, days=20_000, now=now)
+    issue(tmp_path, "one", ["127.0.0.1", "db.test"], now=now)
+    certificate, key = tmp_path / "one/tls.crt", tmp_path / "one/tls.key"
+    os.chmod(key, 0o440)
+    assert Tls(tmp_path / "one").problems(now.timestamp()) == []
+    tls = Tls.from_files(certificate, key, tmp_path / "ca.crt")
+    assert tls.material().ca_expires_at_s == now.timestamp() + 20_000 * 86400
+    assert issue(tmp_path, "one", days=3, renew=True, now=now).hosts == ["127.0.0.1", "db.test"]
+    certificate_problem = f"the certificate {certificate} expires in 3 days"
+    assert tls.problems(now.timestamp()) == [certificate_problem]
+    key.write_text("half a key")
+    assert [text.partition(":")[0] for text in tls.problems(now.timestamp())] == [
+        certificate_problem,
+        "the certificate was not reloaded",
+    ]
+
+
+def test_the_page_of_metrics_is_current() -> None:
+    assert (ROOT / "docs/metrics.md").read_text() == reference(), "run scripts/dev/gen_metrics.py"
