@@ -21,6 +21,8 @@ __all__ = ["Locator"]
 
 GROUP_BYTES_MAX = 1 << 20
 GROUP_COMMANDS_MAX = 4096
+TIMER_SLACK_S = 0.01
+"""Timeouts are rounded on the wire, so a call can time out this long before its deadline."""
 
 
 class Locator:
@@ -75,7 +77,9 @@ class Locator:
             except NotTrusted:
                 raise
             except Unavailable as error:
-                cause = error
+                # An attempt that our own deadline cut short says less than the answer before it.
+                if cause is None or asyncio.get_running_loop().time() < deadline - TIMER_SLACK_S:
+                    cause = error
             await self._client._pause(backoff, deadline, cause)
 
     async def _look_up(self, key: bytes, deadline: float) -> Route | None:

@@ -306,6 +306,20 @@ async def test_no_region_yet(cluster: Any, db: AsyncClusterClient) -> None:
     assert caught.value.hint.endswith(f"nokv regions --coordinator {cluster.coordinator_address}")
 
 
+async def test_an_attempt_cut_short_hides_no_earlier_answer(db: AsyncClusterClient, monkeypatch) -> None:
+    answers = [None]
+
+    async def route(key: bytes, timeout_s: float) -> None:
+        if answers:
+            return answers.pop()
+        await asyncio.sleep(timeout_s)
+        raise errors.Unavailable("deadline exceeded")
+
+    monkeypatch.setattr(db._control, "route", route)
+    with pytest.raises(errors.DeadlineExceeded, match="no region serves"):
+        await db.get(b"k", timeout_s=0.5)
+
+
 # -- manners ----------------------------------------------------------------------------------------------------------
 async def test_bad_calls(cluster: Any, db: AsyncClusterClient) -> None:
     with pytest.raises(errors.UsageError, match="bytes, not str"):
