@@ -23,6 +23,7 @@ except ImportError:  # the one extra without which nothing here works
     raise SystemExit(2) from None
 
 from nokv.cli.examples import epilog_of
+from nokv.env.collector import begin_startup
 from nokv.errors import NoKVError, NotFound, UsageError
 
 if TYPE_CHECKING:
@@ -178,6 +179,7 @@ def cli(debug: bool) -> None:
 
 def main(argv: list[str] | None = None) -> NoReturn:
     """Run one command and exit the process with the code of the module docstring."""
+    begin_startup()
     code = run(argv)
     gc.freeze()  # Python looks through all objects once more when it ends, and a command has nothing left to find
     sys.exit(code)

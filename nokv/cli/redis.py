@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 from typing import TYPE_CHECKING, Any
 
@@ -112,7 +111,6 @@ def redis(
             private_directory(target.workdir)
         steps = open_steps(target, tls_dir=cluster_tls_dir, cache_mib=cache_mib)
         server = RedisServer(Database(steps), addr, settings, tls)
-        gc.freeze()
         await run_daemon(server, lambda: f"redis addr={server.address}", options, refused=server.shutdown)
 
     run_loop(serve())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import os
 import signal
@@ -15,6 +14,7 @@ from typing import Any, Protocol, TypeVar
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
+from nokv.env.collector import end_startup
 from nokv.errors import InvariantError, Locked
 from nokv.rpc.tls import Tls
 from nokv.server.cable import LOCAL_VARIABLE, Cable
@@ -127,7 +127,7 @@ async def run_daemon(
         except Locked as error:
             raise Locked(str(error), hint="that process serves it: stop it first") from None
         phase = ""
-        gc.freeze()  # modules stay, so no collection needs to walk them again
+        end_startup()
         where = f" metrics={metrics.address}" if metrics is not None else ""
         print(f"ready {ready()}{where} pid={os.getpid()}", flush=True)
         notify("READY=1")

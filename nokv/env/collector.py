@@ -1,0 +1,25 @@
+"""Keeps Python's cycle collector from slowing down the start of a process.
+
+Importing the modules of a server creates more than 100,000 objects that live until the process ends. With the default
+threshold the collector walks them again and again, which takes about a fifth of the start-up time.
+"""
+
+from __future__ import annotations
+
+import gc
+
+__all__ = ["begin_startup", "end_startup"]
+
+_USUAL = gc.get_threshold()
+_STARTUP_THRESHOLD = 50_000
+
+
+def begin_startup() -> None:
+    """Collect rarely until `end_startup` is called. A command that ends soon need not call it."""
+    gc.set_threshold(_STARTUP_THRESHOLD)
+
+
+def end_startup() -> None:
+    """Exempt all present objects from later collections, and collect at the usual rate again."""
+    gc.freeze()
+    gc.set_threshold(*_USUAL)
