@@ -25,16 +25,18 @@ EXT_SOURCES := $(wildcard nokv/_ext/*/*.pyx nokv/_ext/*/*.pxd nokv/_ext/*/*.h) s
 LINTED := nokv shell bench examples tests scripts setup.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build test test-full test-long test-asan demo lint format package bench clean distclean
+.PHONY: help setup build test test-quick test-full test-long test-lowest test-asan demo lint format package bench clean distclean
 
 help:
 	@echo "make demo        the main job end to end: fill a directory, promote it, replicate it, break it, check it"
-	@echo "make test        the whole test suite, without the long tests (under 10 minutes on 2 cores)"
+	@echo "make test        the whole test suite, without the long tests (under 5 minutes on 2 cores)"
+	@echo "make test-quick  the unit tests that start no process (under a minute)"
 	@echo "make lint        ruff, mypy --strict, stubtest, the import-layer test"
 	@echo "make package     build a source distribution and a wheel, install them elsewhere, and try them there"
 	@echo "make build       .venv with pinned dependencies, and the extensions built in place"
 	@echo "make bench       benchmarks beside the peers that are installed; the table goes to $(ARTIFACTS)/bench.md"
 	@echo "make test-full   all tests, the repeated ones more often    make test-long  the long ones, and the repeated ones for hours"
+	@echo "make test-lowest the commands and servers with the lowest declared versions of their dependencies"
 	@echo "make test-asan   the extensions under ASan and UBSan    make clean  what was built    make distclean  and .venv"
 
 # -- the environment --------------------------------------------------------------------------------------------------
@@ -85,11 +87,26 @@ build: $(VENV)/.installed
 test: build $(VENV)/.test
 	$(PY) -m pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder -m "not long" $(PYTEST_ARGS)
 
+QUICK_TESTS := tests/raft $(addprefix tests/unit/,aio compat dashboard engine env histories mvcc operator raft raftstore)
+test-quick: build $(VENV)/.test
+	$(PY) -m pytest -n $(JOBS) --dist loadfile -m "not long and not e2e and not counted" --no-processes $(QUICK_TESTS) $(PYTEST_ARGS)
+
 test-long: build $(VENV)/.test
 	NOKV_TEST_COUNTS=t2 $(PY) -m pytest -n $(TEST_JOBS) --dist worksteal -m "long or counted" --timeout 14400 $(PYTEST_ARGS)
 
 test-full: build $(VENV)/.test
 	NOKV_TEST_COUNTS=t1 $(PY) -m pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder --timeout 3600 $(PYTEST_ARGS)
+
+# The same build, in an environment with the lowest version of each dependency that pyproject.toml allows.
+LOWEST := build/lowest
+LOWEST_TESTS := tests/e2e/test_bad_input.py tests/e2e/test_main_job.py::test_the_demo_command tests/redis_gateway/test_server.py \
+  $(addprefix tests/unit/,backup cli client dashboard etcd/test_server.py rpc shell engine/test_table.py)
+test-lowest: build
+	$(PY) -m venv --clear $(LOWEST)
+	$(LOWEST)/bin/pip --disable-pip-version-check --quiet install $$($(PY) scripts/dev/lowest.py) -r requirements/build.txt \
+	  $$(grep -E '^(pytest|hypothesis|pexpect|pyte|plyvel|rocksdict|redis)' requirements/test.txt | cut -d';' -f1)
+	$(LOWEST)/bin/pip --disable-pip-version-check --quiet install --no-deps --no-build-isolation --editable .
+	$(LOWEST)/bin/python -m pytest -n $(TEST_JOBS) --dist loadfile -m "not long" $(LOWEST_TESTS) $(PYTEST_ARGS)
 
 demo: build
 	$(PY) scripts/ops/demo.py $(DEMO_ARGS)
@@ -117,6 +134,7 @@ bench: build $(VENV)/.bench
 	$(PY) -m bench.cluster | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.startup | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.shared | tee -a $(ARTIFACTS)/bench.md
+	$(PY) -m bench.cache | tee -a $(ARTIFACTS)/bench.md
 
 # A copy of the tree is built with the sanitizers, so that the ordinary build stays as it is. Leaks of the engine are looked for
 # at the end of every process, the tests' subprocesses too (ASAN_LEAKS=0 where ptrace is forbidden). Standard error is left

@@ -16,6 +16,8 @@ from hypothesis import is_hypothesis_test, settings
 import nokv.rpc.forks  # noqa: F401  (before a test module imports grpc, whose fork handlers crash some children)
 from tests.counts import count
 
+pytest_plugins = ["pytester", "tests.gate"]
+
 EXAMPLES = count(1, 5, 100)  # times those that the test asks for
 
 settings.register_profile("nokv", deadline=None, print_blob=True)

@@ -231,6 +231,7 @@ def main(operation: str, kind: str, first: int, last: int, step: int) -> None:
     faulthandler.enable()
     failures = Native() if kind == "native" else Interpreter()
     outcomes: dict[str, int] = {}
+    gc.freeze()  # Otherwise the collection in each attempt walks all modules.
     for n in range(first, last + 1, step):
         with tempfile.TemporaryDirectory(dir=MEMORY) as folder:
             try:

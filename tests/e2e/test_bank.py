@@ -15,6 +15,7 @@ from tests.e2e.bank import Bank
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 
+@pytest.mark.long(ci=True)
 def test_half_a_minute(tmp_path: Path) -> None:
     """What `python -m tests.e2e.bank --minutes 0.5` does, with more kills."""
     bank = Bank(tmp_path / "c", 1, kill_every_s=8)

@@ -12,6 +12,7 @@ from tests.e2e.control_faults import BACK_S, run
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
 
+@pytest.mark.long(ci=True)
 def test_two_rounds(tmp_path: Path) -> None:  # R5
     adversary = run(1, tmp_path / "c", rounds=2, back_s=6.0)  # other tests run beside this one
     assert len(adversary.outages) == 2 and len(adversary.stores) > 10

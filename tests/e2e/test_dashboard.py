@@ -73,6 +73,7 @@ def load(cluster: LocalCluster) -> Iterator[None]:
         working.result()
 
 
+@pytest.mark.long(ci=True)
 def test_an_expansion_a_leader_kill_and_a_lease_hand_over(cluster: LocalCluster) -> None:
     links = json.loads(ok("cluster", "up", "--dir", cluster.directory, "--drills", "--detach", "--json"))["dashboard"]
     with open_page() as (page, errors):

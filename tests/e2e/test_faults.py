@@ -15,12 +15,14 @@ from tests.e2e.faults import run
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(("seed", "small"), [(1, False), (2, True)])
 def test_short(tmp_path: Path, seed: int, small: bool) -> None:
     adversary = run(seed, tmp_path / "c", seconds=8, small=small)
     assert adversary.history.outcomes["put ok"] > 50
 
 
+@pytest.mark.long(ci=True)
 def test_short_with_read_leases(tmp_path: Path) -> None:
     """Among the faults: a leader that is stopped (SIGSTOP) and goes on after the others have elected another one."""
     adversary = run(4, tmp_path / "c", seconds=8, small=False, read_lease=True)

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.lost_disks import LostDisks
 
 
+@pytest.mark.long(ci=True)
 def test_copies_of_a_store(tmp_path: Path) -> None:
     rounds = LostDisks(tmp_path, 1)
     rounds.run(["restore an old copy", "restore a copy of the running store", "run a copy beside it"])

@@ -60,6 +60,7 @@ def names(job: MigrationRun) -> list[str]:
     return [first, *(record.name for record in job.running.records if record.name != first)]
 
 
+@pytest.mark.long(ci=True)
 def test_no_acknowledged_write_is_lost_whoever_dies(job: tuple[MigrationRun, Ledger]) -> None:
     migration, ledger = job
     writer = Writer(migration.running.coordinator_addresses, ledger, sorted(ledger.expected))

@@ -51,6 +51,7 @@ def merge(coordinators: list[str], border: bytes) -> str:
     return ""
 
 
+@pytest.mark.long(ci=True)
 def test_regions_are_merged_while_their_leaders_die(cluster: LocalCluster) -> None:
     ledger, coordinators = Ledger(), cluster.coordinator_addresses
     with nokv.connect(coordinators, timeout_s=30.0) as db:
@@ -146,6 +147,7 @@ def test_check_names_the_store_that_differs(cluster: LocalCluster) -> None:
     assert f"differs on store {store_id}" in found.stdout and found.stdout.count("equal replicas") == 1
 
 
+@pytest.mark.long(ci=True)
 def test_transactions_go_on_over_regions_that_come_and_go(cluster: LocalCluster) -> None:
     """Transfers between accounts on both sides of a border that is drawn and removed again: the sum stays."""
     coordinators, accounts, opening = (

@@ -136,6 +136,7 @@ def guide(tmp_path: Path) -> Iterator[Guide]:
             guide.close()
 
 
+@pytest.mark.long(ci=True)
 def test_disks_addresses_and_stores(guide: Guide) -> None:
     guide.end(3)
     shutil.rmtree(guide.words["/data/store-3"])

@@ -21,6 +21,7 @@ def typed(text: str) -> list[str]:
     return re.findall(rf"(?m)^{PROMPT} .*", re.sub(r"store-\d", "store", text))
 
 
+@pytest.mark.long(ci=True)
 def test_the_recorded_session(tmp_path: Path) -> None:
     with shell_on_data(tmp_path, 60) as terminal:
         _, promotion, split, loss, recovery, top = blocks = record(terminal)

@@ -61,6 +61,7 @@ def split(coordinators: list[str], border: bytes) -> str:
     return ""
 
 
+@pytest.mark.long(ci=True)
 def test_regions_split_while_their_leaders_die(cluster: LocalCluster) -> None:
     ledger, coordinators = Ledger(), cluster.coordinator_addresses
     with nokv.connect(coordinators, timeout_s=30.0) as db:

@@ -11,6 +11,7 @@ from tests.e2e.spread import Spread
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(200)]
 
 
+@pytest.mark.long(ci=True)
 def test_a_store_joins_and_another_one_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NOKV_STORE_OPTIONS", "write_buffer_bytes=1000000")  # sizes are those of tables
     told: list[str] = []

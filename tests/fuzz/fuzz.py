@@ -24,7 +24,6 @@ import traceback
 from typing import Any
 
 from nokv.errors import NoKVError
-from tests.fuzz.cluster_parsers import CLUSTER
 from tests.fuzz.engine_parsers import ENGINE
 from tests.fuzz.mutations import Mutations
 from tests.fuzz.planted import BUGS, planted
@@ -138,7 +137,11 @@ def run(
 
 
 def main() -> int:
-    made = {**ENGINE, **CLUSTER, "planted": lambda: planted(given.plant)}
+    made = {**ENGINE, "planted": lambda: planted(given.plant)}
+    if made.keys().isdisjoint(sys.argv[1:2]):
+        from tests.fuzz.cluster_parsers import CLUSTER  # This import takes longer than a short run.
+
+        made |= CLUSTER
     arguments = argparse.ArgumentParser(description="fuzz one parser")
     arguments.add_argument("target", choices=sorted(made))
     arguments.add_argument("--seed", type=int, default=1)

@@ -14,6 +14,7 @@ from nokv.testing.sim.control.mutants import planted
 from nokv.testing.sim.values import Violation
 
 SEEDS = 300
+CI_SEEDS = 100
 
 
 def play(seed: int) -> None:
@@ -24,14 +25,15 @@ def play(seed: int) -> None:
     assert report.events > 1000 and report.operations > 0 and report.compared > 0
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_seeds(seed: int) -> None:  # R1, R1i
     play(seed)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("first", range(0, SEEDS, 10))
+@pytest.mark.parametrize(
+    "first", [pytest.param(first, marks=pytest.mark.long(ci=first < CI_SEEDS)) for first in range(0, SEEDS, 10)]
+)
 def test_more_seeds(first: int) -> None:
     for seed in range(first, first + 10):
         play(seed)

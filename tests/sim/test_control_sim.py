@@ -40,13 +40,14 @@ def play(seed: int) -> None:
     assert report.events > 1000 and report.operations > 0
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(2))
 def test_seeds(seed: int) -> None:  # R1, R1i, MR-01 to MR-09, CO-03 to CO-10
     play(seed)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("first", range(0, 500, 25))
+@pytest.mark.parametrize(
+    "first", [pytest.param(first, marks=pytest.mark.long(ci=first == 0)) for first in range(0, 500, 25)]
+)
 def test_more_seeds(first: int) -> None:
     for seed in range(first, first + 25):
         play(seed)

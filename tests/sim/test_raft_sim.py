@@ -14,8 +14,9 @@ from nokv.testing.sim.raft import RaftSim
 from nokv.testing.sim.seeds import first_found, run_seed
 from nokv.testing.sim.values import Bugs, Violation
 
-SLICE = 60
-"""Seeds of every run; the rest is long."""
+SLICE = 20
+"""The number of seeds that `make test` plays."""
+CI_SEEDS = 100
 FIRST_SEED = {
     "vote_twice": 3,
     "vote_for_shorter_log": 4,
@@ -61,8 +62,9 @@ def test_seeds(first: int) -> None:  # R1, R1i, RAFT-01 to -04, -07, -09, -14
         play(seed)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("first", range(SLICE, 1000, 20))
+@pytest.mark.parametrize(
+    "first", [pytest.param(first, marks=pytest.mark.long(ci=first < CI_SEEDS)) for first in range(SLICE, 1000, 20)]
+)
 def test_more_seeds(first: int) -> None:
     for seed in range(first, first + 20):
         play(seed)
@@ -82,7 +84,7 @@ def test_planted_bugs_are_found(name: str) -> None:  # R8; as a table: --mutants
     assert found.violation, f"{name} survived 500 seeds"
 
 
-@pytest.mark.parametrize("first", range(0, 20, 10))
+@pytest.mark.parametrize("first", [0, pytest.param(10, marks=pytest.mark.long(ci=True))])
 def test_lease_reads_are_safe_while_clocks_keep_their_bound(first: int) -> None:  # RAFT-10
     """Clocks drift, processes stop and start again, leaders hand over, and the next election comes as early as it can.
     With clocks out of the bound the same schedules find stale reads: the planted bug `lease_with_wild_clocks`."""

@@ -154,7 +154,7 @@ def test_what_is_no_table_is_not_ingested(path: Path, tmp_path: Path) -> None:
             refuses(tmp_path, partial(db.ingest_sst, tables), nokv.UsageError, "takes a list of paths")
 
 
-@pytest.mark.skipif(os.getuid() == 0, reason="root may read everything")
+@pytest.mark.skipif(os.getuid() == 0, reason="root reads everything")
 def test_a_table_that_may_not_be_read(path: Path, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"x" * 100)
     (tmp_path / "file").chmod(0)

@@ -109,7 +109,9 @@ def test_harm_is_an_error_with_a_next_step(
     make(tmp_path)
     harm(tmp_path)
     if harm is leave_the_log and options:
-        pytest.skip("there is no database any more, and it says so")
+        with pytest.raises(nokv.NotFound):  # Without its manifest, the directory holds no database to open.
+            nokv.open(tmp_path, **options)
+        return
     before = {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file() and file.name != "LOCK"}
     where, hint = HARM[harm]
     with pytest.raises(nokv.Corruption, match=where) as caught:

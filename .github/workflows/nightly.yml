@@ -1,0 +1,20 @@
+# The checks that are too slow for every push, and the simulators and fuzzers with fresh seeds.
+name: nightly
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  nightly:
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [seeds, full, asan_full, pythons]
+    uses: ./.github/workflows/stages.yml
+    with:
+      stages: ${{ matrix.stage }}
+      timeout-minutes: 300
