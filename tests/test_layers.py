@@ -114,6 +114,7 @@ NETWORK_FILES = frozenset(
         "nokv/raftstore/client.py",
         "nokv/raftstore/enroller.py",
         "nokv/raftstore/explain.py",
+        "nokv/raftstore/dating.py",
         "nokv/raftstore/heartbeats.py",
         "nokv/raftstore/inquiries.py",
         "nokv/raftstore/node.py",

@@ -97,7 +97,7 @@ def key_range(start: bytes | None, end: bytes | None, prefix: bytes | None) -> t
             raise UsageError("scan: prefix excludes start and end")
         prefix = as_bytes(prefix)
         return prefix, successor(prefix) or b""
-    low, high = as_bytes(start or b""), as_bytes(end if end is not None else b"")
+    low, high = as_bytes(start if start is not None else b""), as_bytes(end if end is not None else b"")
     if end is not None and low > high:
         raise UsageError("scan: start is after end")
     if end == b"":

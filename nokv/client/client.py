@@ -410,6 +410,7 @@ class AsyncClusterClient(AsyncClient):
             write=write,
             deadline_ms=max(1, int(left * 1000)),
             read_ts=read_ts,
+            ts_reached=0 < read_ts <= self.seen_ts,
             commands=commands,
             answer_bytes_max=0 if write else ANSWER_BYTES,
             passing=() if write else self._passing(read_ts),

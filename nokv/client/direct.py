@@ -149,6 +149,7 @@ class DirectCalls:
             write=write,
             deadline_ms=max(1, int(timeout_s * 1000)),
             read_ts=self._client.seen_ts if write else 0,
+            ts_reached=write,
             commands=commands,
             answer_bytes_max=0 if write else ANSWER_BYTES,
         )

@@ -1,7 +1,7 @@
 """New timestamps from the coordinator: who asks in the same turn of the event loop shares one request.
 
-Whoever reads at a new timestamp must see every write that had returned before. Leaders date plain writes without asking
-the coordinator, from the newest timestamp that they have heard, so these dates may lie a little above it. Therefore a
+Whoever reads at a new timestamp must see every write that had returned before. Leaders date writes from the newest
+timestamp that they have heard, so these dates may lie a little above it. Therefore a
 request takes `AHEAD` timestamps more than it needs, and uses the last ones (docs/execution.md).
 """
 

@@ -57,7 +57,7 @@ class AsyncClusterTransaction:
         hold = self._reading()
         wanted = [as_bytes(key) for key in keys]
         missing = [key for key in dict.fromkeys(wanted) if key not in self._writes]
-        found: dict[bytes, bytes | None] = dict(self._writes)
+        found = {key: self._writes[key] for key in wanted if key in self._writes}
         if missing:
             self._has_read = True
             deadline = self._client._deadline(self._timeout_s)

@@ -41,6 +41,8 @@ _FRESHNESS_FROM_PB = {value: key for key, value in _FRESHNESS.items()}
 
 
 REGIONS_PER_SCAN = 5_000
+WRITE_TIMESTAMPS = 1024
+"""A store reserves this many timestamps at a time, because its writes commit just above the first one."""
 SILENCE_S = 2.0
 """Who let an attempt run out is not asked again for so long: about the time in which another takes over its lease."""
 
@@ -334,6 +336,14 @@ class CoordinatorClient:
             lambda stub, limit: stub.GetTimestamp(request, timeout=limit), timeout_s
         )
         return response.first
+
+    async def write_timestamp(self, timeout_s: float) -> tuple[int, int]:
+        """Return a timestamp for a store's writes, and its lease in milliseconds. Release 0.2.0 grants no lease."""
+        request = pb.TsoRequest(count=WRITE_TIMESTAMPS, hold_ms=1, for_writes=True)
+        response: pb.TsoResponse = await self._coordinators.call(
+            lambda stub, limit: stub.GetTimestamp(request, timeout=limit), timeout_s
+        )
+        return response.first, response.lease_ms
 
     async def status(self, address: str | None = None, *, timeout_s: float | None = None) -> CoordinatorStatus:
         """Of the coordinator at `address`, or of any."""

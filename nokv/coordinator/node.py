@@ -59,6 +59,13 @@ log = logging.getLogger("nokv.coordinator")
 ROOT_SILENCE_NS = 2_000_000_000
 """The tail says something twice a second; without news for this long the truth counts as out of reach."""
 
+WRITE_LEASE_MS = 20
+"""A store may date its writes with one timestamp for this long, if no client has asked for one recently."""
+WRITE_LEASE_WAIT_NS = WRITE_LEASE_MS * 1_250_000
+"""Clients wait this long after a write lease was granted. The margin allows for a store whose clock is slow."""
+WRITE_LEASE_QUIET_NS = 1_000_000_000
+"""No write lease is granted for this long after a client has asked for a timestamp."""
+
 LAGGING_REVISIONS = 100
 PUBLISHABLE = frozenset(k for k in EventKind if k < 40 and k is not EventKind.ALLOCATOR_FENCED)
 """Only the lease holder itself writes fences and lease events."""
@@ -131,6 +138,8 @@ class CoordinatorNode:
         self._ids = IdAllocator(window=id_window)
         self._tso = TsoAllocator(window_ms=tso_window_ms)
         self._safe_point = SafePoint()
+        self._leased_until_ns = 0  # a store may hold a write lease until then
+        self._no_lease_until_ns = 0
         self._ids_wanted = 0
         self._era = 0  # the era that the allocators belong to
         self._heard_ns = -ROOT_SILENCE_NS
@@ -305,6 +314,8 @@ class CoordinatorNode:
             self._tso.begin(view.tso_fence, now, self._clock.time_ms())
             self._safe_point.begin(fresh=view.tso_fence <= self._ts_start, now_ns=now)
             self._ids.begin(view.id_fence)
+            if view.tso_fence > self._ts_start:  # the predecessor may have granted a write lease a moment ago
+                self._leased_until_ns = now + WRITE_LEASE_WAIT_NS
         tso_fence = self._tso.next_fence(now, self._clock.time_ms())
         self._ids.skip_to(self.view.largest_id + 1)
         id_fence = self._ids.next_fence(self._ids_wanted)
@@ -361,27 +372,36 @@ class CoordinatorNode:
         except TimeoutError:
             raise DeadlineExceeded("no window of ids could be fenced in time") from None
 
-    def try_tso(self, count: int) -> tuple[int, int] | None:
-        """(first timestamp, era), or None while there is no window. One reading of the clock decides both whether the
-        lease holds and what is handed out."""
+    def try_tso(self, count: int, *, for_writes: bool = False) -> tuple[int, int] | None:
+        """(first timestamp, era), or None while there is no window, or while a client has to wait for write leases to
+        end. One reading of the clock decides both whether the lease holds and what is handed out."""
         now = self._clock.monotonic_ns()
         era = self._serving_or_raise(now)
+        if not for_writes:
+            self._no_lease_until_ns = now + WRITE_LEASE_QUIET_NS
+            if now < self._leased_until_ns:
+                return None
         first = self._tso.take(count, now) if era == self._era else None
         return None if first is None else (first, era)
 
-    async def tso(self, count: int, *, timeout_s: float = 2.0) -> tuple[int, int]:
+    async def tso(self, count: int, *, timeout_s: float = 2.0, for_writes: bool = False) -> tuple[int, int]:
         """(first timestamp, era). Raises NotLeaseHolder; DeadlineExceeded if no window could be fenced in time."""
         if not 0 < count <= TSO_COUNT_MAX:
             raise UsageError(f"between 1 and {TSO_COUNT_MAX} timestamps at a time, not {count}")
-        found = self.try_tso(count)
+        leased_ns = self._leased_until_ns - self._clock.monotonic_ns()
+        found = self.try_tso(count, for_writes=for_writes)
         if found is not None:
             return found
         try:
             async with asyncio.timeout(timeout_s):
                 while found is None:
-                    self._kick.set()
-                    await self._changed.wait()
-                    found = self.try_tso(count)
+                    if leased_ns > 0 and not for_writes:
+                        await asyncio.sleep(max(leased_ns / 1e9, 0.001))
+                    else:
+                        self._kick.set()
+                        await self._changed.wait()
+                    leased_ns = self._leased_until_ns - self._clock.monotonic_ns()
+                    found = self.try_tso(count, for_writes=for_writes)
         except TimeoutError:
             raise DeadlineExceeded("no window of timestamps could be fenced in time") from None
         return found
@@ -391,6 +411,15 @@ class CoordinatorNode:
         first, era = await self.tso(count, timeout_s=timeout_s)
         self._safe_point.hold(first, hold_ms, self._clock.monotonic_ns())
         return first, era
+
+    async def write_timestamp(self, count: int, *, timeout_s: float = 2.0) -> tuple[int, int, int]:
+        """Return (first timestamp, era, lease in milliseconds) for a store that dates its writes."""
+        first, era = await self.tso(count, timeout_s=timeout_s, for_writes=True)
+        now = self._clock.monotonic_ns()
+        if now < self._no_lease_until_ns:
+            return first, era, 0
+        self._leased_until_ns = now + WRITE_LEASE_WAIT_NS
+        return first, era, WRITE_LEASE_MS
 
     def renew_hold(self, timestamp: int, hold_ms: int) -> tuple[int, int]:
         """(timestamp, or 0 if its versions may be gone, era). Raises NotLeaseHolder."""

@@ -170,6 +170,9 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     async def GetTimestamp(self, request: pb.TsoRequest, context: Context) -> pb.TsoResponse:
         count = request.count or 1
         try:
+            if request.for_writes:
+                first, era, lease_ms = await self._node.write_timestamp(count, timeout_s=_patience(context))
+                return pb.TsoResponse(first=first, count=count, era=era, lease_ms=lease_ms)
             if request.held:
                 first, era = self._node.renew_hold(request.held, request.hold_ms)
             else:

@@ -268,24 +268,28 @@ class AllocIdResponse(_message.Message):
     def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ...) -> None: ...
 
 class TsoRequest(_message.Message):
-    __slots__ = ("count", "hold_ms", "held")
+    __slots__ = ("count", "hold_ms", "held", "for_writes")
     COUNT_FIELD_NUMBER: _ClassVar[int]
     HOLD_MS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
+    FOR_WRITES_FIELD_NUMBER: _ClassVar[int]
     count: int
     hold_ms: int
     held: int
-    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ...) -> None: ...
+    for_writes: bool
+    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., for_writes: bool = ...) -> None: ...
 
 class TsoResponse(_message.Message):
-    __slots__ = ("first", "count", "era")
+    __slots__ = ("first", "count", "era", "lease_ms")
     FIRST_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     ERA_FIELD_NUMBER: _ClassVar[int]
+    LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     first: int
     count: int
     era: int
-    def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ...) -> None: ...
+    lease_ms: int
+    def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ..., lease_ms: _Optional[int] = ...) -> None: ...
 
 class PutStoreRequest(_message.Message):
     __slots__ = ("store",)

@@ -50,7 +50,7 @@ class RegionContext(_message.Message):
     def __init__(self, region_id: _Optional[int] = ..., epoch: _Optional[_Union[_meta_pb2.RegionEpoch, _Mapping]] = ..., store_id: _Optional[int] = ...) -> None: ...
 
 class RegionCommands(_message.Message):
-    __slots__ = ("request_id", "context", "write", "deadline_ms", "read_ts", "commands", "answer_bytes_max", "more", "passing", "follower")
+    __slots__ = ("request_id", "context", "write", "deadline_ms", "read_ts", "commands", "answer_bytes_max", "more", "passing", "follower", "ts_reached")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     WRITE_FIELD_NUMBER: _ClassVar[int]
@@ -61,6 +61,7 @@ class RegionCommands(_message.Message):
     MORE_FIELD_NUMBER: _ClassVar[int]
     PASSING_FIELD_NUMBER: _ClassVar[int]
     FOLLOWER_FIELD_NUMBER: _ClassVar[int]
+    TS_REACHED_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     context: RegionContext
     write: bool
@@ -71,7 +72,8 @@ class RegionCommands(_message.Message):
     more: bool
     passing: _containers.RepeatedScalarFieldContainer[int]
     follower: bool
-    def __init__(self, request_id: _Optional[int] = ..., context: _Optional[_Union[RegionContext, _Mapping]] = ..., write: bool = ..., deadline_ms: _Optional[int] = ..., read_ts: _Optional[int] = ..., commands: _Optional[bytes] = ..., answer_bytes_max: _Optional[int] = ..., more: bool = ..., passing: _Optional[_Iterable[int]] = ..., follower: bool = ...) -> None: ...
+    ts_reached: bool
+    def __init__(self, request_id: _Optional[int] = ..., context: _Optional[_Union[RegionContext, _Mapping]] = ..., write: bool = ..., deadline_ms: _Optional[int] = ..., read_ts: _Optional[int] = ..., commands: _Optional[bytes] = ..., answer_bytes_max: _Optional[int] = ..., more: bool = ..., passing: _Optional[_Iterable[int]] = ..., follower: bool = ..., ts_reached: bool = ...) -> None: ...
 
 class NotLeaderInfo(_message.Message):
     __slots__ = ("region_id", "leader", "address")

@@ -123,6 +123,8 @@ class Heartbeats:
         timestamp, operations = await control.store_heartbeat(report)
         if timestamp > CLOCK_LAG_TS:
             store.timestamps.heard(timestamp - CLOCK_LAG_TS, asked_ns)
+            if store.gate is not None:
+                store.gate.unreachable = False
         store.timestamps.safe_point = max(store.timestamps.safe_point, control.safe_point)
         if self._truth is not None and self._truth.addresses is not self._known_addresses:
             self._known_addresses = self._truth.addresses

@@ -43,13 +43,14 @@ from nokv.multiraft.transport import RaftTransport
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc
 from nokv.raftstore.changes import MemberChanges
 from nokv.raftstore.client import PeerStores
+from nokv.raftstore.dating import TimestampGate
 from nokv.raftstore.enroller import Enroller
 from nokv.raftstore.enrolment import Enrolment
 from nokv.raftstore.heartbeats import Heartbeats
 from nokv.raftstore.inquiries import MembershipInquiries
 from nokv.raftstore.merger import Merger
 from nokv.raftstore.operations import OperationRunner
-from nokv.raftstore.ports import ControlPort, IdentityPort, IdsPort
+from nokv.raftstore.ports import ControlPort, IdentityPort, IdsPort, OraclePort
 from nokv.raftstore.publishing import EventPublishing
 from nokv.raftstore.refiller import Refiller
 from nokv.raftstore.service import AdminService, FinishLock, KvService
@@ -462,6 +463,8 @@ class StoreNode:
             refused=self._refused,
         )
         store.timestamps.ask = self.operations.on_end = heartbeats.soon
+        if isinstance(control, OraclePort):
+            store.gate = TimestampGate(control, store.timestamps, store.now_ns, self._ports.lease_clock)
         store.on_leadership = lambda peer: heartbeats.soon()
         self._publishing = EventPublishing(store, control, heartbeats.registered)
         if isinstance(control, IdentityPort):
@@ -488,6 +491,8 @@ class StoreNode:
 
     def _start_loops(self) -> None:
         self._tasks.loop(self._tick_loop())
+        if self.store.gate is not None:
+            self._tasks.loop(self.store.gate.run())
         if self._enroller is not None:
             self._tasks.loop(self._enroller.run(self.transport))
         if self._refiller is not None:

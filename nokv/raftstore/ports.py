@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from nokv.raftstore.peer import StorePeer
     from nokv.raftstore.split import RegionSplit
 
-__all__ = ["ControlPort", "IdentityPort", "IdsPort", "PeerStore", "PlansPort", "ViewsPort"]
+__all__ = ["ControlPort", "IdentityPort", "IdsPort", "OraclePort", "PeerStore", "PlansPort", "ViewsPort"]
 
 
 class PeerStore(Protocol):
@@ -165,6 +165,15 @@ class ControlPort(Protocol):
         ...
 
     async def close(self) -> None: ...
+
+
+@runtime_checkable
+class OraclePort(Protocol):
+    """The source of the timestamps with which a store dates its writes."""
+
+    async def write_timestamp(self, timeout_s: float) -> tuple[int, int]:
+        """Return a new timestamp, and for how many milliseconds after this call began no client gets a later one."""
+        ...
 
 
 @runtime_checkable

@@ -10,7 +10,7 @@ leads the region (peer.py), nor what a committed entry changes (applier.py). One
 
 A follower answers only reads whose client allows it. Its ReadIndex travels to the leader.
 
-Timestamps (docs/execution.md says why this needs no coordinator): commit_ts = max(largest timestamp of the region,
+Timestamps (dating.py keeps the coordinator's timestamp fresh): commit_ts = max(largest timestamp of the region,
 newest timestamp of the coordinator that is known) + 1, given only once the leader has applied an entry of its own term.
 A read at an explicit timestamp above the region's replicated floor first replicates that floor. So does a read that
 meets a value whose time to live may have ended: for a read without a timestamp, the time is that of the region's newest

@@ -189,6 +189,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             outlet=outbox,
             follower=group.follower,
             passing=group.passing if group.read_ts else (),
+            ts_reached=group.ts_reached,
         )
 
     def _on_stranger(self, region_id: int) -> None:

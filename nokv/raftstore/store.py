@@ -14,17 +14,28 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nokv._ext.cluster.command import check_writes, unpack_reads
 from nokv._ext.cluster.transaction import is_step
 from nokv.env import Clock, Files
 from nokv.env.ports import Randrange
-from nokv.errors import Busy, Corruption, NoKVError, NotLeader, NotSupported, PreconditionFailed, ReadOnly, UsageError
+from nokv.errors import (
+    Busy,
+    Corruption,
+    DeadlineExceeded,
+    NoKVError,
+    NotLeader,
+    NotSupported,
+    PreconditionFailed,
+    ReadOnly,
+    UsageError,
+)
 from nokv.multiraft.raftlog import RaftLog
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, MVCC_FAMILIES, MvccReader
 from nokv.mvcc.locks import LockedKeys
-from nokv.mvcc.requests import decode_step
+from nokv.mvcc.requests import StepKind, decode_step
 from nokv.raft import LogLost, RaftConfig, RawNode
 from nokv.raftstore.children import Children
 from nokv.raftstore.diagnostics import (
@@ -62,6 +73,7 @@ from nokv.region import Region, RegionEpoch, RegionState
 if TYPE_CHECKING:
     from nokv.engine.db import DB
     from nokv.multiraft.host import MultiRaftHost
+    from nokv.raftstore.dating import TimestampGate
 
 __all__ = ["Background", "RegionStore", "StoreOptions"]
 
@@ -73,6 +85,8 @@ Background = Callable[[Callable[[], Any], Callable[[Any, BaseException | None], 
 ENTRY_BYTES_MAX = 16 << 20
 """The largest group of writes in a region with a store of the first release. Such a store cannot join parts, so the
 group has to fit into one entry."""
+DATED_STEPS = frozenset((StepKind.COMMIT_AT_ONCE, StepKind.PUT_IF_VERSION))
+"""Steps whose commit timestamp the leader chooses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +159,8 @@ class RegionStore:
         """It is not known whether the stores of this region understand transactions: ask them."""
         self.trusted = True
         """This directory is known to be the store's newest."""
+        self.gate: TimestampGate | None = None
+        """None if there is no control plane."""
         self._schedule = schedule
         self._randrange = randrange
         self._host: MultiRaftHost | None = None
@@ -256,6 +272,8 @@ class RegionStore:
     def close(self) -> None:
         """Answer everything that waits, and take nothing more. The host has stopped already."""
         self.closed = True
+        if self.gate is not None:
+            self.gate.release_all()
         for peer in self.router:
             peer.close("the store stops")
         self.on_close()
@@ -469,6 +487,7 @@ class RegionStore:
         outlet: Outlet | None = None,
         follower: bool = False,
         passing: Sequence[int] = (),
+        ts_reached: bool = False,
     ) -> None:
         """One group of commands. Never raises a NoKVError: every outcome, a refusal too, comes through `reply`."""
         kind = AdmissionKind.WRITE if write else AdmissionKind.READ
@@ -496,12 +515,52 @@ class RegionStore:
                 request.reads, request.all_gets = unpack_reads(commands, region.start_key, region.end_key)
                 if not request.all_gets and wants_versions(request.reads):
                     self._check_transactions(region)
-            if read_ts:
-                self.timestamps.check_read(read_ts, peer.applied.max_ts)
+            unproven = not ts_reached and read_ts > max(peer.applied.max_ts, self.timestamps.newest)
+            if self._waits_at_gate(request, unproven=unproven):
+                assert self.gate is not None
+                self.gate.wait(partial(self._resume, request, region_id, epoch, follower=follower and not write))
+                return
+            if request.read_ts:
+                self.timestamps.check_read(request.read_ts, peer.applied.max_ts)
             peer.requests.submit(request)
         except NoKVError as error:
             self.diagnostics.admit(kind, admission_outcome(error), region_id, str(error))
             reply(request, error, b"", 0)
+            return
+        self.diagnostics.admit(kind, AdmissionOutcome.ACCEPTED, region_id)
+        self.flush_soon(peer)
+
+    def _waits_at_gate(self, request: KvRequest, *, unproven: bool) -> bool:
+        """`unproven`: nothing shows that the coordinator has reached the request's timestamp."""
+        if self.gate is None:
+            return False
+        if not request.write:
+            return unproven
+        if unproven:
+            request.read_ts = 0  # for a write it is only a hint
+        return (request.step is None or request.step.kind in DATED_STEPS) and not self.gate.lets_writes_pass()
+
+    def _resume(self, request: KvRequest, region_id: int, epoch: RegionEpoch, *, follower: bool) -> None:
+        """Admit a request that has waited for a timestamp. Its region may have changed meanwhile."""
+        assert self.gate is not None
+        kind = AdmissionKind.WRITE if request.write else AdmissionKind.READ
+        try:
+            if self.closed:
+                raise NotLeader("the store stops", region_id=region_id)
+            peer = self.router.check(region_id, self.store_id, epoch, follower=follower)
+            if request.deadline_ns <= self.now_ns():
+                raise DeadlineExceeded("the deadline passed while the store waited for a coordinator")
+            if request.read_ts > max(peer.applied.max_ts, self.timestamps.newest):
+                if request.write:
+                    self.timestamps.check_read(request.read_ts, peer.applied.max_ts)
+                elif self.gate.unreachable:
+                    raise Busy("no coordinator answers, so this store cannot check the timestamp")
+                else:
+                    raise UsageError(f"timestamp {request.read_ts} is in the future of this cluster")
+            peer.requests.submit(request)
+        except NoKVError as error:
+            self.diagnostics.admit(kind, admission_outcome(error), region_id, str(error))
+            request.reply(request, error, b"", 0)
             return
         self.diagnostics.admit(kind, AdmissionOutcome.ACCEPTED, region_id)
         self.flush_soon(peer)

@@ -78,6 +78,7 @@ class StepQueue:
 
     def clear(self) -> None:
         self._taken.clear()
+        self.counts = False  # the entry that said so may be lost
 
     def release(self) -> list[KvRequest]:
         """Plain writes that may try again."""
@@ -137,6 +138,8 @@ class StepQueue:
             end=region.end_key,
             counts=self.counts or self._applier.counts_versions,
         )
+        if step.kind is StepKind.PUT_IF_VERSION and self.counts and not self._applier.counts_versions:
+            records.count_versions()  # Raft may have dropped the entry that said so first
         self.counts = self.counts or step.kind is StepKind.PUT_IF_VERSION
         request.results = encode_answer(answer)
         # "Done" without a record says that an earlier attempt has done it; a commit is "rolled back" also if nothing

@@ -215,3 +215,11 @@ def disturb(sim: Sim, dice: random.Random, clock: Clock, turn: int) -> None:
             if len(sim.stores) == 3 and len(sim.leader().store.hosted()) == 1:
                 sim.expand(sim.empty(4).store_id, 104)
                 know_each_other(sim)
+
+
+def test_a_leader_does_not_rely_on_a_lost_entry_that_began_the_counting(sim: Sim) -> None:
+    steps = sim.leader().peer().requests._steps
+    steps.counts = True  # as after a proposal that Raft dropped
+    assert ask(sim, StepKind.PUT_IF_VERSION, Clock().next(), b"page", value=b"draft", ts=0).version == 1
+    sim.put({b"page": b"corrected"})
+    assert get_versioned(sim, b"page") == (b"corrected", 2)
