@@ -1,15 +1,18 @@
 """How long writers of a shared directory wait while its holder ends again and again: python -m bench.takeover
 
-Each process puts random keys as fast as it can. The holder is killed or closes at fixed intervals, and a new process
-takes its place. At the end, the directory must hold every write that had returned.
+Each process puts random keys as fast as it can. At fixed intervals the oldest one closes, or is killed together with
+the helper, and a new process joins. At the end, the directory must hold every write that had returned.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import mmap
 import multiprocessing
+import os
 import random
+import signal
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -91,13 +94,16 @@ class Writers:
 
     def replace_holder(self) -> None:
         holder = memoryview((self.path / "shared" / "board").read_bytes()).cast("Q")[Word.HOLDER]
-        for me in [me for me in self.running if self.all[me].pid == holder]:
-            del self.running[me]
-            if self.load.ending == "kill":
-                self.all[me].kill()
-            else:
-                self.words[me * STRIDE + 1] = 1
-            self.start()
+        me = next(iter(self.running))
+        del self.running[me]
+        if self.load.ending == "kill":
+            with contextlib.suppress(ProcessLookupError):  # the next helper has not named itself yet
+                if holder:
+                    os.kill(holder, signal.SIGKILL)
+            self.all[me].kill()
+        else:
+            self.words[me * STRIDE + 1] = 1
+        self.start()
 
     def kill_all(self) -> None:
         for process in self.all:

@@ -16,9 +16,10 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import asdict
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from nokv._ext.engine.apply import WritableStore
 from nokv._ext.engine.batch import WriteBatch
@@ -40,6 +41,7 @@ from nokv.engine.verify import VerifyReport, verify
 from nokv.engine.versions import FIRST_FREE_FAMILY, VersionSet
 from nokv.engine.wal import Wal
 from nokv.env.executor import Undisturbed
+from nokv.env.files import absolute
 from nokv.env.ports import Buffer, Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
 from nokv.errors import Conflict, NoKVError, NotSupported, UsageError
@@ -126,6 +128,7 @@ class DB(Core, StoredMapping):
         read_only: bool,
     ) -> None:
         self.path = path
+        self._absolute_path = absolute(files, path) if read_only and not os.path.isabs(path) else path
         self._files = files
         self._clock = clock
         self._lock = lock
@@ -526,8 +529,15 @@ class DB(Core, StoredMapping):
                 list(versions.values.metas.values()),
             )
 
-    def __reduce__(self) -> NoReturn:
-        refuse_copy(self)
+    def __reduce__(self) -> Any:
+        """A read-only handle is opened again in the receiver, at the directory's state of that time."""
+        from nokv.engine.opening import reopen
+
+        if isinstance(self._parts, Background):
+            refuse_copy(self)
+        self._check_open()
+        options = asdict(self._versions.options)
+        return reopen, (self._absolute_path, {"read_only": True, "mode": self._claimed_mode, **options})
 
     def _place(self) -> tuple[DB, Family | None]:
         return self, None

@@ -43,7 +43,7 @@ def destroy(path: str | os.PathLike[str], *, files: Files | None = None) -> tupl
             _remove_folder(files, log)
         shared = f"{path}/{SHARED_DIRECTORY}"
         if files.exists(f"{shared}/{SHARED_FILES[0]}"):
-            for name in set(SHARED_FILES).intersection(files.listdir(shared)):
+            for name in files.listdir(shared):
                 files.remove(f"{shared}/{name}")
             _remove_folder(files, shared)
         names = files.listdir(path)

@@ -5,11 +5,16 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import time
 
-from nokv.engine.contents import SHARED_DIRECTORY
+from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.errors import Locked
 
-__all__ = ["is_shared", "refusal"]
+__all__ = ["is_shared", "refusal", "wait_for_helper"]
+
+
+HELPER_END_S = 30.0
+PAUSE_S = 0.002
 
 
 def refusal(path: str, *, shared: bool = False) -> Locked:
@@ -40,6 +45,7 @@ def is_shared(path: str) -> bool:
     """Whether processes have the directory open with shared=True. Their lock admits other shared locks."""
     if not os.path.isdir(f"{path}/{SHARED_DIRECTORY}"):
         return False
+    wait_for_helper(path)
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
         stack.callback(os.close, fd := os.open(path, os.O_RDONLY))
         try:
@@ -48,6 +54,21 @@ def is_shared(path: str) -> bool:
             fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
             return True
     return False
+
+
+def wait_for_helper(path: str) -> None:
+    """Wait if all processes that shared the directory have ended, but their helper process has not noticed it yet."""
+    board = f"{path}/{SHARED_DIRECTORY}/{SHARED_FILES[0]}"
+    if not os.path.exists(board):
+        return
+    from nokv._ext.engine.board import Descriptor
+    from nokv._ext.engine.disk import Directory
+
+    with contextlib.suppress(OSError), contextlib.closing(Descriptor(Directory().fd, board, os.O_RDONLY)) as descriptor:
+        for _ in range(int(HELPER_END_S / PAUSE_S)):
+            if descriptor.sees_members() or not descriptor.sees_helper():
+                return
+            time.sleep(PAUSE_S)
 
 
 def holder_of(lock_file: str) -> int:

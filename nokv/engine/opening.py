@@ -6,11 +6,11 @@ import contextlib
 import errno
 import os
 from collections.abc import Callable, Iterable, Iterator
-from typing import Unpack
+from typing import Any, Unpack
 
 from nokv.engine.contents import refuse_other_store
 from nokv.engine.db import DB
-from nokv.engine.holder import refusal
+from nokv.engine.holder import refusal, wait_for_helper
 from nokv.engine.mode import MODES, STANDALONE, check_open, read_mode
 from nokv.engine.options import DURABILITIES, Durability, EngineOptions, Options, make_options
 from nokv.engine.sst.options import LsmOptions
@@ -21,7 +21,7 @@ from nokv.env.ports import Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
 from nokv.errors import NotFound, ReadOnly, Unavailable, UsageError
 
-__all__ = ["LOCK_FILE", "check_new", "directory_name", "held_files", "open_db", "typed_os_errors"]
+__all__ = ["LOCK_FILE", "check_new", "directory_name", "held_files", "open_db", "reopen", "typed_os_errors"]
 
 LOCK_FILE = "LOCK"
 
@@ -46,7 +46,7 @@ def open_db(
     power loss too, except the last 100 ms. "sync": power loss. `sync=True` on a call always means power loss.
     read_only: look at a directory, also while another process writes it: a frozen, consistent view of this moment,
     which `db.refresh()` moves forward. Takes no lock, changes nothing on disk; as many as you like.
-    shared: several processes of one user read and write the directory at once. All of them must say so.
+    shared: several processes read and write the directory at once. All of them must say so.
     `mode` is the directory mode that the caller understands; an application leaves it alone.
 
     Raises NotFound (no database and create=False), Locked, ModeError, Corruption (with file and offset), UsageError.
@@ -63,7 +63,7 @@ def open_db(
         from nokv.engine.shared.opening import open_shared, refuse_options
 
         refuse_options(read_only=read_only, mode=mode != STANDALONE, files=files, executor=executor)
-        return open_shared(name, create, durability, tuple(families), clock or SystemClock(), settings, lsm)
+        return open_shared(name, create, durability, tuple(families), clock, settings, lsm)
     create = create and not read_only
     with typed_os_errors(name):
         held = held_files(name, create, read_only, files if files is not None else OsFiles())
@@ -89,6 +89,11 @@ def open_db(
                 raise
 
         return make() if read_only or executor is not None else _undisturbed(make)
+
+
+def reopen(path: str, arguments: dict[str, Any]) -> DB:
+    """Open the directory of a pickled handle."""
+    return open_db(path, create=False, **arguments)
 
 
 def _undisturbed(make: Callable[[], DB]) -> DB:
@@ -206,6 +211,8 @@ def _open(
 
         lock = NoLock(files)
     else:
+        if isinstance(files, OsFiles):
+            wait_for_helper(path)
         try:
             lock = files.lock(f"{path}/{LOCK_FILE}")
         except BlockingIOError:

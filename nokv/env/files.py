@@ -201,10 +201,10 @@ class OsFiles:
         return files
 
     # -- directories that are held ------------------------------------------------------------------------------------
-    def hold(self, path: str) -> Self:
+    def hold(self, path: str, found_at: str | None = None) -> Self:
         """The same files, but that `path` stays the directory that has this name now. `let_go` closes its descriptor.
-        NotADirectoryError, FileNotFoundError."""
-        directory = Directory(path, *self._place(path))
+        With `found_at`, `path` stands for the directory of that name. NotADirectoryError, FileNotFoundError."""
+        directory = Directory(path, *self._place(found_at or path))
         if type(self) is OsFiles:
             held = type(self)()
         else:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import nokv
+from nokv.env.clock import SystemClock
 from tests.shared.processes import Other
 
 
@@ -18,9 +19,16 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def join(path: Path) -> Iterator[Callable[..., nokv.DB]]:
-    """Another handle in this process. It is a member as a process is."""
+    """Another handle in this process. It is a member as a process is.
+
+    Unless `helper=True`, it is given a clock. Then it runs the holder itself, where a test can reach into it."""
     with contextlib.ExitStack() as stack:
-        yield lambda **options: stack.enter_context(nokv.open(path, shared=True, **options))
+
+        def join(helper: bool = False, **options: Any) -> nokv.DB:
+            options.setdefault("clock", None if helper else SystemClock())
+            return stack.enter_context(nokv.open(path, shared=True, **options))
+
+        yield join
 
 
 @pytest.fixture

@@ -18,7 +18,9 @@ ENVIRONMENT = {**os.environ, "PYTHONPATH": os.pathsep.join(p for p in sys.path i
 SMALL: dict[str, Any] = {"write_buffer_bytes": 128 << 10, "wal_segment_bytes": 64 << 10, "l0_files_trigger": 3}
 PROGRAM = """
 import ast, os, signal, sys, nokv
-db = nokv.open(sys.argv[1], shared=True, **ast.literal_eval(sys.argv[2]))
+from nokv.env.clock import SystemClock
+options = ast.literal_eval(sys.argv[2])
+db = nokv.open(sys.argv[1], shared=True, clock=None if options.pop("helper", False) else SystemClock(), **options)
 print(None, flush=True)
 for line in sys.stdin:
     answer = None
@@ -28,7 +30,7 @@ for line in sys.stdin:
 
 
 class Other:
-    """Its code has `db`, and may set `answer`."""
+    """Its code has `db`, and may set `answer`. Unless `helper=True`, it runs the holder itself."""
 
     def __init__(self, path: Path, **options: Any) -> None:
         self.process: Any = subprocess.Popen(

@@ -38,21 +38,24 @@ for n in itertools.count(1):
 
 @pytest.mark.counted
 @pytest.mark.timeout(3600)
-def test_kills_lose_nothing_and_repeat_nothing(start, path, tmp_path):
+@pytest.mark.parametrize("helper", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_kills_lose_nothing_and_repeat_nothing(start, path, tmp_path, helper):
     kills, dice = count(6, 100, 1000), random.Random(1)
     (tmp_path / "acks").write_bytes(bytes(8 * (kills + 3)))
     with (tmp_path / "acks").open("r+b") as file:
         acks = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
     running = {}
     for me in range(kills + 3):
-        worker = start(**SMALL)
+        worker = start(**SMALL, helper=helper)
         holder = worker.run("answer = db.stats()['shared']['holder_pid']")
         worker.begin(WORKER.format(acks=str(tmp_path / "acks"), me=me))
         running[worker.pid] = worker
         until(lambda me=me: acks[me] > 50)
         assert all(each.process.poll() is None for each in running.values())
         if len(running) > 3:
-            running.pop(holder if me % 3 else dice.choice(list(running))).kill()
+            if helper and me % 3:
+                os.kill(holder, signal.SIGKILL)
+            running.pop(holder if me % 3 and not helper else dice.choice(list(running))).kill()
     for worker in running.values():
         worker.kill()
     with nokv.open(path) as db:
@@ -131,11 +134,12 @@ def test_nothing_is_written_over_half_a_record_that_may_be_on_the_disk(start, jo
     assert list(db) == [b"before", b"synced"]
 
 
-def test_an_idle_member_takes_over_within_a_second(start, join):
+def test_a_member_takes_over_after_the_next_write(start, join):
     holder, db = start(), join()
     holder.run("db.put(b'a', b'1')")
     holder.kill()
-    until(lambda: db._board[Word.HOLDER] == os.getpid(), 1)
+    db.put(b"b", b"2")
+    until(lambda: db._board[Word.HOLDER] == os.getpid())
     assert db.stats()["shared"]["is_holder"] and db[b"a"] == b"1"
 
 
@@ -182,12 +186,13 @@ def test_a_request_does_not_wait_for_ever_behind_a_stopped_member(start, join):
         db.flush()
 
 
-def test_a_request_that_must_not_be_repeated_is_not(start, join, tmp_path):
+def test_a_request_that_must_not_be_repeated_is_not(start, join):
     holder, db = start(), join()
-    holder.run("db._member.holder.on_checkpoint = lambda _: os.kill(os.getpid(), signal.SIGKILL)")
+    holder.run("db._member.holder.on_drop_family = lambda _: os.kill(os.getpid(), signal.SIGKILL)")
+    db.family("jobs", create=True)
     with pytest.raises(nokv.Indeterminate):
-        db.checkpoint(tmp_path / "copy")
-    db.checkpoint(tmp_path / "copy")
+        db.drop_family("jobs")
+    db.drop_family("jobs")
 
 
 def test_a_child_outlives_the_holder_that_forked_it(start, join):

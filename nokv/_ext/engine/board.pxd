@@ -18,7 +18,8 @@ cdef struct Page:                       # docs/formats/shared.md says what each 
     uint64_t[8] header
     uint64_t lock, sequence, end, pending, epoch, open, manifest, sync_wanted
     uint64_t segment, capacity, settled, failed, names, term, holder, beat, seats
-    uint64_t[7] unused                  # the next two have a cache line of their own
+    uint64_t events, helper, starting
+    uint64_t[4] unused                  # the next two have a cache line of their own
     uint64_t pace, due
 
 cdef struct Listed:
@@ -42,4 +43,5 @@ cdef class Board:
     cdef int acquire(self) except -1
     cdef void release(self) noexcept
     cdef int keep_pace(self, uint64_t size) except -1
+    cpdef void wake(self) noexcept
     cpdef mend(self, SegmentWriter writer)

@@ -7,6 +7,9 @@ Each Board has a seat: a number that is never given twice, and a lock of the ker
 The lock word names a seat. The kernel frees the byte when the process dies, and only then may another process take the lock over.
 A pthread mutex would not do: it belongs to a thread, and not every system has robust ones.
 
+An idle process sleeps on the word `events`, which is an event count: `arm` sets its lowest bit, and `wake` adds one if that bit is
+set. So a write makes a system call only if a process has gone to sleep since the previous write.
+
 Threads: any. The GIL is never given up between a wait and the taking of the lock.
 """
 
@@ -35,9 +38,11 @@ cdef extern from *:
     #include <pthread.h>
     #if !defined(F_OFD_SETLK) && defined(__APPLE__)
     #define F_OFD_SETLK 90
+    #define F_OFD_SETLKW 91
     #define F_OFD_GETLK 92
     #elif !defined(F_OFD_SETLK)
     #define F_OFD_SETLK -1      /* EINVAL: this system shares no directory */
+    #define F_OFD_SETLKW -1
     #define F_OFD_GETLK -1
     #endif
     /* Both: 1 yes, 0 no, -1 see errno. A length of 0 reaches to the end. */
@@ -49,6 +54,37 @@ cdef extern from *:
         struct flock range = {.l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = (off_t)at, .l_len = (off_t)length};
         return fcntl(fd, F_OFD_GETLK, &range) ? -1 : range.l_type != F_UNLCK;
     }
+    static int nokv_lock_byte(int fd, int command, short type, uint64_t at) {
+        struct flock range = {.l_type = type, .l_whence = SEEK_SET, .l_start = (off_t)at, .l_len = 1};
+        return fcntl(fd, command, &range);
+    }
+    static int nokv_share_byte(int fd, uint64_t at) { return nokv_lock_byte(fd, F_OFD_SETLK, F_RDLCK, at); }
+    /* Blocks until one of the locked bytes in the range is free. 1: it is, 0: none was locked, -1: see errno. */
+    static int nokv_outlive_byte(int fd, uint64_t at, uint64_t length) {
+        struct flock range = {.l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = (off_t)at, .l_len = (off_t)length};
+        if (fcntl(fd, F_OFD_GETLK, &range)) return -1;
+        if (range.l_type == F_UNLCK) return 0;
+        if (nokv_lock_byte(fd, F_OFD_SETLKW, F_WRLCK, (uint64_t)range.l_start)) return errno == EINTR ? 1 : -1;
+        return nokv_lock_byte(fd, F_OFD_SETLK, F_UNLCK, (uint64_t)range.l_start) ? -1 : 1;
+    }
+    static inline uint32_t nokv_arm(void* p) { return __atomic_or_fetch((uint32_t*)p, 1, __ATOMIC_SEQ_CST); }
+    static inline int nokv_disarm(void* p) {
+        __atomic_thread_fence(__ATOMIC_SEQ_CST);    /* the sleeper sees our stores, or we see its bit */
+        uint32_t seen = __atomic_load_n((uint32_t*)p, __ATOMIC_RELAXED);
+        return seen & 1 && __atomic_compare_exchange_n((uint32_t*)p, &seen, seen + 1, 0, __ATOMIC_SEQ_CST, __ATOMIC_RELAXED);
+    }
+    #ifdef __linux__
+    #include <linux/futex.h>
+    #include <sys/syscall.h>
+    static void nokv_wake_all(void* p) { syscall(SYS_futex, p, FUTEX_WAKE, INT_MAX, NULL, NULL, 0); }
+    static void nokv_sleep_on(void* p, uint32_t ticket, double seconds) {
+        struct timespec limit = {(time_t)seconds, (long)((seconds - (time_t)seconds) * 1e9)};
+        syscall(SYS_futex, p, FUTEX_WAIT, ticket, seconds < 0 ? NULL : &limit, NULL, 0);
+    }
+    #else
+    static void nokv_wake_all(void* p) {}
+    static void nokv_sleep_on(void* p, uint32_t ticket, double seconds) { usleep(20000); }
+    #endif
     static inline int nokv_swap(uint64_t* p, uint64_t expected, uint64_t value) {
         return __atomic_compare_exchange_n(p, &expected, value, 0, __ATOMIC_ACQ_REL, __ATOMIC_RELAXED);
     }
@@ -63,6 +99,12 @@ cdef extern from *:
     """
     int nokv_take_byte(int fd, uint64_t at) noexcept nogil
     int nokv_bytes_are_taken(int fd, uint64_t at, uint64_t length) noexcept nogil
+    int nokv_share_byte(int fd, uint64_t at) noexcept nogil
+    int nokv_outlive_byte(int fd, uint64_t at, uint64_t length) noexcept nogil
+    uint32_t nokv_arm(void* p) noexcept nogil
+    bint nokv_disarm(void* p) noexcept nogil
+    void nokv_wake_all(void* p) noexcept nogil
+    void nokv_sleep_on(void* p, uint32_t ticket, double seconds) noexcept nogil
     bint nokv_swap(uint64_t* p, uint64_t expected, uint64_t value) noexcept nogil
     uint64_t nokv_count(uint64_t* p) noexcept nogil
     void nokv_relax() noexcept nogil
@@ -75,6 +117,7 @@ cdef enum:
     HOLDER_BYTE = 0
     SEATS_START = 1 << PID_BITS
 
+cdef uint64_t HELPER_SEATS = <uint64_t>1 << 62  # this bit is set in the seat of a helper process
 cdef double PAUSE_MIN_S = 0.00005
 cdef double PAUSE_MAX_S = 0.001
 cdef uint64_t PACE_MIN_NS = 2_000_000       # smaller costs are saved up
@@ -139,11 +182,35 @@ cdef class Descriptor:
     def close(self):
         unlist(&self.entry)
 
+    # The methods below are for a descriptor of the board's file. None of them sees the locks of this descriptor itself.
+    def mark(self, uint64_t byte):
+        """Take a shared lock on this byte, until the descriptor is closed."""
+        checked(nokv_share_byte(self.entry.fd, byte))
+
+    def is_marked(self, uint64_t byte):
+        return checked(nokv_bytes_are_taken(self.entry.fd, byte, 1)) == 1
+
+    def sees_members(self):
+        """Return True if a process other than a helper has a seat."""
+        return checked(nokv_bytes_are_taken(self.entry.fd, SEATS_START, HELPER_SEATS - SEATS_START)) == 1
+
+    def sees_helper(self):
+        return checked(nokv_bytes_are_taken(self.entry.fd, HELPER_SEATS, 0)) == 1
+
+    def outlive_members(self):
+        """Block until `sees_members` is false."""
+        cdef int fd = self.entry.fd, found = 1
+        with nogil:
+            while found == 1:
+                found = nokv_outlive_byte(fd, SEATS_START, HELPER_SEATS - SEATS_START)
+        checked(found)
+
 
 cdef class Board:
     """A seat at the board that `map` shows and `descriptor` has open. `with` holds the lock, and raises Busy after `patience_s`."""
 
-    def __cinit__(self, uint8_t[::1] map not None, Descriptor descriptor not None, str path not None, double patience_s):
+    def __cinit__(self, uint8_t[::1] map not None, Descriptor descriptor not None, str path not None, double patience_s,
+                  bint helper=False):
         if <size_t>map.shape[0] < sizeof(Page):
             raise ValueError("the map is shorter than a board")
         self.map = map
@@ -151,7 +218,7 @@ cdef class Board:
         self.descriptor = descriptor
         self.path = path
         self.patience_s = patience_s
-        self.seat = nokv_count(&self.page.seats) << PID_BITS | (<uint64_t>getpid() & (SEATS_START - 1))
+        self.seat = nokv_count(&self.page.seats) << PID_BITS | (<uint64_t>getpid() & (SEATS_START - 1)) | (HELPER_SEATS if helper else 0)
         if not checked(nokv_take_byte(descriptor.entry.fd, self.seat)):
             raise Corruption("the board gave the same seat twice", path=path, hint="close the directory in all processes")
 
@@ -215,6 +282,26 @@ cdef class Board:
     def __exit__(self, *exc):
         self.thread = 0
         self.release()
+
+    def position(self):
+        """Return (usable, epoch, segment, capacity) of the log's end. No object is allocated while the lock is held."""
+        self.acquire()
+        cdef Page page = self.page[0]
+        self.release()
+        return page.open and not page.failed, page.epoch, page.segment, page.capacity
+
+    def arm(self):
+        """Return a ticket for `wait`. Check the condition after this call, so that no `wake` is missed."""
+        return nokv_arm(&self.page.events)
+
+    def wait(self, uint32_t ticket, double timeout_s=-1):
+        """Sleep until any process has called `wake` since the ticket was taken. This may return early."""
+        with nogil:
+            nokv_sleep_on(&self.page.events, ticket, timeout_s)
+
+    cpdef void wake(self) noexcept:
+        if nokv_disarm(&self.page.events):
+            nokv_wake_all(&self.page.events)
 
     cdef int keep_pace(self, uint64_t size) except -1:
         """Wait for as long as `size` bytes cost, behind what the other members have written. The caller does not hold the lock.

@@ -12,7 +12,7 @@ Threads: any. An append keeps the GIL while it has the lock, and so does the ins
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
-from libc.string cimport memcpy
+from libc.string cimport memcmp, memcpy
 
 from nokv._ext.engine.batch cimport (
     BATCH_HEADER_SIZE,
@@ -21,23 +21,75 @@ from nokv._ext.engine.batch cimport (
     WriteBatch,
     as_bytes,
     check_sizes,
+    record_is_known,
     record_size,
     sequences_are_sound,
     write_record,
 )
 from nokv._ext.engine.board cimport Board, Page, load, store
-from nokv._ext.engine.codec cimport get_fixed32, get_fixed64, put_fixed32, put_fixed64
-from nokv._ext.engine.cursor cimport EXPIRY_SIZE, KIND_DELETE, kind_expires
+from nokv._ext.engine.codec cimport Reader, get_fixed32, get_fixed64, put_fixed32, put_fixed64, read_byte, read_bytes, reader
+from nokv._ext.engine.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_RANGE_DELETE, kind_expires
 from nokv._ext.engine.db cimport Core
 from nokv._ext.engine.scan cimport new_scan
 from nokv._ext.engine.view cimport STATE_OPEN
 from nokv._ext.engine.wal cimport RECORD_ALIGN, RECORD_BATCH, RECORD_HEADER_SIZE, LiveSegmentReader, SegmentWriter
 from nokv._ext.threads.gilturn cimport gil_give_way, gil_needed
 
+from nokv._ext.engine.iterator import changed
 from nokv.errors import Corruption, NotFound, UsageError
+
+cdef extern from "Python.h":
+    int PyGC_Disable()
+    int PyGC_Enable()
 
 cdef enum:
     DURABILITY_SYNC = 2
+    CHANGES_BYTES = 1 << 20
+
+
+def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t after, uint64_t target, bytes prefix not None, out):
+    """Append (sequence, key, value, range end) to `out` for the operations behind the sequence `after`, up to `target`, whose key
+    (family || user key) has this prefix, and for every range delete. Stops when it has read about a megabyte.
+
+    Returns the sequence that was reached, and whether this segment may lead further."""
+    cdef const uint8_t* data = NULL
+    cdef const uint8_t* key = NULL
+    cdef const uint8_t* value = NULL
+    cdef size_t key_size = 0, value_size = 0, wanted = len(prefix), skip
+    cdef uint64_t first, total = 0
+    cdef uint32_t size = 0, count, i
+    cdef uint8_t kind = 0
+    cdef int record_type = 0
+    cdef Reader r
+    while after < target and total < CHANGES_BYTES:
+        if not segment.next(end, &record_type, &data, &size):
+            if segment.no_memory:
+                raise MemoryError()
+            return after, False
+        if record_type != RECORD_BATCH:
+            continue
+        if size < BATCH_HEADER_SIZE or not sequences_are_sound(get_fixed64(data), get_fixed32(data + 8)):
+            raise Corruption(f"a write batch in segment {segment.number} of the log has no sound header")
+        first, count = get_fixed64(data), get_fixed32(data + 8)
+        if first <= after:
+            continue
+        if first > after + 1:
+            segment.offset = end            # so that no later call finds anything behind the gap
+            return after, False
+        r = reader(data + BATCH_HEADER_SIZE, size - BATCH_HEADER_SIZE)
+        for i in range(count):
+            value_size = 0
+            if not (read_byte(&r, &kind) and read_bytes(&r, &key, &key_size) and key_size
+                    and (kind == KIND_DELETE or read_bytes(&r, &value, &value_size)) and record_is_known(kind, value_size)):
+                raise Corruption(f"a write batch in segment {segment.number} of the log is malformed")
+            if kind == KIND_RANGE_DELETE:
+                out.append((first + i, key[:key_size], None, value[:value_size]))
+            elif key_size >= wanted and memcmp(key, PyBytes_AS_STRING(prefix), wanted) == 0:
+                skip = EXPIRY_SIZE if kind_expires(kind) else 0
+                out.append((first + i, key[:key_size], None if kind == KIND_DELETE else value[skip:value_size], None))
+        after += count
+        total += size
+    return after, True
 
 
 @cython.no_gc_clear          # what a cursor points into must outlive it, also when a cycle is collected
@@ -48,8 +100,11 @@ cdef class TailCore(Core):
     cdef uint64_t end
     cdef WriteBatch record              # points at the record that is being inserted
     cdef public uint64_t manifest       # the board's word for which these tables are known to be right; 0: for none
+    cdef public uint64_t flushed        # the newest sequence in these tables
     cdef public bint may_skip           # sequences may be missing in the log
     cdef readonly bint skipped          # some were
+    cdef public uint64_t record_bytes_max   # `follow` stops before a larger record; 0: before none
+    cdef public bint oversized          # it has stopped there
     cdef public bint broken             # it cannot move on any more
 
     def __cinit__(self, *args, **kwargs):
@@ -70,6 +125,9 @@ cdef class TailCore(Core):
         while self.sequence < target:
             if self.broken or self.segment is None:
                 return 0
+            if self.record_bytes_max and self.next_size() > self.record_bytes_max:
+                self.oversized = True
+                return 0
             if not self.segment.next(self.end, &kind, &data, &size):
                 if self.segment.no_memory:
                     raise MemoryError()
@@ -89,6 +147,14 @@ cdef class TailCore(Core):
                 self.sequence = first - 1
             self.insert(data, size)
         return 1
+
+    @cython.final
+    cdef inline uint32_t next_size(self) noexcept:
+        """The length in the next record's header. It has not been checked yet, so it is only a hint."""
+        cdef uint64_t at = self.segment.offset
+        if at + RECORD_HEADER_SIZE > min(self.end, <uint64_t>self.segment.data.shape[0]):
+            return 0
+        return get_fixed32(&self.segment.data[at] + 4)
 
     @cython.final
     cdef int insert(self, const uint8_t* data, uint32_t size) except -1:
@@ -249,6 +315,8 @@ cdef class SharedCore(Core):
     cdef int after_append(self, uint64_t size, object sync) except -1:
         cdef Board board = self._board
         self.dirty = True
+        if board is not None:
+            board.wake()
         if self.durability == DURABILITY_SYNC if sync is None else sync:
             self._sync_log()
         if board is not None and load(&board.page.pace):
@@ -284,21 +352,39 @@ cdef class SharedCore(Core):
         cdef WriteBatch batch = WriteBatch()
         self.check_open()
         batch.put_many(pairs, family)
-        self.write_batch_at(batch, None, sync)
+        self.write_batch_at(batch, None, None, sync)
         return 0
 
     def write(self, WriteBatch batch not None, *, sync=None, log=True):
         """Apply all operations of the batch, in order, atomically. It is always logged: other processes read it there."""
-        self.write_batch_at(batch, None, sync)
+        self.write_batch_at(batch, None, None, sync)
 
-    def _write_after(self, WriteBatch batch not None, sequence, sync):
-        """Write the batch if `sequence` is still the newest. False if it is not."""
-        return self.write_batch_at(batch, sequence, sync) == 1
+    def _write_after(self, WriteBatch batch not None, sequence, list ranges, sync):
+        """Write the batch if nothing was written to `ranges` (None: anywhere) after `sequence`. Return False if something was, or
+        if that cannot be decided without Python code."""
+        return self.write_batch_at(batch, sequence, ranges, sync) == 1
 
     @cython.final
-    cdef int write_batch_at(self, WriteBatch batch, object sequence, object sync) except -1:
+    cdef int is_untouched(self, uint64_t sequence, list ranges) except -1:
+        """The caller holds the lock, so the collector is kept from running finalizers."""
+        cdef TailCore tail = self._tail
+        cdef bint collecting
+        if self._board.page.sequence == sequence:
+            return True
+        if ranges is None or tail is None or tail.manifest != load(&self._board.page.manifest) or tail.flushed > sequence:
+            return False
+        collecting = PyGC_Disable()
+        try:
+            return tail.follow(self._board.page.sequence) and changed(tail, sequence, ranges, False) is None
+        finally:
+            if collecting:
+                PyGC_Enable()
+
+    @cython.final
+    cdef int write_batch_at(self, WriteBatch batch, object sequence, list ranges, object sync) except -1:
         cdef uint64_t newest = 0 if sequence is None else sequence
         cdef bint written = False, late = False
+        cdef Board board
         self.check_batch(batch)
         if batch.count == 0:
             return 1
@@ -306,9 +392,12 @@ cdef class SharedCore(Core):
         try:
             while not written and not late:
                 self.lock_room(batch.size)
-                late = sequence is not None and self._board.page.sequence != newest
-                written = not late and self.append(batch)
-                self._board.release()
+                board = self._board
+                try:
+                    late = sequence is not None and not self.is_untouched(newest, ranges)
+                    written = not late and (ranges is None or self.fits(batch.size)) and self.append(batch)
+                finally:
+                    board.release()
         finally:
             batch.frozen = False
         if written:

@@ -16,9 +16,10 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from nokv._ext.engine.batch import WriteBatch
 from nokv._ext.engine.board import Board
@@ -29,26 +30,29 @@ from nokv._ext.engine.version import Version
 from nokv._ext.engine.view import View
 from nokv._ext.engine.wal import SegmentWriter
 from nokv.engine.access import Access
+from nokv.engine.checkpoint import write_checkpoint
 from nokv.engine.contents import WAL_DIRECTORY
 from nokv.engine.db import DB
 from nokv.engine.mapping import DroppedFamily, Family, Snapshot
-from nokv.engine.opening import directory_name, typed_os_errors
+from nokv.engine.opening import directory_name, reopen, typed_os_errors
 from nokv.engine.options import DURABILITIES
+from nokv.engine.reader import LiveManifest
+from nokv.engine.shared.collector import collector_paused
+from nokv.engine.shared.files import PinnedFiles, staged
 from nokv.engine.shared.folder import Word
 from nokv.engine.shared.handles import SharedFamily, SharedTransaction
 from nokv.engine.shared.holder import Setup
 from nokv.engine.shared.member import Member
 from nokv.engine.shared.tail import Tail, Tails
 from nokv.engine.sst.external import ExportedFile
-from nokv.engine.transfer import export_tables
+from nokv.engine.transfer import export_tables, link_tables
 from nokv.engine.versions import VersionSet
 from nokv.engine.wal.recovery import segment_name
-from nokv.env.ports import Buffer
+from nokv.env.ports import Buffer, Files
 from nokv.errors import Busy, Closed, Indeterminate, NoKVError, NotSupported, ReadOnly
 
 __all__ = ["SharedDB"]
 
-HOPEFUL_COMMITS = 2  # so often a commit checks without the lock, before it keeps all writers out for its check
 TIDY_S = 5.0  # a member that does not read lets go of removed tables after this time
 
 _shared_databases: weakref.WeakSet[SharedDB] = weakref.WeakSet()
@@ -59,10 +63,10 @@ class SharedDB(SharedCore, DB):
     working in the child of a fork."""
 
     _family_type = SharedFamily
-    __reduce__ = DB.__reduce__  # the compiled base would refuse in words about itself
 
     def __init__(self, setup: Setup, durability: str) -> None:
         self.path = setup.path
+        self._absolute_path = setup.path if os.path.isabs(setup.path) else setup.files.absolute(setup.path)
         self.durability = DURABILITIES.index(durability)
         self.view = View(MemTable(1), (), Version([]))  # stays empty
         self._setup = setup
@@ -91,7 +95,7 @@ class SharedDB(SharedCore, DB):
         with self._mutex:
             self._check_open()
             if self._member is None or self._board is None or self._board.descriptor.fileno() < 0:
-                self._forget_directory()
+                self._forget_board()
                 if self._member is not None:
                     self._member.leave()
                 self._member = Member(self._setup, partial(_tidy, weakref.ref(self)))
@@ -100,6 +104,12 @@ class SharedDB(SharedCore, DB):
 
     def _forget_directory(self) -> None:
         self._set_tail(None)
+        self._forget_board()
+
+    def _forget_board(self) -> None:
+        """The tail stays, but it is compared with the manifest before its next use."""
+        if self._tail is not None:
+            self._tail.manifest = 0
         self._append_to(None, 0)
         self._names = 0
 
@@ -115,10 +125,15 @@ class SharedDB(SharedCore, DB):
         _, board = self._seat()
         with self._mutex, typed_os_errors(self.path, "read"):
             self._check_open()
-            tail = self._tails.newest(self._tail, board)
+            tail = self._tails.newest(self._tail, board, self._flush_for_reading)
             self._set_tail(tail)
+            self._tails.spill(tail)
             self._caught_up = time.monotonic()
             return tail
+
+    def _flush_for_reading(self) -> None:
+        with contextlib.suppress(NoKVError):  # then the record is copied from the log after all
+            self._ask("flush")
 
     def _read_families(self) -> None:
         """For the foreground: a family has been made or dropped."""
@@ -165,9 +180,7 @@ class SharedDB(SharedCore, DB):
     def _make_room(self, size: int) -> None:
         """For the foreground, which could not append a record of this size: one step towards that."""
         member, board = self._seat()
-        with board:
-            usable = board[Word.OPEN] and not board[Word.FAILED]
-            epoch, number, capacity = board[Word.EPOCH], board[Word.SEGMENT], board[Word.CAPACITY]
+        usable, epoch, number, capacity = board.position()
         writer, mapped = self._writer, self._epoch
         if not usable:
             member.ask("wait")
@@ -211,17 +224,20 @@ class SharedDB(SharedCore, DB):
         """Write the batch if `check()` returns; what it raises comes out, and nothing was written. No write of any
         process comes between. `check` may read; it must not write."""
         self._fresh()  # so that little is left to follow while the others wait
-        while not self._write_checked(batch, check, sync):
+        while True:
+            with collector_paused():
+                if self._write_checked(batch, check, sync):
+                    return
             self._check_open()
             self._make_room(batch.size_bytes)
 
-    def _commit(self, batch: WriteBatch, check: Callable[[], None], *, sync: bool | None = None) -> None:
-        for _ in range(HOPEFUL_COMMITS):
+    def _commit(self, batch: WriteBatch, check: Callable[[], Any], *, sync: bool | None = None) -> None:
+        """`check` runs without the lock, and returns the ranges that were read if it had to compare them. Compiled code
+        then checks them against the few writes that came between."""
+        while True:
             sequence = self._fresh().sequence
-            check()
-            if self._write_after(batch, sequence, sync):
+            if self._write_after(batch, sequence, check(), sync):
                 return
-        self.write_if(batch, check, sync=sync)
 
     def transaction(self, *, sync: bool | None = None) -> SharedTransaction:
         """As `DB.transaction`, and serializable among all processes."""
@@ -259,19 +275,32 @@ class SharedDB(SharedCore, DB):
         family_bounds(number, start, end)  # checks them
         self._ask("compact_range", number, *(None if key is None else bytes(key).hex() for key in (start, end)))
 
-    def _write_checkpoint(self, target: str) -> None:
-        self._ask("checkpoint", self._setup.files.absolute(target))
+    # -- work with the caller's paths, which only this process can resolve --------------------------------------------
+    @contextlib.contextmanager
+    def _flushed(self) -> Iterator[VersionSet]:
+        """Flush, and give the tables. They can be linked or copied even if a compaction removes them meanwhile."""
+        self.flush()
+        files = cast(Files, PinnedFiles(self._setup.files))
+        manifest = LiveManifest(self.path, files, self._setup.clock, self._setup.lsm_options)
+        with contextlib.closing(manifest):
+            yield manifest.read()
 
-    def _ingest(self, groups: list[list[str]]) -> None:
-        self._ask("ingest", [[self._setup.files.absolute(path) for path in group] for group in groups])
+    def _write_checkpoint(self, target: str) -> None:
+        with self._flushed() as versions:
+            tables = [meta for level in versions.current.files() for meta in level]
+            families, values = dict(versions.families), list(versions.values.metas.values())
+            write_checkpoint(versions.files, self.path, target, tables, families, versions.last_sequence, values)
 
     def link_tables(self, directory: str) -> list[ExportedFile]:
-        """As `DB.link_tables`. The holder does it."""
-        tables = self._ask("link_tables", self._setup.files.absolute(directory_name(directory)))
-        return [
-            ExportedFile(name, size, checksum, entries, bytes.fromhex(smallest), bytes.fromhex(largest))
-            for name, size, checksum, entries, smallest, largest in tables
-        ]
+        """As `DB.link_tables`."""
+        directory = directory_name(directory)
+        with typed_os_errors(directory, "linked to"), self._flushed() as versions:
+            return link_tables(versions, directory)
+
+    def _ingest(self, groups: list[list[str]]) -> None:
+        self._check_open()
+        with typed_os_errors(self.path, "written"), staged(self._setup.files, self.path, groups) as names:
+            self._ask("ingest", names)
 
     def _export(
         self,
@@ -306,6 +335,12 @@ class SharedDB(SharedCore, DB):
             "takeovers": board[Word.TERM] - 1,
         }
         return found
+
+    def __reduce__(self) -> Any:
+        """The receiver opens the directory again, with the same options."""
+        self._check_open()
+        options = asdict(self._setup.options) | asdict(self._setup.lsm_options)
+        return reopen, (self._absolute_path, {"shared": True, "durability": DURABILITIES[self.durability], **options})
 
     def __repr__(self) -> str:
         return f"<nokv.DB {self.path!r} shared, {'closed' if self.closed else 'open'}>"
@@ -346,8 +381,10 @@ class SharedDB(SharedCore, DB):
     def _forked(self) -> None:
         """In the child of a fork. It has no seat, and takes one when it first uses the handle."""
         member, self._member, self._board = self._member, None, None
+        if not self._mutex.acquire(blocking=False):  # another thread of the parent was moving the tail
+            self._set_tail(None)
         self._mutex = threading.RLock()
-        self._forget_directory()
+        self._forget_board()
         self._tails.forked()
         self.dirty = False
         if member is not None and member.holder is not None:
@@ -375,11 +412,13 @@ def _family_number(reference: weakref.ref[SharedDB], family: object) -> int:
     return _alive(reference)._family_number(family)
 
 
-def _tidy(reference: weakref.ref[SharedDB]) -> None:
-    """An idle process must not keep the disk space of removed files for ever."""
+def _tidy(reference: weakref.ref[SharedDB]) -> bool:
+    """Unmap removed files, whose disk space an idle process would keep. Return True if some may be left."""
     db = reference()
-    if db is None or (board := db._board) is None or not db._mutex.acquire(blocking=False):
-        return
+    if db is None:
+        return False
+    if (board := db._board) is None or not db._mutex.acquire(blocking=False):
+        return True
     try:
         if db._epoch != board[Word.EPOCH]:
             db._append_to(None, 0)
@@ -387,6 +426,7 @@ def _tidy(reference: weakref.ref[SharedDB]) -> None:
             db._set_tail(None)
             db._tails.drop_removed_tables(board)
             db._caught_up = time.monotonic()
+        return db._tails.is_outdated(board)
     finally:
         db._mutex.release()
 
@@ -394,6 +434,9 @@ def _tidy(reference: weakref.ref[SharedDB]) -> None:
 def _before_fork() -> None:
     """As for any database: no thread may be in the middle of ordering a memtable that a snapshot of the child reads."""
     for db in list(_shared_databases):
+        if db._tail is not None and db._member is not None:
+            with contextlib.suppress(NoKVError):
+                db._fresh()  # once here, and not once in each child
         for tail in list(db._tails.live):
             if tail.newest_snapshot:
                 with contextlib.suppress(NoKVError):

@@ -12,6 +12,7 @@ import enum
 import errno
 import fcntl
 import os
+import stat
 import struct
 import time
 from collections.abc import Iterator
@@ -22,18 +23,22 @@ from nokv._ext.engine.disk import Directory, LogMap
 from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.engine.holder import refusal
 from nokv.engine.opening import LOCK_FILE
+from nokv.engine.shared.collector import collector_paused
 from nokv.env.files import OsFiles
 from nokv.errors import Busy, Corruption, Locked, NotSupported
 
-__all__ = ["HEADER", "PATIENCE_S", "SOCKET", "Folder", "Word", "check_header"]
+__all__ = ["CLOSING_BYTE", "HEADER", "PATIENCE_S", "SOCKET", "WATCHING_BYTE", "Folder", "Word", "check_header"]
 
 BOARD, SOCKET = SHARED_FILES
 BOARD_BYTES = 4096
 MAGIC = b"NoKVSHR\0"
-VERSION = 1
+VERSION = 2
 PATIENCE_S = 30.0  # with a process that shows no sign of life
 DYING_S = 1.0  # a process that ends gives up its seat and its lock of the directory one after the other
 PAUSE_S = 0.005
+CLOSING_BYTE = 1  # of the board's file: marked by a member that waits for the helper's close
+WATCHING_BYTE = 2  # marked by each watcher
+CLOSE_PAUSE_S = 0.001
 FOLDER = os.O_RDONLY | os.O_DIRECTORY
 
 _HEAD = MAGIC + struct.pack("<I", VERSION)
@@ -59,6 +64,8 @@ class Word(enum.IntEnum):
     TERM = 21
     HOLDER = 22
     BEAT = 23
+    HELPER = 26
+    STARTING = 27
     PACE = 32
     DUE = 33
 
@@ -85,7 +92,8 @@ class Folder:
 
     Raises Locked (open without `shared`, or shared by another user), Busy, OSError."""
 
-    def __init__(self, files: OsFiles, path: str) -> None:
+    def __init__(self, files: OsFiles, path: str, *, helper: bool = False) -> None:
+        self._helper = helper
         self.directory = files.held_directory()
         self.path = path
         self._files = files
@@ -147,7 +155,7 @@ class Folder:
                 except FileNotFoundError:  # the last member has just removed it
                     continue
                 if passed:
-                    os.fchmod(gate.fileno(), 0o700)  # a copy may have other permissions
+                    self.admit(".", gate.fileno(), 0o700)  # a copy may have other permissions
                     yield
                     return
             time.sleep(PAUSE_S)
@@ -155,36 +163,57 @@ class Folder:
 
     def _own_folder(self) -> os.stat_result:
         found = os.lstat(SHARED_DIRECTORY, dir_fd=self.directory.fd)
-        if found.st_uid != os.geteuid():
+        outer, me = os.fstat(self.directory.fd), os.geteuid()
+        of_group = outer.st_mode & stat.S_IWGRP and found.st_gid == outer.st_gid and found.st_mode & stat.S_IWGRP
+        if found.st_uid != me and not of_group and (me, found.st_uid) != (0, outer.st_uid):
             raise Locked(
                 f"{self.path} is shared by processes of another user ({found.st_uid})",
-                hint=f"run as that user; if none of them runs any more, remove {self.path}/{SHARED_DIRECTORY}",
+                hint="run as that user, or make the directory writable for a common group before it is opened; "
+                f"if none of them runs any more, remove {self.path}/{SHARED_DIRECTORY}",
             )
         return found
+
+    def admit(self, name: str, at: int, mode: int) -> None:
+        """Give a file of ours to the directory's owner, and to its group if that may write the directory."""
+        outer = os.fstat(self.directory.fd)
+        in_group = not os.geteuid() or outer.st_gid in (os.getegid(), *os.getgroups())
+        with contextlib.suppress(PermissionError):  # another member owns it, or we are not in the group
+            os.chown(name, -1 if os.geteuid() else outer.st_uid, outer.st_gid, dir_fd=at, follow_symlinks=False)
+        with contextlib.suppress(PermissionError):
+            os.chmod(name, mode | mode >> 3 if in_group and outer.st_mode & stat.S_IWGRP else mode, dir_fd=at)
 
     def _make_board(self) -> None:
         self._empty()
         with open(os.open(BOARD, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=self.inside.fd), "wb") as file:
             file.write(HEADER.ljust(BOARD_BYTES, b"\0"))
+        self.admit(BOARD, self.inside.fd, 0o600)
+
+    def open_board(self) -> Descriptor:
+        """Return another descriptor of the board's file, for locks of its own."""
+        descriptor = Descriptor(self.inside.fd, BOARD, os.O_RDWR)
+        if not os.path.sameopenfile(descriptor.fileno(), self.board.descriptor.fileno()):
+            raise OSError(errno.ESTALE, "the directory's files were replaced while it was open", BOARD)
+        return descriptor
 
     def _map_board(self) -> Board:
         descriptor = Descriptor(self.inside.fd, BOARD, os.O_RDWR)
         check_header(os.pread(descriptor.fileno(), BOARD_BYTES, 0), self.path)
         self._map = memoryview(LogMap(self.path, BOARD_BYTES, False, self.inside, BOARD))
-        return Board(self._map, descriptor, self.path, PATIENCE_S)
+        return Board(self._map, descriptor, self.path, PATIENCE_S, self._helper)
 
     def claim(self) -> Board | None:
         """The holder's seat, or None if another member was faster."""
-        descriptor = Descriptor(self.inside.fd, BOARD, os.O_RDWR)
-        if not os.path.sameopenfile(descriptor.fileno(), self.board.descriptor.fileno()):
-            raise OSError(errno.ESTALE, "the directory's files were replaced while it was open", BOARD)
-        board = Board(self._map, descriptor, self.path, PATIENCE_S)
+        board = Board(self._map, self.open_board(), self.path, PATIENCE_S, self._helper)
         return board if board.claim() else None
 
     def leave(self) -> None:
         """The last member removes the folder. If it cannot, the folder stays as it does after a crash."""
+        if not self._helper:
+            with contextlib.suppress(OSError):
+                self._wait_for_helper()
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError, Busy, Locked):
+                stack.enter_context(collector_paused())
                 stack.enter_context(self._gate(DYING_S))
                 self.board.descriptor.close()
                 if try_lock(self._locks[0], fcntl.LOCK_EX):
@@ -193,9 +222,19 @@ class Folder:
             self.board.descriptor.close()
             self._unlock()
 
+    def _wait_for_helper(self) -> None:
+        """Give up the seat. If it was the last one, wait until the helper has closed the engine."""
+        with contextlib.closing(self.open_board()) as descriptor:
+            descriptor.mark(CLOSING_BYTE)
+            self.board.descriptor.close()
+            for _ in range(int(PATIENCE_S / CLOSE_PAUSE_S)):
+                if descriptor.sees_members() or not descriptor.sees_helper():
+                    return
+                time.sleep(CLOSE_PAUSE_S)
+
     def _empty(self) -> None:
-        for name in SHARED_FILES:
-            with contextlib.suppress(FileNotFoundError):
+        for name in self._files.listdir(f"{self.path}/{SHARED_DIRECTORY}"):
+            with contextlib.suppress(FileNotFoundError, IsADirectoryError):
                 os.unlink(name, dir_fd=self.inside.fd)
 
     def _remove_if_empty(self) -> None:

@@ -60,7 +60,15 @@ class SharedFamily(Family):
 class SharedTransaction(Transaction):
     """Serializable among all processes that share the directory."""
 
+    _compared: list[Range] | None = None
+
+    def _unchanged(self) -> list[Range] | None:  # type: ignore[override]
+        """Raise Conflict, or return the ranges that were read. Return None if nothing at all has been written."""
+        super()._unchanged()
+        return self._compared
+
     def _changed(self, db: Any, sequence: int, ranges: list[Range], _tables: bool) -> Range | None:
+        self._compared = ranges
         tail = db._fresh()
         if tail.versions.last_sequence <= sequence:
             return changed(tail, sequence, ranges, False)

@@ -1,27 +1,31 @@
-"""The holder: the one member that has the engine open, and does for all what only one process can do.
+"""The holder has the engine open, and does for all members what only one process can do. It usually runs in a helper
+process (helper.py).
 
 It makes and syncs segments of the log, flushes, compacts and writes the manifest. Its engine gets the members' writes
-by reading the log, as a recovery does. No user reads or writes that engine: the holder's own program is a member like
-the others. So a takeover is an open of the directory that leaves the reading of the log for later.
+by reading the log, as a recovery does. No user reads or writes that engine.
+So a takeover is an open of the directory that leaves the reading of the log for later.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import enum
 import os
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from nokv._ext.engine.board import Board
 from nokv._ext.engine.view import View
+from nokv.engine.contents import SHARED_DIRECTORY
 from nokv.engine.db import DB, _open_databases
 from nokv.engine.mode import STANDALONE, check_open, read_mode
 from nokv.engine.opening import check_new, typed_os_errors
 from nokv.engine.options import EngineOptions
-from nokv.engine.shared.folder import Folder, Word
+from nokv.engine.shared.folder import WATCHING_BYTE, Folder, Word
 from nokv.engine.shared.log import LentWal
 from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.shared.requests import Server
@@ -32,10 +36,18 @@ from nokv.env.files import OsFiles
 from nokv.env.ports import Clock
 from nokv.errors import Corruption, NoKVError, NotSupported, ReadOnly
 
-__all__ = ["Holder", "Setup"]
+__all__ = ["Holder", "HolderKind", "Setup"]
 
 READ_BYTES = 256 << 10  # of the log go into the memtable without a pause for other threads
 LEAVING_S = 2.0  # a close waits so long for a member that is stopped with the board's lock
+
+
+class HolderKind(enum.IntEnum):
+    """The values of the board's word HELPER."""
+
+    MEMBER = 0
+    HELPER = 1
+    LIMITED_HELPER = 2  # it has inherited hard resource limits
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +59,7 @@ class Setup:
     clock: Clock
     options: EngineOptions
     lsm_options: LsmOptions
+    in_process: bool = False  # this member runs the holder on threads of its own, and starts no helper
 
 
 class _Engine(DB):
@@ -64,10 +77,11 @@ class _MembersLock:
 class Holder:
     """`board` has claimed the directory. Raises what an open raises, and has then given the claim back."""
 
-    def __init__(self, setup: Setup, folder: Folder, board: Board) -> None:
+    def __init__(self, setup: Setup, folder: Folder, board: Board, kind: HolderKind) -> None:
         self._setup = setup
         self._board = board
         self._member = folder.board  # the seat that this process has as a member
+        self.retiring = False  # a helper with fewer resource limits wants to take over
         self._synced = -1  # the board's SYNC_WANTED at the last sync
         self._rotating = threading.Lock()
         self._compacting = threading.Lock()  # on request
@@ -82,7 +96,7 @@ class Holder:
             if not setup.files.exists(f"{setup.path}/CURRENT"):
                 check_new(setup.files, setup.path, not board[Word.SEGMENT], False)
             board.patience_s = LEAVING_S
-            board[Word.HOLDER] = os.getpid()
+            board[Word.HOLDER], board[Word.HELPER] = os.getpid(), kind
             with board:
                 board[Word.OPEN] = 0
                 board.count(Word.EPOCH)
@@ -95,6 +109,7 @@ class Holder:
             self._wal = engine.wal
             self._finds_work = len(self._wal.segments()) > 1 or engine._versions.pick() is not None
             board[Word.FAILED] = 0
+            self._wal.is_watched = partial(board.descriptor.is_marked, WATCHING_BYTE)
             self._wal.attach(board, engine.sequence)
             undo.pop_all()
 
@@ -105,9 +120,9 @@ class Holder:
             self._soon(self._reading, self._take_up)
 
     # -- in the background --------------------------------------------------------------------------------------------
-    def tick(self) -> None:
-        """Once in each `sync_interval_ms`."""
-        board = self._board
+    def tick(self) -> bool:
+        """Called once in each `sync_interval_ms` while members write. Return True if another call is needed anyway."""
+        board, paced = self._board, self._beat()
         if self._engine._access.refusal:
             board[Word.FAILED] = 1
         if board[Word.SEQUENCE] != self._engine.sequence:
@@ -116,12 +131,14 @@ class Holder:
             self._synced = wanted
             with contextlib.suppress(ReadOnly):  # the board says so, and the next write raises it
                 self._wal.sync_all(background=True)
+        return paced
 
-    def _beat(self) -> None:
-        """Ten times a second, or more often. It must not wait for anything."""
+    def _beat(self) -> bool:
+        """Show a sign of life, and set the pace. Return True if writers are slowed. It must not wait for anything."""
         self._board.count(Word.BEAT)
         if hasattr(self, "_wal"):
             self._board[Word.PACE] = self._pace()
+        return bool(self._board[Word.PACE])
 
     def _pace(self) -> int:
         view, setup = self._engine.view, self._setup
@@ -252,15 +269,6 @@ class Holder:
         self._read_log()
         self._engine._compact_family(family, *(None if key is None else bytes.fromhex(key) for key in bounds))
 
-    def on_checkpoint(self, directory: str) -> None:
-        self._read_log()
-        self._engine.checkpoint(directory)
-
-    def on_link_tables(self, directory: str) -> list[list[object]]:
-        self._read_log()
-        tables = map(dataclasses.astuple, self._engine.link_tables(directory))
-        return [[*fields, smallest.hex(), largest.hex()] for *fields, smallest, largest in tables]
-
     def on_make_families(self, names: list[str]) -> None:
         with self._alone() as engine:
             engine._make_families(names)
@@ -270,8 +278,14 @@ class Holder:
             engine.drop_family(name)
 
     def on_ingest(self, groups: list[list[str]]) -> None:
+        """The member has put the tables into `shared/`, because its own paths may mean something else here."""
+        folder = f"{self._setup.path}/{SHARED_DIRECTORY}"
         with self._alone() as engine:
-            engine.ingest_sst(groups)
+            engine.ingest_sst([[f"{folder}/{os.path.basename(name)}" for name in group] for group in groups])
+
+    def on_retire(self) -> None:
+        self.retiring = True
+        self._board.wake()
 
     def on_stats(self) -> dict[str, Any]:
         return self._engine.stats()

@@ -89,6 +89,7 @@ class LentWal(Wal):
             self.board.count(Word.NAMES)
             self.board[Word.SEQUENCE] = sequence
             self.lend_again()
+        self.board.wake()
 
     def lend_again(self) -> None:
         """Members may append, and the engine has written nothing since `take_back`."""
@@ -140,6 +141,7 @@ class LentWal(Wal):
         """The manifest has changed."""
         if self._board is not None:
             self._board.count(Word.MANIFEST)
+            self._board.wake()
         super().witness(what)
 
     # -- what the members have written --------------------------------------------------------------------------------

@@ -1,6 +1,7 @@
-"""A process's membership in a shared directory: it joins, asks the holder, takes over when there is none, and leaves.
+"""A process's membership in a shared directory: it joins, asks the holder, provides one if there is none, and leaves.
 
-All of that but the asking runs on one thread of its own, where no signal handler can cut it in half.
+Joining and leaving run on the member's own thread, where no signal handler can cut them in half. While processes write,
+that thread checks ten times a second that there is a holder. While they do not, it sleeps on the board.
 """
 
 from __future__ import annotations
@@ -8,7 +9,10 @@ from __future__ import annotations
 import contextlib
 import os
 import queue
+import signal
 import socket
+import struct
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -16,26 +20,34 @@ from typing import Any
 
 from nokv._ext.engine.board import Board
 from nokv.engine.opening import typed_os_errors
+from nokv.engine.shared.collector import collector_paused
 from nokv.engine.shared.folder import Folder, Word
-from nokv.engine.shared.holder import Holder, Setup
+from nokv.engine.shared.holder import Holder, HolderKind, Setup
+from nokv.engine.shared.launch import is_limited, start_helper
 from nokv.engine.shared.requests import BEAT_S, connect, encode, outcome, read_message
 from nokv.engine.signal import Signal
 from nokv.errors import Busy, Closed, Indeterminate
 
-__all__ = ["Member"]
+__all__ = ["Member", "sleep_on"]
 
 WATCH_S = 0.1  # so often a member looks whether the holder lives
 RETRY_S = 2.0  # after a takeover has failed, unless a caller waits for one
 PAUSE_S = 0.005
-ONCE = frozenset({"checkpoint", "link_tables", "drop_family", "ingest"})  # requests that must not be repeated
+START_MS = 1000  # a helper that another member has started gets this long to become the holder
+STOPPED_S = 0.5  # a helper that is silent for this long is sent SIGCONT
+ONCE = frozenset({"drop_family", "ingest"})  # requests that must not be repeated
 
 
 class Member:
-    """`tidy` is called now and then on the member's thread. Any thread may call the methods."""
+    """`tidy` is called now and then on the member's thread, and returns True if it wants to be called again. `kind` is
+    another than MEMBER in a helper process. Any thread may call the methods."""
 
-    _folder: Folder
+    folder: Folder
 
-    def __init__(self, setup: Setup, tidy: Callable[[], None]) -> None:
+    def __init__(self, setup: Setup, tidy: Callable[[], bool], kind: HolderKind = HolderKind.MEMBER) -> None:
+        self._kind = kind
+        self._in_process = setup.in_process
+        self._seen: tuple[int, ...] = ()  # the board at the last step
         self.pid = os.getpid()
         self.holder: Holder | None = None
         self._setup = setup
@@ -54,40 +66,50 @@ class Member:
             _wait(self._joined)
             if self._error is not None:
                 raise self._error
-            if not self._folder.board[Word.SEGMENT]:
+            if self._kind:  # a helper has one attempt
+                if self._refusal is not None:
+                    raise self._refusal
+            elif not self.folder.board[Word.SEGMENT]:
                 self.ask("wait")
         except BaseException:
             self._error = None
             self.leave()
             raise
-        return self._folder.board
+        return self.folder.board
 
     def leave(self, *, wait: bool = True) -> None:
         """Raises what the holder's close raised. After an interrupt the leaving goes on."""
         self._leaving = True
         if (holder := self.holder) is not None:
             holder.hurry()
-        self._wakes.put(None)
+        self._wake()
         if wait and self._thread.ident is not None:
             _wait(self._left)
             error, self._error = self._error, None
             if error is not None:
                 raise error
 
+    def _wake(self) -> None:
+        self._wakes.put(None)
+        if hasattr(self, "folder"):
+            self.folder.board.wake()
+
     # -- the member's thread ------------------------------------------------------------------------------------------
     def _run(self) -> None:
         try:
             with typed_os_errors(self._setup.path), contextlib.ExitStack() as stack:
-                self._folder = Folder(self._setup.files, self._setup.path)
-                stack.callback(self._folder.leave)
-                stack.callback(self._resign)
-                while not self._leaving or (self.holder is not None and not self.holder.may_close()):
+                with collector_paused():  # a finalizer that used the handle here would wait for this very join
+                    self.folder = Folder(self._setup.files, self._setup.path, helper=bool(self._kind))
+                    stack.callback(self.folder.leave)
+                    stack.callback(self._resign)
+                    limited = self.folder.board[Word.HELPER] == HolderKind.LIMITED_HELPER
+                    if limited and not self._kind and not is_limited():
+                        self._replace_helper()
                     pause_s = self._step()
                     self._joined.set()
-                    with contextlib.suppress(queue.Empty):
-                        self._wakes.get(timeout=pause_s)
-                        while True:
-                            self._wakes.get_nowait()
+                while not self._leaving or (self.holder is not None and not self.holder.may_close()):
+                    self._pause(pause_s)
+                    pause_s = self._step()
         except Exception as error:  # `join`, `ask` or `leave` raises it
             self._error = error
         finally:
@@ -95,23 +117,81 @@ class Member:
             self._left.set()
             self._joined.set()
 
-    def _step(self) -> float:
-        """Returns the time until the next one."""
-        self._tidy()
+    def _pause(self, pause_s: float | None) -> None:
+        """Sleep for this long, or with None until something happens on the board. `_wake` ends both."""
+        board = self.folder.board
+        if pause_s is None:
+            ticket = board.arm()
+            if self._wakes.empty() and self._seen == self._look() and not (self.holder and self.holder.retiring):
+                sleep_on(board, ticket)
+        with contextlib.suppress(queue.Empty):
+            self._wakes.get(timeout=pause_s or 0)
+            while True:
+                self._wakes.get_nowait()
+
+    def _look(self) -> tuple[int, ...]:
+        board = self.folder.board
+        return board[Word.SEQUENCE], board[Word.MANIFEST], board[Word.EPOCH]
+
+    def _step(self) -> float | None:
+        """Return the time until the next step, or None if there is nothing to do until a process writes."""
+        seen, self._seen = self._seen, self._look()
+        busy = self._tidy() or seen != self._seen or self._leaving
         if self.holder is not None:
-            self.holder.tick()
-        elif not self._folder.board.has_holder():
+            busy = self.holder.tick() or busy
+            self._leaving = self._leaving or self.holder.retiring
+        elif self._kind and seen:
+            return WATCH_S  # a helper that has not become the holder is about to leave
+        elif not self._leaving and not self.folder.board.has_holder():
             try:
-                with typed_os_errors(self._setup.path):
-                    if (board := self._folder.claim()) is not None:
-                        self.holder = Holder(self._setup, self._folder, board)
-                        self.holder.begin()  # whoever gets an answer finds `holder` set
+                self._provide_holder()
             except Busy:  # a member is stopped with the board's lock: `ask` waits for that
                 return WATCH_S
             except Exception as error:  # `ask` raises it
                 self._refusal = error
                 return RETRY_S
-        return WATCH_S if self.holder is None else self._setup.options.sync_interval_ms / 1000
+            busy = True
+        if not busy:
+            return None
+        return WATCH_S if self.holder is None or self._leaving else self._setup.options.sync_interval_ms / 1000
+
+    def _provide_holder(self) -> None:
+        if not self._in_process:
+            self._start_helper()
+        if self._in_process:
+            with typed_os_errors(self._setup.path):
+                if (board := self.folder.claim()) is not None:
+                    board[Word.STARTING] = 0
+                    self.holder = Holder(self._setup, self.folder, board, self._kind)
+                    self.holder.begin()  # whoever gets an answer finds `holder` set
+
+    def _start_helper(self) -> None:
+        """Start a helper unless another member is doing so. That is a time and not a lock, which a stopped member
+        would keep. Of two helpers that start at once, one ends again."""
+        board, now_ms = self.folder.board, time.monotonic_ns() // 1_000_000
+        if not board[Word.STARTING] or abs(now_ms - board[Word.STARTING]) >= START_MS:
+            board[Word.STARTING] = now_ms
+            try:
+                self._in_process = not start_helper(self._setup)
+            finally:
+                board[Word.STARTING] = 0
+
+    def _replace_helper(self) -> None:
+        """End a helper whose resource limits this process does not have. The next step starts another one."""
+        board, term = self.folder.board, self.folder.board[Word.TERM]
+        with contextlib.suppress(OSError, Busy), socket.socket(socket.AF_UNIX) as connection:
+            if connect(connection, self.folder):
+                board[Word.STARTING] = time.monotonic_ns() // 1_000_000  # so that the limited member leaves it to us
+                _exchange(connection, encode("retire"), "retire", term, _Patience(board))
+                for _ in range(int(RETRY_S / PAUSE_S)):
+                    if not board.has_holder():
+                        break
+                    time.sleep(PAUSE_S)
+                board[Word.STARTING] = 0
+
+    def wait_until_left(self) -> None:
+        while not self._left.is_set():
+            self._left.wait(threading.TIMEOUT_MAX)
 
     def _resign(self) -> None:
         if self.holder is not None:
@@ -126,7 +206,7 @@ class Member:
 
         Raises what the holder or a takeover raised; Busy (the holder or a writer is stopped); Indeterminate (that, or
         the holder's death, in the middle of a request that cannot be repeated)."""
-        request, board, refusal = encode(verb, *arguments), self._folder.board, self._refusal
+        request, board, refusal = encode(verb, *arguments), self.folder.board, self._refusal
         patience = _Patience(board)
         while True:
             if self._leaving:
@@ -135,11 +215,14 @@ class Member:
                 raise self._refusal
             with typed_os_errors(board.path, "reached"), socket.socket(socket.AF_UNIX) as connection:
                 term = board[Word.TERM]
-                if connect(connection, self._folder):
+                if connect(connection, self.folder):
                     answer = _exchange(connection, request, verb, term, patience)
                     if answer is not None:
                         return outcome(answer)
-            self._wakes.put(None)
+            if not self._in_process and not board.has_holder():
+                self._start_helper()  # here, because a finalizer may be asking on the member's own thread
+            if self._in_process:
+                self._wake()
             time.sleep(PAUSE_S)
             patience.spend(PAUSE_S, connected=False)
 
@@ -157,6 +240,8 @@ def _exchange(connection: socket.socket, request: bytes, verb: str, term: int, p
                 if replaced:
                     return b""
                 patience.spend(BEAT_S, connected=True)
+                if patience.silent_s >= STOPPED_S and board[Word.HELPER]:
+                    _continue_peer(connection)
 
     begun = False
     try:
@@ -175,21 +260,38 @@ def _exchange(connection: socket.socket, request: bytes, verb: str, term: int, p
         return None
 
 
+def _continue_peer(connection: socket.socket) -> None:
+    """Send SIGCONT to the helper. The kernel names it as our PID namespace does, or as 0."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):  # it has ended, or belongs to another user
+            pid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+            if pid > 0:
+                os.kill(pid, signal.SIGCONT)
+
+
+def sleep_on(board: Board, ticket: int, timeout_s: float = -1) -> None:
+    """`Board.wait`, or a short sleep if gevent or eventlet has turned threads into greenlets, which must not block."""
+    if isinstance(time.sleep, type(len)):
+        board.wait(ticket, timeout_s)
+    else:
+        time.sleep(WATCH_S if timeout_s < 0 else min(timeout_s, WATCH_S))
+
+
 class _Patience:
     """Counts pauses and not the clock: this process may have been stopped itself."""
 
     def __init__(self, board: Board) -> None:
         self.board = board
         self._beat = board[Word.BEAT]
-        self._silent_s = 0.0
+        self.silent_s = 0.0
         self._writing = (0, 0)  # the seat that had the lock at the last look, and the sequence then
         self._stuck_s = 0.0
 
     def spend(self, pause_s: float, *, connected: bool) -> None:
         board = self.board
         beat, self._beat = self._beat, board[Word.BEAT]
-        self._silent_s = 0.0 if connected and beat != self._beat else self._silent_s + pause_s
-        if self._silent_s >= board.patience_s:
+        self.silent_s = 0.0 if connected and beat != self._beat else self.silent_s + pause_s
+        if self.silent_s >= board.patience_s:
             raise Busy(
                 f"{board.path}: process {board[Word.HOLDER]} holds it and has not answered for {board.patience_s:g} s",
                 hint="let that process continue (Ctrl-Z and debuggers stop one), or end it: another one takes over",
@@ -201,6 +303,6 @@ class _Patience:
             raise board.stopped(writing[0])
 
 
-def _wait(signal: Signal) -> None:
-    while not signal.is_set():
-        signal.wait(WATCH_S)
+def _wait(flag: Signal) -> None:
+    while not flag.is_set():
+        flag.wait(WATCH_S)

@@ -11,6 +11,7 @@ from nokv.engine.options import EngineOptions
 from nokv.engine.shared.db import SharedDB
 from nokv.engine.shared.holder import Setup
 from nokv.engine.sst.options import LsmOptions
+from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from nokv.env.ports import Clock
 from nokv.errors import UsageError
@@ -30,7 +31,7 @@ def open_shared(
     create: bool,
     durability: str,
     families: tuple[str, ...],
-    clock: Clock,
+    clock: Clock | None,
     options: EngineOptions,
     lsm_options: LsmOptions,
 ) -> SharedDB:
@@ -43,7 +44,8 @@ def open_shared(
             else:
                 check_new(files, path, create, False)
         check_open(path, STANDALONE, read_mode(path, files))
-    db = SharedDB(Setup(path, files, clock, options, lsm_options), durability)
+    # A clock of the caller's cannot be handed to a helper process.
+    db = SharedDB(Setup(path, files, clock or SystemClock(), options, lsm_options, clock is not None), durability)
     try:
         db._seat()
         db._make_families(families)

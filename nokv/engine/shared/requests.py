@@ -23,7 +23,7 @@ from nokv._ext.threads import gilturn
 from nokv.engine.shared.folder import PATIENCE_S, SOCKET, Folder
 from nokv.errors import Corruption, InvariantError, NoKVError, UsageError
 
-__all__ = ["Server", "connect", "encode", "outcome", "read_message"]
+__all__ = ["Server", "connect", "encode", "encode_error", "outcome", "read_message"]
 
 MESSAGE_BYTES_MAX = 16 << 20
 BEAT_S = 0.1
@@ -69,7 +69,7 @@ def outcome(answer: list[Any]) -> Any:
     raise Corruption("an answer of the holder is damaged")
 
 
-def _encode_error(error: Exception) -> bytes:
+def encode_error(error: Exception) -> bytes:
     if not isinstance(error, NoKVError):
         error = InvariantError(f"the holder (process {os.getpid()}) failed: {error!r}")
     return encode("error", type(error).__name__, str(error), json.loads(json.dumps(vars(error), default=repr)))
@@ -100,9 +100,10 @@ def connect(connection: socket.socket, folder: Folder) -> bool:
 
 
 class Server:
-    """Answers each request on a thread of its own. While it waits for requests, it calls `beat`."""
+    """Answers each request on a thread of its own. It calls `beat` ten times a second while a request is open, or
+    while `beat` returns True. Otherwise it sleeps."""
 
-    def __init__(self, folder: Folder, answer: Callable[..., object], beat: Callable[[], None]) -> None:
+    def __init__(self, folder: Folder, answer: Callable[..., object], beat: Callable[[], bool]) -> None:
         self._folder = folder
         self._answer = answer
         self._beat = beat
@@ -115,6 +116,7 @@ class Server:
                 os.unlink(SOCKET, dir_fd=folder.inside.fd)
             with _address(folder) as address:
                 self.listener.bind(address)
+            folder.admit(SOCKET, folder.inside.fd, 0o600)
             self.listener.listen(socket.SOMAXCONN)
             self.listener.settimeout(BEAT_S)
             self._thread.start()
@@ -130,9 +132,10 @@ class Server:
             except TimeoutError:
                 pass
             except OSError:  # no descriptor is left: without a beat, members report the holder
-                time.sleep(BEAT_S)
+                time.sleep(0 if self._stopping else BEAT_S)
                 continue
-            self._beat()
+            busy = self._beat() or any(map(threading.Thread.is_alive, self._serving))
+            self.listener.settimeout(BEAT_S if busy else None)
 
     def _begin(self, connection: socket.socket) -> None:
         thread = threading.Thread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)
@@ -164,7 +167,7 @@ class Server:
             except (ConnectionError, EOFError):
                 raise
             except Exception as error:  # the member raises it
-                answer = _encode_error(error)
+                answer = encode_error(error)
             finally:
                 gilturn.end()
             connection.sendall(answer)
@@ -172,8 +175,9 @@ class Server:
     def stop(self) -> None:
         """Take no more requests, and finish those that have begun."""
         self._stopping = True
-        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as knock:  # else it ends after its next beat
-            connect(knock, self._folder)
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as knock:
+            if not connect(knock, self._folder):  # the socket's name has been removed
+                self.listener.shutdown(socket.SHUT_RDWR)
         self._thread.join()
         self.listener.close()
         for thread in self._serving:

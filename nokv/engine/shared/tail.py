@@ -13,19 +13,26 @@ from collections.abc import Callable
 
 from nokv._ext.engine.board import Board
 from nokv._ext.engine.memtable import MemTable
+from nokv._ext.engine.ranges import Ranges
 from nokv._ext.engine.sharing import TailCore
 from nokv._ext.engine.version import Version
+from nokv._ext.engine.versionfilter import VersionFilter
 from nokv._ext.engine.view import View
 from nokv._ext.engine.wal import LiveSegmentReader
 from nokv.engine.contents import WAL_DIRECTORY
 from nokv.engine.reader import ATTEMPTS_MAX, ATTEMPTS_SURE, LiveManifest
+from nokv.engine.shared.files import scratch_path
 from nokv.engine.shared.folder import Word
 from nokv.engine.shared.holder import Setup
+from nokv.engine.sst.table import open_table, write_tables
 from nokv.engine.versions import VersionSet
 from nokv.engine.wal.follow import Follower
 from nokv.errors import Busy, Corruption, InvariantError, NoKVError, NotFound
 
 __all__ = ["Tail", "Tails"]
+
+LARGE_RECORD_BYTES = 4 << 20  # a record that exceeds this and a memtable is read from the tables, after its flush
+RETIRED_BUFFERS_MAX = 3  # write buffers' worth of memory that snapshots may keep in earlier tails
 
 
 class _NoWrites:
@@ -43,7 +50,8 @@ class Tail(TailCore):
         self.versions = versions
         self._find_family = find_family
         self.view = View(MemTable(1), (), versions.current)
-        self.sequence = versions.last_sequence
+        self.sequence = self.flushed = versions.last_sequence
+        self.record_bytes_max = max(setup.options.write_buffer_bytes, LARGE_RECORD_BYTES)
         self.expiring = versions.expiring
         self.family_count = max(versions.families.values(), default=0) + 1
         self._now_ms = setup.clock.time_ms
@@ -64,11 +72,46 @@ class Tail(TailCore):
         """Follow the log, from segment to segment, up to this sequence. False if the log does not lead there."""
         if self._segment is not None:
             self._follower.number, self._follower.offset = self._segment.number, self._segment.offset
+        self.oversized = False
         for segment, end, _ in self._follower.segments():
             self._segment = segment
-            if self._follow(segment, end, target) or self.broken:
+            if self._follow(segment, end, target) or self.broken or self.oversized:
                 break
         return self.sequence >= target
+
+    def adopt(self, versions: VersionSet) -> bool:
+        """Go on with the tables of a compaction, which hold the same data, so that the log need not be read again."""
+        old = self.versions
+        if (versions.last_sequence, versions.families) != (old.last_sequence, old.families):
+            return False
+        if self.expiring and self.snapshot_sequences():  # they may see values that the compaction has dropped
+            return False
+        self.versions, self._family_id = versions, versions.family_id
+        self.view = View(self.view.mem, (), versions.current)
+        return True
+
+    def spill(self, setup: Setup) -> None:
+        """Move the memtable of a retired tail into a table without a name, which the kernel can page out."""
+        view, path = self.view, scratch_path(setup.path)
+        source, snapshots = self._memtable_cursor(view.mem), [*self.snapshot_sequences(), self.sequence]
+        source.seek_first()
+        ranges = Ranges.merged(view.mem.ranges(), snapshots) if view.mem.ranges() else None
+        for written in write_tables(
+            setup.files,
+            source,
+            VersionFilter(snapshots, now_ms=0, ranges=ranges),
+            setup.lsm_options,
+            next_file=lambda: (1, path),
+            compression="none",
+            created_ms=0,
+            ranges=ranges,
+        ):
+            try:
+                table = open_table(setup.files, path, self.versions.cache, written.meta(0))
+            finally:
+                setup.files.remove(path)
+            level0, *deeper = view.version.levels
+            self.view = View(MemTable(1), (), Version([[table, *level0], *map(list, deeper)], view.version.values))
 
     def retire(self) -> None:
         """Those who read it go on, and it stays where it is."""
@@ -92,18 +135,26 @@ class Tails:
         self._seen = 0  # the board's MANIFEST when the manifest was last read
         self.live: weakref.WeakSet[Tail] = weakref.WeakSet()
 
-    def newest(self, tail: Tail | None, board: Board) -> Tail:
-        """`tail` or a new one, with every write that has returned."""
-        failures = 0
+    def newest(self, tail: Tail | None, board: Board, flush: Callable[[], None]) -> Tail:
+        """Return `tail` or a new one, with every write that has returned. `flush` is called for a very large record."""
+        failures, flushed = 0, False
         for _ in range(ATTEMPTS_MAX):
             target, manifest = board[Word.SEQUENCE], board[Word.MANIFEST]
             versions = self.manifest.read()
-            if tail is None or tail.broken or tail.versions is not versions:
+            if tail is None or tail.broken or not (tail.versions is versions or tail.adopt(versions)):
                 tail = Tail(self._setup, versions, self._find_family)
                 tail.may_skip = True  # a program may have lost writes that it did not log
                 self.live.add(tail)
             try:
-                if not tail.reach(target):
+                if not tail.reach(target) and tail.oversized:
+                    if not flushed:
+                        flushed = True
+                        flush()
+                        tail = tail if not tail.may_skip else None
+                        continue
+                    tail.record_bytes_max = 0
+                    tail.reach(target)
+                if tail.sequence < target:
                     raise Corruption(
                         "the log ends too early", path=self._setup.path, expected=target, found=tail.sequence
                     )
@@ -118,6 +169,16 @@ class Tails:
                     return tail
             tail = None
         raise Busy(f"{self._setup.path} changes faster than it can be read", hint="try again")
+
+    def spill(self, current: Tail) -> None:
+        """Bound the memory of the earlier tails that snapshots and transactions keep alive."""
+        retired = [tail for tail in self.live if tail is not current and tail.newest_snapshot and len(tail.view.mem)]
+        room = RETIRED_BUFFERS_MAX * max(self._setup.options.write_buffer_bytes, LARGE_RECORD_BYTES)
+        for tail in sorted(retired, key=lambda tail: -tail.sequence):
+            room -= tail.view.mem.used_bytes
+            if room < 0:
+                with contextlib.suppress(OSError):  # on a full disk the data stays in memory
+                    tail.spill(self._setup)
 
     def is_outdated(self, board: Board) -> bool:
         return self._seen != board[Word.MANIFEST]

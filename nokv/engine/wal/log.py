@@ -66,6 +66,7 @@ READY_BYTES = 256 << 10  # of the next segment, in memory before it is written t
 AHEAD_BYTES = 8 << 20  # of a segment are left when the next one is made
 RAPID_BYTES = 1 << 20  # appended between two syncs: then all of the next segment is
 LINK_SYNCS = 64  # that somebody waits for: so often it is asked whether the active segment has become a backup
+WATCHED_SEGMENTS = 4  # of full size: a watcher may be this much of the log behind
 NEVER = (1 << 64) - 1
 
 _SYNCED = struct.Struct("<QQ")
@@ -111,6 +112,7 @@ class Wal(WalCore):
             raise UsageError(
                 f"wal segments of {segment_bytes} bytes are too small", hint=f"at least {SEGMENT_BYTES_MIN}"
             )
+        self.is_watched: Callable[[], bool] = bool  # the owner replaces it if there may be watchers
         self._files = files
         self._directory = directory
         self._segment_bytes = segment_bytes
@@ -551,7 +553,7 @@ class Wal(WalCore):
                 self._retained[name] = oldest_segment_needed
                 assert self.active is not None
                 floor = min([self.active.number] + [needed for needed in self._retained.values() if needed is not None])
-                floor = min(floor, self._syncing_from)
+                floor = min(floor, self._syncing_from, self._oldest_watched())
                 segments = [info for info in self._segments if info.number < floor]
                 unsynced = [writer for writer in self._unsynced if writer.number < floor]
                 del self._segments[: len(segments)], self._unsynced[: len(unsynced)]
@@ -572,6 +574,17 @@ class Wal(WalCore):
                         self._segments[:0] = segments
                         self._unsynced[:0] = unsynced
                         self._turn.unfinished = bool(self._unsynced)
+
+    def _oldest_watched(self) -> int:
+        """Return the oldest segment that is kept for watchers, or NEVER if there are none."""
+        if not self.is_watched():
+            return NEVER
+        behind = 0
+        for info in reversed(self._segments[:-1]):
+            behind += info.end
+            if behind >= WATCHED_SEGMENTS * self._segment_bytes:
+                return info.number
+        return 0
 
     def _release(self, info: SegmentInfo) -> None:
         # Its name may come back after power loss. It is outside the chain then, or still a valid part of it; or it had

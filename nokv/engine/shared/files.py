@@ -1,0 +1,67 @@
+"""Files that pass between a member and the holder, which may see different file systems outside the directory."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+from collections.abc import Iterator
+from typing import Any
+
+from nokv._ext.engine.blockcache import BlockCache
+from nokv.engine.contents import SHARED_DIRECTORY
+from nokv.engine.sst.external import check_group, place
+from nokv.env.files import OsFiles
+from nokv.env.ports import Buffer
+
+__all__ = ["PinnedFiles", "scratch_path", "staged"]
+
+
+class PinnedFiles:
+    """Files that keep what they have mapped. If the holder removes such a file, `place` copies it from the mapping."""
+
+    def __init__(self, files: OsFiles) -> None:
+        self._files = files
+        self._mapped: dict[str, Buffer] = {}
+
+    def map_file(self, path: str) -> Buffer:
+        if path not in self._mapped:
+            self._mapped[path] = self._files.map_file(path)
+        return self._mapped[path]
+
+    def link(self, source: str, target: str) -> None:
+        try:
+            self._files.link(source, target)
+        except FileNotFoundError:
+            if source not in self._mapped:
+                raise
+            raise OSError(errno.EXDEV, "the file exists only as a mapping", source) from None
+
+    def absolute(self, path: str) -> str:
+        return self._files.absolute(path)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._files, name)
+
+
+def scratch_path(directory: str) -> str:
+    """Return a new name in `shared/`. The first and the last member remove what is left there."""
+    return f"{directory}/{SHARED_DIRECTORY}/{os.urandom(8).hex()}.sst"
+
+
+@contextlib.contextmanager
+def staged(files: OsFiles, directory: str, groups: list[list[str]]) -> Iterator[list[list[str]]]:
+    """Check external tables, link or copy them into `shared/` for the time of the block, and give their names there."""
+    for group in groups:
+        check_group(files, group, BlockCache(0))  # here, so that errors name the caller's paths
+    targets = [[scratch_path(directory) for _ in group] for group in groups]
+    try:
+        for group, paths in zip(groups, targets, strict=True):
+            for source, target in zip(group, paths, strict=True):
+                place(files, source, target)
+        yield [[os.path.basename(path) for path in paths] for paths in targets]
+    finally:
+        for paths in targets:
+            for path in paths:
+                with contextlib.suppress(FileNotFoundError):
+                    files.remove(path)

@@ -1,0 +1,88 @@
+"""Starts the helper process of a shared directory. helper.py is what it runs."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import os
+import resource
+import socket
+import subprocess
+import sys
+import warnings
+
+import nokv
+from nokv.engine.shared.folder import PATIENCE_S
+from nokv.engine.shared.holder import Setup
+from nokv.engine.shared.requests import outcome, read_message
+
+__all__ = ["LIMITS", "is_limited", "start_helper"]
+
+ATTEMPTS = 2  # the first helper may have been killed while it started
+FILES_MIN = 1024
+LIMITS = (resource.RLIMIT_FSIZE, resource.RLIMIT_AS, resource.RLIMIT_DATA, resource.RLIMIT_CPU)
+
+# The fork makes the helper nobody's child, so that a member's `os.wait()` does not wait for it.
+PROGRAM = (
+    "'nokv helper'; import os, sys; os.fork() and os._exit(0); sys.path += sys.argv[3:]; "
+    "from nokv.engine.shared.helper import main; main(int(sys.argv[1]), sys.argv[2])"
+)
+
+
+def is_limited() -> bool:
+    """Return True if this process has hard resource limits that could keep a holder from doing its work."""
+    if any(resource.getrlimit(limit)[1] != resource.RLIM_INFINITY for limit in LIMITS):
+        return True
+    return 0 <= resource.getrlimit(resource.RLIMIT_NOFILE)[1] < FILES_MIN
+
+
+def start_helper(setup: Setup) -> bool:
+    """Start a helper, and wait until it or another process is the holder. Raises what the helper's open raised.
+
+    Return False, with a warning, if no helper can be started here."""
+    reason: object = "no Python interpreter was found"
+    if (python := _interpreter()) is not None:
+        for _ in range(ATTEMPTS):
+            try:
+                answer = _run(python, setup)
+            except (OSError, EOFError, RuntimeError) as error:
+                reason = repr(error)
+            else:
+                outcome(answer)
+                return True
+    message = f"{setup.path}: no helper process ({reason}), so other processes may have to wait for this one"
+    warnings.warn(message, RuntimeWarning, stacklevel=1)
+    return False
+
+
+def _run(python: str, setup: Setup) -> list[object]:
+    options = dataclasses.asdict(setup.options) | dataclasses.asdict(setup.lsm_options)
+    settings = json.dumps({"path": setup.path, "options": options})
+    paths = [os.path.dirname(nokv.__path__[0]), *(path for path in sys.path if os.path.isabs(path))]
+    directory = setup.files.held_directory().fd
+    arguments = [str(directory), settings, *paths]
+    ours, theirs = socket.socketpair()
+    with ours:
+        with theirs:
+            subprocess.run(
+                [python, "-I", "-S", *["-B"] * sys.dont_write_bytecode, "-c", PROGRAM, *arguments],
+                pass_fds=[directory],
+                stdin=subprocess.DEVNULL,
+                stdout=theirs.fileno(),
+                stderr=subprocess.DEVNULL,  # a pipe that it kept open would block whoever reads our output
+                start_new_session=True,  # Ctrl-C and Ctrl-Z are for the member
+                check=False,
+            )
+        ours.settimeout(PATIENCE_S)
+        read_message(ours.recv)  # it runs
+        ours.settimeout(None)  # a recovery takes as long as the log is
+        return read_message(ours.recv)
+
+
+def _interpreter() -> str | None:
+    """`sys.executable` is the application itself in a frozen program, and the server under uWSGI."""
+    installed = f"{sys.base_exec_prefix}/bin/python{sys.version_info.major}.{sys.version_info.minor}"
+    for path in () if getattr(sys, "frozen", False) else (sys.executable or "", installed):
+        if os.path.basename(path).lower().startswith("python") and os.access(path, os.X_OK):
+            return path
+    return None
