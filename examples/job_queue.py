@@ -44,11 +44,16 @@ def recover(db):
 
 
 def work(db, worker):
-    while (found := take(db)) is not None:
-        number, job = found
-        time.sleep(0.01)  # the work itself
-        print(f"worker {worker}: {job}\n", end="")
-        db.delete(b"running:" + number)  # done
+    with db.watch(prefix=b"waiting:") as changes:  # before the first look, so that no new job is missed
+        while True:
+            while (found := take(db)) is None:
+                next(changes)  # sleeps until the queue changes
+            number, job = found
+            time.sleep(0.01)  # the work itself
+            print(f"worker {worker}: {job}\n", end="")
+            db.delete(b"running:" + number)  # done
+            if job == "go home":
+                return
 
 
 with tempfile.TemporaryDirectory() as folder:
@@ -59,5 +64,8 @@ with tempfile.TemporaryDirectory() as folder:
     with nokv.open(folder) as db:
         recover(db)
         with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda worker: work(db, worker), "ABC"))
+            workers = [pool.submit(work, db, worker) for worker in "ABC"]
+            add(db, ["resize photo 9", *["go home"] * len(workers)])
+            for worker in workers:
+                worker.result()
         print(f"{db.count(prefix=b'waiting:')} jobs wait, {db.count(prefix=b'running:')} are running")

@@ -25,6 +25,7 @@ from nokv.errors import (
     Corruption,
     DeadlineExceeded,
     EpochNotMatch,
+    FellBehind,
     Forked,
     Indeterminate,
     InvariantError,
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from nokv import aio
     from nokv._ext.engine.batch import WriteBatch
     from nokv._ext.engine.iterator import Iterator
+    from nokv.cache import Cache
     from nokv.client import connect
     from nokv.engine.db import DB
     from nokv.engine.mapping import Family, Snapshot
@@ -65,12 +67,14 @@ __all__ = [
     "DB",
     "Busy",
     "BytesRequired",
+    "Cache",
     "Closed",
     "Conflict",
     "Corruption",
     "DeadlineExceeded",
     "EpochNotMatch",
     "Family",
+    "FellBehind",
     "Forked",
     "Indeterminate",
     "InvariantError",
@@ -108,6 +112,7 @@ __all__ = [
 
 
 _HOMES = {
+    "Cache": ("nokv.cache", "Cache"),
     "DB": ("nokv.engine.db", "DB"),
     "Family": ("nokv.engine.mapping", "Family"),
     "Iterator": ("nokv._ext.engine.iterator", "Iterator"),

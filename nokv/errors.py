@@ -25,6 +25,7 @@ __all__ = [
     "Corruption",
     "DeadlineExceeded",
     "EpochNotMatch",
+    "FellBehind",
     "Forked",
     "Indeterminate",
     "InvariantError",
@@ -234,6 +235,10 @@ class Conflict(RetryError):
         self.first = first
         self.end = end
         self.version = version
+
+
+class FellBehind(RetryError):
+    """A watcher has missed changes. Watch again, and then read the current state."""
 
 
 class Busy(RetryError):

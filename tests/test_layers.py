@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[1]
 
 # Bottom row first. Folders of one row are siblings and never import each other. The groups of `_ext` are folders too.
 ROWS: tuple[frozenset[str], ...] = (
-    frozenset({"_source", "_version", "errors", "region", "literal", "rows", "varint"}),
+    frozenset({"_source", "_version", "errors", "eviction", "region", "literal", "rows", "varint"}),
     frozenset({"_ext.threads", "pb", "control"}),
     frozenset({"_ext.engine"}),
     frozenset({"env", "_ext.rpc", "_ext.redis"}),  # the real files are compiled classes
@@ -23,6 +23,7 @@ ROWS: tuple[frozenset[str], ...] = (
     frozenset({"metaroot"}),
     frozenset({"raftstore", "coordinator"}),
     frozenset({"client", "operator", "histories"}),
+    frozenset({"cache"}),
     frozenset({"gateway", "migrate", "testing", "compat"}),
     frozenset({"backup", "local"}),  # copies of data; a cluster of processes on this machine
     frozenset({"dashboard"}),  # runs the drills of `local`
@@ -46,6 +47,7 @@ NETWORK_FILES = frozenset(
         "nokv/aio/threads.py",
         "nokv/aio/opening.py",
         "nokv/aio/scan.py",
+        "nokv/cache/memoize.py",
         "nokv/cli/bench_cluster.py",
         "nokv/cli/locks.py",
         "nokv/cli/redis_transfer.py",

@@ -15,6 +15,7 @@ from nokv._ext.engine.batch import WriteBatch
 from nokv.aio.handles import AsyncFamily, AsyncSnapshot, Reads, Writes
 from nokv.aio.threads import Host
 from nokv.aio.transaction import AsyncTransaction
+from nokv.aio.watch import AsyncWatcher
 from nokv.engine.db import DB
 from nokv.engine.sst.external import ExportedFile
 from nokv.engine.verify import VerifyReport
@@ -43,6 +44,10 @@ class AsyncDB(Reads, Writes):
     async def write(self, batch: WriteBatch, *, sync: bool | None = None) -> None:
         """Apply all operations of the batch, in order, atomically."""
         await self._host.call(self._target.write, batch, sync=sync)
+
+    def watch(self, *, prefix: bytes = b"", family: str | None = None) -> AsyncWatcher:
+        """Return an asynchronous iterator of the changes from now on, as `DB.watch` does."""
+        return AsyncWatcher(self._target.watch(prefix=prefix, family=family))
 
     def snapshot(self) -> AsyncSnapshot:
         """A read view of this moment."""

@@ -48,6 +48,7 @@ from nokv.errors import Conflict, NoKVError, NotSupported, UsageError
 
 if TYPE_CHECKING:
     from nokv.engine.transaction import Transaction
+    from nokv.engine.watch import Source, Watcher
 
 __all__ = ["DB"]
 
@@ -253,6 +254,24 @@ class DB(Core, StoredMapping):
     def stored_sequence(self) -> int:
         """No table holds anything newer."""
         return self._versions.last_sequence
+
+    def watch(self, *, prefix: Buffer = b"", family: Family | str | None = None) -> Watcher:
+        """Return a blocking iterator of the changes to keys with this prefix, in order, from now on.
+
+        It raises FellBehind if it lags by more than four times `wal_segment_bytes` of log. Expiry is not a change."""
+        from nokv.engine.contents import WAL_DIRECTORY
+        from nokv.engine.transaction import as_bytes
+        from nokv.engine.watch import Watcher
+
+        self._check_open()
+        number, prefix = self._family_number(family), as_bytes(prefix, "prefix")
+        return Watcher(self._watch_source(), self._files, f"{self.path}/{WAL_DIRECTORY}", number, prefix)
+
+    def _watch_source(self) -> Source:
+        from nokv.engine.watch import OwnLog
+
+        background = self._writable()
+        return OwnLog(self, background.wal, background.writer, self._writable)
 
     # -- transactions -------------------------------------------------------------------------------------------------
     def transaction(self, *, sync: bool | None = None) -> Transaction:

@@ -7,6 +7,7 @@ for writing, and `Refusal` in reader.py for one that is only read.
 from __future__ import annotations
 
 import contextlib
+import weakref
 from functools import partial
 from typing import Protocol
 
@@ -21,6 +22,7 @@ from nokv.engine.compactor import Compactor
 from nokv.engine.flusher import Flusher
 from nokv.engine.options import DURABILITY_INTERVAL, DURABILITY_SYNC, EngineOptions
 from nokv.engine.pacer import Pacer
+from nokv.engine.signal import Signal
 from nokv.engine.steps import submit
 from nokv.engine.syncer import IntervalSyncer, sync_interval
 from nokv.engine.versions import VersionSet
@@ -87,6 +89,7 @@ class Writer(WritePort):
         self._syncer = syncer
         self._log_executor = log_executor
         self._options = options
+        self.watchers: set[weakref.ref[Signal]] = set()
         self.waits = 0  # for a flush or a compaction, in one piece
 
     # -- room for the next record -------------------------------------------------------------------------------------
@@ -226,6 +229,9 @@ class Writer(WritePort):
             self._wal.sync()
 
     def log_is_dirty(self, store: WritableStore) -> None:
+        for watcher in tuple(self.watchers):
+            if (signal := watcher()) is not None:
+                signal.set()
         if store.durability != DURABILITY_INTERVAL:
             return
         try:

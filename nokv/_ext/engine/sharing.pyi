@@ -8,9 +8,7 @@ from nokv._ext.engine.wal import LiveSegmentReader, SegmentWriter
 from nokv.engine.shared.tail import Tail
 from nokv.env.ports import Buffer
 
-def read_changes(
-    segment: LiveSegmentReader, end: int, after: int, target: int, prefix: bytes, out: Any
-) -> tuple[int, bool]: ...
+def read_changes(segment: LiveSegmentReader, end: int, after: int, target: int, prefix: bytes, out: Any) -> int: ...
 
 class TailCore(Core):
     flushed: int

@@ -51,7 +51,7 @@ def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t afte
     """Append (sequence, key, value, range end) to `out` for the operations behind the sequence `after`, up to `target`, whose key
     (family || user key) has this prefix, and for every range delete. Stops when it has read about a megabyte.
 
-    Returns the sequence that was reached, and whether this segment may lead further."""
+    Returns the sequence that was reached."""
     cdef const uint8_t* data = NULL
     cdef const uint8_t* key = NULL
     cdef const uint8_t* value = NULL
@@ -65,7 +65,7 @@ def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t afte
         if not segment.next(end, &record_type, &data, &size):
             if segment.no_memory:
                 raise MemoryError()
-            return after, False
+            return after
         if record_type != RECORD_BATCH:
             continue
         if size < BATCH_HEADER_SIZE or not sequences_are_sound(get_fixed64(data), get_fixed32(data + 8)):
@@ -74,8 +74,7 @@ def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t afte
         if first <= after:
             continue
         if first > after + 1:
-            segment.offset = end            # so that no later call finds anything behind the gap
-            return after, False
+            return after
         r = reader(data + BATCH_HEADER_SIZE, size - BATCH_HEADER_SIZE)
         for i in range(count):
             value_size = 0
@@ -89,7 +88,7 @@ def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t afte
                 out.append((first + i, key[:key_size], None if kind == KIND_DELETE else value[skip:value_size], None))
         after += count
         total += size
-    return after, True
+    return after
 
 
 @cython.no_gc_clear          # what a cursor points into must outlive it, also when a cycle is collected

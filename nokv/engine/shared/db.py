@@ -39,10 +39,10 @@ from nokv.engine.options import DURABILITIES
 from nokv.engine.reader import LiveManifest
 from nokv.engine.shared.collector import collector_paused
 from nokv.engine.shared.files import PinnedFiles, staged
-from nokv.engine.shared.folder import Word
+from nokv.engine.shared.folder import WATCHING_BYTE, Word
 from nokv.engine.shared.handles import SharedFamily, SharedTransaction
 from nokv.engine.shared.holder import Setup
-from nokv.engine.shared.member import Member
+from nokv.engine.shared.member import Member, sleep_on
 from nokv.engine.shared.tail import Tail, Tails
 from nokv.engine.sst.external import ExportedFile
 from nokv.engine.transfer import export_tables, link_tables
@@ -243,6 +243,9 @@ class SharedDB(SharedCore, DB):
         """As `DB.transaction`, and serializable among all processes."""
         return SharedTransaction(self, sync)
 
+    def _watch_source(self) -> _SharedLog:
+        return _SharedLog(self)
+
     # -- families -----------------------------------------------------------------------------------------------------
     def family(self, name: str, *, create: bool = False) -> Family:
         """The keyspace of this name. NotFound unless it exists or `create`."""
@@ -389,6 +392,34 @@ class SharedDB(SharedCore, DB):
         self.dirty = False
         if member is not None and member.holder is not None:
             member.holder.forked()
+
+
+class _SharedLog:
+    """The `Source` of a watcher. Its mark on the board's file tells the holder to keep the log."""
+
+    def __init__(self, db: SharedDB) -> None:
+        self._db = db
+        member, self._board = db._seat()
+        with typed_os_errors(db.path, "read"):
+            self._mark = member.folder.open_board()
+            self._mark.mark(WATCHING_BYTE)
+
+    def position(self) -> tuple[int, int]:
+        self._db._check_open()
+        if self._db._board is not self._board:
+            raise Closed("the watcher was made before a fork", hint="call watch again in this process")
+        return self._board[Word.SEGMENT], self._board[Word.SEQUENCE]
+
+    def wait(self, ready: Callable[[], bool], timeout_s: float) -> None:
+        ticket = self._board.arm()
+        if not ready():
+            sleep_on(self._board, ticket, timeout_s)
+
+    def wake(self) -> None:
+        self._board.wake()
+
+    def close(self) -> None:
+        self._mark.close()
 
 
 def _alive(reference: weakref.ref[SharedDB]) -> SharedDB:

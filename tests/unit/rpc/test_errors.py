@@ -77,6 +77,7 @@ SAID = [
     (ReadOnly, ("unavailable", "UNAVAILABLE"), ("error", "UNKNOWN"), 11),
     (RegionNotFound, ("unavailable", "UNAVAILABLE"), ("region-not-found", "NOT_FOUND"), 3),
     (RetryError, ("unavailable", "UNAVAILABLE"), ("error", "UNKNOWN"), 9),
+    (errors.FellBehind, ("unavailable", "UNAVAILABLE"), ("error", "UNKNOWN"), 9),
     (StoreNotMatch, ("unavailable", "UNAVAILABLE"), ("error", "UNKNOWN"), 5),
     (Unavailable, ("unavailable", "UNAVAILABLE"), ("unavailable", "UNAVAILABLE"), 6),
     (Unreadable, ("corruption", "DATA_LOSS"), ("corruption", "DATA_LOSS"), 12),

@@ -1,0 +1,107 @@
+"""`nokv.Cache` beside diskcache, in one run: python -m bench.cache [--seconds 1] [--processes 1 4 16]
+
+The rates are those of all processes together, on 20,000 text keys with values of 100 bytes, with default settings.
+"set, full" writes values of 1,000 bytes to random keys, ten times as many as fit into the size limit of 32 MiB.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import multiprocessing
+import os
+import random
+import tempfile
+import time
+from typing import Any
+
+import diskcache
+
+import nokv
+from bench.report import human
+
+KEYS = 20_000
+LIMIT = 32 << 20
+STORES: dict[str, Any] = {"nokv": nokv.Cache, "diskcache": diskcache.Cache}
+
+
+def compute(number: int) -> bytes:
+    return bytes(100)
+
+
+def opened(store: str, path: str, row: str) -> Any:
+    return STORES[store](path, **({"size_limit": LIMIT} if row == "set, full" else {}))
+
+
+def work(store: str, path: str, row: str, seconds: float, barrier: Any, results: Any) -> None:
+    with opened(store, path, row) as cache:
+        value = os.urandom(1000 if row == "set, full" else 100)
+        numbers = random.choices(range(10 * LIMIT // 1000 if row == "set, full" else KEYS), k=50_000)
+        items = numbers if row == "memoized call" else [f"key:{number}" for number in numbers]
+        call = {"get": cache.get, "memoized call": cache.memoize()(compute)}.get(row, lambda key: cache.set(key, value))
+        call(items[0])
+        barrier.wait()
+        began, done = time.monotonic(), 0
+        while time.monotonic() < began + seconds:
+            for item in items[done % len(items) : done % len(items) + 50]:
+                assert call(item)
+            done += 50
+        results.put((done, began, time.monotonic()))
+        barrier.wait()
+
+
+def directory_bytes(path: str) -> int:
+    total = 0
+    for folder, _, names in os.walk(path):
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                total += os.path.getsize(f"{folder}/{name}")
+    return total
+
+
+def measure(store: str, path: str, row: str, processes: int, seconds: float) -> tuple[float, int]:
+    """Return the operations a second, and the largest size that the directory had."""
+    context = multiprocessing.get_context("fork")
+    barrier, results = context.Barrier(processes, timeout=60), context.Queue()
+    arguments = (store, path, row, seconds, barrier, results)
+    workers, largest = [context.Process(target=work, args=arguments, daemon=True) for _ in range(processes)], 0
+    for worker in workers:
+        worker.start()
+    while row == "set, full" and results.empty() and all(worker.is_alive() for worker in workers):
+        largest = max(largest, directory_bytes(path))
+        time.sleep(0.02)
+    done, began, ended = zip(*(results.get(timeout=60 + seconds) for _ in workers), strict=True)
+    for worker in workers:
+        worker.join()
+    return sum(done) / (max(ended) - min(began)), largest
+
+
+def fill(store: str, path: str, row: str) -> None:
+    with opened(store, path, row) as cache:
+        memoized = cache.memoize()(compute)
+        for number in range(LIMIT // 1000 if row == "set, full" else KEYS):
+            cache.set(f"key:{number}", os.urandom(1000 if row == "set, full" else 100))
+            if row != "set, full":
+                memoized(number)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seconds", type=float, default=1.0)
+    parser.add_argument("--processes", type=int, nargs="+", default=[1, 4, 16])
+    given = parser.parse_args()
+    print("| operations/s | processes | nokv.Cache | diskcache | ratio | largest size / limit |\n|---|" + "--:|" * 5)
+    for rows in (["get", "memoized call", "set"], ["set, full"]):
+        with tempfile.TemporaryDirectory() as scratch:
+            for store in STORES:
+                fill(store, f"{scratch}/{store}", rows[0])
+            for row in rows:
+                for processes in given.processes:
+                    seconds = given.seconds * (2 if row == "set, full" else 1)
+                    (ours, size), (peer, _) = (measure(s, f"{scratch}/{s}", row, processes, seconds) for s in STORES)
+                    cells = [row, processes, human(ours), human(peer), f"{ours / peer:.1f}x"]
+                    print("|", " | ".join(map(str, cells)), "|", f"{size / LIMIT:.2f}" if size else "", "|", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,60 @@
+"""`AsyncDB.watch`: the changes of a directory as an asynchronous iterator."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import threading
+from typing import Self
+
+from nokv.aio.threads import outcome
+from nokv.engine.watch import Change, Watcher
+
+__all__ = ["AsyncWatcher"]
+
+BATCH_MAX = 256
+
+
+class AsyncWatcher:
+    """One task iterates over it. A cancelled wait loses no change. `async with` closes it."""
+
+    def __init__(self, inner: Watcher) -> None:
+        self._inner = inner
+        self._ready: list[Change] = []  # the newest first
+        self._reading: concurrent.futures.Future[None] | None = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Change:
+        if not self._ready and self._reading is None:
+            # A thread of its own, because it may wait for ever and must hold up neither other calls nor the exit.
+            self._reading = concurrent.futures.Future()
+            threading.Thread(target=self._read, args=(self._reading,), name="nokv-watch", daemon=True).start()
+        if self._reading is not None:
+            await outcome(self._reading)
+            self._reading = None
+        if self._inner.closed or not self._ready:
+            raise StopAsyncIteration
+        return self._ready.pop()
+
+    def _read(self, done: concurrent.futures.Future[None]) -> None:
+        changes: list[Change] = []
+        done.set_running_or_notify_cancel()
+        try:
+            while len(changes) < BATCH_MAX and (change := self._inner.poll(0 if changes else None)) is not None:
+                changes.append(change)
+        except Exception as error:  # the task raises it; after some changes, the next read meets it again
+            if not changes:
+                done.set_exception(error)
+                return
+        self._ready = changes[::-1]
+        done.set_result(None)
+
+    def close(self) -> None:
+        self._inner.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        self.close()

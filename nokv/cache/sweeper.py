@@ -1,0 +1,171 @@
+"""The size limit of a cache. There is no thread and no leader: each writer sweeps in proportion to what it writes.
+
+Stamps count the bytes that all processes have written, so they need no clock. An entry has the stamp of its write. A
+later read is noted under a key of its own, so that reading never rewrites a value.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+from dataclasses import dataclass, field
+from typing import Any
+
+from nokv.engine.prefix import successor
+from nokv.eviction import Census, Cutoff
+
+__all__ = ["Sweeper", "engine_options"]
+
+STAMPS_PER_LIMIT = 64  # the stamp rises this often while the size limit is written once
+SWEEP_RATIO = 6  # bytes swept for each byte written
+KEPT_SHARE = 0.65  # of the limit; what is written during the next round comes on top
+ENTRY_OVERHEAD = 16
+SLICE_KEYS_MAX = 4096
+NOTED_MAX = 200_000  # keys that a process remembers having noted; then it forgets them all
+
+_rng = random.SystemRandom()  # the children of a fork must not all draw the same numbers
+
+
+def engine_options(size_limit: int | None) -> dict[str, Any]:
+    """Return options with which the log, level 0 and the garbage in the tables stay small beside the limit."""
+    if size_limit is None:
+        return {}
+    piece, base = min(max(size_limit // 64, 16 << 10), 16 << 20), size_limit // 10
+    while base > 256 << 20:
+        base //= 10
+    return {
+        "write_buffer_bytes": piece * 3 // 2,
+        "wal_segment_bytes": piece,
+        "table_bytes": 2 * piece,
+        "level_base_bytes": base,
+        "l0_files_trigger": 4,
+        "l0_files_slow": 6,
+        "value_file_threshold": 0,
+        "compression": "none",
+        "upper_compression": "none",
+    }
+
+
+@dataclass(slots=True)
+class _State:
+    written: int = 0
+    hand: bytes = b""  # the next slice begins at this key
+    cutoff: Cutoff = field(default_factory=Cutoff)
+    census: Census = field(default_factory=Census)
+
+    @classmethod
+    def decode(cls, data: bytes | None) -> _State:
+        """The state is only advice, so a new one replaces one that cannot be read."""
+        try:
+            written, hand, stamp, share, sizes = json.loads(data or b"")
+            census = Census({int(each): int(size) for each, size in sizes})
+            return cls(int(written), bytes.fromhex(hand), Cutoff(int(stamp), float(share), _rng.random()), census)
+        except (ValueError, TypeError):
+            return cls()
+
+    def encode(self) -> bytes:
+        cutoff, sizes = self.cutoff, list(self.census.sizes.items())
+        return json.dumps([self.written, self.hand.hex(), cutoff.stamp, cutoff.share, sizes]).encode()
+
+
+class Sweeper:
+    """Any thread may call it. A race between threads can lose a note or a few bytes of the count, which is harmless."""
+
+    def __init__(self, db: Any, prefix: bytes, size_limit: int) -> None:
+        self._db = db
+        self._limit = size_limit
+        self._entries, self._notes, self._state = prefix + b"e", prefix + b"u", prefix + b"s"
+        self._step_bytes = min(size_limit // 128, 1 << 20)
+        self._noted: set[bytes] = set()
+        self.stamp = 0
+        self.restart()
+
+    def restart(self) -> None:
+        """Take the first step after a random number of bytes, so that short-lived processes do their share too."""
+        self.credit = _rng.randrange(self._step_bytes)
+
+    def note(self, keys: set[bytes]) -> None:
+        """Fetch the current stamp, and record that these entries have been read."""
+        self._set_stamp(_State.decode(self._db.get(self._state)))
+        if keys := keys - self._noted:
+            stamp, cut = self.stamp.to_bytes(4, "little"), len(self._entries)
+            notes = [self._notes + key[cut:] for key in keys]
+            found = self._db.get_many(notes)
+            if stale := [(note, stamp) for note, old in zip(notes, found, strict=True) if old != stamp]:
+                self._db.put_many(stale)
+            self._noted |= keys
+
+    def _set_stamp(self, state: _State) -> None:
+        stamp = min(state.written * STAMPS_PER_LIMIT // self._limit, 0xFFFFFFFF)
+        if stamp != self.stamp or len(self._noted) > NOTED_MAX:
+            self.stamp, self._noted = stamp, set()
+
+    def pay(self) -> None:
+        """Sweep for the bytes that have been written. Call it when `credit` is negative."""
+        steps = -(self.credit // self._step_bytes)
+        self.credit += steps * self._step_bytes
+        written = steps * self._step_bytes
+        if hasattr(self._db, "table_bytes") and self._db.table_bytes() + written < self._limit // 2:
+            self._db.run(lambda txn: self._update(txn, written, Census(), reset=True))
+            return
+        due, rounds = SWEEP_RATIO * written, 0
+        while due > 0 and rounds < 3:  # a whole round to count, and one to evict
+            start, end, pairs, cutoff = self._db.run(lambda txn, due=due: self._claim(txn, due))
+            census = self._sweep(start, end, pairs, cutoff)
+            self._db.run(lambda txn, n=written, c=census, last=not end: self._update(txn, n, c, last=last))
+            due -= sum(census.sizes.values())
+            rounds, written = rounds + (not end), 0
+
+    def _claim(self, txn: Any, due: int) -> tuple[bytes, bytes, list[tuple[bytes, bytes]], Cutoff]:
+        """Move the hand over the next slice. Return its start, end (empty for the last), entries and cutoff."""
+        state = _State.decode(txn.get(self._state))
+        pairs: list[tuple[bytes, bytes]] = []
+        start, state.hand = state.hand, b""
+        for pair in self._db.scan(self._entries + start, successor(self._entries), limit=SLICE_KEYS_MAX + 1):
+            if due <= 0 or len(pairs) == SLICE_KEYS_MAX:
+                state.hand = pair[0][len(self._entries) :]
+                break
+            pairs.append(pair)
+            due -= len(pair[0]) + len(pair[1]) + ENTRY_OVERHEAD
+        txn.put(self._state, state.encode())
+        return start, state.hand, pairs, state.cutoff
+
+    def _sweep(self, start: bytes, end: bytes, pairs: list[tuple[bytes, bytes]], cutoff: Cutoff) -> Census:
+        cut, sizes, victims = len(self._entries), dict[bytes, int](), []
+        notes = dict(self._db.scan(self._notes + start, self._notes + end if end else successor(self._notes)))
+        oldest_safe = cutoff.stamp + 1
+        for key, entry in pairs:
+            stamp, size = entry[1:5], len(key) + len(entry) + ENTRY_OVERHEAD
+            note = notes.get(self._notes + key[cut:]) if notes else None
+            if note is not None:
+                stamp, size = max(stamp[::-1], note[::-1])[::-1], size + len(key) + ENTRY_OVERHEAD
+            number = int.from_bytes(stamp, "little")
+            if number < oldest_safe and cutoff.evicts(number):
+                victims.append((key, entry))
+                continue
+            sizes[stamp] = sizes.get(stamp, 0) + size
+            if note is not None:
+                del notes[self._notes + key[cut:]]
+
+        def remove(txn: Any) -> None:
+            for (key, entry), now in zip(victims, txn.get_many([key for key, _ in victims]), strict=True):
+                if now == entry:  # otherwise it has just been written again
+                    txn.delete(key)
+            for key in notes:  # of the victims, and of entries that were deleted or have expired
+                txn.delete(key)
+
+        if victims or notes:
+            self._db.run(remove)
+        return Census({int.from_bytes(stamp, "little"): size for stamp, size in sizes.items()})
+
+    def _update(self, txn: Any, written: int, census: Census, *, last: bool = False, reset: bool = False) -> None:
+        state = _State.decode(txn.get(self._state))
+        if reset:  # the cache is far from full
+            state = _State(state.written)
+        state.written += written
+        for stamp, size in census.sizes.items():
+            state.census.add(stamp, size)
+        if last:
+            state.cutoff, state.census = state.census.cutoff(int(KEPT_SHARE * self._limit)), Census()
+        txn.put(self._state, state.encode())
+        self._set_stamp(state)

@@ -1,0 +1,175 @@
+"""`nokv.Cache`, its diskcache interface and its Django backend."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import http.client
+import os
+import random
+import signal
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import nokv
+from nokv.cache import codec, memoize
+from nokv.compat import diskcache
+from nokv.eviction import Census
+from tests.shared.test_hosts import running
+
+VALUES = [b"", "é\ud800", -(10**30), 1.5, None, True, [1, (2, b"3")], {"a": {1: {2}}, "": frozenset()}]
+
+
+@pytest.fixture
+def cache(tmp_path):
+    with nokv.Cache(tmp_path / "cache", size_limit=2 << 20) as cache:
+        yield cache
+
+
+def test_values_keys_and_methods(cache):
+    keys = ["1", b"1", 1, 1.5, None, (1, "a"), "\ud800", ""]
+    cache.update(zip(keys, VALUES, strict=True))
+    assert [repr(cache[key]) for key in keys] == list(map(repr, VALUES)) and set(cache) == set(keys)
+    assert cache.add("n", 1, 1000, tag="t") and not cache.add("n", 5) and cache.incr("n", 2) == 3
+    assert cache.peek("n")[1] and cache.touch("n") and cache.peek("n") == (3, None, "t")
+    assert cache.evict("t") == 1 and not cache.touch("n") and cache.setdefault("n", 7) == cache.pop("n") == 7
+    cache.set("1", 1, expire=0)
+    for missing in (lambda: cache["1"], lambda: cache.pop("1"), lambda: cache.incr("1", default=None)):
+        with pytest.raises(KeyError):
+            missing()
+    assert not cache.set(1, bytes(1 << 20)) and 1 not in cache
+    cache.clear()
+    assert not len(cache)
+
+
+def test_pickle_is_used_only_when_asked_for(cache):
+    with pytest.raises(nokv.UsageError):
+        cache["a"] = range(3)
+    with nokv.Cache(cache.location, serializer="pickle") as trusting:
+        trusting["a"] = range(3)
+        assert trusting["a"] == range(3)
+    with pytest.raises(nokv.UsageError, match="pickle"):
+        cache["a"]
+
+
+def test_damaged_entries_raise_typed_errors():
+    rng = random.Random(1)
+    for _ in range(5000):
+        entry = bytearray(codec.encode_entry(rng.choice(VALUES), 1, rng.randrange(2), b"", False))
+        entry[rng.randrange(len(entry))] = rng.randrange(256)
+        with contextlib.suppress(nokv.Corruption, nokv.UsageError):
+            codec.decode_value(bytes(entry[: rng.randrange(2 * len(entry))]), False)
+
+
+def test_a_census_keeps_the_newest_bytes():
+    census = Census()
+    for stamp in range(100):
+        census.add(stamp // 10, 10)
+    cutoff = census.cutoff(250)
+    assert sum(not cutoff.evicts(stamp // 10) for stamp in range(100)) == 25 and not cutoff.evicts(8)
+    assert not census.cutoff(1000).evicts(0)
+
+
+@pytest.mark.long
+def test_the_least_recently_used_entries_are_evicted(cache):
+    for n in range(8000):
+        cache[n] = bytes(1000)
+        assert cache.get(0) is not None
+    assert 1 not in cache and all(n in cache for n in range(7500, 8000))
+    assert 0.5 < len(cache) * 1000 / cache.size_limit < 1
+
+
+def test_one_caller_computes_and_a_dead_one_is_replaced(cache, monkeypatch):
+    calls, together = [], threading.Barrier(4)
+
+    @cache.memoize()
+    def double(n, **_):
+        calls.append(n)
+        return (n, n)
+
+    with ThreadPoolExecutor(4) as pool:
+        assert set(pool.map(lambda _: (together.wait(), double(1))[1], range(4))) == {(1, 1)}
+    assert double.__cache_key__({"a", "b"}, x=1, y=2) == double.__cache_key__({"b", "a"}, y=2, x=1)
+    monkeypatch.setattr(memoize, "LEASE_MS", 50)
+    assert cache._leases.take(double.__cache_key__(2))
+    cache._leases.forked()  # nothing renews the lease any more
+    assert double(2) == (2, 2) and calls == [1, 2]
+
+
+async def test_coroutines_are_memoized(cache):
+    calls = []
+
+    @cache.memoize(expire=1000)
+    async def fetch(n):
+        calls.append(n)
+
+    assert await asyncio.gather(*(fetch(1) for _ in range(5))) == [None] * 5 and calls == [1]
+
+
+def test_the_interface_of_diskcache(tmp_path):
+    with diskcache.FanoutCache(tmp_path, shards=4, sqlite_mmap_size=0) as cache:
+        assert cache.set("a", [1], tag="t", retry=True) and cache.get("a", tag=True) == ([1], "t")
+    assert cache.pop("b", 0, expire_time=True) == (0, None) and cache.pop("a") == [1]
+    first = cache.memoize(ignore={1})(lambda a, b: a + b)
+    assert first(1, 2) == first(1, 5) == 3 and cache.clear() == 1 and cache.volume()
+    cache._cache.close()
+
+
+SITE = """
+import os
+from django.conf import settings
+from django.core.cache import cache
+from django.core.wsgi import get_wsgi_application
+from django.http import HttpResponse
+from django.urls import path
+
+settings.configure(
+    SECRET_KEY="test", ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__,
+    MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
+    SESSION_ENGINE="django.contrib.sessions.backends.cache",
+    CACHES={"default": {"BACKEND": "nokv.cache.django.Backend", "LOCATION": "cache"}},
+)
+
+def visit(request):
+    request.session["visits"] = request.session.get("visits", 0) + 1
+    cache.add("total", 0, None)
+    return HttpResponse(f"{os.getpid()} {request.session['visits']} {cache.incr('total')}")
+
+urlpatterns = [path("", visit)]
+app = get_wsgi_application()
+"""
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+def test_django_under_gunicorn_while_workers_are_killed(tmp_path):
+    (tmp_path / "shop.py").write_text(SITE)
+
+    def visitor(kills):
+        headers, visits, totals = {}, 0, []
+        while len(totals) < 300:
+            with contextlib.closing(http.client.HTTPConnection(*listener.getsockname(), timeout=60)) as connection:
+                try:
+                    connection.request("GET", "/", headers=headers)
+                    response = connection.getresponse()
+                    body = response.read()
+                except (ConnectionError, http.client.IncompleteRead):  # its worker was killed
+                    continue
+            assert response.status == 200
+            pid, count, total = map(int, body.split())
+            assert count > visits
+            headers, visits = {"Cookie": response.headers["Set-Cookie"].partition(";")[0]}, count
+            totals.append(total)
+            if kills and len(totals) % 30 == 0:
+                os.kill(pid, signal.SIGKILL)
+        return totals
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        fd = listener.fileno()
+        words = ["gunicorn", "-w", "4", "-b", f"fd://{fd}", "--no-control-socket", "shop:app"]
+        with running(tmp_path, *words, pass_fds=[fd]), ThreadPoolExecutor(4) as pool:
+            totals = [total for found in pool.map(visitor, [True, False, False, False]) for total in found]
+    assert len(set(totals)) == 1200
