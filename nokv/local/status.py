@@ -13,6 +13,8 @@ from nokv.rpc.tls import load_tls
 __all__ = ["cluster_status", "settled_status"]
 
 SETTLE_S = 10.0
+LASTING = ("only one replica", "the certificate")
+"""Words of the problems that no waiting ends."""
 POLL_S = 0.1
 
 
@@ -54,6 +56,6 @@ def settled_status(found: LocalCluster) -> dict[str, Any]:
     deadline = time.monotonic() + SETTLE_S
     while True:
         payload = cluster_status(found)
-        if payload["healthy"] or time.monotonic() > deadline:
+        if all(any(words in text for words in LASTING) for text in payload["problems"]) or time.monotonic() > deadline:
             return payload
         time.sleep(POLL_S)

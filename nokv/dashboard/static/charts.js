@@ -36,10 +36,10 @@ export function charts({ picture, samples, events }) {
       h("h2", {}, "Figures", h("small", {}, `at ${clock(at)}`)),
       h("div.choices", { role: "group", "aria-label": "Time span" }, Object.keys(SPANS).map((name) =>
         h("button", { "aria-pressed": String(name === view.span), onclick: () => change(view, { span: name }) }, name)))),
-    h("div.charts", {}, CHARTS.map((one) => chart(one, shown, sample, x, marks, end))));
+    h("div.charts", {}, CHARTS.map((one) => chart(one, shown, sample, x, marks))));
 }
 
-function chart({ id, title, format, series, scale = Number }, samples, sample, x, marks, end) {
+function chart({ id, title, format, series, scale = Number }, samples, sample, x, marks) {
   const names = Object.keys(series);
   const peak = Math.max(0, ...samples.flatMap((one) => names.map((name) => one[name])));
   const y = (value) => (HEIGHT - 1 - ((HEIGHT - 6) * scale(value)) / scale(peak || 1)).toFixed(1);
@@ -62,7 +62,7 @@ function chart({ id, title, format, series, scale = Number }, samples, sample, x
     h("div.plot", {}, h("div.axis", { "aria-hidden": "true" }, h("span", {}, peak ? format(peak) : ""), h("span", {}, "0")),
     h("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}: ${summary}`,
       onpointermove: point, onpointerleave: () => change(view, { pointer: null }) }, marks, lines)),
-    h("p.row.small", {}, h("span", {}, `−${view.span}`), h("span", {}, peak ? clock(end) : summary)));
+    h("p.row.small", {}, h("span", {}, `−${view.span}`), h("span", {}, summary)));
 }
 
 /** The stretches of samples that have this figure. */
