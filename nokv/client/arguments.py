@@ -11,6 +11,7 @@ from nokv.engine.prefix import successor
 from nokv.errors import BytesRequired, Conflict, UsageError
 
 __all__ = [
+    "Isolation",
     "ReadFrom",
     "Ttl",
     "Write",
@@ -27,6 +28,8 @@ __all__ = [
 STEP_VALUE_MAX = 8 << 20
 VERSION_MAX = (1 << 63) - 1
 ReadFrom = Literal["leader", "follower"]
+Isolation = Literal["serializable", "snapshot"] | None
+"""None selects the strongest level that the engine has."""
 Ttl = int | timedelta | None
 Write = tuple[bytes, bytes | None]  # no value: the key is deleted
 

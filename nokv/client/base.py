@@ -14,6 +14,7 @@ from typing import Any, ClassVar, NamedTuple, Self, TypeVar, overload
 
 from nokv._ext.engine.batch import checked_pairs
 from nokv.client.arguments import ReadFrom, Ttl, Write, as_bytes, check_version, from_follower, key_range
+from nokv.client.readset import ReadSet
 from nokv.client.retry import Backoff
 from nokv.client.snapshot import AsyncClusterSnapshot, Hold, SnapshotOpening
 from nokv.client.verbs import DerivedVerbs
@@ -44,11 +45,14 @@ class Commit(NamedTuple):
     hold: Hold
     began_s: float
     has_read: bool
+    reads: ReadSet | None = None
+    """The commit must check these. None under snapshot isolation."""
 
 
 class AsyncClient(DerivedVerbs, ABC):
     mode: ClassVar[str] = "cluster"
     keeps_ttl: ClassVar[bool] = True
+    checks_reads: ClassVar[bool] = False
 
     def __init__(
         self, coordinators: tuple[str, ...], timeout_s: float, read: ReadFrom, randrange: Callable[[int], int]

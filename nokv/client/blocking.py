@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from nokv.client.arguments import ReadFrom
 from nokv.engine.mapping import ReadMapping
+from nokv.errors import NoKVError
 
 if TYPE_CHECKING:
     from nokv.client.base import AsyncClient
@@ -75,7 +76,8 @@ class BlockingReads(ReadMapping):
 
 
 def walk(reads: Any, rows: AsyncIterator[Any]) -> Iterator[Any]:
-    """A generator of `rows`, fetched in chunks. The first error comes from the first `next`."""
+    """Return a generator of `rows`, fetched in chunks. The first chunk is fetched now, which fixes the moment that the
+    scan reads. The first error comes from the first `next`."""
 
     async def take() -> list[Any]:
         chunk = []
@@ -85,5 +87,14 @@ def walk(reads: Any, rows: AsyncIterator[Any]) -> Iterator[Any]:
                 break
         return chunk
 
-    while chunk := reads._live().run(take()):
-        yield from chunk
+    def generate(chunk: list[Any], error: NoKVError | None) -> Iterator[Any]:
+        if error is not None:
+            raise error
+        while chunk:
+            yield from chunk
+            chunk = reads._live().run(take())
+
+    try:
+        return generate(reads._live().run(take()), None)
+    except NoKVError as error:
+        return generate([], error)

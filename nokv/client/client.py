@@ -76,6 +76,8 @@ class AsyncClusterClient(AsyncClient):
     If no coordinator is trusted, or none trusts us, that is NotTrusted at once; a store like that is tried again, as
     one that moves would be, and the error at the deadline says why."""
 
+    checks_reads = True
+
     def __init__(
         self,
         coordinators: str | Sequence[str],
@@ -285,8 +287,8 @@ class AsyncClusterClient(AsyncClient):
     async def _commit(self, commit: Commit, deadline: float) -> None:
         from nokv.client.commit import Committer
 
-        writes, expiries, hold, began_s, has_read = commit
-        committer = Committer(self, self._steps, writes, expiries, hold.timestamp, began_s, has_read)
+        writes, expiries, hold, began_s, has_read, reads = commit
+        committer = Committer(self, self._steps, writes, expiries, hold.timestamp, began_s, has_read, reads)
         self.seen_ts = max(self.seen_ts, await committer.commit(deadline))
 
     async def _get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]:

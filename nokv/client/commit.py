@@ -10,7 +10,9 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from nokv.client.attempt import Again
+from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.routes import Route
+from nokv.client.snapshot import Hold
 from nokv.client.steps import RUN_AGAIN, Steps
 from nokv.client.timestamps import UNREAD_MS
 from nokv.errors import Conflict, DeadlineExceeded, Indeterminate, KeyLocked, NoKVError
@@ -40,6 +42,7 @@ class Committer:
         start_ts: int,
         began_s: float,
         has_read: bool,
+        reads: ReadSet | None = None,
     ) -> None:
         self._client = client
         self._steps = steps
@@ -48,6 +51,8 @@ class Committer:
         self._start_ts = start_ts
         self._began_s = began_s
         self._has_read = has_read
+        self._reads = reads
+        self._checked_ts = 0
         self._unsure = False
         """A step that decides was sent, and nobody has answered."""
         self._committed_ts = 0
@@ -55,7 +60,7 @@ class Committer:
     async def commit(self, deadline: float) -> int:
         """The commit_ts. Conflict: nothing was written. Indeterminate: nobody knows."""
         try:
-            if not await self._at_once(deadline):
+            if self._reads or not await self._at_once(deadline):
                 await self._two_phases(deadline)
         except (DeadlineExceeded, KeyLocked) as error:
             if not self._unsure:
@@ -164,7 +169,7 @@ class Committer:
             if 0 not in positions:
                 return
             while not self._committed_ts:
-                commit_ts = max(earliest, await self._client._timestamp(deadline, UNREAD_MS))
+                commit_ts = await self._commit_timestamp(earliest, deadline)
                 keys = [(self._writes[at][0], None) for at in positions]
                 step = Step(StepKind.COMMIT, self._start_ts, keys, ts=commit_ts, flag=True)
                 earliest = (await self._decide(route, step, deadline)).ts
@@ -172,6 +177,40 @@ class Committer:
 
         await self._steps.everywhere(self._writes, act, deadline)
         return done
+
+    async def _commit_timestamp(self, earliest: int, deadline: float) -> int:
+        """Return a commit_ts of at least `earliest`, at which everything that the transaction read is unchanged."""
+        if not self._reads:
+            return max(earliest, await self._client._timestamp(deadline, UNREAD_MS))
+        # A commit whose answer was lost is repeated at the same timestamp. A new check could meet its own writes.
+        while not self._checked_ts or self._checked_ts < earliest:
+            timestamp = await self._client._timestamp(deadline, UNREAD_MS)
+            self._steps.checking[timestamp] = self._start_ts
+            try:
+                await self._check_reads(self._reads, timestamp, deadline)
+            finally:
+                del self._steps.checking[timestamp]
+            self._checked_ts = timestamp
+        return self._checked_ts
+
+    async def _check_reads(self, reads: ReadSet, timestamp: int, deadline: float) -> None:
+        """Repeat the reads at `timestamp`, and raise Conflict if an answer differs."""
+        client, keys = self._client, list(reads.values)
+        for key, value in zip(keys, await client._read_keys(keys, timestamp, deadline, False), strict=True):
+            if value != reads.values[key]:
+                raise Conflict(
+                    f"{key[:64]!r} has changed since it was read", first=key, end=key + b"\0", hint=RUN_AGAIN
+                )
+        for read in reads.ranges:
+            again, limit = RangeRead(read.low, read.high, reverse=read.reverse), None if read.complete else read.count
+            async for key, value in client._scan(
+                read.low, read.high, read.reverse, limit, True, True, Hold(timestamp), client._left(deadline), False
+            ):
+                again.add(key, value)
+            if not read.same_pairs(again):
+                raise Conflict(
+                    "a range has changed since it was scanned", first=read.low, end=read.high or None, hint=RUN_AGAIN
+                )
 
     async def _commit_others(self, done: set[int]) -> None:
         deadline = asyncio.get_running_loop().time() + FINISH_S

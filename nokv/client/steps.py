@@ -47,6 +47,8 @@ class Steps:
     def __init__(self, client: AsyncClusterClient) -> None:
         self._client = client
         self._met: dict[int, float] = {}  # start_ts of a transaction whose lock was in the way -> since when
+        self.checking: dict[int, int] = {}
+        """The start_ts of each transaction that checks its reads, by the timestamp at which only it reads."""
         self._later: dict[int, int] = {}  # start_ts of a transaction -> the earliest commit_ts that it can still have
 
     # -- sending ------------------------------------------------------------------------------------------------------
@@ -109,7 +111,8 @@ class Steps:
     # -- locks in the way ---------------------------------------------------------------------------------------------
     def passing(self, read_ts: int) -> list[int]:
         """Transactions whose locks are not in the way of a reader at this timestamp, because they will commit later."""
-        return [start_ts for start_ts, earliest in self._later.items() if start_ts <= read_ts < earliest]
+        later = [start_ts for start_ts, earliest in self._later.items() if start_ts <= read_ts < earliest]
+        return [*later, self.checking[read_ts]] if read_ts in self.checking else later
 
     async def clear(self, errors: Sequence[KeyLocked], deadline: float, read_ts: int) -> bool:
         """Finish what dead clients have left. True if something may have changed; else the caller waits. `read_ts`: of

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from nokv._ext.engine.batch import checked_pairs
 from nokv.client.absent import AbsentVerbs, absent
 from nokv.client.address import connect_async
-from nokv.client.arguments import ReadFrom, Ttl, from_follower
+from nokv.client.arguments import Isolation, ReadFrom, Ttl, from_follower
 from nokv.client.base import AsyncClient, Pair
 from nokv.client.blocking import BlockingReads, walk
 from nokv.client.client import AsyncClusterClient
@@ -190,14 +190,17 @@ class ClusterClient(BlockingReads, AbsentVerbs, StoredMapping):
     def at(self, timestamp: int) -> ClusterSnapshot:
         return ClusterSnapshot(self, self._inner.at(timestamp))
 
-    def transaction(self, *, sync: object = None, timeout_s: float | None = None) -> ClusterTransaction:
+    def transaction(
+        self, *, sync: object = None, timeout_s: float | None = None, isolation: Isolation = None
+    ) -> ClusterTransaction:
         """Reads of one snapshot, and writes that happen as a whole or not at all, over any keys and regions.
 
             with db.transaction() as txn:
                 txn.put(b"balance", str(int(txn.get(b"balance", b"0")) + 1).encode())
 
-        The end of the block commits: Conflict if somebody has written one of these keys since it began."""
-        return ClusterTransaction(self, self._inner.transaction(timeout_s=timeout_s))
+        The end of the block commits: Conflict if somebody has written one of these keys since it began, or has changed
+        what it read. `isolation="snapshot"` leaves out the second check."""
+        return ClusterTransaction(self, self._inner.transaction(timeout_s=timeout_s, isolation=isolation))
 
     def write_batch(self, sync: object = None, *, timeout_s: float | None = None) -> ClusterTransaction:
         """`with db.write_batch() as batch:` collects writes, which then happen as a whole or not at all: a transaction
@@ -211,6 +214,7 @@ class ClusterClient(BlockingReads, AbsentVerbs, StoredMapping):
         attempts_max: int = 1000,
         sync: object = None,
         timeout_s: float | None = None,
+        isolation: Isolation = None,
     ) -> _T:
         """`function(transaction)`, committed; again from the start after each Conflict, so it must be repeatable. Its
         answer. Any other error comes out at once."""
@@ -218,7 +222,7 @@ class ClusterClient(BlockingReads, AbsentVerbs, StoredMapping):
 
         pauses = conflict_pauses(self._inner, attempts_max)
         while True:
-            with self.transaction(timeout_s=timeout_s) as transaction:
+            with self.transaction(timeout_s=timeout_s, isolation=isolation) as transaction:
                 answer = function(transaction)
                 try:
                     if not transaction.closed:
@@ -368,7 +372,7 @@ class ClusterTransaction:
     def delete_range(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> None:
-        """Forget every key in start <= key < end (None: open), or with this prefix, that this transaction sees."""
+        """Forget every key in start <= key < end (None: open), or with this prefix, as a part of this transaction."""
         self._client._live().run(self._inner.delete_range(start, end, prefix=prefix))
 
     def typed(self, *, key: Any, value: Any) -> Typed[Any, Any]:

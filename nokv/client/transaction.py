@@ -11,11 +11,12 @@ from types import TracebackType
 from typing import TypeVar
 
 from nokv._ext.engine.batch import EXPIRY_MS_LIMIT, checked_pairs, expiry_after
-from nokv.client.arguments import Ttl, as_bytes, check_sizes, check_step_sizes, key_range
+from nokv.client.arguments import Isolation, Ttl, as_bytes, check_sizes, check_step_sizes, key_range
 from nokv.client.base import AsyncClient, Commit, Pair
+from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.retry import Backoff
 from nokv.client.snapshot import Hold
-from nokv.errors import Closed, Conflict, UsageError
+from nokv.errors import Closed, Conflict, NotSupported, UsageError
 
 __all__ = ["AsyncClusterTransaction", "conflict_pauses", "run_transaction"]
 
@@ -27,7 +28,13 @@ class AsyncClusterTransaction:
     """`async with` begins it, and commits at the end of the block, or rolls back if that raises. `put`, `put_many` and
     `delete` only collect, and are plain methods. `timeout_s` bounds each read, and the commit as a whole."""
 
-    def __init__(self, client: AsyncClient, timeout_s: float | None) -> None:
+    def __init__(self, client: AsyncClient, timeout_s: float | None, isolation: Isolation = None) -> None:
+        if isolation not in (None, "serializable", "snapshot"):
+            raise UsageError(f'isolation is "serializable" or "snapshot", not {isolation!r}')
+        if isolation == "serializable" and not client.checks_reads:
+            raise NotSupported(f"transactions on {client.mode} have snapshot isolation")
+        self._reads = ReadSet() if client.checks_reads and isolation != "snapshot" else None
+        self._cleared: list[tuple[bytes, bytes]] = []  # ranges whose keys are looked up and deleted at the commit
         self._client = client
         self._timeout_s = timeout_s
         self._hold: Hold | None = None
@@ -56,14 +63,19 @@ class AsyncClusterTransaction:
         """Values in the order of the keys, None where there is none."""
         hold = self._reading()
         wanted = [as_bytes(key) for key in keys]
-        missing = [key for key in dict.fromkeys(wanted) if key not in self._writes]
-        found = {key: self._writes[key] for key in wanted if key in self._writes}
+        found = {key: self._writes.get(key) for key in wanted if key in self._writes or self._is_cleared(key)}
+        missing = [key for key in dict.fromkeys(wanted) if key not in found]
         if missing:
             self._has_read = True
             deadline = self._client._deadline(self._timeout_s)
             values = await self._client._read_keys(missing, hold.timestamp, deadline, False)
             found.update(zip(missing, values, strict=True))
+            if self._reads is not None:
+                self._reads.values.update(zip(missing, values, strict=True))
         return [found[key] for key in wanted]
+
+    def _is_cleared(self, key: bytes) -> bool:
+        return _within(key, self._cleared)
 
     async def scan(
         self,
@@ -84,8 +96,14 @@ class AsyncClusterTransaction:
             reverse=reverse,
         )
         self._has_read = True
-        enough = None if limit is None else limit + len(own)  # each own write hides at most one stored key
+        cleared = list(self._cleared)
+        enough = None if limit is None or cleared else limit + len(own)  # each own write hides at most one stored key
         stored = self._client._scan(low, high, reverse, enough, True, True, hold, self._timeout_s, False)
+        if self._reads is not None:
+            self._reads.ranges.append(RangeRead(low, high, reverse=reverse))
+            stored = self._reads.ranges[-1].record(stored, enough)
+        if cleared:
+            stored = (pair async for pair in stored if not _within(pair[0], cleared))
         left = -1 if limit is None else limit
         if left == 0:
             return
@@ -139,30 +157,48 @@ class AsyncClusterTransaction:
     async def delete_range(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> None:
-        """Forget every key in start <= key < end (None: open), or with this prefix, that this transaction sees."""
+        """Forget every key in start <= key < end (None: open), or with this prefix, that is there when the
+        transaction commits. Under snapshot isolation, forget those that it sees."""
+        if self._reads is not None:
+            self._reading()
+            self._cleared.append(key_range(start, end, prefix))
+            for key in [key for key in self._writes if _within(key, self._cleared[-1:])]:
+                self.delete(key)
+            return
         keys = [key async for key, _ in self.scan(start, end, prefix=prefix)]
         for key in keys:
             self.delete(key)
 
     # -- the end ------------------------------------------------------------------------------------------------------
     async def commit(self) -> None:
-        """Conflict: somebody else has written one of its keys since it began; nothing was written, run it again.
-        Indeterminate: it may have happened. After any error the transaction is over."""
+        """Conflict: somebody else has written one of its keys since it began, or changed what it has read; nothing was
+        written, run it again. Indeterminate: it may have happened. After any error the transaction is over."""
         self._check_open()
         await self.commit_until(self._client._deadline(self._timeout_s))
 
     async def commit_until(self, deadline: float) -> None:
         hold = self._reading()
         client = self._client
-        writes, expiries = sorted(self._writes.items()), self._expiries
+        own, expiries, reads, cleared = self._writes, self._expiries, self._reads, self._cleared
         has_read, began_s = self._has_read, self._began_s
         self._end()
-        if not writes:
+        if not own and not cleared:
             return
+        if reads is not None:  # a key that it also writes is checked by the write
+            reads.values = {key: value for key, value in reads.values.items() if key not in own}
+        if cleared and not has_read:
+            began_s = asyncio.get_running_loop().time()
+            hold = await client._begin(deadline)
         backoff = Backoff(client._randrange)
         while True:
             try:
-                await client._commit(Commit(writes, expiries, hold, began_s, has_read), deadline)
+                writes = own
+                if cleared:
+                    reads = reads if has_read and reads is not None else ReadSet()
+                    writes = await self._deletes_of(cleared, hold, reads) | own
+                    if not writes:
+                        return
+                await client._commit(Commit(sorted(writes.items()), expiries, hold, began_s, has_read, reads), deadline)
                 return
             except Conflict as error:
                 if has_read:
@@ -171,6 +207,18 @@ class AsyncClusterTransaction:
                 await client._pause(backoff, deadline, error)
                 began_s = asyncio.get_running_loop().time()
                 hold = await client._begin(deadline)
+
+    async def _deletes_of(
+        self, ranges: list[tuple[bytes, bytes]], hold: Hold, reads: ReadSet
+    ) -> dict[bytes, bytes | None]:
+        """Return a delete for each key of these ranges, and add the ranges to `reads`."""
+        deletes: dict[bytes, bytes | None] = {}
+        for low, high in ranges:
+            reads.ranges.append(RangeRead(low, high, reverse=False))
+            stored = self._client._scan(low, high, False, None, True, True, hold, self._timeout_s, False)
+            async for key, _ in reads.ranges[-1].record(stored, None):
+                deletes[key] = None
+        return deletes
 
     async def rollback(self) -> None:
         """Forget everything. A finished transaction is not touched."""
@@ -184,7 +232,7 @@ class AsyncClusterTransaction:
     def _end(self) -> None:
         self._closed = True
         self._hold = None
-        self._writes, self._expiries = {}, {}
+        self._writes, self._expiries, self._reads, self._cleared = {}, {}, None, []
 
     @property
     def closed(self) -> bool:
@@ -214,6 +262,10 @@ class AsyncClusterTransaction:
             await self.commit()
         else:
             await self.rollback()
+
+
+def _within(key: bytes, ranges: list[tuple[bytes, bytes]]) -> bool:
+    return any(low <= key and (not high or key < high) for low, high in ranges)
 
 
 def _not_begun() -> UsageError:
@@ -254,10 +306,11 @@ async def run_transaction(
     function: Callable[[AsyncClusterTransaction], Awaitable[_T]],
     attempts_max: int,
     timeout_s: float | None,
+    isolation: Isolation = None,
 ) -> _T:
     pauses = conflict_pauses(client, attempts_max)
     while True:
-        async with AsyncClusterTransaction(client, timeout_s) as transaction:
+        async with AsyncClusterTransaction(client, timeout_s, isolation) as transaction:
             answer = await function(transaction)
             try:
                 if not transaction.closed:

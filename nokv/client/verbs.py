@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from nokv.client.absent import AbsentVerbs
-from nokv.client.arguments import ReadFrom, Ttl, Write, as_bytes, check_step_sizes
+from nokv.client.arguments import Isolation, ReadFrom, Ttl, Write, as_bytes, check_step_sizes
 from nokv.errors import NotFound
 
 if TYPE_CHECKING:
@@ -75,12 +75,15 @@ class DerivedVerbs(DerivedReads, AbsentVerbs):
         def _deadline(self, timeout_s: float | None) -> float: ...
         def _left(self, deadline: float) -> float: ...
 
-    def transaction(self, *, sync: object = None, timeout_s: float | None = None) -> AsyncClusterTransaction:
+    def transaction(
+        self, *, sync: object = None, timeout_s: float | None = None, isolation: Isolation = None
+    ) -> AsyncClusterTransaction:
         """Reads of one snapshot, and writes that happen as a whole or not at all, over any keys and regions. The end of
-        an `async with` block commits: Conflict if somebody has written one of these keys since it began."""
+        an `async with` block commits: Conflict if somebody has written one of these keys since it began, or has
+        changed what it read. `isolation="snapshot"` leaves out the second check."""
         from nokv.client.transaction import AsyncClusterTransaction
 
-        return AsyncClusterTransaction(cast("AsyncClient", self), timeout_s)
+        return AsyncClusterTransaction(cast("AsyncClient", self), timeout_s, isolation)
 
     def write_batch(self, sync: object = None, *, timeout_s: float | None = None) -> AsyncClusterTransaction:
         """`async with db.write_batch() as batch:` collects writes, which then happen as a whole or not at all."""
@@ -96,12 +99,13 @@ class DerivedVerbs(DerivedReads, AbsentVerbs):
         attempts_max: int = 1000,
         sync: object = None,
         timeout_s: float | None = None,
+        isolation: Isolation = None,
     ) -> _T:
         """`await function(transaction)`, committed; again from the start after each Conflict, so it must be
         repeatable. Its answer. Any other error comes out at once."""
         from nokv.client.transaction import run_transaction
 
-        return await run_transaction(cast("AsyncClient", self), function, attempts_max, timeout_s)
+        return await run_transaction(cast("AsyncClient", self), function, attempts_max, timeout_s, isolation)
 
     async def _put_expiring(self, pairs: Sequence[tuple[bytes, bytes]], ttl: Ttl, deadline: float) -> None:
         """Transactions that read nothing: the coordinator's timestamp says when the values expire."""

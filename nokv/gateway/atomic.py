@@ -65,7 +65,7 @@ class ClusterSteps:
     async def run(self, function: Callable[[Step], _T], wanted: Sequence[bytes]) -> _T:
         """One attempt. The rows `wanted` are fetched beforehand, together. Conflict: somebody else has written a row
         that the step writes. Rows that it only reads are not checked."""
-        async with self.client.transaction() as transaction:
+        async with self.client.transaction(isolation="snapshot") as transaction:
             known = dict(zip(wanted, await transaction.get_many(wanted), strict=True))
             step = Step(_ThreadReads(transaction, known), transaction.snapshot_ms())
             result = await asyncio.to_thread(function, step)

@@ -25,7 +25,7 @@ def connect(cluster: FakeCluster, **options: Any) -> AsyncClusterClient:
 async def test_one_region_needs_one_step(cluster: FakeCluster) -> None:
     async with connect(cluster) as db:
         await db.put(b"a", b"1")
-        async with db.transaction() as txn:
+        async with db.transaction(isolation="snapshot") as txn:
             assert await txn.get(b"a") == b"1"
             txn.put(b"a", b"2")
             txn.put(b"b", b"3")

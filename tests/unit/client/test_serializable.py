@@ -1,0 +1,65 @@
+"""Transactions check what they have only read. The real client and stores, in the simulator's virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from nokv.errors import Conflict
+from nokv.testing.sim.cluster.clients import connect
+from nokv.testing.sim.cluster.world import ClusterSim
+
+
+async def rows(source, prefix, **options):
+    return [key async for key, _ in source.scan(prefix=prefix, **options)]
+
+
+async def bookings(db, prefix, isolation):
+    """Two transactions book a room if it is free, and commit at the same time."""
+    both = [db.transaction(isolation=isolation) for _ in range(2)]
+    for number, txn in enumerate(both):
+        await txn.begin()
+        assert await rows(txn, prefix) == []
+        txn.put(prefix + b"%d" % number, b"")
+    outcomes = await asyncio.gather(*(txn.commit() for txn in both), return_exceptions=True)
+    assert all(outcome is None or isinstance(outcome, Conflict) for outcome in outcomes), outcomes
+    assert len(await rows(db, prefix)) == outcomes.count(None)
+    return outcomes.count(None)
+
+
+async def program(db):
+    assert await bookings(db, b"room:", None) == 1
+    assert await bookings(db, b"hall:", "snapshot") == 2
+
+    with pytest.raises(Conflict):
+        async with db.transaction() as txn:
+            assert await txn.get(b"0-absent") is None
+            txn.put(b"z", b"")
+            await db.put(b"0-absent", b"")
+    assert await db.get(b"z") is None
+
+    await db.put_many({b"job:1": b"", b"job:2": b""})
+    async with db.transaction() as txn:  # a write behind the part that was scanned is no conflict
+        assert await rows(txn, b"job:", limit=1) == [b"job:1"]
+        txn.delete(b"job:1")
+        await db.put(b"job:3", b"")
+
+    async with db.write_batch() as batch:  # the range is emptied at the commit
+        batch.put(b"job:0", b"")
+        await batch.delete_range(prefix=b"job:")
+        batch.put(b"job:9", b"")
+        await db.put(b"job:4", b"")
+    assert await rows(db, b"job:") == [b"job:9"]
+
+    async with db.transaction() as txn:
+        await txn.delete_range(prefix=b"job:")
+        txn.put(b"job:a", b"")
+        assert await txn.get(b"job:9") is None and await rows(txn, b"job:", limit=1) == [b"job:a"]
+    assert await rows(db, b"job:") == [b"job:a"]
+
+
+def test_write_skew_phantoms_and_range_deletes():
+    sim = ClusterSim(1)
+    with sim.founded():
+        sim.finish("the program", program(connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._dice())), 30)
