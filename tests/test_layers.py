@@ -80,6 +80,7 @@ NETWORK_FILES = frozenset(
         "nokv/gateway/cluster.py",
         "nokv/gateway/etcd/front/json_gateway.py",
         "nokv/gateway/etcd/front/snapshot.py",
+        "nokv/gateway/etcd/member/bootstrap.py",
         "nokv/gateway/etcd/member/membership.py",
         "nokv/gateway/etcd/member/node.py",
         "nokv/gateway/etcd/member/peers.py",

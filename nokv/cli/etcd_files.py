@@ -35,6 +35,7 @@ def import_(
     """
     from nokv.gateway.etcd.files.snapshot import read_snapshot
     from nokv.gateway.etcd.member.directory import load_directory
+    from nokv.server.directory import private_directory
 
     if bump_revision and not mark_compacted:
         hint = "without it, a client that resumes a watch would keep data that the snapshot does not have"
@@ -48,6 +49,7 @@ def import_(
             raise UsageError("--bump-revision is too large for this snapshot")
         if mark_compacted:
             dump.compacted = dump.revision
+        private_directory(workdir)
         load_directory(workdir, dump)
     text = f"imported revision {dump.revision}\nnext: nokv etcd --workdir {shlex.quote(workdir)}"
     emit("etcd-import", {"workdir": workdir, "revision": dump.revision}, output, lambda _: text)

@@ -185,6 +185,11 @@ def main(argv: list[str] | None = None) -> NoReturn:
     sys.exit(code)
 
 
+def etcd_main() -> NoReturn:
+    """`nokv-etcd` is `nokv etcd`."""
+    main(["etcd", *sys.argv[1:]])
+
+
 def redis_main() -> NoReturn:
     """`nokv-redis` is `nokv redis`."""
     main(["redis", *sys.argv[1:]])

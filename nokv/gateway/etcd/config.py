@@ -8,11 +8,30 @@ from dataclasses import dataclass, field
 from nokv.engine.options import Options
 from nokv.errors import UsageError
 from nokv.metaroot.membership.decide import node_of
-from nokv.rpc.tls import split_address
+from nokv.rpc.tls import Tls, split_address
 
-__all__ = ["REQUEST_BYTES_LIMIT", "EtcdConfig"]
+__all__ = ["REQUEST_BYTES_LIMIT", "EtcdConfig", "Listener", "Urls"]
 
 REQUEST_BYTES_LIMIT = 32 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Listener:
+    address: str
+    tls: Tls | None
+
+
+@dataclass(frozen=True, slots=True)
+class Urls:
+    """A member's addresses as etcd's flags give them. `initial` has the peer address of each member by its name, and
+    matters only until the member belongs to a cluster. With `existing` it never founds one."""
+
+    clients: list[Listener]
+    peers: list[Listener]
+    client_urls: list[str]
+    peer_address: str
+    initial: dict[str, str]
+    existing: bool
 
 
 @dataclass(slots=True)
@@ -41,6 +60,21 @@ class EtcdConfig:
     apply_slice_cost: int = 1000
     """An entry that changes or reads more keys than about this is applied in several iterations of the event loop."""
     engine_options: Options = field(default_factory=lambda: Options())
+    urls: Urls | None = None
+    """If it is given, it replaces `address`, and the start works out `node_id`, `peers` and `joins`."""
+    metrics: list[Listener] = field(default_factory=list)
+    """Further ports, which serve only the metrics and the probes."""
+    token: str = ""
+    """Members with different tokens do not form a cluster."""
+    keep_s: float = 0.0
+    """The leader compacts revisions that are older than this. 0 turns that off."""
+    checks_hashes: bool = False
+    """Compare the data with that of the other members at the start."""
+    certificate_users: bool = True
+    """A client without a token is the user that its certificate names."""
+    serves_json: bool = True
+    token_idle_s: float = 300.0
+    bcrypt_cost: int = 10
 
     def validate(self) -> None:
         for node_id, address in ((self.node_id, self.address), *self.peers.items()):

@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
+from prometheus_client import Metric
+
 from nokv.errors import UsageError
-from nokv.gateway.etcd.config import EtcdConfig
+from nokv.gateway.etcd.config import EtcdConfig, Listener, Urls
 from nokv.gateway.etcd.core.members import Roster
-from nokv.gateway.etcd.front.site import serve_clients
+from nokv.gateway.etcd.front.site import Pages, serve_clients
+from nokv.gateway.etcd.member.bootstrap import identify
 from nokv.gateway.etcd.member.directory import Directory
 from nokv.gateway.etcd.member.membership import Membership
 from nokv.gateway.etcd.member.node import EtcdNode
-from nokv.gateway.etcd.member.peers import Peers, serve_peers
+from nokv.gateway.etcd.member.peers import PeerCalls, Peers, serve_peers
 from nokv.gateway.etcd.member.questions import Questions
 from nokv.gateway.etcd.services import Services
 from nokv.metaroot.membership.decide import node_of
 from nokv.metaroot.server import ServerPorts
 from nokv.multiraft.host import MultiRaftHost
+from nokv.rpc.http2.server import Server
 from nokv.rpc.http2.status import RpcError
+from nokv.rpc.http2.web import Site
 from nokv.rpc.tls import split_address
 from nokv.rpc.transport import bind
 
@@ -36,6 +42,7 @@ class EtcdServer:
     node: EtcdNode
     membership: Membership
     services: Services
+    pages: Pages
 
     def __init__(self, config: EtcdConfig, *, ports: ServerPorts | None = None, serves_clients: bool = True) -> None:
         """With `serves_clients=False` the port is for members only, and the owner calls `services` itself."""
@@ -63,9 +70,15 @@ class EtcdServer:
 
     async def _start(self) -> None:
         config, ports, parts, loop = self.config, self._ports, self._parts, asyncio.get_running_loop()
+        if config.urls is not None:
+            await identify(config, config.urls, ports.files, PeerCalls(ports.dial).ask_at)
         directory = Directory(config.workdir, config.node_id, ports.files, ports.executor, config.engine_options)
         parts.callback(directory.close)
-        server, peer_server, peer_address, client_address = self._listen(directory.machine.roster)
+        roster = directory.machine.roster
+        listening = self._listen(roster) if config.urls is None else self._listen_at(config.urls)
+        server, peer_server, peer_address, client_address = listening
+        if config.urls is not None and roster.cluster_id:  # as in etcd, --initial-cluster has done its work
+            config.peers = {config.node_id: peer_address}
         peers = Peers(directory, config.peers, ports.dial)
         transport = ports.transport(config.node_id, peers.resolve)
         parts.push_async_callback(transport.close)
@@ -94,7 +107,9 @@ class EtcdServer:
             Hash=questions.answer_hash,
         )
         if self._serves_clients:
-            await serve_clients(server, self.services)
+            self.pages = await serve_clients(server, self.services)
+        if config.checks_hashes:
+            await questions.compare_hashes()
         host.start()
         if not membership.others:
             await membership.step()
@@ -105,6 +120,11 @@ class EtcdServer:
         await server.start()
         if peer_server is not server:
             await peer_server.start()
+        if config.metrics:
+            monitors = Server(message_bytes_max=0)
+            monitors.site = Site(self.pages.respond_to_monitors, body_bytes_max=0)
+            self._bind_all(monitors, config.metrics)
+            await monitors.start()
         task = loop.create_task(membership.run())
         task.add_done_callback(self._ended)
         parts.push_async_callback(self._resign, task)
@@ -124,6 +144,24 @@ class EtcdServer:
         if peer_port != port:
             peer_server, _ = self._open_server(f"{host}:{peer_port}" if everywhere else peer_address)
         return server, peer_server, peer_address, f"{peer_host}:{port}" if everywhere else self.address
+
+    def _listen_at(self, urls: Urls) -> tuple[Any, Any, str, str]:
+        server, peer_server = self._ports.open_server(), self._ports.open_server()
+        self.address = self._bind_all(server, urls.clients)
+        self._bind_all(peer_server, urls.peers)
+        return server, peer_server, urls.peer_address, urls.client_urls[0].partition("://")[2]
+
+    def _bind_all(self, server: Server, listeners: list[Listener]) -> str:
+        """Return the first address. A listener for all interfaces makes others with its port and TLS needless."""
+        self._parts.push_async_callback(server.stop, GRACE_S)
+        wide = {(one.address.rpartition(":")[2], one.tls) for one in listeners if one.address.startswith("0.0.0.0:")}
+        needed = [
+            one
+            for one in dict.fromkeys(listeners)
+            if one.address.startswith(("0.0.0.0:", "[")) or (one.address.rpartition(":")[2], one.tls) not in wide
+        ]
+        addresses = [bind(server, one.address, one.tls) for one in needed]
+        return addresses[0]
 
     def _open_server(self, address: str) -> tuple[Any, str]:
         server = self._ports.open_server()
@@ -149,6 +187,10 @@ class EtcdServer:
     def waits_for(self) -> str:
         """Why it cannot answer requests now, or nothing."""
         return self.membership.waits_for() or ("" if self.node.leader_id else "no leader is known")
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield etcd's metrics for a registry that has those of the process already."""
+        return (metric for metric in self.pages.metrics.collect() if not metric.name.startswith("process_"))
 
     def stats(self) -> dict[str, Any]:
         return {"node_id": self.config.node_id, **self.node.figures(), "raft": self.node.host.stats()}

@@ -156,16 +156,16 @@ class Tokens:
         self._users: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
 
     def add(self, digest: bytes, name: str, now_s: float) -> None:
-        self._users[digest] = name, now_s + TOKEN_IDLE_S
-        while len(self._users) > TOKENS_MAX or next(iter(self._users.values()))[1] < now_s:
+        self._users[digest] = name, now_s
+        while len(self._users) > TOKENS_MAX:
             self._users.popitem(last=False)
 
-    def use(self, digest: bytes, now_s: float) -> str | None:
+    def use(self, digest: bytes, now_s: float, idle_s: float = TOKEN_IDLE_S) -> str | None:
         """Returns the token's user."""
-        name, deadline_s = self._users.pop(digest, ("", -1.0))
-        if deadline_s < now_s:
+        name, used_s = self._users.pop(digest, (None, 0.0))
+        if name is None or used_s + idle_s < now_s:
             return None
-        self._users[digest] = name, now_s + TOKEN_IDLE_S
+        self._users[digest] = name, now_s
         return name
 
     def revoke(self, name: str) -> None:

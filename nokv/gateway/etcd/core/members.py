@@ -31,6 +31,8 @@ class Member:
     directory: str = ""
     name: str = ""
     client_address: str = ""
+    client_urls: list[str] = field(default_factory=list)
+    """They replace `client_address`. A member of release 0.2.0 drops them."""
 
 
 @dataclass(slots=True)

@@ -23,9 +23,16 @@ from nokv.rpc.http2.status import RpcError
 from nokv.rpc.http2.web import Request, Response, Site
 from nokv.rpc.service import add_common_services
 
-__all__ = ["serve_clients"]
+__all__ = ["PROBES", "Pages", "serve_clients"]
 
 BODY_BYTES_MAX = 4 << 20
+PROBES = (
+    "/health",
+    "/livez",
+    "/livez/serializable_read",
+    "/readyz",
+    *(f"/readyz/{check}" for check in ("data_corruption", "serializable_read", "linearizable_read", "non_learner")),
+)
 VERSIONS = {
     "etcdserver": VERSION,
     "etcdcluster": VERSION.rpartition(".")[0] + ".0",
@@ -35,43 +42,69 @@ VERSIONS = {
 """The answer to /version. All values are strings, because some clients decode it as a map of strings."""
 
 
-async def serve_clients(server: Server, services: Services) -> None:
+async def serve_clients(server: Server, services: Services) -> Pages:
     """Call it before the server starts."""
     add_lock(services)
     add_election(services)
     SnapshotService(services.gate).register()
-    pages = _Pages(services, Metrics(services.node, bind_services(server, services)))
+    pages = Pages(services, Metrics(services.node, bind_services(server, services)))
     server.site = Site(pages.respond, body_bytes_max=max(BODY_BYTES_MAX, 2 * services.node.config.request_bytes_max))
     server.request_bytes_max = services.node.config.request_bytes_max + (512 << 10)  # etcd's allowance for gRPC
     names = sorted({method.path.split("/")[1] for method in METHODS.values()})
     await add_common_services(server, *names, files=service_descriptors())
+    return pages
 
 
-class _Pages:
+class Pages:
     def __init__(self, services: Services, metrics: Metrics) -> None:
         self._services = services
-        self._metrics = metrics
+        self.metrics = metrics
 
     async def respond(self, request: Request) -> Response:
-        path, _, query = request.target.partition("?")
-        if path in ROUTES:
+        path = request.target.partition("?")[0]
+        if path in ROUTES and self._services.node.config.serves_json:
             return await self._call(path, request)
         if path.startswith("/v2/"):
             return Response(404, b"the etcd v2 API is not supported: use a client of the v3 API\n")
-        if path not in ("/version", "/metrics", "/health", "/livez", "/readyz"):
+        return await self.respond_to_monitors(request)
+
+    async def respond_to_monitors(self, request: Request) -> Response:
+        """Serve the pages that show no data, which is all that a metrics port does."""
+        path, _, query = request.target.partition("?")
+        if path not in ("/version", "/metrics", *PROBES):
             return Response.of_status(404)
         if request.method not in ("GET", "HEAD"):
             return Response.of_status(405)
         if path == "/version":
             return json_response(VERSIONS)
         if path == "/metrics":
-            return Response(200, generate_latest(self._metrics), "text/plain; version=0.0.4; charset=utf-8")
+            return Response(200, generate_latest(self.metrics), "text/plain; version=0.0.4; charset=utf-8")
+        return await self.probe(path, query)
+
+    async def probe(self, path: str, query: str) -> Response:
+        """Answer one of PROBES."""
+        options = parse_qs(query, keep_blank_values=True)
+        excluded = options.get("exclude", [])
         if path == "/health":
-            options = parse_qs(query)
-            reason = await self._illness(options.get("exclude", []), alone=options.get("serializable") == ["true"])
+            reason = await self._illness(excluded, alone=options.get("serializable") == ["true"])
             return json_response({"health": "false" if reason else "true", "reason": reason}, 503 if reason else 200)
-        reason = await self._illness(["NOSPACE"], alone=False) if path == "/readyz" else ""
-        return Response(503 if reason else 200, f"{reason or 'ok'}\n".encode())
+        checks = [one for one in PROBES if f"{one}/".startswith(f"{path}/") and one.count("/") == 2]
+        names = [name for one in checks if (name := one.rpartition("/")[2]) not in excluded]
+        reasons = {name: await self._check(name) for name in names}
+        lines = [f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n" for name, why in reasons.items()]
+        if any(reasons.values()):
+            return Response(503, "".join(lines).encode())
+        return Response(200, "".join([*lines * ("verbose" in options), "ok\n"]).encode())
+
+    async def _check(self, name: str) -> str:
+        if name == "data_corruption":
+            return await self._illness(["NOSPACE"], alone=True)
+        if name == "linearizable_read":
+            return await self._illness(["NOSPACE", "CORRUPT"], alone=False)
+        if name == "non_learner":
+            return "the member is a learner" if self._services.node.is_learner else ""
+        self._services.node.directory.keyspace.head(b"health")  # a failed read is answered with status 500
+        return ""
 
     async def _call(self, path: str, request: Request) -> Response:
         if "upgrade" in request.headers and request.method == "GET":

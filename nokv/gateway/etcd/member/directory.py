@@ -9,6 +9,7 @@ part marks the rows as unfinished, and the next start takes back all changes aft
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
@@ -31,7 +32,15 @@ from nokv.pb import etcd_pb2 as pb
 from nokv.raft.confchange import decode_conf_change, next_conf_state
 from nokv.raft.types import NO_LIMIT, ConfState, EntryKind
 
-__all__ = ["GROUP_ID", "PARSERS", "SHARED_ROWS", "Directory", "dump_directory", "load_directory"]
+__all__ = [
+    "GROUP_ID",
+    "PARSERS",
+    "SHARED_ROWS",
+    "Directory",
+    "dump_directory",
+    "load_directory",
+    "refuse_directory_of_etcd",
+]
 
 ROLE = "etcd"
 GROUP_ID = 1
@@ -52,7 +61,19 @@ REPLAY_SLICE_COST = 2000
 _NO_MEMBER = 0  # the member id of an imported directory until its first start
 
 
+def refuse_directory_of_etcd(workdir: str, files: Files | None = None) -> None:
+    """Raise PreconditionFailed, and say how to import the data, if etcd itself has written this directory."""
+    if any((files or OsFiles()).exists(f"{workdir}/member/{name}") for name in ("snap", "wal")):
+        stored = shlex.quote(f"{workdir}/member/snap/db")
+        raise PreconditionFailed(
+            f"{workdir} is a data directory of etcd, which has to be imported; nothing in it was changed",
+            hint="while etcd runs: etcdctl snapshot save FILE, then nokv etcd import FILE --data-dir NEW. "
+            f"After a clean stop: nokv etcd import {stored} --skip-hash-check --data-dir NEW",
+        )
+
+
 def _open_database(workdir: str, node_id: int, files: Files, executor: Executor | None, options: Options) -> nokv.DB:
+    refuse_directory_of_etcd(workdir, files)
     files.makedirs(workdir)
     record = read_mode(workdir, files)
     if record.mode == STANDALONE:

@@ -58,7 +58,7 @@ class Membership:
 
     def _check_options(self) -> None:
         config, roster = self._node.config, self._node.machine.roster
-        if not (roster.cluster_id or config.joins) and len(config.peers) not in (0, 1, 3, 5):
+        if not (roster.cluster_id or config.joins or config.urls) and len(config.peers) not in (0, 1, 3, 5):
             hint = "to enter a cluster that runs, add --join"
             raise UsageError(f"a new cluster has 1, 3 or 5 members, not {len(config.peers)}", hint=hint)
         strangers = sorted(set(config.peers) - {*roster.members, *roster.removed})
@@ -133,6 +133,10 @@ class Membership:
     async def _start(self) -> None:
         node, roster = self._node, self._node.machine.roster
         standings = await self.ask_others() if self.others else []
+        if not (node.directory.has_log or node.config.joins) and node.config.token:
+            for one in standings:
+                if one.token not in ("", node.config.token):
+                    return self._say(f"member {one.report.node_id} has another --initial-cluster-token")
         me = self._facts()
         found = judge(me, [one.report for one in standings], self.others)
         if found.verdict is Verdict.REFUSE:
@@ -206,6 +210,7 @@ class Membership:
             if not self.published:
                 name = node.config.name or f"member-{self._id}"
                 told = Member(self._peer_address, record.peer_id, False, record.directory, name, self._client_address)
+                told.client_urls = node.config.urls.client_urls if node.config.urls else []
                 await node.command(Op.PUBLISH, self._id, told)
                 self.published = True
 
@@ -280,7 +285,7 @@ class Membership:
             members=sorted(roster.members or node.config.peers),
             matches={peer_id: one.match for peer_id, one in progress.items()},
         )
-        return Standing(report, me.directory, roster.origin, node.machine.applied.index)
+        return Standing(report, me.directory, roster.origin, node.machine.applied.index, node.config.token)
 
     async def admit(self, asker: Introduction) -> Admission:
         """Give a peer id to a member that starts with an empty log."""

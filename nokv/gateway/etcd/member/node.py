@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
 from functools import partial
@@ -96,6 +97,7 @@ class EtcdNode(GroupCallbacks):
         self._now_s = self._leader_changed_s = self._written_s = self._indexed_s = ports.clock.monotonic_ns() / 1e9
         self._flush_scheduled = False
         self._sweeping = False
+        self._revisions: deque[tuple[float, int]] = deque()  # (time, revision), ten for each `keep_s`
         self._reads_resume = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._identity = (-1, -1)
@@ -345,10 +347,22 @@ class EtcdNode(GroupCallbacks):
             keyspace, keep = self.machine.keyspace, self.config.keep_revisions
             if keep and keyspace.revision - max(keyspace.compacted, 0) > keep + keep // 10:
                 self.submit(Op.COMPACT, "", arguments(keyspace.revision - keep), ignore)
+        if self.config.keep_s:
+            self._compact_by_age()
         self._flush()
         self.snapshots.maintain(min(one.match for one in self.raft.state.progress.values()) if self.leads else None)
         if not self._sweeping:
             self._sweep()
+
+    def _compact_by_age(self) -> None:
+        """Every member notes when it had which revision, so that a new leader can go on at once."""
+        keyspace, keep_s, noted = self.directory.keyspace, self.config.keep_s, self._revisions
+        if not noted or self._now_s >= noted[-1][0] + keep_s / 10:
+            noted.append((self._now_s, keyspace.revision))
+        if self._now_s >= noted[0][0] + keep_s:
+            _, revision = noted.popleft()
+            if self.leads and revision > max(keyspace.compacted, 1):
+                self.submit(Op.COMPACT, "", arguments(revision), ignore)
 
     def _sweep(self) -> None:
         """One step in each turn of the loop, so that requests go on meanwhile."""

@@ -18,7 +18,7 @@ from nokv.metaroot.client import Dial
 from nokv.metaroot.membership.decide import Report
 from nokv.rpc.http2.status import RpcError, StatusCode
 
-__all__ = ["Admission", "Introduction", "Peers", "Question", "Standing", "serve_peers"]
+__all__ = ["Admission", "Introduction", "PeerCalls", "Peers", "Question", "Standing", "serve_peers"]
 
 T = TypeVar("T")
 log = logging.getLogger("nokv.etcd")
@@ -72,15 +72,39 @@ def serve_peers(server: Any, **methods: Callable[[Any], Awaitable[object]]) -> N
     server.add_registered_method_handlers(SERVICE, {name: handler(name, method) for name, method in methods.items()})
 
 
-class Peers:
+class PeerCalls:
+    """Calls members by their addresses, and logs each kind of failure once."""
+
+    def __init__(self, dial: Dial) -> None:
+        self._dial = dial
+        self._complaints: dict[str, str] = {}
+
+    async def ask_at(self, address: str, me: Introduction) -> Standing | None:
+        return await self._call(address, "Ask", me, Standing, ASK_S)
+
+    async def _call(self, address: str, name: str, me: Introduction, kind: type[T], timeout_s: float) -> T | None:
+        channel = self._dial(address)
+        try:
+            call = channel.unary_unary(f"/{SERVICE}/{name}", request_serializer=encode, response_deserializer=bytes)
+            return decode(await call(me, timeout=timeout_s), kind)
+        except RpcError as error:
+            if self._complaints.get(address) != error.details():
+                self._complaints[address] = error.details()
+                away = error.code() in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
+                log.log(logging.INFO if away else logging.WARNING, "the member at %s: %s", address, error.details())
+            return None
+        finally:
+            await channel.close(None)
+
+
+class Peers(PeerCalls):
     def __init__(self, directory: Directory, configured: Mapping[int, str], dial: Dial) -> None:
         self.heard: dict[int, str] = {}
         """Addresses that members have told. A member may have moved while there was no leader to record that."""
+        super().__init__(dial)
         self._directory = directory
         self._configured = configured
-        self._dial = dial
         self._dialled: Counter[int] = Counter()
-        self._complaints: dict[str, str] = {}
 
     def known(self) -> set[int]:
         roster = self._directory.machine.roster
@@ -110,9 +134,6 @@ class Peers:
                         self.heard[other.node_id] = other.address
         return list(found.values())
 
-    async def ask_at(self, address: str, me: Introduction) -> Standing | None:
-        return await self._call(address, "Ask", me, Standing, ASK_S)
-
     async def join(self, node_id: int, me: Introduction) -> Admission:
         return await self._call(self.resolve(node_id) or "", "Join", me, Admission, JOIN_S) or Admission()
 
@@ -122,19 +143,5 @@ class Peers:
         try:
             call = channel.unary_unary(f"/{SERVICE}/{name}", request_serializer=encode, response_deserializer=bytes)
             return decode(await call(question, timeout=HASH_S if name == "Hash" else ASK_S), tuple[int | None])[0]
-        finally:
-            await channel.close(None)
-
-    async def _call(self, address: str, name: str, me: Introduction, kind: type[T], timeout_s: float) -> T | None:
-        channel = self._dial(address)
-        try:
-            call = channel.unary_unary(f"/{SERVICE}/{name}", request_serializer=encode, response_deserializer=bytes)
-            return decode(await call(me, timeout=timeout_s), kind)
-        except RpcError as error:
-            if self._complaints.get(address) != error.details():
-                self._complaints[address] = error.details()
-                away = error.code() in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
-                log.log(logging.INFO if away else logging.WARNING, "the member at %s: %s", address, error.details())
-            return None
         finally:
             await channel.close(None)

@@ -23,7 +23,6 @@ from nokv.rpc.roles import Role
 
 __all__ = ["AuthService"]
 
-BCRYPT_COST = 10
 PASSWORD_BYTES = 72
 """bcrypt reads only so much of a password, here as in etcd."""
 HASHING_MAX = 64
@@ -69,7 +68,7 @@ class AuthService:
     async def _new_hash(self, request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest) -> str:
         if request.hashedPassword:
             raise RpcError(StatusCode.UNIMPLEMENTED, "etcdserver: hashedPassword is not supported, send the password")
-        return await self._bcrypt(request.password, bcrypt.gensalt(BCRYPT_COST, prefix=b"2a"))
+        return await self._bcrypt(request.password, bcrypt.gensalt(self._node.config.bcrypt_cost, prefix=b"2a"))
 
     async def authenticate(self, request: pb.AuthenticateRequest, caller: Caller) -> pb.AuthenticateResponse:
         await self._gate.ready(caller, learners=True)
@@ -79,7 +78,7 @@ class AuthService:
             raise errors.AUTH_NOT_ENABLED()
         stored = accounts.users[request.name].password if request.name in accounts.users else ""
         # An unknown user takes as long as a wrong password.
-        salt = stored.encode() if _HASH.fullmatch(stored) else bcrypt.gensalt(BCRYPT_COST)
+        salt = stored.encode() if _HASH.fullmatch(stored) else bcrypt.gensalt(self._node.config.bcrypt_cost)
         if not secrets.compare_digest((await self._bcrypt(request.password, salt)).encode(), stored.encode()):
             raise errors.AUTH_FAILED()
         token = secrets.token_urlsafe(24)

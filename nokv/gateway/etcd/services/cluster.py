@@ -55,7 +55,7 @@ class ClusterService:
                 ID=node_id,
                 name=member.name,
                 peerURLs=[f"{scheme}://{member.peer_address}"],
-                clientURLs=[f"{scheme}://{member.client_address}"] if member.client_address else [],
+                clientURLs=member.client_urls or [f"{scheme}://{member.client_address}"] * bool(member.client_address),
                 isLearner=member.learner,
             )
             for node_id, member in sorted(self._node.machine.roster.members.items())

@@ -153,9 +153,9 @@ class Gate:
 
     def _known_user(self, caller: Caller) -> str | None:
         if not caller.token:
-            return caller.common_name
+            return caller.common_name if self.node.config.certificate_users else ""
         machine = self.node.machine
-        return machine.tokens.use(token_digest(caller.token), machine.leases.now_s)
+        return machine.tokens.use(token_digest(caller.token), machine.leases.now_s, self.node.config.token_idle_s)
 
     def write(self, op: Op, user: str, data: bytes, reply: Reply, *, grows: bool) -> None:
         """Submit a request. One that `grows` the store past its quota raises the alarm instead."""

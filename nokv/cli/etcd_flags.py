@@ -1,0 +1,224 @@
+"""Reads etcd's settings from its flags, its ETCD_* variables or its YAML file, and decides what happens to each.
+
+A setting is implemented, ignored with one log line, or refused. It is ignored only if that makes the member no less
+safe and no less secure than the operator asked for. `etcd_settings.py` turns the implemented ones into a configuration.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from nokv.errors import NotSupported, UsageError
+
+__all__ = ["IGNORED", "IMPLEMENTED", "REFUSED", "Settings", "gather", "split_flags"]
+
+FILE_BYTES_MAX = 1 << 20
+
+
+def _names(text: str) -> frozenset[str]:
+    return frozenset(text.split())
+
+
+IMPLEMENTED = _names("""
+    name data-dir config-file listen-client-urls listen-client-http-urls advertise-client-urls listen-peer-urls
+    initial-advertise-peer-urls initial-cluster initial-cluster-state initial-cluster-token listen-metrics-urls
+    heartbeat-interval election-timeout quota-backend-bytes max-request-bytes max-txn-ops max-concurrent-streams
+    auto-compaction-mode auto-compaction-retention watch-progress-notify-interval initial-corrupt-check feature-gates
+    cert-file key-file trusted-ca-file client-cert-auth peer-cert-file peer-key-file peer-trusted-ca-file
+    peer-client-cert-auth cipher-suites tls-min-version tls-max-version auth-token-ttl bcrypt-cost enable-grpc-gateway
+    log-level debug
+""")
+IGNORED = _names("""
+    wal-dir snapshot-count snapshot-catchup-entries max-snapshots max-wals initial-election-tick-advance pre-vote
+    backend-batch-interval backend-batch-limit backend-bbolt-freelist-type grpc-keepalive-min-time
+    grpc-keepalive-interval grpc-keepalive-timeout socket-reuse-port socket-reuse-address raft-read-timeout
+    raft-write-timeout discovery-fallback discovery-proxy discovery-srv-name enable-v2 enable-v2v3 v2-deprecation
+    enable-pprof metrics logger log-outputs log-output log-format log-package-levels enable-log-rotation
+    log-rotation-config-json proxy-failure-wait proxy-refresh-interval proxy-dial-timeout proxy-write-timeout
+    proxy-read-timeout self-signed-cert-validity cors max-learners compaction-batch-limit compaction-sleep-interval
+    warning-apply-duration warning-unary-request-duration enable-lease-checkpoint enable-lease-checkpoint-persist
+    bootstrap-defrag-threshold-megabytes memory-mlock txn-mode-write-with-shared-buffer downgrade-check-time
+    stop-grpc-service-on-defrag compact-hash-check-time wait-cluster-ready-timeout peer-skip-client-san-verification
+    enable-distributed-tracing distributed-tracing-address distributed-tracing-service-name
+    distributed-tracing-instance-id distributed-tracing-sampling-rate set-member-localaddr
+""")
+_CERTIFICATES = "make certificates with nokv cert, or with any other authority"
+_OWN_CA = "trust an authority that issues only the certificates that may connect"
+_HASHES = "use --initial-corrupt-check, and etcdctl endpoint hashkv --cluster"
+REFUSED: Mapping[str, tuple[str, str]] = {
+    "force-new-cluster": ("false", "nokv etcd export FILE --workdir DIR, then nokv etcd import FILE --workdir NEW"),
+    "unsafe-no-fsync": ("false", "remove it: every write is synced"),
+    "strict-reconfig-check": ("true", "remove it: a change that would lose the majority is always refused"),
+    "auto-tls": ("false", _CERTIFICATES),
+    "peer-auto-tls": ("false", _CERTIFICATES),
+    "auth-token": ("simple", "use simple tokens, which every member accepts"),
+    "host-whitelist": ("*", "use TLS; requests of web pages are always refused"),
+    "proxy": ("off", "give the clients the members' addresses"),
+    "corrupt-check-time": ("0s", _HASHES),
+    "compact-hash-check-enabled": ("false", _HASHES),
+    **dict.fromkeys(
+        ("discovery", "discovery-srv", "discovery-token", "discovery-endpoints"), ("", "use --initial-cluster")
+    ),
+    **dict.fromkeys(("client-crl-file", "peer-crl-file", "client-cert-allowed-hostname"), ("", _OWN_CA)),
+    **dict.fromkeys(("peer-cert-allowed-cn", "peer-cert-allowed-hostname"), ("", _OWN_CA)),
+    **dict.fromkeys(
+        ("client-cert-file", "client-key-file", "peer-client-cert-file", "peer-client-key-file"),
+        ("", "use one certificate for both directions"),
+    ),
+}
+"""The only value that each of these settings may have, and what to do instead."""
+_SWITCHES = _names("""
+    client-cert-auth peer-client-cert-auth initial-corrupt-check enable-grpc-gateway debug pre-vote enable-v2
+    initial-election-tick-advance socket-reuse-port socket-reuse-address enable-pprof enable-log-rotation memory-mlock
+    enable-lease-checkpoint enable-lease-checkpoint-persist txn-mode-write-with-shared-buffer set-member-localaddr
+    stop-grpc-service-on-defrag peer-skip-client-san-verification enable-distributed-tracing force-new-cluster
+    unsafe-no-fsync strict-reconfig-check auto-tls peer-auto-tls compact-hash-check-enabled
+""")
+_KNOWN = IMPLEMENTED | IGNORED | REFUSED.keys()
+_UNITS_S = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
+_NUMBER = r"\d{1,20}(?:\.\d{1,20})?"
+
+
+@dataclass(slots=True)
+class Settings:
+    """`values` has the text of each setting by its flag's name. `notes` are lines for the log."""
+
+    values: dict[str, str] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+
+    def text(self, name: str, default: str = "") -> str:
+        return self.values.get(name) or default
+
+    def items(self, name: str, default: str = "") -> list[str]:
+        return [item.strip() for item in self.text(name, default).split(",") if item.strip()]
+
+    def switch(self, name: str, *, default: bool = False) -> bool:
+        text = self.text(name, str(default)).lower()
+        if text not in ("1", "t", "true", "yes", "on", "0", "f", "false", "no", "off"):
+            raise self.invalid(name, "true or false")
+        return text in ("1", "t", "true", "yes", "on")
+
+    def number(self, name: str, default: int) -> int:
+        """Return a whole number. As in etcd, 0 stands for the default."""
+        if not re.fullmatch(r"[0-9]{1,18}", text := self.text(name, "0")):
+            raise self.invalid(name, "a whole number")
+        return int(text) or default
+
+    def seconds(self, name: str, default: float, *, unit_s: float = 1.0) -> float:
+        """Return a duration such as 1h30m. A bare number counts in `unit_s`, and 0 stands for the default."""
+        if re.fullmatch(_NUMBER, text := self.text(name, "0")):
+            return float(text) * unit_s or default
+        part = f"({_NUMBER})(ns|us|ms|s|m|h)"
+        if not re.fullmatch(f"(?:{part})+", text):
+            raise self.invalid(name, "a duration such as 5s or 1h30m")
+        return sum(float(count) * _UNITS_S[unit] for count, unit in re.findall(part, text)) or default
+
+    def invalid(self, name: str, expected: str) -> UsageError:
+        return UsageError(f"--{name} must be {expected}, not {self.text(name)[:200]!r}")
+
+
+def _canonical(name: str) -> str:
+    return name.removeprefix("experimental-")
+
+
+def split_flags(words: list[str], own: Mapping[str, bool]) -> tuple[dict[str, str], list[str]]:
+    """Take etcd's flags out of a command line, in any spelling that Go accepts. Return them and the other words.
+
+    `own` has the options that the caller parses, and says whether each takes a value. A subcommand ends the search."""
+    found: dict[str, str] = {}
+    others: list[str] = []
+    rest = words[::-1]
+    while rest and rest[-1].startswith("-"):
+        word = rest.pop()
+        written, equals, value = word.removeprefix("-").removeprefix("-").partition("=")
+        name = _canonical(written)
+        if name not in _KNOWN:
+            others.append(word)
+            if own.get(word) and rest:
+                others.append(rest.pop())
+        elif equals or name in _SWITCHES:
+            found[name] = value if equals else "true"
+        elif rest:
+            found[name] = rest.pop()
+        else:
+            raise UsageError(f"--{written} needs a value")
+    return found, others + rest[::-1]
+
+
+def gather(flags: Mapping[str, str], environment: Mapping[str, str]) -> Settings:
+    """Combine the sources. A flag overrides its variable, and, as in etcd, a file replaces both."""
+    settings = Settings()
+    for variable, value in sorted(environment.items()):
+        if variable.startswith("ETCD_") and value:
+            name = _canonical(variable.removeprefix("ETCD_").lower().replace("_", "-"))
+            if name in _KNOWN:
+                settings.values[name] = value
+            else:
+                settings.notes.append(f"the variable {variable} is not a setting of etcd, and is ignored")
+    settings.values.update(flags)
+    if path := settings.values.pop("config-file", ""):
+        if settings.values:
+            settings.notes.append(f"{path} replaces these flags and variables: {', '.join(sorted(settings.values))}")
+        settings.values = _read_file(path, settings.notes)
+    _apply_feature_gates(settings)
+    for name, value in sorted(settings.values.items()):
+        if name in IGNORED and value:
+            settings.notes.append(f"--{name} has no meaning for nokv etcd, and is ignored")
+        elif name in REFUSED and value:
+            allowed, hint = REFUSED[name]
+            given = str(settings.switch(name)).lower() if name in _SWITCHES else "0s" if value == "0" else value
+            if given != allowed:
+                raise NotSupported(f"nokv etcd does not support --{name}={value[:200]}", hint=hint)
+    return settings
+
+
+def _apply_feature_gates(settings: Settings) -> None:
+    """Since etcd 3.6, several switches are feature gates."""
+    switches = {"InitialCorruptCheck": "initial-corrupt-check", "CompactHashCheck": "compact-hash-check-enabled"}
+    for item in settings.items("feature-gates"):
+        gate, equals, value = item.partition("=")
+        if not equals:
+            raise settings.invalid("feature-gates", "a list of NAME=true or NAME=false")
+        if gate in switches:
+            settings.values[switches[gate]] = value
+        else:
+            settings.notes.append(f"the feature gate {gate} has no meaning for nokv etcd, and is ignored")
+
+
+def _read_file(path: str, notes: list[str]) -> dict[str, str]:
+    import yaml
+
+    with open(path, "rb") as file:
+        data = file.read(FILE_BYTES_MAX + 1)
+    if len(data) > FILE_BYTES_MAX:
+        raise UsageError(f"{path} is too large for a configuration file")
+    try:
+        document: Any = yaml.load(data, yaml.BaseLoader) or {}  # noqa: S506 - this loader makes only text
+    except (yaml.YAMLError, RecursionError) as error:
+        raise UsageError(f"{path} is not valid YAML: {error}") from None
+    if not isinstance(document, dict):
+        raise UsageError(f"{path} must hold lines of the form NAME: VALUE")
+    for section, prefix in (("client-transport-security", ""), ("peer-transport-security", "peer-")):
+        inner = document.pop(section, None) or {}
+        if not isinstance(inner, dict):
+            raise UsageError(f"{section} in {path} must hold lines of the form NAME: VALUE")
+        for key, value in inner.items():
+            name = f"{prefix or 'client-'}cert-{key}" if key.startswith("allowed-") else prefix + key
+            if name not in _KNOWN and value:  # it may be a restriction, so it cannot be ignored
+                raise UsageError(f"{section} in {path} has the unknown setting {key!r}")
+            document[name] = value
+    values = {}
+    for key, value in document.items():
+        name, items = _canonical(key), value if isinstance(value, list) else [value]
+        if name not in _KNOWN:
+            notes.append(f"{key!r} in {path} is not a setting of etcd, and is ignored")
+        elif not all(isinstance(item, str) for item in items):
+            raise UsageError(f"{key} in {path} must be a value or a list of values")
+        elif value not in ("null", "~"):
+            values[name] = ",".join(items)
+    if values.get("watch-progress-notify-interval", "").isdigit():  # etcd's file counts durations in nanoseconds
+        values["watch-progress-notify-interval"] += "ns"
+    return values

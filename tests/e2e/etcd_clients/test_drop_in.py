@@ -1,0 +1,167 @@
+"""`nokv etcd` with etcd's own settings: flags, variables, the YAML file, Debian's unit, and kubeadm's manifest."""
+
+from __future__ import annotations
+
+import datetime
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+import yaml
+
+from nokv.cli.etcd_flags import gather, split_flags
+from nokv.errors import NoKVError
+from nokv.local.cluster import free_ports
+from nokv.pb import etcd_pb2 as pb
+from nokv.rpc.certificates import init_ca, issue
+from tests.e2e.commands import call
+from tests.e2e.etcd_clients.kubernetes import Kubernetes, until, work_with_objects
+from tests.e2e.etcd_clients.programs import ask
+from tests.etcd_peer import connected
+
+pytestmark = pytest.mark.e2e
+
+
+@contextmanager
+def member(folder: Path, *flags: str, **variables: str) -> Iterator[None]:
+    """Returns when the member listens."""
+    command = [sys.executable, "-m", "nokv.cli", "etcd", *flags]
+    with (
+        open(folder / "etcd.log", "ab") as log,
+        subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=log, cwd=folder, env=os.environ | variables
+        ) as process,
+    ):
+        try:
+            assert process.stdout.readline().startswith(b"ready"), (folder / "etcd.log").read_text()
+            yield
+        finally:
+            process.kill()
+
+
+def test_the_sources_of_settings(tmp_path: Path) -> None:
+    words = ["-name", "a", "--workdir", "--name", "--client-cert-auth", "--experimental-initial-corrupt-check=false"]
+    flags, rest = split_flags(words, {"--workdir": True})
+    assert rest == ["--workdir", "--name"]
+    settings = gather(flags, {"ETCD_NAME": "b", "ETCD_SNAPSHOT_COUNT": "5", "ETCD_PORT": "tcp://x"})
+    assert (settings.text("name"), settings.switch("client-cert-auth"), len(settings.notes)) == ("a", True, 2)
+    file = tmp_path / "etcd.yml"
+    file.write_text(
+        "proxy: off\nwatch-progress-notify-interval: 5000000000\npeer-transport-security:\n  cert-file: c\n"
+    )
+    settings = gather({"name": "a"}, {"ETCD_CONFIG_FILE": str(file)})
+    assert (settings.text("name"), settings.text("peer-cert-file")) == ("", "c")
+    assert settings.seconds("watch-progress-notify-interval", 0) == pytest.approx(5)
+    for text in ("[a", "- a", "name: {a: b}", "peer-transport-security: {allowed-cn: [a]}", "force-new-cluster: true"):
+        file.write_text(text)
+        with pytest.raises(NoKVError):
+            gather({"config-file": str(file)}, {})
+
+
+def test_a_directory_of_etcd_is_left_alone(tmp_path: Path) -> None:
+    (tmp_path / "member" / "snap").mkdir(parents=True)
+    (tmp_path / "member" / "snap" / "db").write_bytes(b"data")
+    before = sorted(tmp_path.rglob("*"))
+    done = call("etcd", "--data-dir", str(tmp_path))
+    assert done.returncode == 4 and "nokv etcd import" in done.stderr and sorted(tmp_path.rglob("*")) == before
+
+
+@pytest.mark.long
+def test_a_cluster_grows_and_restarts_with_the_flags_of_etcd(tmp_path: Path) -> None:
+    ports = free_ports(6)
+    clients, peers = [f"127.0.0.1:{port}" for port in ports[:3]], [f"http://127.0.0.1:{port}" for port in ports[3:]]
+
+    def flags(at: int, size: int, state: str) -> list[str]:
+        initial = ",".join(f"{name}={url}" for name, url in zip("cba"[:size], peers, strict=False))
+        return [
+            *(f"--name={'cba'[at]}", f"--initial-cluster={initial}", f"--initial-cluster-state={state}"),
+            *(f"--listen-client-urls=http://{clients[at]}", f"--advertise-client-urls=http://{clients[at]}"),
+            *(f"--listen-peer-urls={peers[at]}", f"--initial-advertise-peer-urls={peers[at]}"),
+            "--initial-corrupt-check",
+        ]
+
+    with ExitStack() as stack, connected(clients[0]) as first, connected(clients[2]) as last:
+        for at in (0, 1):
+            stack.enter_context(member(tmp_path, *flags(at, 2, "new")))
+        until(lambda: ask(clients[0], "/readyz")[0] == 200, "the founders have a leader")
+        first.Put(pb.PutRequest(key=b"k"))
+        first.MemberAdd(pb.MemberAddRequest(peerURLs=[peers[2]]))
+        for _ in range(2):
+            with member(tmp_path, *flags(2, 3, "existing")):
+                until(lambda: ask(clients[2], "/readyz")[0] == 200, "the new member serves")
+                assert last.Range(pb.RangeRequest(key=b"k"), wait_for_ready=True).count == 1
+        assert [one.name for one in first.MemberList(pb.MemberListRequest()).members][:2] == ["b", "c"]
+
+
+@contextmanager
+def api_server(folder: Path, *options: str) -> Iterator[Kubernetes]:
+    now = datetime.datetime.now(datetime.UTC)
+    init_ca(folder / "ca", now=now)
+    issue(folder / "ca", "api", ["127.0.0.1"], now=now)
+    api = Kubernetes(folder, folder / "ca" / "api")
+    with api.apiserver(*options):
+        yield api
+
+
+def check_probes(address: str, *paths: str) -> None:
+    for path in (*paths, "/livez", "/readyz", "/health"):
+        assert ask(address, path)[0] == 200, path
+    assert "etcd_server_has_leader 1" in ask(address, "/metrics")[1]
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("kubeadm"), reason="kubeadm is not installed")
+def test_the_manifest_of_kubeadm_serves_an_api_server(tmp_path: Path) -> None:
+    def kubeadm(*words: str) -> str:
+        return subprocess.run(["kubeadm", *words], check=True, capture_output=True, text=True, env=variables).stdout
+
+    variables = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    variables["KUBEADM_INIT_DRYRUN_DIR"] = str(tmp_path)
+    node = {"name": "node", "criSocket": f"unix://{tmp_path}/none.sock"}
+    first = {
+        "kind": "InitConfiguration",
+        "localAPIEndpoint": {"advertiseAddress": "127.0.0.1"},
+        "nodeRegistration": node,
+    }
+    second = {"kind": "ClusterConfiguration", "kubernetesVersion": kubeadm("version", "-o", "short").strip()}
+    second |= {"certificatesDir": f"{tmp_path}/pki", "etcd": {"local": {"dataDir": f"{tmp_path}/data"}}}
+    config = tmp_path / "kubeadm.yaml"
+    config.write_text(yaml.safe_dump_all({"apiVersion": "kubeadm.k8s.io/v1beta4", **one} for one in (first, second)))
+    for name in ("etcd-ca", "etcd-server", "etcd-peer", "apiserver-etcd-client"):
+        kubeadm("init", "phase", "certs", name, f"--config={config}")
+    kubeadm("init", "phase", "etcd", "local", "--dry-run", f"--config={config}")
+    (container,) = yaml.safe_load(next(tmp_path.rglob("etcd.yaml")).read_text())["spec"]["containers"]
+    flags, ports = container["command"][1:], dict(zip((2379, 2380, 2381), free_ports(3), strict=True))
+    for usual, port in ports.items():
+        flags = [flag.replace(f":{usual}", f":{port}") for flag in flags]
+    pki = tmp_path / "pki"
+    options = [f"--etcd-servers=https://127.0.0.1:{ports[2379]}", f"--etcd-cafile={pki}/etcd/ca.crt"]
+    options += [f"--etcd-certfile={pki}/apiserver-etcd-client.crt", f"--etcd-keyfile={pki}/apiserver-etcd-client.key"]
+    with member(tmp_path, *flags), api_server(tmp_path, *options) as api:
+        work_with_objects(api)
+        probes = [probe["httpGet"]["path"] for name, probe in container.items() if name.endswith("Probe")]
+        check_probes(f"127.0.0.1:{ports[2381]}", *probes)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("kube-apiserver"), reason="kube-apiserver is not installed")
+def test_the_environment_of_debians_unit_serves_an_api_server(tmp_path: Path) -> None:
+    """The unit sets a name and a directory, and waits for READY=1. The other lines are those of /etc/default/etcd."""
+    client, peer = (f"http://localhost:{port}" for port in free_ports(2))
+    variables = {"ETCD_NAME": socket.gethostname(), "ETCD_DATA_DIR": f"{tmp_path}/default"}
+    variables |= {"ETCD_LISTEN_CLIENT_URLS": client, "ETCD_ADVERTISE_CLIENT_URLS": client}
+    variables |= {"ETCD_LISTEN_PEER_URLS": peer, "ETCD_INITIAL_ADVERTISE_PEER_URLS": peer}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"{tmp_path}/n")
+        systemd.settimeout(60)
+        with member(tmp_path, NOTIFY_SOCKET=f"{tmp_path}/n", **variables):
+            assert b"READY=1" in systemd.recv(1000)
+            with api_server(tmp_path, f"--etcd-servers={client}") as api:
+                work_with_objects(api)
+                check_probes(client.removeprefix("http://"))
