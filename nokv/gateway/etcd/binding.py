@@ -54,19 +54,29 @@ def _caller(metadata: Metadata, subject: tuple[tuple[tuple[str, str], ...], ...]
     return caller_of(metadata, common_name, role_of_units(units))
 
 
-def _serve_unary(unary: Unary, traffic: Traffic, request: bytes, call: UnaryCall) -> None:
-    def reply(response: bytes | RpcError) -> None:
-        if isinstance(response, bytes):
-            traffic.succeeded += 1
-            traffic.sent_bytes += len(response)
-            call.answer(response)
-        else:
-            traffic.failed[response.code()] += 1
-            call.fail(response.code(), response.details())
+@dataclass(slots=True)
+class _Reply:
+    traffic: Traffic
+    call: UnaryCall
 
+    @property
+    def abandoned(self) -> bool:
+        return self.call.over
+
+    def __call__(self, response: bytes | RpcError) -> None:
+        if isinstance(response, bytes):
+            self.traffic.succeeded += 1
+            self.traffic.sent_bytes += len(response)
+            self.call.answer(response)
+        else:
+            self.traffic.failed[response.code()] += 1
+            self.call.fail(response.code(), response.details())
+
+
+def _serve_unary(unary: Unary, traffic: Traffic, request: bytes, call: UnaryCall) -> None:
     traffic.started += 1
     traffic.received_bytes += len(request)
-    unary(request, identify(call.invocation_metadata(), call.peer_certificate()), reply)
+    unary(request, identify(call.invocation_metadata(), call.peer_certificate()), _Reply(traffic, call))
 
 
 async def _serve_stream(

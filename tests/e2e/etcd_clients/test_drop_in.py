@@ -1,4 +1,4 @@
-"""`nokv etcd` with etcd's own settings: flags, variables, the YAML file, Debian's unit, and kubeadm's manifest."""
+"""`nokv etcd` with etcd's own settings: flags, variables, the YAML file, Debian's unit, and kubeadm's flags."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-import yaml
 
 from nokv.cli.etcd_flags import gather, split_flags
 from nokv.errors import NoKVError
@@ -116,37 +115,30 @@ def check_probes(address: str, *paths: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not shutil.which("kubeadm"), reason="kubeadm is not installed")
-def test_the_manifest_of_kubeadm_serves_an_api_server(tmp_path: Path) -> None:
-    def kubeadm(*words: str) -> str:
-        return subprocess.run(["kubeadm", *words], check=True, capture_output=True, text=True, env=variables).stdout
-
-    variables = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
-    variables["KUBEADM_INIT_DRYRUN_DIR"] = str(tmp_path)
-    node = {"name": "node", "criSocket": f"unix://{tmp_path}/none.sock"}
-    first = {
-        "kind": "InitConfiguration",
-        "localAPIEndpoint": {"advertiseAddress": "127.0.0.1"},
-        "nodeRegistration": node,
-    }
-    second = {"kind": "ClusterConfiguration", "kubernetesVersion": kubeadm("version", "-o", "short").strip()}
-    second |= {"certificatesDir": f"{tmp_path}/pki", "etcd": {"local": {"dataDir": f"{tmp_path}/data"}}}
-    config = tmp_path / "kubeadm.yaml"
-    config.write_text(yaml.safe_dump_all({"apiVersion": "kubeadm.k8s.io/v1beta4", **one} for one in (first, second)))
-    for name in ("etcd-ca", "etcd-server", "etcd-peer", "apiserver-etcd-client"):
-        kubeadm("init", "phase", "certs", name, f"--config={config}")
-    kubeadm("init", "phase", "etcd", "local", "--dry-run", f"--config={config}")
-    (container,) = yaml.safe_load(next(tmp_path.rglob("etcd.yaml")).read_text())["spec"]["containers"]
-    flags, ports = container["command"][1:], dict(zip((2379, 2380, 2381), free_ports(3), strict=True))
-    for usual, port in ports.items():
-        flags = [flag.replace(f":{usual}", f":{port}") for flag in flags]
-    pki = tmp_path / "pki"
-    options = [f"--etcd-servers=https://127.0.0.1:{ports[2379]}", f"--etcd-cafile={pki}/etcd/ca.crt"]
-    options += [f"--etcd-certfile={pki}/apiserver-etcd-client.crt", f"--etcd-keyfile={pki}/apiserver-etcd-client.key"]
-    with member(tmp_path, *flags), api_server(tmp_path, *options) as api:
+@pytest.mark.skipif(not shutil.which("kube-apiserver"), reason="kube-apiserver is not installed")
+def test_the_flags_of_a_kubeadm_manifest_serve_an_api_server(tmp_path: Path) -> None:
+    """The flags are written out, because kubeadm generates no manifest for a loopback address."""
+    pki, now = tmp_path / "pki", datetime.datetime.now(datetime.UTC)
+    init_ca(pki, now=now)
+    for name in ("server", "peer", "client"):
+        issue(pki, name, ["127.0.0.1"], now=now)
+    client, peer, metrics = (f"127.0.0.1:{port}" for port in free_ports(3))
+    flags = f"""
+        --name=node --data-dir=data --snapshot-count=10000 --feature-gates=InitialCorruptCheck=true
+        --watch-progress-notify-interval=5s --listen-metrics-urls=http://{metrics}
+        --advertise-client-urls=https://{client} --listen-client-urls=https://{client},https://{client}
+        --initial-advertise-peer-urls=https://{peer} --listen-peer-urls=https://{peer}
+        --initial-cluster=node=https://{peer}
+        --cert-file=pki/server/tls.crt --key-file=pki/server/tls.key
+        --client-cert-auth=true --trusted-ca-file=pki/ca.crt
+        --peer-cert-file=pki/peer/tls.crt --peer-key-file=pki/peer/tls.key
+        --peer-client-cert-auth=true --peer-trusted-ca-file=pki/ca.crt
+    """
+    options = [f"--etcd-servers=https://{client}", f"--etcd-cafile={pki}/ca.crt"]
+    options += [f"--etcd-certfile={pki}/client/tls.crt", f"--etcd-keyfile={pki}/client/tls.key"]
+    with member(tmp_path, *flags.split()), api_server(tmp_path, *options) as api:
         work_with_objects(api)
-        probes = [probe["httpGet"]["path"] for name, probe in container.items() if name.endswith("Probe")]
-        check_probes(f"127.0.0.1:{ports[2381]}", *probes)
+        check_probes(metrics, "/health?exclude=NOSPACE&serializable=true", "/readyz/linearizable_read")
 
 
 @pytest.mark.long
