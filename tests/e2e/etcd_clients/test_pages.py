@@ -47,6 +47,9 @@ def test_every_metric_has_a_name_and_a_type_of_etcd(both: tuple[str, str]) -> No
     ours, theirs = ({line.removesuffix(".0") for line in ask(one, "/metrics")[1].splitlines()} for one in both)
     kept = ("# TYPE", "etcd_server_has_leader", "etcd_mvcc_put_total", "etcd_debugging_mvcc_keys_total")
     compared = {line for line in ours if line.startswith(kept) or '"Put"' in line}
+    timing = {line for line in compared if "grpc_server_handling_seconds" in line}  # etcd needs --metrics=extensive
+    assert timing
+    compared -= timing
     assert len(compared) > 30 and not compared - theirs
 
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from itertools import accumulate
 
 from prometheus_client import Metric, ProcessCollector
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
 
 from nokv.gateway.etcd.binding import Traffic
 from nokv.gateway.etcd.member.node import EtcdNode
 from nokv.gateway.etcd.services.maintenance import VERSION
+from nokv.rpc import latencies
 from nokv.rpc.etcd import METHODS
 
 __all__ = ["Metrics"]
@@ -45,6 +47,13 @@ _COUNTERS = {
 _LABELS = ("grpc_service", "grpc_method", "grpc_type")
 
 
+def _histogram(name: str, text: str, series: Mapping[tuple[str, ...], latencies.Histogram], *labels: str) -> Metric:
+    family, bounds = HistogramMetricFamily(name, text, labels=labels), [*map(str, latencies.BOUNDS_S), "+Inf"]
+    for values, found in series.items():
+        family.add_metric(values, list(zip(bounds, accumulate(found.counts), strict=True)), found.sum_s)
+    return family
+
+
 class Metrics(Collector):
     """`collect` must run on the member's event loop."""
 
@@ -61,6 +70,7 @@ class Metrics(Collector):
             family = GaugeMetricFamily(f"etcd_{label}", "Always 1.", labels=[label])
             family.add_metric([value], 1)
             yield family
+        yield _histogram("etcd_disk_wal_fsync_duration_seconds", "Syncs of the Raft log.", {(): latencies.FSYNCS})
         yield from self._calls()
         yield from self._process.collect()
 
@@ -75,6 +85,8 @@ class Metrics(Collector):
             for code, count in traffic.failed.items():
                 ended.add_metric([*labels, code.name.title().replace("_", "").replace("Cancelled", "Canceled")], count)
         yield from (started, ended)
+        timed = {(*path.split("/")[1:], "unary"): one for path, one in latencies.REQUESTS.items()}
+        yield _histogram("grpc_server_handling_seconds", "Time until a call is answered.", timed, *_LABELS)
         received = sum(traffic.received_bytes for traffic in self._traffic.values())
         sent = sum(traffic.sent_bytes for traffic in self._traffic.values())
         yield CounterMetricFamily("etcd_network_client_grpc_received_bytes_total", "Bytes of unary requests.", received)
