@@ -7,14 +7,13 @@ import time
 from typing import Any
 
 from nokv.local.cluster import LocalCluster
+from nokv.operator.health import disruptions
 from nokv.operator.views import cluster
 from nokv.rpc.tls import load_tls
 
 __all__ = ["cluster_status", "settled_status"]
 
 SETTLE_S = 10.0
-LASTING = ("only one replica", "the certificate")
-"""Words of the problems that no waiting ends."""
 POLL_S = 0.1
 
 
@@ -28,6 +27,7 @@ def cluster_status(found: LocalCluster) -> dict[str, Any]:
         "coordinators": [record.address for record in found.role("coordinator")],
         "tls_dir": found.client_tls_dir,
         "problems": [],
+        "warnings": [],
     }
     if found.role("coordinator"):
         payload |= cluster(
@@ -56,6 +56,6 @@ def settled_status(found: LocalCluster) -> dict[str, Any]:
     deadline = time.monotonic() + SETTLE_S
     while True:
         payload = cluster_status(found)
-        if all(any(words in text for words in LASTING) for text in payload["problems"]) or time.monotonic() > deadline:
+        if not disruptions(payload) or time.monotonic() > deadline:
             return payload
         time.sleep(POLL_S)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from nokv.operator.client import RegionStatus
     from nokv.operator.facts import CoordinatorFacts, Facts, OperationFacts, RootFacts, StoreFacts
 
-__all__ = ["duration", "judge", "region_json"]
+__all__ = ["disruptions", "duration", "judge", "region_json"]
 
 LAG_ENTRIES = 1_000
 """More than this many entries behind the leader is worth a word."""
@@ -51,10 +51,12 @@ def judge(facts: Facts) -> dict[str, Any]:
     for grave, slight in (_judge_meta_roots(facts.meta_roots), _judge_coordinators(facts.coordinators, holder)):
         lost += grave
         weak += slight
-    problems = [*lost, *weak, *silent, *late, *told, *facts.certificates, *_unreplicated(regions, facts)]
+    warnings = [*facts.certificates, *_unreplicated(regions, facts)]
+    problems = [*lost, *weak, *silent, *late, *told, *warnings]
     return {
         "healthy": not problems,
         "problems": problems,
+        "warnings": warnings,
         "source": "truth" if any(not c.error for c in facts.coordinators) else "stores",
         "degraded": next((c.degraded for c in facts.coordinators if not c.error), ""),
         "root_leader": next((_name(root) for root in facts.meta_roots if root.leads), None),
@@ -69,6 +71,11 @@ def judge(facts: Facts) -> dict[str, Any]:
             _operation_json(one, facts.now_ms) for c in facts.coordinators if c.holds for one in c.operations
         ],
     }
+
+
+def disruptions(health: dict[str, Any]) -> list[str]:
+    """Return the problems that are worth waiting for. Warnings, such as an expiring certificate, need an operator."""
+    return [problem for problem in health["problems"] if problem not in health["warnings"]]
 
 
 # -- meta-roots and coordinators --------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from nokv.control import FORMATS, NEW_FORMAT, Release
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, UsageError
 from nokv.operator.client import AdminClient, CoordinatorAdmin, RegionStatus, RootAdmin
 from nokv.operator.facts import Facts, gather
-from nokv.operator.health import judge
+from nokv.operator.health import disruptions, judge
 from nokv.operator.leader import Waiter
 from nokv.operator.root_members import enable_format
 from nokv.pb import meta_pb2
@@ -187,8 +187,8 @@ def _formats(processes: list[dict[str, Any]], common_blockers: list[str]) -> lis
 
 def _trouble(facts: Facts) -> str:
     """What is wrong, or which voter has not come back to its leader yet. Empty if another process may stop."""
-    if problems := judge(facts)["problems"]:
-        return str(problems[0])
+    if problems := disruptions(judge(facts)):
+        return problems[0]
     for region_id, status in facts.leaders.items():
         for peer in status.progress:
             if not peer.learner and peer.state != "replicate" and peer.match_index < status.commit_index:

@@ -25,7 +25,7 @@ import nokv
 from nokv.local.cluster import free_ports
 from nokv.rpc.certificates import init_ca, issue
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True)]
 NOKV = [sys.executable, "-m", "nokv.cli"]
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "monitoring"
 

@@ -9,7 +9,7 @@ import pytest
 
 from nokv.operator.client import Progress, RegionStatus
 from nokv.operator.facts import CoordinatorFacts, Facts, RootFacts, StoreFacts
-from nokv.operator.health import duration, judge
+from nokv.operator.health import disruptions, duration, judge
 from nokv.region import Peer, PeerRole, Region
 
 REGION = Region(1, peers=(Peer(101, 1), Peer(201, 2), Peer(301, 3)))
@@ -159,3 +159,4 @@ def test_a_single_replica_beside_empty_stores_is_not_healthy(facts: Facts) -> No
     facts.stores |= {n: StoreFacts(n, f"h:{n}") for n in (2, 3)}
     (problem,) = judge(facts)["problems"]
     assert problem.startswith("region 1 has only one replica while stores 2 and 3 are empty")
+    assert not disruptions(judge(facts))  # It does not block a rolling upgrade.
