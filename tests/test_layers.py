@@ -48,6 +48,7 @@ NETWORK_FILES = frozenset(
         "nokv/aio/opening.py",
         "nokv/aio/scan.py",
         "nokv/cache/memoize.py",
+        "nokv/backup/cluster.py",
         "nokv/cli/bench_cluster.py",
         "nokv/cli/locks.py",
         "nokv/cli/redis_transfer.py",

@@ -1,11 +1,13 @@
-"""Copies of data: a running cluster as a fresh directory, and backups of either.
+"""Backups and other copies of data. Read create.py first.
 
-    collapse.py   a cluster, whatever its size, becomes a standalone directory as of one timestamp
-    bulk.py       rows in key order become a database; equal rows become equal tables
-    create.py     a directory or a cluster is copied to a place, which keeps many backups and shares their files
-    place.py      what lies there, and which backup is whole (docs/formats/backup.md)
-    copy.py       any store becomes equal to one moment of another; ends.py opens the two
-    restore.py    reads a backup back, or only checks it
+The public functions are in `create`, `restore` (with `verify`), `prune` and `catalog` (docs/backup.md).
 
-Does not own: opening databases, nor how a cluster is read (gateway).
+    create.py     backs up a directory (image.py), a cluster (cluster.py) or an etcd member (etcd.py)
+    upload.py     stores the files of one backup and commits it
+    storage.py    the port of a repository, and folders; objects.py has S3, GCS and Azure
+    place.py      the list of one backup; catalog.py finds all backups and chooses one
+    restore.py    restores or checks a backup; building.py prepares the directory
+    prune.py      removes old backups
+    collapse.py   turns a cluster into a standalone directory; bulk.py turns sorted rows into tables
+    copy.py       makes any store equal to one moment of another; ends.py opens the two
 """

@@ -17,7 +17,7 @@ from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import WrittenTable, table_name, write_table
 from nokv.env.ports import Files
 
-__all__ = ["FamilyRow", "write_database"]
+__all__ = ["FamilyRow", "finish_database", "write_database", "write_row_tables"]
 
 FamilyRow = tuple[int, bytes, bytes, int | None]
 """(family id, key, value, expires_at_ms)"""
@@ -33,19 +33,27 @@ _EXPIRY = struct.Struct("<Q")
 def write_database(files: Files, directory: str, families: Mapping[str, int], rows: Iterable[FamilyRow]) -> None:
     """Fill `directory`, which is empty. `rows` rise by family and key. Durable when it returns; it is no database
     before that."""
-    options = LsmOptions()
     new_log(files, f"{directory}/{WAL_DIRECTORY}")
-    tables: list[WrittenTable] = []
+    finish_database(files, directory, families, list(write_row_tables(files, directory, rows)))
+
+
+def write_row_tables(files: Files, directory: str, rows: Iterable[FamilyRow]) -> Iterator[WrittenTable]:
+    """Yield each table as soon as it is complete."""
+    options = LsmOptions()
     left = iter(rows)
-    row = next(left, None)
+    row, number = next(left, None), 0
     while row is not None:
-        number = len(tables) + 1
+        number += 1
         path = f"{directory}/{table_name(number)}"
         with write_table(files, number, path, options, compression=options.compression, created_ms=0) as table:
             builder, written = table
             row = _fill(builder, row, left)
-        tables.append(written)
-    level = _level(sum(table.properties["size"] for table in tables), options)
+        yield written
+
+
+def finish_database(files: Files, directory: str, families: Mapping[str, int], tables: list[WrittenTable]) -> None:
+    """Write the manifest of the tables that `write_row_tables` made, and CURRENT."""
+    level = _level(sum(table.properties["size"] for table in tables), LsmOptions())
     metas = [table.meta(level) for table in tables]
     write_manifest(files, directory, len(tables) + 1, metas, dict(families), SEQUENCE, FIRST_LOG_NUMBER)
 

@@ -8,23 +8,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import nokv
 from nokv.backup.building import building, check_free
 from nokv.backup.bulk import FamilyRow, write_database
-from nokv.client.loop_thread import LoopThread
+from nokv.backup.cluster import ClusterReader
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption
 from nokv.gateway.blocking import BlockingStore, run_at_once
-from nokv.gateway.cluster import ClusterStore
 from nokv.gateway.digest import ContentDigest
 from nokv.gateway.directory import DirectoryStore
-
-if TYPE_CHECKING:
-    from nokv.client.snapshot import AsyncClusterSnapshot
-    from nokv.rows import Row
 
 __all__ = ["ClusterCopy", "check_collapse", "collapse", "copy_cluster"]
 
@@ -50,20 +46,8 @@ class ClusterCopy:
 def check_collapse(coordinators: Sequence[str], workdir: str, *, at: int = 0, tls_dir: str | None = None) -> int:
     """The timestamp that a copy made now would have. Changes nothing, and raises what would stop `collapse` at once."""
     check_free(workdir, OsFiles())
-    thread = LoopThread.shared()
-    store = ClusterStore(coordinators, tls_dir=tls_dir)
-    try:
-        snapshot = _snapshot(store, at)
-        thread.run(snapshot.get(b""))  # are its versions still there?
-        return snapshot.timestamp
-    finally:
-        thread.run(store.close())
-
-
-def _snapshot(store: ClusterStore, at: int) -> AsyncClusterSnapshot:
-    if at:
-        return store.client.at(at)
-    return LoopThread.shared().run(store.client.snapshot().open())
+    with closing(ClusterReader(coordinators, at=at, timeout_s=5.0, tls_dir=tls_dir)) as cluster:
+        return cluster.timestamp
 
 
 def collapse(
@@ -92,46 +76,32 @@ def copy_cluster(
     say: Callable[[str], None],
 ) -> ClusterCopy:
     """Fill the empty `directory`."""
-    thread = LoopThread.shared()
-    store = ClusterStore(coordinators, timeout_s=timeout_s, tls_dir=tls_dir)
-    seen, lasting = ContentDigest(), ContentDigest()
-    try:
-        snapshot = _snapshot(store, at)
-        say(f"the cluster is copied as of timestamp {snapshot.timestamp}")
-        pages = store.rows(snapshot=snapshot)
-
-        async def following() -> Sequence[Row]:
-            async for page in pages:
-                return page
-            return ()
+    lasting = ContentDigest()
+    with closing(ClusterReader(coordinators, at=at, timeout_s=timeout_s, tls_dir=tls_dir)) as cluster:
+        say(f"the cluster is copied as of timestamp {cluster.timestamp}")
+        cluster.estimate_bytes()
+        seen = cluster.seen
 
         def rows() -> Iterator[FamilyRow]:
             last_said = time.monotonic()
-            while page := thread.run(following()):
-                _count(page, seen, lasting)
+            for row in cluster.rows():
+                if row[3] is None:
+                    lasting.add([row[1:3]])
                 if time.monotonic() - last_said >= SAY_EVERY_S:
                     last_said = time.monotonic()
                     say(f"{seen.keys:,} keys, {seen.bytes >> 20:,} MiB")
-                for key, value, expires_at_ms in page:
-                    yield PLAIN, key, value, expires_at_ms
+                yield row
 
         write_database(OsFiles(), directory, {"plain": PLAIN}, rows())
-        left_out = tuple(store.left_out())
-    finally:
-        thread.run(store.close())
+        left_out = tuple(cluster.left_out())
     _read_back(directory, lasting)
-    return ClusterCopy(snapshot.timestamp, seen.digest, seen.keys, seen.bytes, left_out)
-
-
-def _count(page: Sequence[Row], seen: ContentDigest, lasting: ContentDigest) -> None:
-    seen.add([(key, value) for key, value, _ in page])
-    lasting.add([(key, value) for key, value, expires_at_ms in page if expires_at_ms is None])
+    return ClusterCopy(cluster.timestamp, seen.digest, seen.keys, seen.bytes, left_out)
 
 
 def _read_back(directory: str, expected: ContentDigest) -> None:
     """Values that expire are left out: they may have done so by now."""
     found = ContentDigest()
-    with nokv.open(directory, create=False) as db:
+    with nokv.open(directory, read_only=True) as db:
         for page in BlockingStore(DirectoryStore(db), run_at_once).rows():
             if page[2] is None:
                 found.add([page[:2]])

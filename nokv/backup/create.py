@@ -1,64 +1,95 @@
-"""A backup of an open database, of a directory, or of a running cluster.
+"""Make a backup of an open database, of a directory, or of a running cluster.
 
-    checkpoint (hard links) -> hash each file -> copy those that the place does not have -> BACKUP.json, last
-
-Reads and writes go on meanwhile. Tables never change, so a second backup of a directory copies only the new ones. If it
-is cut off anywhere, its folder has no BACKUP.json, and nothing takes it for a backup.
+The source is only read. Each function takes a folder or a URL as `place`, and returns when the backup has been read
+back and committed. With `full` it shares no file with earlier backups. `source` names the database in the repository;
+the default is HOST:PATH, or the id of the cluster.
 """
 
 from __future__ import annotations
 
 import os
-import secrets
-import shutil
+import shlex
+import socket
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
-from operator import itemgetter
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 
 import nokv
-from nokv.backup.bulk import FamilyRow, write_database
-from nokv.backup.place import (
-    BACKUP_FILE,
-    Backup,
-    BackupFile,
-    copy_file,
-    encode_backup,
-    hash_file,
-    read_place,
-    write_new,
-)
+from nokv._ext.engine.blockcache import BlockCache
+from nokv.backup.bulk import FamilyRow, finish_database, write_row_tables
+from nokv.backup.image import MappingRecorder, MemoryFiles, check_table, image_of
+from nokv.backup.storage import Place, open_storage
+from nokv.backup.upload import Created, Progress, Say, Upload
+from nokv.engine.contents import require_directory
+from nokv.engine.mode import MODE_FILE, SEEDED, STANDALONE, read_mode
+from nokv.engine.reader import Reader
+from nokv.engine.sst.table import open_table, table_name
 from nokv.env.files import OsFiles
-from nokv.gateway.blocking import BlockingStore, run_at_once
-from nokv.gateway.directory import DirectoryStore
-
-if TYPE_CHECKING:
-    from nokv.backup.collapse import ClusterCopy
-    from nokv.engine.db import DB
+from nokv.env.ports import Files
+from nokv.errors import ModeError, NotSupported
+from nokv.gateway.directory import is_private
 
 __all__ = ["Created", "create_from_cluster", "create_from_database", "create_from_open_directory"]
 
-Say = Callable[[str], None]
+
+def create_from_database(
+    db: nokv.DB,
+    place: Place,
+    *,
+    full: bool = False,
+    say: Say = lambda _line: None,
+    source: str | None = None,
+    progress: Progress | None = None,
+) -> Created:
+    """Back up everything that was written to `db` before this call. Reads and writes go on meanwhile."""
+    db._check_open()
+    if db.mode != STANDALONE:
+        raise NotSupported(f"{db.path} is {db.mode}: a store's data is not a database without its cluster")
+    if _has_unlogged_writes(db):
+        db.flush()
+    name, private = source or _name_of(db.path), is_private(db.path)
+    with Upload(open_storage(place), name, private=private, full=full, say=say, progress=progress) as upload:
+        return _upload_directory(upload, db.path, db._files, STANDALONE)
 
 
-@dataclass(slots=True, frozen=True)
-class Created:
-    backup: Backup
-    copied_files: int
-    copied_bytes: int
+def create_from_open_directory(
+    workdir: str,
+    place: Place,
+    *,
+    scratch: str | None = None,
+    full: bool = False,
+    say: Say = lambda _line: None,
+    source: str | None = None,
+    progress: Progress | None = None,
+) -> Created:
+    """Back up one moment of a directory, whether or not a program has it open. Only a directory of `nokv etcd` needs
+    `scratch`, a local folder with room for two copies of it."""
+    storage, files, workdir = open_storage(place), OsFiles(), os.fspath(workdir)
+    require_directory(files, workdir)
+    record = read_mode(workdir, files)
+    if record.role != "etcd" and record.mode not in (STANDALONE, SEEDED):
+        hint = f"back up its cluster: nokv backup create {shlex.quote(storage.name)} --coordinator HOST:PORT"
+        raise ModeError(f"{workdir} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
+    name, private = source or _name_of(workdir), is_private(workdir)
+    with Upload(storage, name, private=private, full=full, say=say, progress=progress) as upload:
+        if record.role != "etcd":
+            return _upload_directory(upload, workdir, files, record.mode)
+        from nokv.backup.etcd import import_member
 
-
-def create_from_database(db: DB, place: str, *, full: bool = False, say: Say = lambda _line: None) -> Created:
-    """Everything that was written to `db` before this call. Raises what `db.checkpoint` does, and OSError of the
-    place. With `full` it uses no file of an earlier backup."""
-    return _create(db, place, "directory", None, full, say)
+        created_ms = _now_ms()
+        with tempfile.TemporaryDirectory(prefix="nokv-backup-", dir=scratch) as folder:
+            imported, revision, keys = import_member(workdir, folder)
+            with nokv.open(imported, read_only=True, mode=record.mode) as db:
+                upload.expected_bytes = db.table_bytes()
+                _upload_rows(upload, db.families(), ((0, key, value, None) for key, value in db.scan()))
+            upload.add(MODE_FILE, files.read_file(f"{imported}/{MODE_FILE}"))
+        return upload.commit("etcd", created_ms, sequence=revision, keys=keys)
 
 
 def create_from_cluster(
     coordinators: Sequence[str],
-    place: str,
+    place: Place,
     *,
     at: int = 0,
     scratch: str | None = None,
@@ -66,120 +97,64 @@ def create_from_cluster(
     timeout_s: float = 30.0,
     tls_dir: str | None = None,
     say: Say = lambda _line: None,
+    source: str | None = None,
+    progress: Progress | None = None,
 ) -> Created:
-    """One moment of all regions: now, or a timestamp of the last ten minutes (`at`). `scratch`: a local folder with
-    room for all data; it is empty again afterwards."""
-    from nokv.backup.collapse import copy_cluster  # a backup of a directory needs no client
+    """Back up one moment of all regions: now, or the timestamp `at`. The data is streamed, so `scratch` is unused."""
+    from nokv.backup.cluster import ClusterReader  # a backup of a directory needs no client
 
-    os.makedirs(place, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="nokv-backup-", dir=scratch) as folder:
-        directory = f"{folder}/data"
-        os.mkdir(directory)
-        copy = copy_cluster(coordinators, directory, at=at, timeout_s=timeout_s, tls_dir=tls_dir, say=say)
-        with nokv.open(directory, create=False) as db:
-            return _create(db, place, "cluster", copy, full, say)
-
-
-def create_from_open_directory(
-    workdir: str, place: str, *, scratch: str | None = None, full: bool = False, say: Say = lambda _line: None
-) -> Created:
-    """One moment of a directory that another program has open for writing. `scratch` as of `create_from_cluster`."""
-    os.makedirs(place, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="nokv-backup-", dir=scratch) as folder:
-        directory = f"{folder}/data"
-        os.mkdir(directory)
-        with nokv.open(workdir, create=False, read_only=True) as source:
-            write_database(OsFiles(), directory, source.families(), _rows(source))
-        with nokv.open(directory, create=False) as db:
-            return _create(db, place, "directory", None, full, say)
+    storage = open_storage(place)
+    with closing(ClusterReader(coordinators, at=at, timeout_s=timeout_s, tls_dir=tls_dir)) as cluster:
+        say(f"the cluster is copied as of timestamp {cluster.timestamp}")
+        with Upload(storage, source or cluster.name, private=True, full=full, say=say, progress=progress) as upload:
+            upload.expected_bytes = cluster.estimate_bytes()
+            _upload_rows(upload, {"plain": 0}, cluster.rows())
+            for sentence in cluster.left_out():
+                say(sentence)
+            seen = cluster.seen
+            return upload.commit("cluster", _now_ms(), timestamp=cluster.timestamp, digest=seen.digest, keys=seen.keys)
 
 
-def _rows(source: DB) -> Iterator[FamilyRow]:
-    """Of all families, with the times at which values expire."""
-    for name, number in sorted(source.families().items(), key=itemgetter(1)):
-        store = DirectoryStore(source, name if number else None)
-        for key, value, expires_at_ms in BlockingStore(store, run_at_once).rows():
-            yield number, key, value, expires_at_ms
+def _has_unlogged_writes(db: nokv.DB) -> bool:
+    """A write with log=False is only in the writer's memory. It shows as a gap in the sequences of the log."""
+    sequence = db.sequence
+    with nokv.open(db.path, read_only=True, files=MappingRecorder(db._files).port) as reader:
+        assert isinstance(reader._parts, Reader)
+        layers = reader._parts._layers
+        late = bool(layers) and layers[-1].first > reader.stored_sequence + 1
+        return reader.sequence < sequence or late or any(layer.gap for layer in layers)
 
 
-def _create(db: DB, place: str, source: str, copy: ClusterCopy | None, full: bool, say: Say) -> Created:
-    os.makedirs(place, exist_ok=True)
-    earlier = [] if full else read_place(place)[0]
-    known = {(file.size, file.sha256): file.path for backup in earlier for file in backup.files}
-    now_ms = time.time_ns() // 1_000_000
-    second = time.strftime("%Y%m%dT%H%M%S", time.gmtime(now_ms // 1000))
-    backup_id = f"{second}{now_ms % 1000:03d}Z-{secrets.token_hex(2)}"
-    folder = f"{place}/{backup_id}"
-    _remove_leftovers(db.path)
-    links = f"{db.path}/backup-{os.getpid()}-{backup_id}.tmp"
-    try:
-        db.checkpoint(links)
-        os.mkdir(folder)
-        files, copied = _copy_new(links, place, backup_id, known, say)
-        backup = Backup(backup_id, now_ms, source, tuple(files))
-        if copy is not None:
-            backup = Backup(backup_id, now_ms, source, tuple(files), copy.timestamp, copy.digest, copy.keys)
-        write_new(f"{folder}/{BACKUP_FILE}", iter([encode_backup(backup)]))
-    except BaseException as error:
-        _remove(folder, error)
-        raise
-    finally:
-        shutil.rmtree(links, ignore_errors=True)  # what stays is removed by the next backup
-    return Created(backup, len(copied), sum(file.size for file in copied))
+def _upload_directory(upload: Upload, path: str, files: Files, mode: str) -> Created:
+    recorder = MappingRecorder(files)
+    with nokv.open(path, read_only=True, mode=mode, files=recorder.port) as reader:
+        created_ms = _now_ms()
+        image = image_of(reader, recorder.mapped)
+        upload.expected_bytes = sum(memoryview(data).nbytes for data in image.values())
+        for name, data in image.items():
+            upload.add(name, data)
+        keys = sum(reader.family(name).count() for name in reader.families())
+        return upload.commit("directory", created_ms, sequence=reader.sequence, keys=keys)
 
 
-def _copy_new(
-    links: str, place: str, backup_id: str, known: dict[tuple[int, str], str], say: Say
-) -> tuple[list[BackupFile], list[BackupFile]]:
-    """(all files, those that were copied)"""
-    files: list[BackupFile] = []
-    copied: list[BackupFile] = []
-    for name in _names(links):
-        size, sha256 = hash_file(f"{links}/{name}")
-        earlier = known.get((size, sha256))
-        if earlier is not None and _has(f"{place}/{earlier}", size):
-            files.append(BackupFile(name, earlier, size, sha256))
-            continue
-        file = BackupFile(name, f"{backup_id}/{name}", size, sha256)
-        target = f"{place}/{file.path}"
-        os.makedirs(os.path.dirname(target), exist_ok=True)
-        copy_file(f"{links}/{name}", target, file)
-        files.append(file)
-        copied.append(file)
-        say(f"copied {name}, {size:,} bytes")
-    return files, copied
+def _upload_rows(upload: Upload, families: Mapping[str, int], rows: Iterable[FamilyRow]) -> None:
+    """Each table is built, opened and checked in memory, and freed when it has been stored."""
+    image, tables = MemoryFiles(), []
+    for written in write_row_tables(image.port, upload.id, rows):
+        table = open_table(image.port, written.path, BlockCache(0), written.meta(1))
+        data = image.contents.pop(table_name(written.number))
+        check_table(table, data)
+        upload.add(table_name(written.number), data)
+        tables.append(written)
+    finish_database(image.port, upload.id, families, tables)
+    for name, data in image.contents.items():
+        upload.add(name, data)
 
 
-def _names(directory: str) -> list[str]:
-    """Of all files in it, and in the folder of its log."""
-    found = []
-    for name in sorted(os.listdir(directory)):
-        if os.path.isdir(f"{directory}/{name}"):
-            found += [f"{name}/{inner}" for inner in sorted(os.listdir(f"{directory}/{name}"))]
-        elif name != "LOCK":
-            found.append(name)
-    return found
+def _name_of(path: str) -> str:
+    name = f"{socket.gethostname()}:{os.path.realpath(path)}"
+    return name if name.isprintable() else ascii(name)[1:-1]
 
 
-def _has(path: str, size: int) -> bool:
-    try:
-        return os.stat(path).st_size == size
-    except FileNotFoundError:
-        return False
-
-
-def _remove(folder: str, error: BaseException) -> None:
-    """Of a backup that failed. If that fails too, the folder is no backup all the same."""
-    try:
-        shutil.rmtree(folder)
-    except FileNotFoundError:
-        pass
-    except OSError as left:
-        error.add_note(f"{folder} could not be removed: {left}")
-
-
-def _remove_leftovers(directory: str) -> None:
-    """Of processes that were killed during a backup: their links would keep old tables on the disk."""
-    for name in os.listdir(directory):
-        if name.startswith("backup-") and name.endswith(".tmp") and not name.startswith(f"backup-{os.getpid()}-"):
-            shutil.rmtree(f"{directory}/{name}", ignore_errors=True)
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

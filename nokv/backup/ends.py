@@ -12,7 +12,7 @@ from nokv.client.loop_thread import LoopThread
 from nokv.errors import NotFound, UsageError
 from nokv.gateway.blocking import BlockingStore, run_at_once
 from nokv.gateway.cluster import ClusterStore
-from nokv.gateway.directory import DirectoryStore, open_directory, require_readable
+from nokv.gateway.directory import DirectoryStore, is_private, open_directory, require_readable
 
 if TYPE_CHECKING:
     from nokv.rows import Row
@@ -46,6 +46,11 @@ class DirectoryEnd:
 
     def write(self) -> BlockingStore:
         return self._open(write=True)
+
+    def prepare_for(self, source: End) -> None:
+        """Create the directory if it is missing, closed to other users if the source is."""
+        if not os.path.lexists(self._path) and (isinstance(source, ServerEnd) or is_private(source.name)):
+            os.makedirs(self._path, 0o700)
 
     def check_rows(self, rows: list[Row]) -> None:
         """A directory keeps times to live, and takes larger values than any server."""

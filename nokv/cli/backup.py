@@ -1,24 +1,25 @@
-"""`nokv backup create | mark | list | verify | restore`, and `nokv digest`."""
+"""`nokv backup create | mark | list | verify | restore | prune | metrics`, and `nokv digest`."""
 
 from __future__ import annotations
 
 import os
-import shlex
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from nokv.cli.main import LazyGroup
-from nokv.cli.output import counted, emit, note, output_option, quoted, table
+from nokv.cli.output import counted, emit, note, output_option, quoted, size_text, table
 from nokv.cli.region import cluster_options
 from nokv.cli.target import Target, at_option, current_tls_dir, open_target, target_options
-from nokv.errors import Locked, ModeError, NotFound, UsageError
+from nokv.errors import UsageError
 
-if TYPE_CHECKING:
-    from nokv.backup.create import Created
-
-__all__ = ["backup", "create", "digest", "list_", "mark", "restore", "verify"]
+__all__ = ["backup", "create", "digest", "list_", "mark", "metrics", "newest", "prune", "restore", "verify"]
 
 COMMANDS = {
     "create": ("nokv.cli.backup:create", "Copy a directory or a running cluster to a place."),
@@ -26,69 +27,83 @@ COMMANDS = {
     "list": ("nokv.cli.backup:list_", "The backups of a place."),
     "verify": ("nokv.cli.backup:verify", "Read every byte of them."),
     "restore": ("nokv.cli.backup:restore", "Make a new directory or a new cluster of one."),
+    "prune": ("nokv.cli.backup:prune", "Remove old backups."),
+    "metrics": ("nokv.cli.backup:metrics", "Print the time of the newest backups for Prometheus."),
 }
 
 place_argument = click.argument("place", type=click.Path())
+source_option = click.option("--source", metavar="NAME", help="Which database; `nokv backup list` names them.")
 id_option = click.option("--backup", "backup_id", metavar="ID", help="Which one; `nokv backup list` names them.")
 
 
 @click.group(cls=LazyGroup, lazy=COMMANDS)
 def backup() -> None:
-    """Copies of a directory or of a running cluster, in a folder that may be a mounted bucket."""
+    """Copies of a directory or of a running cluster, in a folder or at s3://, gs:// or az://BUCKET/PATH."""
+
+
+@contextmanager
+def _reporting() -> Iterator[dict[str, Any]]:
+    """Yield the arguments `say` and `progress`: a bar on a terminal, and a line for each file elsewhere."""
+    if not sys.stderr.isatty():
+        yield {"say": note}
+        return
+    began = time.monotonic()
+
+    def progress(done: int, total: int) -> None:
+        rate, part = max(done, 1) / max(time.monotonic() - began, 1e-3), done / max(total, 1)
+        left = f"{(total - done) / rate:,.0f} s left"
+        sys.stderr.write(
+            f"\r[{'#' * int(part * 20):<20}] {part:4.0%} {size_text(done)}, {size_text(rate)}/s, {left}\x1b[K"
+        )
+        sys.stderr.flush()
+
+    def say(line: str) -> None:
+        if not line.endswith(" bytes"):  # the bar stands for the lines about single files
+            note(line)
+
+    try:
+        yield {"say": say, "progress": progress}
+    finally:
+        sys.stderr.write("\r\x1b[K")
 
 
 @click.command()
 @place_argument
 @target_options
 @at_option
-@click.option("--scratch", type=click.Path(), help="A local folder with room for all data.  [default: TMPDIR]")
+@click.option("--scratch", type=click.Path(), help="A local folder for copies of an etcd member.  [default: TMPDIR]")
 @click.option("--full", is_flag=True, help="Copy every file; use none of an earlier backup.")
+@click.option(
+    "--source", metavar="NAME", help="The database's name in PLACE.  [default: HOST:PATH, or the cluster's id]"
+)
 @output_option
-def create(place: str, full: bool, target: Target, timestamp: int | None, scratch: str | None, output: str) -> None:
+def create(
+    place: str, full: bool, source: str | None, target: Target, timestamp: int | None, scratch: str | None, output: str
+) -> None:
     """Copy a directory, or one moment of a running cluster, to PLACE.
 
     Only tables go to PLACE that no earlier backup there has. A backup that is cut off does not count.
     """
-    from nokv.backup.create import create_from_cluster
+    from nokv.backup.create import create_from_cluster, create_from_open_directory
 
     if target.family is not None:
         raise UsageError("a backup holds all families", hint="leave --family out")
     if timestamp is not None and target.workdir is not None:
         raise UsageError("--at is for a cluster")
-    if target.workdir is None:
-        done = create_from_cluster(
-            target.coordinators,
-            place,
-            at=timestamp or 0,
-            scratch=scratch,
-            full=full,
-            tls_dir=current_tls_dir(),
-            say=note,
-        )
-    else:
-        done = _from_directory(target.workdir, place, scratch, full)
+    with _reporting() as options:
+        options |= {"full": full, "source": source}
+        if target.workdir is None:
+            done = create_from_cluster(
+                target.coordinators, place, at=timestamp or 0, tls_dir=current_tls_dir(), **options
+            )
+        else:
+            done = create_from_open_directory(target.workdir, place, scratch=scratch, **options)
     payload = {**_row(done.backup), "copied_files": done.copied_files, "copied_bytes": done.copied_bytes}
     emit("backup-create", payload, output, _created_text)
 
 
-def _from_directory(workdir: str, place: str, scratch: str | None, full: bool) -> Created:
-    from nokv.backup.create import create_from_database, create_from_open_directory
-    from nokv.gateway.directory import open_directory
-
-    try:
-        db = open_directory(workdir, write=True, join=True)
-    except Locked:
-        note("another program has it open: all rows are read")
-        return create_from_open_directory(workdir, place, scratch=scratch, full=full, say=note)
-    except ModeError as error:
-        hint = f"back up its cluster: nokv backup create {shlex.quote(place)} --coordinator HOST:PORT"
-        raise ModeError(str(error), mode=error.mode, hint=hint) from None
-    with db:
-        return create_from_database(db, place, full=full, say=note)
-
-
 def _row(found: Any) -> dict[str, Any]:
-    names = ("id", "created_ms", "source", "timestamp", "digest", "keys", "bytes")
+    names = ("id", "created_ms", "source", "timestamp", "digest", "keys", "bytes", "name", "data_ms", "new_bytes")
     return {**{name: getattr(found, name) for name in names}, "files": len(found.files)}
 
 
@@ -122,14 +137,21 @@ def mark(coordinators: list[str], output: str) -> None:
 @output_option
 def list_(place: str, output: str) -> None:
     """The whole backups in PLACE, the oldest first, and folders that are none."""
-    from nokv.backup.place import read_place
+    from nokv.backup.catalog import read_catalog
+    from nokv.backup.storage import open_storage
 
-    whole, others = read_place(place)
-    payload = {"backups": [_row(found) for found in whole], "not_whole": others}
+    catalog = read_catalog(open_storage(place))
+    payload = {"backups": [_row(found) for found in catalog.backups], "not_whole": catalog.damaged | catalog.unfinished}
+
+    def cells(b: dict[str, Any]) -> list[str]:
+        when = datetime.fromtimestamp(b["data_ms"] // 1000).astimezone().isoformat()
+        keys = f"{b['keys']:,}" if b["name"] or b["digest"] else "?"
+        name = b["name"] or f"unknown {b['source']}"
+        return [b["id"], name, when, keys, size_text(b["bytes"]), size_text(b["new_bytes"])]
 
     def human(p: dict[str, Any]) -> str:
-        rows = [(b["id"], b["source"], b["files"], b["bytes"]) for b in p["backups"]]
-        text = table(["backup", "of a", "files", "bytes"], rows) if rows else "no whole backup"
+        rows = [cells(b) for b in p["backups"]]
+        text = table(["backup", "source", "time", "keys", "size", "new"], rows) if rows else "no whole backup"
         return text + "".join(f"\nnot whole: {name}: {why}" for name, why in p["not_whole"].items())
 
     emit("backup-list", payload, output, human)
@@ -140,9 +162,7 @@ def list_(place: str, output: str) -> None:
 @id_option
 @output_option
 def verify(place: str, backup_id: str | None, output: str) -> int:
-    """Read every byte of all backups in PLACE, or of one. Exit code 6 if one is damaged."""
-    from dataclasses import asdict
-
+    """Read every byte of all backups in PLACE, or of one. Exit code 6 if one is damaged, 3 if there is none."""
     from nokv.backup.restore import verify as read_all
 
     payload = asdict(read_all(place, backup_id))
@@ -152,7 +172,7 @@ def verify(place: str, backup_id: str | None, output: str) -> int:
         lines += [f"damaged    {name}: {why}" for name, why in p["damaged"].items()]
         lines += [f"not whole  {name}: {why}" for name, why in p["cut_off"].items()]
         if p["damaged"]:
-            lines.append("next       make a backup with --full: any other would use the damaged files again")
+            lines.append("next       make a new backup, then: nokv backup prune PLACE --backup ID")
         return "\n".join(lines) or "no backup"
 
     emit("backup-verify", payload, output, human)
@@ -168,7 +188,8 @@ def verify(place: str, backup_id: str | None, output: str) -> int:
 @click.option("--stores", type=click.IntRange(1, 64), help="Of that cluster.  [default: 3]")
 @click.option("--meta-roots", type=click.Choice(["1", "3", "5"]), help="Of that cluster.  [default: 3]")
 @id_option
-@click.option("--at", "moment", metavar="TIME", help="The newest backup up to a timestamp, or up to 2026-03-01T14:30.")
+@source_option
+@at_option
 @output_option
 def restore(
     place: str,
@@ -177,27 +198,38 @@ def restore(
     stores: int | None,
     meta_roots: str | None,
     backup_id: str | None,
-    moment: str | None,
+    source: str | None,
+    timestamp: int | None,
     output: str,
 ) -> None:
     """Make a standalone directory, or a running cluster of any size, of the newest whole backup in PLACE.
 
-    Nothing that exists is overwritten. For a cluster on several machines, restore a directory and promote it.
+    With --at it takes the newest data up to that time. Nothing that exists is overwritten.
+    For a cluster on several machines, restore a directory and promote it.
     """
     from nokv.backup.building import check_free
+    from nokv.backup.catalog import choose, read_catalog
     from nokv.backup.restore import restore as read_back
+    from nokv.backup.storage import open_storage
     from nokv.env.files import OsFiles
 
     if bool(workdir) == bool(directory) or (workdir and (stores or meta_roots)):
         raise UsageError("restore into what?", hint="--workdir NEW_DIRECTORY, or --dir NEW_CLUSTER [--stores N]")
-    if moment is not None:
-        if backup_id is not None:
-            raise UsageError("--at and --backup exclude each other")
-        backup_id = _newest_until(place, moment)
+    if backup_id is not None and (timestamp or source):
+        raise UsageError("--backup excludes --at and --source")
     first = workdir or os.path.join(str(directory), "store-1")
     if directory and not (os.path.isdir(directory) and set(os.listdir(directory)) <= {"store-1.partial"}):
         check_free(directory, OsFiles())
-    payload = {**_row(read_back(place, first, backup_id, say=note)), "workdir": first}
+    storage = open_storage(place)
+    if directory:
+        chosen = choose(read_catalog(storage), storage.name, backup_id, source, timestamp)
+        if chosen.source == "etcd":
+            raise UsageError("this is a backup of nokv etcd", hint="restore it with --workdir, and run nokv etcd there")
+        if chosen.private and not os.path.lexists(directory):
+            os.makedirs(directory, 0o700)
+    with _reporting() as options:
+        restored = read_back(storage, first, backup_id, source=source, at=timestamp, **options)
+    payload = {**_row(restored), "workdir": first}
     text = f"{workdir or directory} holds backup {payload['id']}"
     if directory:
         from nokv.local.growth import grow
@@ -215,23 +247,51 @@ def restore(
     emit("backup-restore", payload, output, lambda _: text)
 
 
-def _newest_until(place: str, moment: str) -> str:
-    """By the moment that a backup shows, which may be before it was made. A time without a zone is local."""
-    from nokv.backup.place import read_place
+@click.command()
+@place_argument
+@click.option("--keep-last", type=click.IntRange(0), default=0, metavar="N", help="Keep the N newest backups.")
+@click.option("--keep-daily", type=click.IntRange(0), default=0, metavar="N", help="Keep the newest of N days.")
+@click.option("--keep-weekly", type=click.IntRange(0), default=0, metavar="N", help="Keep the newest of N weeks.")
+@click.option("--backup", "remove", multiple=True, metavar="ID", help="Remove this backup (repeatable).")
+@source_option
+@click.option("--dry-run", is_flag=True, help="Say what would be removed; change nothing.")
+@output_option
+def prune(place: str, dry_run: bool, output: str, **options: Any) -> None:
+    """Remove the backups in PLACE that no --keep option keeps, for each source separately.
 
-    try:
-        last = (
-            int(moment) if moment.isdigit() else (int(datetime.fromisoformat(moment).timestamp() * 1000) + 1 << 18) - 1
-        )
-    except ValueError:
-        raise UsageError(
-            f"--at {moment!r} is not a time", hint="a timestamp, or for example 2026-03-01T14:30"
-        ) from None
-    shown = [(found.timestamp or found.created_ms << 18, found.id) for found in read_place(place)[0]]
-    early = [one for one in shown if one[0] <= last]
-    if not early:
-        raise NotFound(f"no backup in {place} is as old as {moment}", hint=f"nokv backup list {quoted(place)}")
-    return max(early)[1]
+    It is safe beside a running backup, and may be interrupted at any time.
+    """
+    from nokv.backup.prune import prune as remove_old
+
+    def human(p: dict[str, Any]) -> str:
+        lines = [f"keep    {name}" for name in p["kept"]] + [f"remove  {name}" for name in p["removed"]]
+        if p["deferred"]:
+            return "\n".join([*lines, "a backup is running, so the next prune frees the space"])
+        return "\n".join([*lines, f"{'would free' if dry_run else 'freed'} {size_text(p['freed_bytes'])}"])
+
+    emit("backup-prune", {**asdict(remove_old(place, dry_run=dry_run, **options)), "dry_run": dry_run}, output, human)
+
+
+def newest(place: str) -> dict[str, int]:
+    """Return the Unix time in milliseconds of the newest backed-up data of each source."""
+    from nokv.backup.catalog import read_catalog
+    from nokv.backup.storage import open_storage
+
+    return {name: found[-1].data_ms for name, found in read_catalog(open_storage(place)).sources().items()}
+
+
+@click.command()
+@place_argument
+def metrics(place: str) -> None:
+    """Print the time of each source's newest backup in PLACE, for the textfile collector of node_exporter."""
+    from prometheus_client import CollectorRegistry, Gauge, generate_latest
+
+    registry = CollectorRegistry()
+    text = "Unix time of the data in the newest complete backup."
+    gauge = Gauge("nokv_backup_newest_timestamp_seconds", text, ["source"], registry=registry)
+    for name, data_ms in newest(place).items():
+        gauge.labels(name).set(data_ms / 1000)
+    click.echo(generate_latest(registry).decode(), nl=False)
 
 
 @click.command()

@@ -104,6 +104,8 @@ def _copy(source: End, target: End, options: _Options) -> dict[str, Any]:
     with source.read() as reading, ExitStack() as opened:
         if isinstance(source, ServerEnd):
             timestamp = source.pin(options.at or 0, prefix)  # no target is made for a source that does not answer
+        if not options.dry_run and not isinstance(target, ServerEnd):
+            target.prepare_for(source)
         writing = target.look() if options.dry_run else target.write()
         if writing is not None:
             opened.enter_context(writing)

@@ -29,6 +29,8 @@ EXAMPLES = {
     "backup:create": ["backup create backups --workdir data"],
     "backup:mark": ["backup mark --dir c"],
     "backup:list_": ["backup list backups"],
+    "backup:prune": ["backup prune backups --keep-last 3 --dry-run"],
+    "backup:metrics": ["backup metrics backups"],
     "backup:verify": ["backup verify backups"],
     "backup:restore": ["backup restore backups --workdir again", "backup restore backups --dir new --stores 5"],
     "regions:regions": ["regions --coordinator 10.0.0.1:2379", "region list --dir c"],

@@ -12,8 +12,11 @@ import gc
 import importlib
 import io
 import os
+import signal
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NoReturn
 
 try:
@@ -120,7 +123,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "copy": ("nokv.cli.copy:copy", "Copy one moment of a directory, cluster, etcd or TiKV into another."),
     "export": ("nokv.cli.transfer:export", "Write keys and values as JSON lines or CSV."),
     "digest": ("nokv.cli.backup:digest", "One number for all keys and values, to compare copies."),
-    "backup": ("nokv.cli.backup:backup", "Copies of a directory or a cluster: create, list, verify, restore."),
+    "backup": ("nokv.cli.backup:backup", "Copies of a directory or a cluster: create, verify, restore, prune."),
     "regions": ("nokv.cli.regions:regions", "Regions of a cluster, or of one store's directory."),
     "stores": ("nokv.cli.stores:stores", "Stores of a cluster: do they answer, what is wrong with them."),
     "store": ("nokv.cli.stores:store", "One store: drain it, or retire it for good."),
@@ -208,6 +211,38 @@ def run_command(
     report: Callable[[NoKVError, str], None] | None = None,
 ) -> int:
     """Run any click command with the manners of this module. `report(error, why)` takes the place of printing."""
+    with _terminating_cleanly():
+        return _run_command(command, argv, name, report)
+
+
+@contextmanager
+def _terminating_cleanly() -> Iterator[None]:
+    """SIGTERM and SIGHUP unwind the command as Ctrl-C does, and then end the process by that signal."""
+    received: list[int] = []
+
+    def interrupt(number: int, _frame: object) -> None:
+        received.append(number)
+        if len(received) == 1:  # `timeout` sends it twice, and the second one must not stop the cleanup
+            raise KeyboardInterrupt
+
+    numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
+    if threading.current_thread() is not threading.main_thread():
+        numbers = []
+    for number in numbers:
+        signal.signal(number, interrupt)
+    try:
+        yield
+    finally:
+        for number in numbers:
+            if signal.getsignal(number) is interrupt:
+                signal.signal(number, signal.SIG_DFL)
+        if received:
+            signal.raise_signal(received[0])
+
+
+def _run_command(
+    command: click.Command, argv: list[str] | None, name: str | None, report: Callable[[NoKVError, str], None] | None
+) -> int:
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # its own lines about failed handshakes; we say why ourselves
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # a terminal of another encoding shows what it can

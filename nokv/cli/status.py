@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from datetime import timedelta
 from typing import Any
 
 import click
@@ -9,19 +11,21 @@ import click
 import nokv
 from nokv.cli.output import counted, emit, output_option, quoted, size_text
 from nokv.cli.target import Target, current_tls, load_cluster, target_options
-from nokv.errors import Unavailable
+from nokv.errors import NoKVError, Unavailable
 
 __all__ = ["cluster_view", "coordinator_answer", "health_text", "status"]
 
 
 @click.command()
 @target_options
+@click.option("--backups", metavar="PLACE", envvar="NOKV_BACKUPS", help="Show the age of the newest backups in PLACE.")
 @output_option
-def status(target: Target, output: str) -> None:
+def status(target: Target, backups: str | None, output: str) -> None:
     """What a directory or a cluster is, and what is wrong with it. `nokv cluster status` lists every process and
     region. Exit code 5 if nothing answers at --coordinator."""
+    ages, ages_text = _backup_ages(backups)
     if target.workdir is not None:
-        emit("status", _of_directory(target.workdir), output, _directory_text)
+        emit("status", _of_directory(target.workdir) | ages, output, lambda p: _directory_text(p) + ages_text)
         return
     view = cluster_view(target)
     payload = {name: view[name] for name in ("healthy", "problems", "next", "root_leader")}
@@ -29,7 +33,21 @@ def status(target: Target, output: str) -> None:
     payload |= {"lease": view["lease_holder"] or "", "regions": len(view["regions"]), "stores": len(view["stores"])}
     if output != "table":
         payload |= _of_coordinator(target)
-    emit("status", payload, output, lambda _: health_text(view))
+    emit("status", payload | ages, output, lambda _: health_text(view) + ages_text)
+
+
+def _backup_ages(place: str | None) -> tuple[dict[str, Any], str]:
+    """A repository that cannot be read is reported, and does not hide the status of the database."""
+    if not place:
+        return {}, ""
+    from nokv.cli.backup import newest
+
+    try:
+        ages = {name: int(time.time() - data_ms / 1000) for name, data_ms in newest(place).items()}
+    except (NoKVError, OSError) as error:
+        return {"backup_error": str(error)}, f"\nbackup     unknown: {error}"
+    lines = [f"\nbackup     {timedelta(seconds=max(age, 0))} old, of {name}" for name, age in ages.items()]
+    return {"backup_age_s": ages}, "".join(lines) or "\nbackup     none"
 
 
 def _of_directory(workdir: str) -> dict[str, Any]:

@@ -124,11 +124,20 @@ def target_options(function: _F) -> _F:
     return collect  # type: ignore[return-value]
 
 
+def _timestamp(_ctx: click.Context, _param: click.Parameter, value: str | None) -> int | None:
+    if value is None or value == "now":
+        return None
+    from nokv.backup.times import parse_timestamp
+
+    return parse_timestamp(value)
+
+
 at_option = click.option(
     "--at",
     "timestamp",
-    type=POSITIVE,
-    help="Of a cluster: as of this timestamp, which `nokv backup mark` has printed.  [default: now]",
+    metavar="TIME",
+    callback=_timestamp,
+    help="As of a timestamp of `nokv backup mark`, Unix seconds, 2026-03-01T14:30 or '5m ago'.  [default: now]",
 )
 coordinator_option = click.option(
     "--coordinator",

@@ -24,6 +24,7 @@ from nokv.cli.target import Target, open_target, parse_bytes, target_options
 from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, UsageError
 from nokv.gateway.destination import writing
+from nokv.gateway.directory import is_private
 from nokv.gateway.foreign import KINDS as FOREIGN
 from nokv.gateway.foreign import foreign_kind, open_foreign
 from nokv.rows import (
@@ -394,7 +395,8 @@ def export(
     progress = Progress("exported", None)
     rows = 0
     with open_target(target, write=False, timeout_s=timeout_s) as db:
-        with writing(file, force=force) as stream:
+        private = target.workdir is None or is_private(target.workdir)
+        with writing(file, private=private, force=force) as stream:
             if bom:
                 stream.write("\ufeff")
             expiring = kind != "jsonl" and db.expiring(**bounds)  # is there a third column?

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING
 
 from nokv.client.address import connect_async
 from nokv.client.arguments import check_sizes, check_step_sizes, key_range
+from nokv.client.client import AsyncClusterClient
 from nokv.client.engines.base import EngineClient
 from nokv.client.snapshot import AsyncClusterSnapshot, Hold
 from nokv.client.timestamps import FOR_LONG
 from nokv.engine.prefix import successor
+from nokv.errors import PreconditionFailed, RetryError, Unavailable
 from nokv.gateway.port import Pair, is_full
 
 if TYPE_CHECKING:
@@ -22,6 +25,8 @@ __all__ = ["ClusterStore"]
 
 EXPIRING_AT_ONCE = 1024  # they travel as transactions
 EXPIRING_BYTES = 1 << 20
+ATTEMPTS_MIN = 3  # a frozen store may use up the whole timeout in one attempt
+RETRY_PAUSE_S = 0.1
 
 
 class ClusterStore:
@@ -137,18 +142,35 @@ class ClusterStore:
         low = start or b"" if prefix is None else prefix
         end = (end if prefix is None else successor(prefix)) or b""
         while True:
-            expiries, high = await asyncio.to_thread(self._ask_leader, low, end, read_ts)
+            expiries, high = await self._ask_with_failover(low, end, read_ts)
             yield low, high, expiries
             if high == end:
                 return
             low = high
 
-    def _ask_leader(self, low: bytes, end: bytes, read_ts: int) -> tuple[Expiries, bytes]:
+    async def _ask_with_failover(self, low: bytes, end: bytes, read_ts: int) -> tuple[Expiries, bytes]:
+        """An ordinary read finds the region's leader, with the client's failover. Then that store is asked."""
+        client, attempts = self.client, 0
+        assert isinstance(client, AsyncClusterClient)
+        deadline = time.monotonic() + self._timeout_s
+        while True:
+            await client.at(read_ts).get(low)
+            attempts += 1
+            try:
+                route = await client.known_route(low)
+                if route is None or not (stores := route.candidates()):
+                    raise Unavailable("the region has moved")
+                address = stores[(attempts - 1) % len(stores)][1]
+                return await asyncio.to_thread(self._ask_leader, address, route.region.region_id, low, end, read_ts)
+            except (Unavailable, RetryError, PreconditionFailed):
+                if attempts >= ATTEMPTS_MIN and time.monotonic() >= deadline:
+                    raise
+            await asyncio.sleep(RETRY_PAUSE_S)
+
+    def _ask_leader(self, address: str, region_id: int, low: bytes, end: bytes, read_ts: int) -> tuple[Expiries, bytes]:
         from nokv.gateway.expiries import ask_leader  # it loads far more than a get needs
 
-        expiries, high = ask_leader(
-            self.client.coordinators, low, end, read_ts, timeout_s=self._timeout_s, tls_dir=self._tls_dir
-        )
+        expiries, high = ask_leader(address, region_id, low, end, read_ts, tls_dir=self._tls_dir)
         self._untold = self._untold or expiries is None
         return expiries or {}, high
 

@@ -26,8 +26,8 @@ _DESCRIPTOR = re.compile(r"/(?:dev|proc/self)/fd/([0-9]+)")
 
 
 @contextmanager
-def writing(path: str, *, force: bool) -> Iterator[codecs.StreamWriter]:
-    """UTF-8 text for `path` ("-" is standard output), packed if it ends in .gz.
+def writing(path: str, *, force: bool, private: bool = False) -> Iterator[codecs.StreamWriter]:
+    """UTF-8 text for `path` ("-" is standard output), packed if it ends in .gz. A `private` file has mode 0600.
 
     PreconditionFailed if a file with content is there and not `force`. If the body fails, such a file stays as it was.
     """
@@ -50,7 +50,7 @@ def writing(path: str, *, force: bool) -> Iterator[codecs.StreamWriter]:
     else:
         if found is not None and found.st_size and not force:
             raise PreconditionFailed(f"{path} is there already", hint="--force overwrites it")
-        with _whole(os.path.realpath(path), found) as whole, _packed(whole, path) as packed:
+        with _whole(os.path.realpath(path), found, private=private) as whole, _packed(whole, path) as packed:
             yield _text(packed)
 
 
@@ -82,15 +82,16 @@ def _packed(stream: BinaryIO, path: str) -> Iterator[BinaryIO]:
 
 
 @contextmanager
-def _whole(path: str, old: os.stat_result | None) -> Iterator[BinaryIO]:
+def _whole(path: str, old: os.stat_result | None, *, private: bool) -> Iterator[BinaryIO]:
     partial = f"{path}.{os.getpid()}.partial"
     try:
-        with open(partial, "wb") as stream:
+        mode = 0o600 if private or old is not None else 0o666
+        with open(partial, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as stream:
             yield stream
             stream.flush()
             os.fsync(stream.fileno())
             if old is not None:
-                os.fchmod(stream.fileno(), stat.S_IMODE(old.st_mode))
+                os.fchmod(stream.fileno(), stat.S_IMODE(old.st_mode) & (0o700 if private else 0o7777))
         os.replace(partial, path)
     except BaseException:
         with contextlib.suppress(FileNotFoundError):

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
+import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from operator import length_hint
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import nokv
@@ -19,7 +22,7 @@ from nokv.gateway.port import Pair, is_full
 if TYPE_CHECKING:
     from nokv.rows import Row
 
-__all__ = ["DirectoryStore", "open_directory", "require_readable"]
+__all__ = ["DirectoryStore", "is_private", "open_directory", "require_readable"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -42,6 +45,18 @@ def open_directory(workdir: str, *, write: bool, create: bool = False, join: boo
             raise
         hint = "it is being served: ask the cluster (--coordinator, --dir), or the process (stats --expvar)"
         raise Locked(str(error), hint=hint) from None
+
+
+def is_private(workdir: str) -> bool:
+    """Return True unless every user of this machine can read the database. A copy of private data is private."""
+    path = Path(os.path.realpath(workdir))
+    if any(not folder.stat().st_mode & stat.S_IXOTH for folder in (path, *path.parents)):
+        return True
+    for file in (path / "CURRENT", *path.glob("*.sst"), *path.glob("*.val"), *path.glob("wal"), *path.glob("wal/*")):
+        with contextlib.suppress(FileNotFoundError):  # the writer has removed it
+            if not file.stat().st_mode & stat.S_IROTH:
+                return True
+    return False
 
 
 def require_readable(workdir: str, *, write: bool) -> None:

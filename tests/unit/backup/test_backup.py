@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import random
@@ -15,11 +16,13 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.backup import create, place
+from nokv.backup import place
 from nokv.backup.bulk import write_database
+from nokv.backup.catalog import read_catalog
 from nokv.backup.create import create_from_database
-from nokv.backup.place import Backup, BackupFile, decode_backup, encode_backup, read_place
+from nokv.backup.place import Backup, BackupFile, decode_backup, encode_backup
 from nokv.backup.restore import restore, verify
+from nokv.backup.storage import FolderStorage
 from nokv.cli.main import run
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, NotFound, PreconditionFailed
@@ -44,6 +47,7 @@ def contents(directory: Path) -> dict[bytes, bytes]:
 
 def test_a_second_backup_copies_only_new_tables(db: nokv.DB, tmp_path: Path) -> None:
     to = str(tmp_path / "place")
+    db.flush()
     first = create_from_database(db, to)
     assert first.copied_files == len(first.backup.files)
     before = dict(db.scan())
@@ -74,49 +78,6 @@ def test_a_restored_directory_is_backed_up_to_the_same_place(db: nokv.DB, tmp_pa
         assert contents(tmp_path / backup.id)[b"who"] == expected
 
 
-def test_a_backup_that_is_cut_off_anywhere_is_none(
-    db: nokv.DB, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As a killed process leaves it: each file in turn is written by half, and nothing is tidied up."""
-    to = str(tmp_path / "place")
-    whole = create_from_database(db, to).backup
-    before = dict(db.scan())
-    db.put(b"new", b"1")
-
-    class Killed(BaseException):
-        pass
-
-    real = place.write_new
-    monkeypatch.setattr(create, "_remove", lambda folder, error: None)
-    for last in range(100):
-        left = iter(range(last, -1, -1))
-
-        def write(path: str, data: Iterator[bytes], left: Iterator[int] = left) -> None:
-            if next(left):
-                real(path, data)
-                return
-            piece = next(data)
-            real(path, iter([piece[: len(piece) // 2]]))
-            raise Killed
-
-        monkeypatch.setattr(place, "write_new", write)
-        monkeypatch.setattr(create, "write_new", write)
-        try:
-            create_from_database(db, to)
-        except Killed:
-            assert [found.id for found in read_place(to)[0]] == [whole.id]
-            assert len(read_place(to)[1]) == last + 1
-        else:
-            break
-    assert 2 < last < 100
-    monkeypatch.undo()
-    assert sorted(verify(to).cut_off) == sorted(read_place(to)[1])
-    restore(to, str(tmp_path / "old"), whole.id)
-    assert contents(tmp_path / "old") == before
-    restore(to, str(tmp_path / "new"))
-    assert contents(tmp_path / "new") == {**before, b"new": b"1"}
-
-
 def test_every_changed_file_is_found(db: nokv.DB, tmp_path: Path) -> None:
     to = str(tmp_path / "place")
     backup = create_from_database(db, to).backup
@@ -139,10 +100,14 @@ def test_every_changed_file_is_found(db: nokv.DB, tmp_path: Path) -> None:
 def test_a_failed_backup_leaves_nothing(db: nokv.DB, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     to = tmp_path / "place"
 
-    def full(path: str, data: Iterator[bytes]) -> None:
-        raise OSError(28, "No space left on device", path)
+    real = FolderStorage.write
 
-    monkeypatch.setattr(create, "write_new", full)
+    def full(self, path, data, *, private):
+        real(self, path, data, private=private)
+        if path.endswith("BACKUP.json"):
+            raise OSError(28, "No space left on device", path)
+
+    monkeypatch.setattr(FolderStorage, "write", full)
     with pytest.raises(OSError, match="No space"):
         create_from_database(db, str(to))
     assert os.listdir(to) == []
@@ -150,7 +115,7 @@ def test_a_failed_backup_leaves_nothing(db: nokv.DB, tmp_path: Path, monkeypatch
 
 
 def test_a_place_may_be_a_bucket(db: nokv.DB, tmp_path: Path) -> None:
-    """Nothing there is renamed, linked, removed or opened for writing twice."""
+    """Nothing there is renamed, linked or opened for writing twice, and only the marker is removed."""
     to = str(tmp_path / "place")
     seen: list[tuple[str, Any]] = []
     watching = True
@@ -168,8 +133,10 @@ def test_a_place_may_be_a_bucket(db: nokv.DB, tmp_path: Path) -> None:
         restore(to, str(tmp_path / "restored"))
     finally:
         watching = False
-    assert {event for event, _ in seen} == {"open"}
-    written = [arguments[0] for _, arguments in seen if arguments[2] & (os.O_WRONLY | os.O_RDWR)]
+    assert all(event == "open" or (event, arguments[0][-8:]) == ("os.remove", "/RUNNING") for event, arguments in seen)
+    written = [
+        arguments[0] for event, arguments in seen if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)
+    ]
     assert len(written) == len(set(written)) > 4
 
 
@@ -209,7 +176,7 @@ def test_one_moment_of_a_directory_that_a_program_writes(tmp_path: Path) -> None
         finally:
             writer.kill()
     found = []
-    for backup in read_place(to)[0]:
+    for backup in read_catalog(FolderStorage(to)).backups:
         restore(to, str(tmp_path / backup.id), backup.id)
         with nokv.open(tmp_path / backup.id, create=False) as db:
             values = set(db.values()) | set(db.family("more").values())
@@ -229,7 +196,7 @@ def test_nearly_equal_rows_share_most_tables(tmp_path: Path) -> None:
     for name, content in (("one", rows), ("two", changed), ("three", rows)):
         (tmp_path / name).mkdir()
         write_database(OsFiles(), str(tmp_path / name), {"plain": 0}, content)
-        tables.append({place.hash_file(str(path)) for path in (tmp_path / name).glob("*.sst")})
+        tables.append({hashlib.sha256(path.read_bytes()).digest() for path in (tmp_path / name).glob("*.sst")})
         with nokv.open(tmp_path / name, create=False) as db:
             assert list(db.scan()) == [row[1:3] for row in content]
             db.put(b"00000007", b"later")
@@ -266,7 +233,8 @@ def test_the_commands(db: nokv.DB, tmp_path: Path, capsys: pytest.CaptureFixture
     assert run(["backup", "list", to, "--json"]) == 0
     listed = json.loads(capsys.readouterr().out)
     assert [backup["id"] for backup in listed["backups"]] == [made["id"]] and len(listed["not_whole"]) == 1
-    assert run(["backup", "restore", to, "--workdir", str(tmp_path / "new")]) == 0
+    assert run(["backup", "restore", to, "--workdir", str(tmp_path / "new")]) == 6  # the damaged one looks newer
+    assert run(["backup", "restore", to, "--workdir", str(tmp_path / "new"), "--backup", made["id"]]) == 0
     capsys.readouterr()
     for directory in (db.path, str(tmp_path / "new")):
         assert run(["digest", "--workdir", directory]) == 0
@@ -318,9 +286,14 @@ def test_damaged_lists_are_corruption() -> None:
     for name in body:
         for value in (None, -1, "x", [], {}, 1.5, [1], [{}], True):
             changed = {**body, name: value}
-            data = {"format": 1, "crc32c": f"{place.json_checksum(changed):08x}", "backup": changed}
+            data = {"format": 2, "crc32c": f"{place.json_checksum(changed):08x}", "backup": changed}
             try:
                 decode_backup(json.dumps(data).encode(), "list")
             except Corruption:
                 continue
-            assert (name, value) in [("files", []), ("files", {}), *((n, "x") for n in ("id", "source", "digest"))]
+            assert (name, value) in [
+                ("files", []),
+                ("files", {}),
+                ("private", True),
+                *((n, "x") for n in ("id", "source", "digest", "name")),
+            ]

@@ -1,0 +1,76 @@
+"""The state of a running or stopped `nokv etcd` member, as a directory on which a new cluster can be founded.
+
+A member's newest writes are only in its Raft log, and replaying that log writes to the directory. So the replay runs on
+a copy. The result has no membership and no log, like a directory of `nokv etcd import`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import shutil
+from collections.abc import Iterator
+
+from nokv.engine.contents import WAL_DIRECTORY
+from nokv.engine.destroy import is_ours
+from nokv.engine.manifest.log import CURRENT
+from nokv.engine.mode import MODE_FILE
+from nokv.errors import Busy, Corruption
+from nokv.gateway.etcd.core.dump import Change, Dump
+from nokv.gateway.etcd.member.directory import dump_directory, load_directory
+
+__all__ = ["import_member"]
+
+ATTEMPTS_MAX = 50
+DAMAGED_COPIES_MAX = 5  # a copy of a log that is being written can look damaged, but not each time
+
+
+def import_member(workdir: str, scratch: str) -> tuple[str, int, int]:
+    """Return the new directory in `scratch`, its revision and its number of keys."""
+    copy, imported, damaged = f"{scratch}/copy", f"{scratch}/imported", 0
+    for _ in range(ATTEMPTS_MAX):
+        for folder in filter(os.path.exists, (copy, imported)):
+            shutil.rmtree(folder)
+        before = _signature(workdir)
+        try:
+            _copy(workdir, copy)
+        except FileNotFoundError:
+            if _signature(workdir) == before:
+                raise
+            continue
+        if _signature(workdir) != before:
+            continue
+        try:
+            with dump_directory(copy) as dump:
+                live: set[bytes] = set()
+                load_directory(imported, dataclasses.replace(dump, changes=_tracked(dump, live)))
+                return imported, dump.revision, len(live)
+        except Corruption as error:
+            damaged += 1
+            if damaged == DAMAGED_COPIES_MAX:
+                error.add_note(f"this is a copy of {workdir}")
+                raise
+    raise Busy(f"{workdir} changes faster than it can be copied", hint="try again, or use etcdctl snapshot save")
+
+
+def _tracked(dump: Dump, live: set[bytes]) -> Iterator[Change]:
+    for change in dump.changes:
+        (live.discard if change.deleted else live.add)(change.key)
+        yield change
+
+
+def _signature(workdir: str) -> list[tuple[str, int]]:
+    """Changes with every edit of the manifest. Until then the writer frees no table and no needed log segment."""
+    with open(f"{workdir}/{CURRENT}", encoding="ascii", errors="replace") as file:
+        current = file.read()
+    with os.scandir(workdir) as entries:
+        sizes = [(entry.name, entry.stat().st_size) for entry in entries if entry.name in current.split()]
+    return [*sizes, *((name, 0) for name in sorted(os.listdir(f"{workdir}/{WAL_DIRECTORY}")))]
+
+
+def _copy(workdir: str, copy: str) -> None:
+    os.makedirs(f"{copy}/{WAL_DIRECTORY}")
+    names = [name for name in os.listdir(workdir) if is_ours(name) or name in (CURRENT, MODE_FILE)]
+    log = [name for name in sorted(os.listdir(f"{workdir}/{WAL_DIRECTORY}")) if name.endswith(".wal")]
+    for name in names + [f"{WAL_DIRECTORY}/{name}" for name in log]:
+        shutil.copyfile(f"{workdir}/{name}", f"{copy}/{name}")

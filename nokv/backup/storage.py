@@ -1,0 +1,150 @@
+"""Where a backup repository keeps its files: a folder, or a bucket (objects.py)."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+from collections.abc import Iterator
+from typing import NamedTuple, Protocol
+
+from nokv.env.ports import Buffer
+from nokv.errors import NotFound, UsageError
+
+__all__ = ["PIECE_BYTES", "FolderStorage", "Place", "Storage", "Stored", "open_storage", "write_new"]
+
+PIECE_BYTES = 8 << 20
+_CANNOT_SYNC = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
+_URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:(/|.*://)|(s3a?|gs|gcs|az|azure|sftp|rclone|b2):", re.IGNORECASE)
+
+
+class Stored(NamedTuple):
+    path: str
+    size: int
+    modified_ms: int
+
+
+class Storage(Protocol):
+    """Any thread. A read or a listing sees every write and delete that has returned. Nothing else is atomic: a killed
+    writer may leave a part of a file. Files are never renamed, linked or locked."""
+
+    name: str
+
+    def list(self, folder: str = "") -> Iterator[Stored]:
+        """Yield the files in one folder or in all folders. Paths are relative to the repository."""
+        ...
+
+    def read(self, path: str) -> Iterator[Buffer]:
+        """Yield the content in pieces. Raises FileNotFoundError."""
+        ...
+
+    def write(self, path: str, data: Buffer, *, private: bool) -> None:
+        """Store a new file durably. Only the owner may read a `private` one."""
+        ...
+
+    def delete(self, path: str) -> None:
+        """Remove a file durably. It need not exist."""
+        ...
+
+
+Place = str | os.PathLike[str] | Storage
+
+
+def open_storage(place: Place) -> Storage:
+    """Return the storage of a path or a URL, without touching it. Raises UsageError for an unsupported URL."""
+    if not isinstance(place, (str, os.PathLike)):
+        return place
+    text = os.fspath(place)
+    if not text:
+        raise UsageError("the path of the backup repository is empty")
+    if not _URL.match(text):
+        return FolderStorage(text)
+    from nokv.backup.objects import ObjectStorage
+
+    return ObjectStorage(text)
+
+
+class FolderStorage:
+    """A folder, which may be a mounted bucket. Folders in it exist as long as they hold a file."""
+
+    def __init__(self, path: str) -> None:
+        self.name = path
+
+    def list(self, folder: str = "") -> Iterator[Stored]:
+        try:
+            with os.scandir(f"{self.name}/{folder}") as scan:
+                entries = sorted(scan, key=lambda entry: entry.name)
+        except FileNotFoundError:
+            if not folder:
+                raise NotFound(f"{self.name} does not exist", hint="is it mounted?") from None
+            return
+        for entry in entries:
+            path = f"{folder}/{entry.name}" if folder else entry.name
+            if not entry.is_dir():
+                with contextlib.suppress(FileNotFoundError):  # a prune was faster
+                    about = entry.stat()
+                    yield Stored(path, about.st_size, about.st_mtime_ns // 1_000_000)
+            elif entry.name == "wal" if folder else entry.name[0].isdigit():  # not lost+found, for example
+                yield from self.list(path)
+
+    def read(self, path: str) -> Iterator[Buffer]:
+        with open(f"{self.name}/{path}", "rb", buffering=0) as file:
+            while piece := file.read(PIECE_BYTES):
+                yield piece
+
+    def write(self, path: str, data: Buffer, *, private: bool) -> None:
+        target = f"{self.name}/{path}"
+        _make_folder(os.path.abspath(self.name), 0o777)
+        _make_folder(os.path.abspath(os.path.dirname(target)), 0o700 if private else 0o777)
+        write_new(target, iter([data]), private=private)
+
+    def delete(self, path: str) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            os.remove(f"{self.name}/{path}")
+            _sync_folder(os.path.dirname(f"{self.name}/{path}"))
+        while path := os.path.dirname(path):
+            try:
+                os.rmdir(f"{self.name}/{path}")
+            except OSError:  # it holds other files
+                return
+
+
+def _make_folder(path: str, mode: int) -> None:
+    if not os.path.isdir(path):
+        _make_folder(os.path.dirname(path), 0o777)
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(path, mode)
+        _sync_folder(os.path.dirname(path))
+
+
+def write_new(path: str, data: Iterator[Buffer], *, private: bool) -> None:
+    """Write a file durably. Raises FileExistsError if the name is taken."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600 if private else 0o666)
+    try:
+        for piece in data:
+            view = memoryview(piece)
+            while view:
+                view = view[os.write(descriptor, view[:PIECE_BYTES]) :]
+        _sync(descriptor)
+    finally:
+        os.close(descriptor)
+    _sync_folder(os.path.dirname(path) or ".")
+
+
+def _sync_folder(path: str) -> None:
+    with contextlib.suppress(PermissionError):  # a folder that may be written but not read
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            _sync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def _sync(descriptor: int) -> None:
+    """A mounted bucket may not support fsync. It stores a file when the file is closed."""
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in _CANNOT_SYNC:
+            raise

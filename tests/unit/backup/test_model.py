@@ -1,0 +1,158 @@
+"""Writes, overlapping backups, prunes, kills and flipped bits, against a dict for each reported backup."""
+
+import itertools
+import random
+import shutil
+import threading
+from pathlib import Path
+
+import pytest
+
+import nokv
+from nokv.backup import prune as pruning
+from nokv.backup.catalog import read_catalog
+from nokv.backup.create import create_from_database
+from nokv.backup.prune import prune
+from nokv.backup.restore import restore, verify
+from nokv.backup.storage import FolderStorage
+from nokv.errors import Corruption, PreconditionFailed
+
+
+class Killed(BaseException):
+    pass
+
+
+class Process(FolderStorage):
+    """Runs `meanwhile` before one operation, and dies at another one, halfway through if that is a write."""
+
+    def __init__(self, path, *, dies_at=-1, pauses_at=-1, meanwhile=None):
+        super().__init__(str(path))
+        self.operations, self.dead, self.lock = itertools.count(), False, threading.RLock()
+        self.dies_at, self.pauses_at, self.meanwhile = dies_at, pauses_at, meanwhile
+
+    def step(self, last_act=lambda: None):
+        with self.lock:
+            number = next(self.operations)
+            if number == self.pauses_at and not self.dead:
+                self.meanwhile()
+            if number == self.dies_at:
+                self.dead = True
+                last_act()
+            if self.dead:
+                raise Killed
+
+    def list(self, folder=""):
+        self.step()
+        return super().list(folder)
+
+    def write(self, path, data, *, private):
+        with self.lock:
+            self.step(lambda: FolderStorage.write(self, path, bytes(data)[: len(data) // 2], private=private))
+            super().write(path, data, private=private)
+
+    def delete(self, path):
+        with self.lock:
+            self.step()
+            super().delete(path)
+
+
+@pytest.fixture(autouse=True)
+def every_unfinished_backup_looks_dead(monkeypatch):
+    """Safety must not depend on this guess being right."""
+    monkeypatch.setattr(pruning, "IDLE_MS_MAX", -10_000)
+
+
+def restored(place, backup_id):
+    target = place.parent / "restored"
+    restore(place, target, backup_id)
+    with nokv.open(target, read_only=True) as db:
+        found = dict(db.scan())
+    shutil.rmtree(target)
+    return found
+
+
+def test_a_kill_at_every_file_operation(tmp_path: Path) -> None:
+    place = tmp_path / "place"
+    with nokv.open(tmp_path / "db") as db:
+        db.put(b"shared", b"1")
+        db.flush()
+        create_from_database(db, place)
+        for work in (lambda to: create_from_database(db, to), lambda to: prune(to, keep_last=1)):
+            for number in itertools.count():
+                prune(place, keep_last=1)
+                db.put(b"count", b"%d" % number)
+                newest = create_from_database(db, place).backup.id
+                process = Process(place, dies_at=number)
+                try:
+                    work(process)
+                except Killed:
+                    found = verify(place)
+                    assert not found.damaged and newest in found.whole
+                    assert restored(place, None) == dict(db.scan())
+                else:
+                    break
+            assert number > 8
+    (kept,) = read_catalog(FolderStorage(str(place))).backups
+    left = {str(path.relative_to(place)) for path in place.glob("*/*") if path.name != "PRUNED"}
+    assert left == {f"{kept.id}/BACKUP.json", *(file.path for file in kept.files)}
+
+
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 22))])
+def test_reported_backups_restore_or_are_named(tmp_path: Path, seed: int) -> None:
+    rng, place = random.Random(seed), tmp_path / "place"
+    data, moments, flipped = {}, {}, set()
+
+    def process(depth):
+        dies_at, pauses_at = rng.choice([-1, -1, rng.randrange(20)]), rng.randrange(14) if depth < 2 else -1
+        return Process(place, dies_at=dies_at, pauses_at=pauses_at, meanwhile=lambda: act(depth + 1))
+
+    def write():
+        for _ in range(rng.randrange(1, 9)):
+            key = b"%02d" % rng.randrange(40)
+            if rng.random() < 0.1:
+                db.delete_range(key, key + b"9")
+                data.pop(key, None)
+            else:
+                data[key] = rng.randbytes(rng.choice([10, 3000]))
+                db.put(key, data[key])
+        rng.choice([db.flush, db.flush, db.compact, db.sync, db.sync])()
+
+    def act(depth):
+        write()
+        states[db.sequence] = dict(data)
+        try:
+            if rng.random() < 0.65:
+                backup = create_from_database(db, process(depth)).backup
+                moments[backup.id] = backup
+            else:
+                damaged = list(read_catalog(FolderStorage(str(place))).damaged)
+                prune(process(depth), keep_last=rng.randrange(1, 4), remove=damaged)
+        except (Killed, PreconditionFailed, nokv.NotFound, Corruption, FileNotFoundError):
+            pass  # nothing was reported; the checks below show that nothing was lost either
+
+    with nokv.open(tmp_path / "db", value_file_threshold=1000) as db:
+        states, checked = {db.sequence: {}}, 0
+        create_from_database(db, place)
+        for _ in range(25):
+            act(0)
+            if rng.random() < 0.2:
+                path = rng.choice([p for p in sorted(place.glob("*/*")) if p.stat().st_size and p.name != "RUNNING"])
+                if str(path.relative_to(place)) not in flipped:
+                    content = bytearray(path.read_bytes())
+                    content[rng.randrange(len(content))] ^= 1 << rng.randrange(8)
+                    path.write_bytes(content)
+                    flipped.add(str(path.relative_to(place)))
+            found = verify(place)
+            newest = max((backup.sequence for backup in moments.values()), default=0)
+            for backup in moments.values():
+                if backup.id not in found.whole and backup.id not in found.damaged:
+                    others = read_catalog(FolderStorage(str(place))).backups
+                    assert flipped or backup.sequence < newest or others[-1].sequence >= newest, "the newest is gone"
+                elif flipped & {f"{backup.id}/BACKUP.json", *(file.path for file in backup.files)}:
+                    assert backup.id in found.damaged
+                else:
+                    assert backup.id in found.whole
+                    if rng.random() < 0.4:
+                        assert restored(place, backup.id) == states[backup.sequence]
+                        checked += 1
+    assert checked

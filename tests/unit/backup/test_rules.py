@@ -1,0 +1,101 @@
+"""What a backup promises about damage, sources, privacy and the directories that it is restored into."""
+
+import os
+from datetime import datetime
+
+import pytest
+
+import nokv
+from nokv.backup.create import create_from_database, create_from_open_directory
+from nokv.backup.objects import parse_url
+from nokv.backup.place import Backup
+from nokv.backup.prune import prune, retained
+from nokv.backup.restore import restore, verify
+from nokv.backup.storage import open_storage
+from nokv.backup.times import parse_timestamp
+
+
+def make(path, value=b"1"):
+    with nokv.open(path) as db:
+        db.put(b"key", value)
+        db.flush()
+    return path
+
+
+def test_a_damaged_source_gives_no_backup(tmp_path):
+    (table,) = make(tmp_path / "db").glob("*.sst")
+    table.write_bytes(b"\xff" + table.read_bytes()[1:])
+    with pytest.raises(nokv.Corruption):
+        create_from_open_directory(tmp_path / "db", tmp_path / "place")
+    with pytest.raises(nokv.NotFound):
+        verify(tmp_path / "place")
+
+
+def test_a_lost_list_is_not_passed_over(tmp_path):
+    place = tmp_path / "place"
+    ids = [create_from_open_directory(make(tmp_path / "db", value), place).backup.id for value in (b"1", b"2")]
+    (place / ids[1] / "BACKUP.json").unlink()
+    assert list(verify(place).damaged) == ids[1:]
+    for refused in (lambda: restore(place, tmp_path / "new"), lambda: prune(place, keep_last=1)):
+        with pytest.raises(nokv.Corruption):
+            refused()
+    prune(place, remove=ids[1:])
+    assert restore(place, tmp_path / "new").id == ids[0]
+
+
+def test_two_sources_need_a_choice_and_are_pruned_separately(tmp_path):
+    place = tmp_path / "place"
+    ids = [create_from_open_directory(make(tmp_path / name), place).backup.id for name in "aab"]
+    with pytest.raises(nokv.UsageError):
+        restore(place, tmp_path / "new")
+    assert prune(place, keep_last=1).removed == ids[:1]
+    assert restore(place, tmp_path / "new", source="a").id == ids[1]
+
+
+def test_the_newest_data_wins_after_the_clock_was_set_back(tmp_path, monkeypatch):
+    create_from_open_directory(make(tmp_path / "db"), tmp_path / "place")
+    monkeypatch.setattr("time.time_ns", lambda: 1_700_000_000 * 10**9)
+    newest = create_from_open_directory(make(tmp_path / "db", b"2"), tmp_path / "place").backup
+    assert restore(tmp_path / "place", tmp_path / "new") == newest
+
+
+def test_private_data_is_restored_privately_into_a_prepared_directory(tmp_path):
+    make(tmp_path / "db").chmod(0o700)
+    create_from_open_directory(tmp_path / "db", tmp_path / "place")
+    (tmp_path / "disk/lost+found").mkdir(parents=True)
+    (tmp_path / "link").symlink_to("disk")
+    restore(tmp_path / "place", tmp_path / "link")
+    files = [path for top in ("place", "disk") for path in (tmp_path / top).rglob("*") if path.is_file()]
+    assert files and not any(path.stat().st_mode & 0o077 for path in files)
+    assert (tmp_path / "link").is_symlink() and "lost+found" in os.listdir(tmp_path / "disk")
+
+
+def test_unlogged_writes_are_in_the_backup(tmp_path):
+    with nokv.open(tmp_path / "db") as db:
+        for key, log in ((b"a", True), (b"b", False), (b"c", True)):
+            batch = nokv.WriteBatch()
+            batch.put(key, b"")
+            db.write(batch, log=log)
+        assert create_from_database(db, tmp_path / "place").backup.keys == 3
+
+
+def test_days_and_weeks_count_only_if_they_have_a_backup():
+    days = [(2, 9), (3, 9), (10, 9), (10, 12), (20, 9)]
+    backups = [Backup(f"{d}.{h}", int(datetime(2026, 3, d, h).timestamp() * 1000), "directory", ()) for d, h in days]
+    assert retained(backups, last=0, daily=2, weekly=0) == {"20.9", "10.12"}
+    assert retained(backups, last=3, daily=0, weekly=3) == {"20.9", "10.12", "10.9", "3.9"}
+
+
+def test_spellings_of_a_time():
+    texts = ("1772375400", "@1772375400.0", "1772375400000", "2026-03-01 14:30 UTC", "Sun, 01 Mar 2026 15:30:00 +0100")
+    assert {parse_timestamp(text) >> 18 for text in texts} == {1772375400000}
+    assert parse_timestamp(str(1772375400000 << 18)) == 1772375400000 << 18
+
+
+def test_urls():
+    assert parse_url("gs://bucket/a/") == ("gs://bucket/a", {})
+    assert parse_url("az://container/a?account_name=me") == ("az://container/a", {"account_name": "me"})
+    for url in ("sftp://host/a", "file:///a", "s3:/bucket", "s3://key:hidden@bucket", "s3://bucket?key=hidden"):
+        with pytest.raises(nokv.UsageError) as refused:
+            open_storage(url)
+        assert "hidden" not in str(refused.value)
