@@ -97,7 +97,9 @@ class ClusterReader:
 
     def rows(self) -> Iterator[FamilyRow]:
         async def following() -> Sequence[Row]:
-            return await anext(self._pages, ())
+            async for page in self._pages:
+                return page
+            return ()
 
         while page := self._run(following()):
             self.seen.add([(key, value) for key, value, _ in page])

@@ -129,9 +129,10 @@ def test_two_gigabytes_and_a_small_change(s3, tmp_path):
     with nokv.open(tmp_path / "db") as db:
         for start in range(0, keys, 1000):
             db.put_many([(b"%08d" % n, rng.randbytes(4000)) for n in range(start, start + 1000)])
-        db.flush()
+        db.compact()  # otherwise the compactions of the load go on rewriting tables between the two backups
         first = create_from_database(db, storage)
         db.put_many([(b"%08d" % n, rng.randbytes(4000)) for n in range(keys // 2, keys // 2 + keys // 100)])
+        db.flush()
         second = create_from_database(db, storage)
         print(f"uploaded {first.copied_bytes:,} bytes, then {second.copied_bytes:,}")
         assert first.copied_bytes > 2 * 10**9 > 10 * second.copied_bytes

@@ -97,7 +97,8 @@ def test_a_kill_at_every_file_operation(tmp_path: Path) -> None:
     assert left == {f"{kept.id}/BACKUP.json", *(file.path for file in kept.files)}
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 22))])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 22))
 def test_reported_backups_restore_or_are_named(tmp_path: Path, seed: int) -> None:
     rng, place = random.Random(seed), tmp_path / "place"
     data, moments, flipped = {}, {}, set()
