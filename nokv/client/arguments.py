@@ -60,15 +60,18 @@ def check_step_sizes(writes: Sequence[Write]) -> None:
 
 
 def check_version(expected: int) -> None:
-    if type(expected) is not int or not 0 <= expected <= VERSION_MAX:
+    if not isinstance(expected, int) or isinstance(expected, bool) or not 0 <= expected <= VERSION_MAX:
         raise UsageError(
             f"expect={expected!r} is no version", hint="a number that get_versioned or put gave; 0: no value"
         )
 
 
 def wrong_version(key: bytes, version: int, expected: int) -> Conflict:
+    problem = f"has version {version}, not {expected}"
+    if version == expected:
+        problem = f"has version {version} again, but from another write"
     return Conflict(
-        f"{key[:64]!r} has version {version}, not {expected}",
+        f"{key[:64]!r} {problem}",
         first=key,
         end=key + b"\0",
         version=version,

@@ -26,9 +26,22 @@ from nokv.mvcc.steps import Answer, Outcome
 if TYPE_CHECKING:
     from nokv.client.client import AsyncClusterClient
 
-__all__ = ["get_versioned", "write_expecting"]
+__all__ = ["Version", "get_versioned", "write_expecting"]
 
 VERSION_BYTES = 8
+
+
+class Version(int):
+    """A key's version that also remembers which write it came from, so it never matches a later life of the key.
+
+    It compares and prints as a plain integer. `commit_ts` is 0 if a store of release 0.2.0 did not report it."""
+
+    commit_ts: int
+
+    def __new__(cls, number: int, commit_ts: int = 0) -> Version:
+        version = super().__new__(cls, number)
+        version.commit_ts = commit_ts if number else 0
+        return version
 
 
 async def get_versioned(client: AsyncClusterClient, key: bytes, deadline: float) -> tuple[bytes | None, int]:
@@ -46,9 +59,11 @@ async def get_versioned(client: AsyncClusterClient, key: bytes, deadline: float)
         if any(len(value) < VERSION_BYTES for value in values):
             raise Corruption("a read of a version was answered with something else")
         value = values[0] if values else None
-        found.append(
-            (None, 0) if value is None else (value[VERSION_BYTES:], int.from_bytes(value[:VERSION_BYTES], "big"))
-        )
+        if value is None:
+            found.append((None, 0))
+        else:
+            number = int.from_bytes(value[:VERSION_BYTES], "big")
+            found.append((value[VERSION_BYTES:], Version(number, answer[0].commit_ts)))
 
     await client._everywhere([0], lambda _: key, lambda _: 0, read, deadline)
     return found[0]
@@ -68,10 +83,10 @@ async def write_expecting(
     while True:
         answer = await _attempt(client, key, value, expected, ttl, deadline)
         if answer.outcome is Outcome.CONFLICT:
-            raise wrong_version(key, answer.version, expected)
+            raise wrong_version(key, Version(answer.version, answer.ts), expected)
         if answer.outcome is not Outcome.TOO_EARLY:
             client.seen_ts = max(client.seen_ts, answer.ts)
-            return answer.version
+            return Version(answer.version, answer.ts)
 
 
 async def _attempt(
@@ -85,7 +100,9 @@ async def _attempt(
     hold = await client._hold(deadline)  # as long as it is referred to, the stores know whether the write has happened
     start_ts = hold.timestamp
     expiries = {} if ttl is None else {key: expiry_after(physical_ms(start_ts), ttl)}
-    step = Step(StepKind.PUT_IF_VERSION, start_ts, [(key, value)], ts=expected, expiries=expiries)
+    step = Step(StepKind.PUT_IF_VERSION, start_ts, [(key, value)], ts=int(expected), expiries=expiries)
+    if isinstance(expected, Version):
+        step.reader_ts = expected.commit_ts
     answers: list[Answer] = []
     unsure = False
 

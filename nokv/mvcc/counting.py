@@ -27,7 +27,7 @@ from nokv._ext.engine.batch import WriteBatch
 from nokv._ext.engine.db import Core
 from nokv.mvcc.reader import FAMILY_WRITE, ReadView
 
-__all__ = ["present_version", "write_counted"]
+__all__ = ["newest_write_ts", "present_version", "write_counted"]
 
 _PUT, _DELETE = 1, 2
 
@@ -44,6 +44,14 @@ def present_version(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -
             return 0 if 0 < expires_ms <= now_ms else version or 1
     if view.get(key) is None or (isinstance(view, Core) and view.expiring and _expires(view, key)):
         return 0
+    return 1
+
+
+def newest_write_ts(view: ReadView, key: bytes) -> int:
+    """Return the commit timestamp of the key's newest put or delete, or 1 if it was not written since the promotion."""
+    for place, record in view.family(FAMILY_WRITE).scan(versioned_key(key, TS_MAX), versioned_key(key, 0) + b"\0"):
+        if decode_write(record)[0] in (_PUT, _DELETE):
+            return TS_MAX - int.from_bytes(place[-8:], "big")
     return 1
 
 

@@ -59,7 +59,7 @@ class Step:
     ts: int = 0
     """The commit_ts. Of a CHECK_STATUS: the time now."""
     reader_ts: int = 0
-    """Of a CHECK_STATUS: whom the lock is in the way of."""
+    """CHECK_STATUS: the timestamp of the blocked reader. PUT_IF_VERSION: the expected commit timestamp, or 0."""
     ttl_ms: int = 0
     flag: bool = False
     """Of a COMMIT: keep the outcome. Of a CHECK_STATUS: the lock that was met has expired. Of a COMMIT_AT_ONCE: the
@@ -207,6 +207,7 @@ def _in_one_phase(
         start_ts=step.start_ts,
         commit_ts=commit_ts,
         expected=step.ts,
+        expected_ts=step.reader_ts,
         collected_ts=collected_ts,
         expires_ms=step.expiries.get(step.mutations[0][0], 0),
     )

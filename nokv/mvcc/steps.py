@@ -17,7 +17,7 @@ from types import MappingProxyType
 from typing import Protocol
 
 from nokv._ext.cluster.mvcc import SHORT_VALUE_MAX, TS_MAX, decode_key, decode_write, encode_write, versioned_key
-from nokv.mvcc.counting import present_version
+from nokv.mvcc.counting import newest_write_ts, present_version
 from nokv.mvcc.locks import (
     KIND_DELETE,
     KIND_PUT,
@@ -171,9 +171,11 @@ def put_if_version(
     expected: int,
     collected_ts: int,
     expires_ms: int = 0,
+    expected_ts: int = 0,
 ) -> Answer:
     """Write one key, or delete it, if it has this version; 0: if there is no value. CONFLICT names the version that it
-    has instead. TOO_EARLY: it has this version again since start_ts, so the step needs a later one."""
+    has instead. TOO_EARLY: it has this version again since start_ts, so the step needs a later one.
+    `expected_ts`, unless 0, is the commit timestamp that the value must have. CONFLICT names the present one."""
     key, value = mutation
     record = view.family(FAMILY_LOCK).get(lock_key(key))
     if record is not None:
@@ -187,8 +189,9 @@ def put_if_version(
         if kind != _ROLLBACK:
             newest = max(newest, written_ts)
     version = present_version(view, key, physical_ms(commit_ts))
-    if version != expected:
-        return Answer(Outcome.CONFLICT, key=key, version=version)
+    present_ts = newest_write_ts(view, key) if version else 0
+    if version != expected or expected_ts not in (0, present_ts):
+        return Answer(Outcome.CONFLICT, present_ts, key, version=version)
     if newest:
         return Answer(Outcome.TOO_EARLY, newest, key)
     version = 0 if value is None else version + 1

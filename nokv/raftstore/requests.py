@@ -40,6 +40,7 @@ from nokv.errors import (
     RegionNotFound,
 )
 from nokv.mvcc import TS_MAX, MvccReader
+from nokv.mvcc.counting import newest_write_ts
 from nokv.raft import ReadState
 from nokv.raftstore.parts import WHOLE_BYTES_MAX, cut
 from nokv.raftstore.scans import ANSWER_BYTES_MAX, Scan, run_scan, wants_versions
@@ -578,7 +579,7 @@ class RequestQueue:
             self._answer(request, error)
         else:
             if lifetimes.next_ms == NEVER_MS or request.read_ts or not self._doubt(request, lifetimes.next_ms):
-                self._answer(request, None, results)
+                self._answer(request, None, results, request.commit_ts)
 
     def _doubt(self, request: KvRequest, expires_ms: int) -> bool:
         """This read without a timestamp has found a value alive that expires at this moment. If the moment may have
@@ -629,4 +630,6 @@ class RequestQueue:
                 results.extend(reader.get_many([command], ts, passing=request.passing, lifetimes=lifetimes))
             else:
                 results.append(run_scan(self._store.db, reader, command, ts, request.passing, lifetimes))
+                if not request.read_ts and wants_versions((command,)):
+                    request.commit_ts = newest_write_ts(self._store.db, command[0])
         return pack_results(results)

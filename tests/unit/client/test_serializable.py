@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 
 import pytest
 
@@ -63,3 +64,23 @@ def test_write_skew_phantoms_and_range_deletes():
     sim = ClusterSim(1)
     with sim.founded():
         sim.finish("the program", program(connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._dice())), 30)
+
+
+def test_a_version_does_not_match_a_later_life_of_its_key():
+    async def lives(db):
+        from_put = await db.put(b"lock", b"A", expect=0)
+        _, from_get = await db.get_versioned(b"lock")
+        await db.delete(b"lock")
+        await db.put(b"lock", b"B")
+        for stale in (from_put, from_get, pickle.loads(pickle.dumps(from_get))):
+            with pytest.raises(Conflict) as caught:
+                await db.delete(b"lock", expect=stale)
+            assert stale == caught.value.version == 1
+        assert await db.put(b"lock", b"C", expect=caught.value.version) == 2
+        version = await db.put(b"lock", b"D", expect=(await db.get_versioned(b"lock"))[1])
+        assert await db.put(b"lock", b"E", expect=version) == 4
+        assert await db.put(b"lock", b"F", expect=4) == 5
+
+    sim = ClusterSim(1)
+    with sim.founded():
+        sim.finish("the program", lives(connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._dice())), 30)

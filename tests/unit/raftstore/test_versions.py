@@ -77,8 +77,8 @@ def test_a_plain_write_between_read_and_write_is_noticed(sim: Sim) -> None:
     sim.put({b"written": b"1"})
     for key in (b"plain", b"written"):
         assert get_versioned(sim, key)[1] == 1
-        sim.put({key: b"2"})
-        assert write_if(sim, key, b"3", 1, START_MS << 18) == Answer(Outcome.CONFLICT, key=key, version=2)
+        put_ts = sim.put({key: b"2"})
+        assert write_if(sim, key, b"3", 1, START_MS << 18) == Answer(Outcome.CONFLICT, put_ts, key, version=2)
         assert get_versioned(sim, key) == (b"2", 2)
     assert get_versioned(sim, b"never") == (None, 0)
     sim.put({b"never": b"1"})
