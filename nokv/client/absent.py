@@ -21,6 +21,7 @@ ABSENT = {
     "flush": _OPERATOR,
     "compact": _OPERATOR,
     "refresh": "every read sees the newest values",
+    "watch": "read the keys again from time to time",
     "verify": "nokv region check",
     "check": "nokv region check",
     "checkpoint": "nokv export writes the data of a cluster to a file",
@@ -52,6 +53,7 @@ class AbsentVerbs:
     flush = absent("flush")
     compact = absent("compact")
     refresh = absent("refresh")
+    watch = absent("watch")
     verify = absent("verify")
     check = absent("check")
     checkpoint = absent("checkpoint")

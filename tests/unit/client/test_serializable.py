@@ -72,7 +72,7 @@ def test_a_version_does_not_match_a_later_life_of_its_key():
         _, from_get = await db.get_versioned(b"lock")
         await db.delete(b"lock")
         await db.put(b"lock", b"B")
-        for stale in (from_put, from_get, pickle.loads(pickle.dumps(from_get))):
+        for stale in (from_put, from_get, pickle.loads(pickle.dumps(from_get))):  # noqa: S301
             with pytest.raises(Conflict) as caught:
                 await db.delete(b"lock", expect=stale)
             assert stale == caught.value.version == 1
