@@ -150,7 +150,7 @@ class BatchBlock:
     def __init__(self, db: AsyncDB, sync: bool | None) -> None:
         self._db = db
         self._sync = sync
-        self._batch = WriteBatch(resolve=db._target._family_id, now_ms=db._target._now_ms)
+        self._batch = db._target._new_batch()
 
     async def __aenter__(self) -> WriteBatch:
         return self._batch

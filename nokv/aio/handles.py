@@ -201,9 +201,12 @@ class AsyncFamily(Reads, Writes):
     def __init__(self, host: Host, db: DB, inner: Family) -> None:
         self._host = host
         self._inside = db
-        self._target = inner
+        self._target = self._family = inner  # a batch looks for `_family`
         self.name = inner.name
-        self.id = inner.id
+
+    @property
+    def id(self) -> int:
+        return self._family.id
 
 
 class AsyncSnapshotFamily(Reads):

@@ -9,7 +9,11 @@
 A thread takes them in this order, and the log's own locks after them. A background step never takes `write`, because a
 writer may hold it while it waits for that step.
 
-A signal handler may run in the middle of anything. So what is called from outside first asks `check_not_inside`.
+A finalizer or a signal handler may run in the middle of anything, and a finalizer on any thread. A write that it makes
+while its thread holds one of these locks, or on a background thread, is *nested*. A nested write takes none of these
+locks and waits for no background step: it goes into the current memtable, however full that is. Flushes, compactions
+and the like cannot be nested, and ask `check_not_inside`. The few sections that no write may enter (`alone`, and the
+log's own locks) pause the garbage collector, so that no finalizer runs there.
 """
 
 from __future__ import annotations
@@ -21,12 +25,15 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from nokv._ext.engine.apply import WritableStore
-from nokv.env.executor import Undisturbed
-from nokv.errors import Forked, ReadOnly, UsageError
+from nokv._ext.threads.process import QuietLock, collector_paused
+from nokv.env.executor import DaemonThread, Undisturbed
+from nokv.errors import Closed, Forked, ReadOnly, UsageError
 
 __all__ = ["Access", "is_held", "may_pass"]
 
 T = TypeVar("T")
+
+ALONE_WAIT_S = 30.0  # how long a nested write waits for an `alone` of another thread, which may be waiting for it
 
 
 class Access:
@@ -39,17 +46,21 @@ class Access:
         self.last_error: BaseException | None = None  # of a background step, until a flush succeeds
         self.in_child = False  # the process forked after the directory was opened, and this is the child
         self.calls = calls
+        self.threads: list[DaemonThread] = []  # the background threads, for which writers may be waiting
+        self.exiting_thread = 0  # once the interpreter exits: the only thread that may still write
         self._make_locks()
 
     def _make_locks(self) -> None:
         self.write, self.view = threading.RLock(), threading.RLock()
         self.flush, self.compaction = threading.RLock(), threading.RLock()
         self.manifest = threading.RLock()
+        self.handles = QuietLock()  # a family's handle is listed; no other lock is taken inside
 
     def forked(self) -> None:
         """In the child of a fork, where the threads that held the locks do not exist."""
         self.in_child = True
         self.calls = None
+        self.threads = []
         self._make_locks()
 
     # -- questions ----------------------------------------------------------------------------------------------------
@@ -61,6 +72,8 @@ class Access:
                 f"{self.path} was opened before this process forked: here it can only be read",
                 hint="write in the process that opened it, or open it with shared=True",
             )
+        if self.exiting_thread and self.exiting_thread != threading.get_ident():
+            raise Closed("the database is closed, because the interpreter exits")
         if self.refusal:
             hint = "open it without read_only" if self.read_only else "close and reopen"
             raise ReadOnly(f"{self.path} is read-only: {self.refusal}", cause=self.refusal, hint=hint)
@@ -74,10 +87,29 @@ class Access:
         a finalizer. Its change would come into the middle of another, or wait for it for ever. (A lock that is just
         being taken or given up is not held yet, or no longer needed.)"""
         if self._is_inside() or any(map(is_held, others)):
-            raise UsageError(
-                f"{self.path}: a write, flush, compaction, checkpoint or close inside another one of this thread",
-                hint="in a signal handler or finalizer neither write nor close: leave that to whoever it interrupts",
-            )
+            raise self._inside()
+
+    def _inside(self) -> UsageError:
+        return UsageError(
+            f"{self.path}: this call has interrupted another one that it would have to wait for",
+            hint="in a signal handler or finalizer, leave flush, compact, checkpoint and close to the main program",
+        )
+
+    def is_nested(self) -> bool:
+        """Return True if a write of this thread must not wait for the locks or for a background step."""
+        if self.exiting_thread or self._is_inside() or is_held(self.compaction):
+            return True
+        return any(thread.is_current for thread in self.threads)
+
+    def admit_nested(self, store: WritableStore, log_is_held: bool) -> None:
+        """Raise unless a nested write may go on. `log_is_held`: this thread holds a lock of the log."""
+        self.check_writable(store)
+        if log_is_held or (store._exclusive and is_held(self.write)):
+            raise self._inside()
+        if store._exclusive:
+            if not self.write.acquire(timeout=ALONE_WAIT_S):
+                raise self._inside()
+            self.write.release()
 
     def _is_inside(self) -> bool:
         return is_held(self.write) or is_held(self.flush) or is_held(self.view) or is_held(self.manifest)
@@ -92,17 +124,19 @@ class Access:
 
     @contextlib.contextmanager
     def alone(self, store: WritableStore) -> Iterator[None]:
-        """Every other writer waits until the end of the block."""
-        with self.write:
+        """Every other writer waits until the end of the block, and no write can be nested in it."""
+        with self.write, collector_paused:
             self.check_writable(store)
-            store.ready = False  # so every other writer asks for room, and waits for the lock
             try:
+                store.ready = False  # so every other writer asks for room, and waits for the lock
+                store._exclusive = True
                 yield
             finally:
+                store._exclusive = False
                 self.let_writers_in(store)
 
     def let_writers_in(self, store: WritableStore) -> None:
-        store.ready = store.state == 0 and not self.refusal
+        store.ready = store.state == 0 and not self.refusal and not self.exiting_thread
 
     def refuse_writes(self, store: WritableStore, reason: str) -> None:
         """From now on the directory can only be read."""
@@ -124,9 +158,9 @@ class Access:
             self.refuse_writes(store, f"{what} failed: {error}")
 
 
-def is_held(lock: threading.RLock) -> bool:
+def is_held(lock: threading.RLock | QuietLock) -> bool:
     """By this thread."""
-    return bool(lock._is_owned())  # type: ignore[attr-defined]  # threading.Condition asks it, too
+    return bool(lock._is_owned())  # type: ignore[union-attr]  # threading.Condition asks it, too
 
 
 def may_pass(error: BaseException) -> bool:

@@ -82,6 +82,9 @@ class Background:
             log_steps,
             options,
         )
+        access.threads = [thread.thread for thread in self.threads]
+        if self.syncer is not None:
+            access.threads.append(self.syncer.thread)
 
     def begin(self, store: WritableStore) -> None:
         """The store is open now, and has its port."""
@@ -155,6 +158,12 @@ class Background:
             with self.access.view:
                 store.view = View(MemTable(1), (), self.versions.current)
             self.arena.close()
+
+    def exit(self, store: WritableStore) -> None:
+        """Leave on disk what a close would leave, and stay open. The threads have been stopped."""
+        self.writer.finish(store)
+        if not self.access.refusal:
+            self.writer.sync_interval(store)
 
     def end_snapshots(self, _store: Store) -> None:
         """They stand on the store, and end with it."""

@@ -10,9 +10,9 @@ States: open -> read-only (a sync failed, or memory ran out half-way: reads go o
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -30,7 +30,7 @@ from nokv.engine.access import Access, is_held
 from nokv.engine.background import Background
 from nokv.engine.compactor import Merge
 from nokv.engine.manifest.edit import VersionEdit
-from nokv.engine.mapping import DroppedFamily, Family, Snapshot, StoredMapping, refuse_copy
+from nokv.engine.mapping import Family, Snapshot, StoredMapping, mark_dropped, refuse_copy
 from nokv.engine.mode import STANDALONE, read_mode
 from nokv.engine.options import DURABILITIES, EngineOptions
 from nokv.engine.outline import Piece, outline
@@ -41,10 +41,11 @@ from nokv.engine.verify import VerifyReport, verify
 from nokv.engine.versions import FIRST_FREE_FAMILY, VersionSet
 from nokv.engine.wal import Wal
 from nokv.env.executor import Undisturbed
+from nokv.env.exit import after_atexit
 from nokv.env.files import absolute
 from nokv.env.ports import Buffer, Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
-from nokv.errors import Conflict, NoKVError, NotSupported, UsageError
+from nokv.errors import Conflict, NoKVError, NotFound, NotSupported, UsageError
 
 if TYPE_CHECKING:
     from nokv.engine.transaction import Transaction
@@ -142,7 +143,7 @@ class DB(Core, StoredMapping):
         self._on_flush: list[Callable[[], None]] = []
         self._let_go_mutex = threading.RLock()
         self._has_let_go = False
-        self.durability = DURABILITIES.index(durability)
+        self.durability = durability
         self.room_bytes = options.write_buffer_bytes
         self._now_ms = clock.time_ms
         if read_only:
@@ -228,27 +229,30 @@ class DB(Core, StoredMapping):
     def write_batch(self, sync: bool | None = None) -> Iterator[WriteBatch]:
         """Collect operations; they apply atomically at the end of the block, or not at all if it raises."""
         self._check_open()
-        batch = WriteBatch(resolve=self._family_id, now_ms=self._now_ms)
+        batch = self._new_batch()
         yield batch
         self.write(batch, sync=sync)
+
+    def _new_batch(self) -> WriteBatch:
+        return WriteBatch(find=self._find_family, now_ms=self._now_ms)
 
     def write_if(self, batch: WriteBatch, check: Callable[[], None], *, sync: bool | None = None) -> None:
         """Write the batch if `check()` returns; what it raises comes out, and nothing was written. No other write comes
         between. `check` may read; it must not write. Raises ReadOnly, Closed, NotFound (of a family) too."""
-        access = self._access
-        access.check_not_inside()
-        with access.write:
-            writer = self._writable().writer
-            self.ready = False  # every other writer now asks for room, and waits for the lock
-            try:
+        writer = self._writable().writer
+        if writer.is_nested():  # it cannot keep other writers out, so `check` may be called again
+            writer.commit(self, batch, check)
+        else:
+            with self._access.alone(self):
                 check()
-                if len(batch):
-                    writer.append_unmapped(self, batch, True)
-            finally:
-                access.let_writers_in(self)
+                writer.append(self, batch)
         writer.logged(self, sync)
 
-    _commit = write_if  # of a transaction, whose check may be called more than once
+    def _commit(self, batch: WriteBatch, check: Callable[[], None], *, sync: bool | None = None) -> None:
+        """As `write_if`, for a transaction, whose check may be called more than once."""
+        writer = self._writable().writer
+        writer.commit(self, batch, check)
+        writer.logged(self, sync)
 
     @property
     def stored_sequence(self) -> int:
@@ -320,10 +324,25 @@ class DB(Core, StoredMapping):
         _check_family_name(name)
         if create and name not in self._versions.families:
             self._make_families((name,))
-        found = self._family_handles.get(name)
-        if found is None:
-            found = self._family_handles[name] = self._family_type(self, name, self._family_id(name))
-        return found
+        while True:
+            number = self._family_id(name)
+            found = self._family_handles.get(name)
+            if found is None:
+                fresh = self._family_type(self, name, number)
+                with self._access.handles:  # a drop looks for one handle of a family, so there must not be two
+                    found = self._family_handles.setdefault(name, fresh)
+                number = self._family_id(name)  # a drop may have come before the handle was listed
+            if not found._dropped and found.id == number:
+                return found
+            mark_dropped(self._family_handles, self._versions.families)
+
+    def _find_family(self, family: str | int) -> Family | None:
+        """Return the handle for a name or an id. Raises NotFound for an unknown name; an unknown id has none."""
+        if isinstance(family, str):
+            self._family_id(family)
+            return self.family(family)
+        name = next((name for name, number in self.families().items() if number == family), None)
+        return None if name is None else self.family(name)
 
     def _make_families(self, names: Iterable[str]) -> None:
         """All of them, or none: UsageError if there is no room for all."""
@@ -345,6 +364,7 @@ class DB(Core, StoredMapping):
                     if any(Family(self, "", number).scan(limit=1)):  # written by a batch that is older than the drop
                         self._empty_family(background, number)
                 versions.apply(VersionEdit(families=numbers))
+                background.compactor.show(self)
             except OSError as error:
                 raise self._access.failed(self, "naming a family", error) from error
 
@@ -370,15 +390,14 @@ class DB(Core, StoredMapping):
                 background.versions.drop_family(name)
             except OSError as error:
                 raise self._access.failed(self, "dropping a family", error) from error
-            handle = self._family_handles.pop(name, None)
-            if handle is not None:
-                handle.__class__ = DroppedFamily  # raises NotFound from now on; a check in each verb would cost time
+            mark_dropped(self._family_handles, background.versions.families)
+            background.compactor.show(self)
 
     def _empty_family(self, background: Background, number: int) -> None:
         """The caller holds the write lock. Nothing of it comes back, not even after a power loss."""
         batch = WriteBatch()
         batch.delete_range(None, None, number)
-        background.writer.append_unmapped(self, batch, True)
+        background.writer.append(self, batch)
         background.writer.flush(self)
 
     def families(self) -> dict[str, int]:
@@ -417,7 +436,8 @@ class DB(Core, StoredMapping):
         self._check_open()
         directory = directory_name(directory)
         if ranges is None:
-            ranges = [(name, None, None) for name in self.families()]
+            names = self.families().items()
+            ranges = [(name, None, None) for name, n in names if snapshot is None or snapshot.family(name).id == n]
         if any(not isinstance(item, (tuple, list)) or len(item) != 3 for item in ranges):
             raise UsageError("a range to export is (family, start, end)", hint='[("plain", b"a", None)]')
         with typed_os_errors(directory, "exported to"):
@@ -432,6 +452,9 @@ class DB(Core, StoredMapping):
     ) -> list[ExportedFile]:
         with contextlib.ExitStack() as stack:
             view = stack.enter_context(self.snapshot()) if snapshot is None else snapshot
+            for name, *_ in ranges:
+                if view.family(name).id != self._family_id(name):
+                    raise NotFound(f"the family {name!r} was made after the snapshot", hint="leave it out of `ranges`")
             self.flush()
             return export_tables(
                 self._versions, directory, ranges, view.sequence, version=self.view.version, tombstones=tombstones
@@ -482,6 +505,7 @@ class DB(Core, StoredMapping):
                 step = "ingest"
                 ingest_tables(background.versions, groups, sequences)
                 self.expiring = self.expiring or background.versions.expiring
+                self.family_count = max(self.family_count, max(background.versions.families.values()) + 1)
                 background.compactor.show(self)
                 if sequences:
                     self.sequence = sequences[-1]
@@ -493,7 +517,9 @@ class DB(Core, StoredMapping):
         """With read_only=True: see what the writer has done since. False if that is nothing. A database that is open
         for writing sees everything at once."""
         self._check_open()
-        return self._parts.refresh(self)
+        changed = self._parts.refresh(self)
+        mark_dropped(self._family_handles, self._versions.families)
+        return changed
 
     def verify(self) -> VerifyReport:
         """Read and check every byte of every table and value file. Damage is in the report, not raised; Unavailable if
@@ -572,6 +598,18 @@ class DB(Core, StoredMapping):
         return self.state != 0
 
     @property
+    def durability(self) -> str:
+        """What a write survives without `sync=True`: "process", "interval" or "sync"."""
+        return DURABILITIES[self._durability]
+
+    @durability.setter
+    def durability(self, durability: str | int) -> None:
+        if durability not in (*DURABILITIES, *range(len(DURABILITIES))):  # earlier releases took the index
+            raise UsageError(f"unknown durability {durability!r}", hint=" | ".join(DURABILITIES))
+        self._durability = DURABILITIES.index(durability) if isinstance(durability, str) else durability
+        self.dirty = False  # the next write asks for its sync by the new rule
+
+    @property
     def mode(self) -> str:
         return read_mode(self.path, self._files).mode
 
@@ -646,12 +684,32 @@ class DB(Core, StoredMapping):
         """Dropped without a close: let go of threads, memory, the lock. With injected ports, no further operation."""
         if self.state != 0 or self._access.in_child:
             return  # a thread that still closes it would keep it alive
+        if self._access.exiting_thread or sys.is_finalizing():
+            return  # the finalizers of other objects may run later, and write
         self.state = 1
         self.ready = False
         with contextlib.suppress(NoKVError, OSError):  # nobody is left to tell
             self._stop_threads()
             self._parts.abandon()
         self._lock.release()
+
+    def _exit(self) -> None:
+        """Prepare for the end of the interpreter, where no other thread runs any more.
+
+        The disk gets what a close would give it. But the database stays open for this thread, because the finalizers of
+        the program's remaining objects run later, and may write."""
+        access, background = self._access, self._parts
+        if self.closed or access.in_child:
+            self.close()
+        elif isinstance(background, Background):
+            with access.write:
+                access.exiting_thread = threading.get_ident()
+                self.ready = False
+            self._stop_threads()
+            access.calls = self._closer = None
+            with access.flush, access.compaction:
+                self._on_flush.clear()
+                background.exit(self)
 
     def _forked(self) -> None:
         """In the child of a fork: no thread of ours runs here, and the directory is the parent's. What the parent had
@@ -690,9 +748,9 @@ def _after_fork_in_child() -> None:
 def _at_exit() -> None:
     for db in list(_open_databases):
         with contextlib.suppress(NoKVError, OSError):  # the process ends: there is nobody left to tell
-            db.close()
+            db._exit()
 
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)
-atexit.register(_at_exit)
+after_atexit(_at_exit)

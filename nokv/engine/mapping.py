@@ -9,32 +9,34 @@ made by one instruction of the caller. This is how `_caller` recognises them, an
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import sys
 import weakref
 from collections import deque
-from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 
 from nokv._ext.engine import db as compiled
 from nokv._ext.engine.db import KeyWalk
-from nokv.errors import Closed, Conflict, NotFound
+from nokv.errors import Conflict, NotFound
 
 if TYPE_CHECKING:
     from nokv._ext.engine.scan import Scan
     from nokv.engine.db import DB
+    from nokv.engine.transaction import Transaction
     from nokv.engine.typed import DumpsLoads, Typed
     from nokv.env.ports import Buffer
 
 __all__ = [
-    "DroppedFamily",
     "Family",
     "ReadMapping",
     "Snapshot",
     "SnapshotFamily",
     "StoredMapping",
     "keys_of",
+    "mark_dropped",
     "merged_pair",
     "public_names",
     "refuse_copy",
@@ -253,7 +255,6 @@ INTERNALS = frozenset(
         "wal",
         "ready",
         "dirty",
-        "durability",
         "room_bytes",
         "view",
         "state",
@@ -317,49 +318,27 @@ class StoredMapping(ReadMapping, MutableMapping[bytes, bytes]):
     def pop(self, key: bytes, default: T) -> bytes | T: ...
     def pop(self, key: bytes, default: Any = _MISSING) -> Any:
         """Forget `key`; the value that was under it, or `default`: without one, NotFound (a KeyError)."""
-        db, family = self._place()
-        while True:
-            with db.transaction() as txn:
-                value = txn.get(key, family=family)
-                if value is None:
-                    break
-                txn.delete(key, family=family)
-                try:
-                    txn.commit()
-                except Conflict:
-                    continue
-                return value
+        found = self._atomically(lambda txn, family: txn.pop(key, None, family=family))
+        if found is not None:
+            return found
         if default is _MISSING:
             raise NotFound(f"no key {key!r}")
         return default
 
     def popitem(self) -> tuple[bytes, bytes]:
         """Forget the first key, and return it with its value. NotFound if there is none."""
-        db, family = self._place()
-        while True:
-            with db.transaction() as txn:
-                found = next(txn.scan(limit=1, family=family), None)
-                if found is None:
-                    raise NotFound("there is no key left")
-                txn.delete(found[0], family=family)
-                try:
-                    txn.commit()
-                except Conflict:
-                    continue
-                return found
+        return self._atomically(lambda txn, family: txn.popitem(family=family))
 
     def setdefault(self, key: bytes, default: bytes | None = None) -> bytes:
         """The value under `key`; if there is none, `default`, which is then stored."""
+        return self._atomically(lambda txn, family: txn.setdefault(key, default, family=family))
+
+    def _atomically(self, step: Callable[[Transaction, Family | None], T], sync: bool | None = None) -> T:
+        """Run `step` in a transaction until it commits. Each conflict means that another writer has got on."""
         db, family = self._place()
-
-        def keep(txn: Any) -> bytes:
-            value = txn.get(key, family=family)
-            if value is None:
-                txn.put(key, default, family=family)  # BytesRequired for None
-                return bytes(default or b"")
-            return cast(bytes, value)
-
-        return db.run(keep)
+        while True:
+            with contextlib.suppress(Conflict), db.transaction(sync=sync) as txn:
+                return step(txn, family)
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store what `other` holds, a mapping or pairs, in batches. For all or nothing: `put_many`."""
@@ -394,18 +373,6 @@ class Family(compiled.Family, StoredMapping):
     def __init__(self, db: DB, name: str, number: int) -> None:
         self._db = db  # the compiled base has taken the rest
 
-    def delete_range(
-        self,
-        start: Buffer | None = None,
-        end: Buffer | None = None,
-        *,
-        prefix: Buffer | None = None,
-        sync: bool | None = None,
-    ) -> None:
-        """Forget every key in start <= key < end (None: open), or with this prefix, at the cost of one."""
-        with self._db.write_batch(sync=sync) as batch:
-            batch.delete_range(start, end, self, prefix=prefix)
-
     def compact(self, start: Buffer | None = None, end: Buffer | None = None) -> None:
         """Rewrite the tables that touch start <= key < end (None: open), without superseded versions and what is
         deleted or has expired."""
@@ -420,18 +387,13 @@ class Family(compiled.Family, StoredMapping):
         refuse_copy(self)
 
 
-class DroppedFamily(Family):
-    """What a family's handle becomes when the family is dropped."""
-
-    __slots__ = ()
-
-    def __getattribute__(self, name: str) -> Any:
-        if name.startswith("__") or name == "name":
-            return super().__getattribute__(name)
-        raise NotFound(f"the family {self.name!r} was dropped", hint="db.family(name, create=True) makes a new one")
-
-    def __repr__(self) -> str:
-        return f"<Family {self.name!r}, dropped>"
+def mark_dropped(handles: MutableMapping[str, Family], families: Mapping[str, int]) -> None:
+    """Remove the handles of families that no longer exist. They raise NotFound from now on, and so do the batches and
+    transactions that have used them."""
+    for name, handle in list(handles.items()):
+        if handle._dropped or families.get(name) != handle.id:
+            handle._dropped = True
+            handles.pop(name, None)
 
 
 class SnapshotFamily(compiled.SnapshotFamily, ReadMapping):
@@ -452,9 +414,7 @@ class Snapshot(compiled.Snapshot, ReadMapping):
 
     def family(self, name: str | int) -> SnapshotFamily:
         """The same verbs over one family, at this snapshot."""
-        if self.closed:
-            raise Closed("the snapshot is closed")
-        return SnapshotFamily(self, name, super().family(name).id)
+        return SnapshotFamily(self, name, self._family_number(name))
 
     __hash__ = object.__hash__
 

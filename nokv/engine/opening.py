@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Unpack
 
@@ -19,9 +20,9 @@ from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles, hold, let_go
 from nokv.env.ports import Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
-from nokv.errors import NotFound, ReadOnly, Unavailable, UsageError
+from nokv.errors import NotFound, NotSupported, ReadOnly, Unavailable, UsageError
 
-__all__ = ["LOCK_FILE", "check_new", "directory_name", "held_files", "open_db", "reopen", "typed_os_errors"]
+__all__ = ["LOCK_FILE", "check_interpreter", "check_new", "directory_name", "held_files", "open_db", "reopen", "typed_os_errors"]
 
 LOCK_FILE = "LOCK"
 
@@ -49,8 +50,10 @@ def open_db(
     shared: several processes read and write the directory at once. All of them must say so.
     `mode` is the directory mode that the caller understands; an application leaves it alone.
 
-    Raises NotFound (no database and create=False), Locked, ModeError, Corruption (with file and offset), UsageError.
+    Raises NotFound (no database and create=False), Locked, ModeError, Corruption (with file and offset), UsageError,
+    NotSupported (a newer format, or a Python that runs without the GIL).
     """
+    check_interpreter()
     name = directory_name(path)
     if durability not in DURABILITIES:
         raise UsageError(f"unknown durability {durability!r}", hint=" | ".join(DURABILITIES))
@@ -94,6 +97,15 @@ def open_db(
 def reopen(path: str, arguments: dict[str, Any]) -> DB:
     """Open the directory of a pickled handle."""
     return open_db(path, create=False, **arguments)
+
+
+def check_interpreter() -> None:
+    """Raise NotSupported if Python runs without the GIL. The compiled engine uses the GIL as its lock."""
+    if not getattr(sys, "_is_gil_enabled", lambda: True)():
+        raise NotSupported(
+            "NoKV needs the GIL, and this Python runs without it: threads would crash it or lose writes",
+            hint="start Python without PYTHON_GIL=0 and -X gil=0",
+        )
 
 
 def _undisturbed(make: Callable[[], DB]) -> DB:

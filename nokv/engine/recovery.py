@@ -46,7 +46,7 @@ def recover(
             store._replay_segment(reader, stop, flushed, path)
 
     # With "sync" nothing is shown that power loss could take back, and others' records count as synced.
-    sync_found = store.durability == DURABILITY_SYNC or bool(options.wal_retainers)
+    sync_found = store._durability == DURABILITY_SYNC or bool(options.wal_retainers)
     wal = log_type(
         files,
         f"{versions.path}/{WAL_DIRECTORY}",

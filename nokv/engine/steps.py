@@ -19,10 +19,12 @@ Step = Callable[[WritableStore], None]
 
 
 def submit(executor: Executor, store: WritableStore, step: Step) -> bool:
-    """False: the database is being closed. RuntimeError: there is no thread to be had."""
+    """False: the database is being closed, or the interpreter exits. RuntimeError: there is no thread to be had."""
     try:
         executor.submit(partial(step, store))
-    except (Closed, RuntimeError):
+    except Closed:
+        return False
+    except RuntimeError:
         if store.state == 0:
             raise
         return False

@@ -44,13 +44,13 @@ class IntervalSyncer:
         self._wakes: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._ends: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._stopping = False
-        self._thread = DaemonThread("nokv-sync", self._run)
+        self.thread = DaemonThread("nokv-sync", self._run)
 
     def wake(self) -> None:
         """RuntimeError if the system has no thread: the next write tries again."""
         with self._mutex:
             if not self._stopping:
-                self._thread.ensure()
+                self.thread.ensure()
             self._wakes.put(None)
 
     def stop(self) -> None:
@@ -58,7 +58,7 @@ class IntervalSyncer:
         self._stopping = True
         self._ends.put(None)
         self._wakes.put(None)
-        self._thread.join()
+        self.thread.join()
 
     def _run(self, in_charge: Callable[[], bool]) -> None:
         while in_charge():

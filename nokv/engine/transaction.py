@@ -13,17 +13,28 @@ Threads: a transaction belongs to one thread at a time; any number may be open.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from datetime import timedelta
 from types import TracebackType
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
 
-from nokv._ext.engine.batch import KEY_BYTES_LIMIT, VALUE_BYTES_LIMIT, WriteBatch, checked_pairs, expiry_after
+from nokv._ext.engine.batch import (
+    KEY_BYTES_LIMIT,
+    VALUE_BYTES_LIMIT,
+    FamilyRef,
+    WriteBatch,
+    checked_pairs,
+    expiry_after,
+)
 from nokv._ext.engine.iterator import changed
 from nokv.engine.mapping import refuse_copy
+from nokv.engine.pending import ABSENT, PendingWrites, Walk
 from nokv.engine.prefix import successor
+from nokv.engine.scans import WrappedScan
+from nokv.engine.versions import FIRST_FREE_FAMILY
 from nokv.env.ports import Buffer
-from nokv.errors import BytesRequired, Closed, Conflict, UsageError
+from nokv.errors import BytesRequired, Closed, Conflict, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv._ext.engine.db import Family
@@ -56,9 +67,10 @@ class Transaction:
         self._snapshot = db.snapshot()
         self._keys: set[tuple[int, bytes]] = set()
         self._ranges: list[Bound] = []
-        self._writes: dict[int, dict[bytes, bytes | None]] = {}
-        self._erased: dict[int, list[tuple[bytes, bytes | None]]] = {}  # deleted ranges; later writes are in `_writes`
-        self._expiries: dict[tuple[int, bytes], int] = {}  # Unix ms, of the written values that expire
+        self._writes: dict[int, PendingWrites] = {}
+        self._named: dict[str | int, FamilyRef] = {}  # the families that the caller has given by a name or an id
+        self._families: dict[int, FamilyRef] = {}  # by id: all that were used, and can be dropped
+        self._readers: dict[int, Any] = {}
         self._open = True
 
     # -- reads --------------------------------------------------------------------------------------------------------
@@ -73,11 +85,8 @@ class Transaction:
         number = self._family(family)
         key = as_bytes(key, "key")
         written = self._writes.get(number)
-        if written is not None and key in written:
-            value = written[key]
+        if written is not None and (value := written.get(key)) is not ABSENT:
             return default if value is None else value
-        if self._is_erased(number, key):
-            return default
         self._keys.add((number, key))
         return self._reader(number).get(key, default)
 
@@ -93,8 +102,10 @@ class Transaction:
         prefix: Buffer | None = None,
         reverse: bool = False,
         limit: int | None = None,
+        keys: bool = True,
+        values: bool = True,
         family: Family | str | int | None = None,
-    ) -> Iterator[tuple[bytes, bytes]]:
+    ) -> WrappedScan[Any]:
         """Pairs in key order, with this transaction's own writes up to now. The commit checks the part that was walked,
         gaps included."""
         self._check()
@@ -105,38 +116,45 @@ class Transaction:
             raise UsageError("the scan's start is after its end", hint="reverse=True keeps start <= end")
         if limit is not None and limit < 0:
             raise UsageError(f"limit {limit} is negative")
+        if not keys and not values:
+            raise UsageError("a scan of neither keys nor values", hint="leave one of keys=, values= true")
         if prefix is not None:
             prefix = as_bytes(prefix, "prefix")
             first = max(first, prefix)
             after = successor(prefix)
             if after is not None and (last is None or after < last):
                 last = after
-        if last is not None and first >= last:
-            return iter(())
-        own = {
-            key: value
-            for key, value in self._writes.get(number, {}).items()
-            if key >= first and (last is None or key < last)
-        }
-        return self._walk(number, first, last, reverse, limit, own)
+        if limit == 0 or (last is not None and first >= last):
+            return WrappedScan(iter(()))
+        own = self._writes[number].walk(first, last, reverse) if number in self._writes else None
+        pairs = self._walk(number, first, last, reverse, limit, own)
+        return WrappedScan(pairs if keys and values else map(itemgetter(0 if keys else 1), pairs), pairs)
+
+    def count(
+        self,
+        start: Buffer | None = None,
+        end: Buffer | None = None,
+        *,
+        prefix: Buffer | None = None,
+        family: Family | str | int | None = None,
+    ) -> int:
+        """Return the number of keys in start <= key < end, or with this prefix, by scanning."""
+        return sum(1 for _ in self.scan(start, end, prefix=prefix, family=family))
 
     def _walk(
-        self,
-        number: int,
-        first: bytes,
-        last: bytes | None,
-        reverse: bool,
-        limit: int | None,
-        own: dict[bytes, bytes | None],
-    ) -> Iterator[tuple[bytes, bytes]]:
+        self, number: int, first: bytes, last: bytes | None, reverse: bool, limit: int | None, own: Walk | None
+    ) -> Generator[tuple[bytes, bytes], None, None]:
+        self._check()
         bound: Bound = [number, last, last] if reverse else [number, first, first]
         left = -1 if limit is None else limit
-        if left == 0:
-            return
         self._ranges.append(bound)
-        stored = self._reader(number).scan(first, last, reverse=reverse)
-        erased = list(self._erased.get(number, ()))  # a range that is deleted from here on is later than this scan
-        for key, value in _merge(stored, own, erased, reverse):
+        reader = self._reader(number)
+        pairs: Iterator[tuple[bytes, bytes | None]]
+        if own is None:
+            pairs = reader.scan(first, last, reverse=reverse, limit=limit)
+        else:
+            pairs = _merge(_not_erased(reader, first, last, reverse, own), iter(own), reverse)
+        for key, value in pairs:
             if reverse:
                 bound[1] = key
             else:
@@ -193,14 +211,37 @@ class Transaction:
         WriteBatch().delete_range(first, last, number)  # checks the bounds
         if first == last:
             return
-        written = self._writes.get(number, {})
-        for key in [key for key in written if _within(key, first, last)]:
-            del written[key]
-            self._expiries.pop((number, key), None)
-        self._erased.setdefault(number, []).append((first, last))
+        self._pending(number).erase(first, last)
 
-    def _is_erased(self, number: int, key: bytes) -> bool:
-        return any(_within(key, first, last) for first, last in self._erased.get(number, ()))
+    def clear(self, *, family: Family | str | int | None = None) -> None:
+        """Delete every key, as `delete_range()` does."""
+        self.delete_range(family=family)
+
+    def pop(self, key: Buffer, default: Any = ABSENT, *, family: Family | str | int | None = None) -> Any:
+        """Delete `key` and return its value. If there is none, return `default`, or raise NotFound (a KeyError)."""
+        value = self.get(key, family=family)
+        if value is not None:
+            self.delete(key, family=family)
+            return value
+        if default is ABSENT:
+            raise NotFound(f"no key {key!r}")
+        return default
+
+    def popitem(self, *, family: Family | str | int | None = None) -> tuple[bytes, bytes]:
+        """Delete the first key, and return it with its value. Raises NotFound if there is none."""
+        found: tuple[bytes, bytes] | None = next(self.scan(limit=1, family=family), None)
+        if found is None:
+            raise NotFound("there is no key left")
+        self.delete(found[0], family=family)
+        return found
+
+    def setdefault(self, key: Buffer, default: Any = None, *, family: Family | str | int | None = None) -> bytes:
+        """Return the value under `key`. If there is none, store `default` and return that."""
+        value = self.get(key, family=family)
+        if value is None:
+            value = as_bytes(default, "value")
+            self.put(key, value, family=family)
+        return value
 
     def put_many(
         self,
@@ -225,34 +266,39 @@ class Transaction:
             )
         if value is not None and len(value) > VALUE_BYTES_LIMIT:
             raise UsageError(f"a value of {len(value)} bytes is too long", hint="values have at most 1 GiB - 1 bytes")
-        number = self._family(family)
-        self._writes.setdefault(number, {})[key] = value
-        if expires_at_ms is not None:
-            self._expiries[number, key] = expires_at_ms
-        else:
-            self._expiries.pop((number, key), None)
+        self._pending(self._family(family)).write(key, value, expires_at_ms)
+
+    def _pending(self, number: int) -> PendingWrites:
+        pending = self._writes.get(number)
+        if pending is None:
+            pending = self._writes[number] = PendingWrites()
+        return pending
 
     # -- the end ------------------------------------------------------------------------------------------------------
     def commit(self) -> None:
         """Check what was read, write what was written, as one step. Conflict: nothing was written; run it again.
 
-        Also raises what a write raises (ReadOnly, Closed). After any error the transaction is over."""
+        Also raises what a write raises (ReadOnly, Closed, and NotFound if a family that it writes to was dropped).
+        After any error the transaction is over."""
         self._check()
         try:
-            if any(self._writes.values()) or self._erased:
-                batch = WriteBatch()
-                for family, ranges in self._erased.items():  # first: what was written there later stays
-                    for first, last in ranges:
-                        batch.delete_range(first, last, family)
-                for family, writes in self._writes.items():
-                    for key, value in writes.items():
-                        if value is None:
-                            batch.delete(key, family)
-                        else:
-                            batch.put(key, value, family, expires_at_ms=self._expiries.get((family, key)))
-                self._db._commit(batch, self._unchanged, sync=self._sync)
+            if self._writes:
+                self._db._commit(self._batch(), self._unchanged, sync=self._sync)
         finally:
             self.rollback()
+
+    def _batch(self) -> WriteBatch:
+        batch = WriteBatch()
+        for number, pending in self._writes.items():
+            family = self._families.get(number, number) if number else None
+            for first, last in pending.erased:  # first: what was written there later stays
+                batch.delete_range(first, last, family)
+            for key, value in pending.values.items():
+                if value is None:
+                    batch.delete(key, family)
+                else:
+                    batch.put(key, value, family, expires_at_ms=pending.expiries.get(key))
+        return batch
 
     def _unchanged(self) -> None:
         """Conflict if anything that was read has been written since. Writers are kept out."""
@@ -282,8 +328,7 @@ class Transaction:
             self._keys.clear()
             self._ranges.clear()
             self._writes.clear()
-            self._expiries.clear()
-            self._erased.clear()
+            self._readers.clear()
 
     @property
     def closed(self) -> bool:
@@ -301,10 +346,37 @@ class Transaction:
         self._db._check_open()
 
     def _family(self, family: Family | str | int | None) -> int:
-        return 0 if family is None else self._db._family_number(family)
+        """Return the id of `family`. Within one transaction an id stands for one family, even if it is given to a new
+        family meanwhile."""
+        if family is None:
+            return 0
+        handle: FamilyRef | None
+        if not isinstance(family, (str, int)):
+            handle = family if isinstance(family, FamilyRef) else self._find(self._db._family_number(family))
+        elif (handle := self._named.get(family)) is None:
+            handle = self._find(family)
+        if handle is None:
+            return self._db._family_number(family)
+        number = handle.id
+        if number >= FIRST_FREE_FAMILY and (known := self._families.setdefault(number, handle)) is not handle:
+            return known.id  # it raises if this is the family that had the id before
+        return number
+
+    def _find(self, family: str | int) -> FamilyRef | None:
+        handle = self._db._find_family(family)
+        if handle is not None:
+            self._named[family] = handle
+        return handle
 
     def _reader(self, number: int) -> Any:
-        return self._snapshot if number == 0 else self._snapshot.family(number)
+        if number == 0:
+            return self._snapshot
+        reader = self._readers.get(number)
+        if reader is None:
+            handle = self._families.get(number)
+            stored = self._snapshot._family_number(number if handle is None else handle)
+            reader = self._readers[number] = self._snapshot.family(stored)
+        return reader
 
     def __enter__(self) -> Transaction:
         self._check()
@@ -339,28 +411,39 @@ def _after(family: int) -> bytes | None:
     return bytes((family + 1,)) if family < 255 else None
 
 
-def _within(key: bytes, first: bytes, last: bytes | None) -> bool:
-    return key >= first and (last is None or key < last)
+def _not_erased(
+    reader: Any, first: bytes, last: bytes | None, reverse: bool, own: Walk
+) -> Iterator[tuple[bytes, bytes]]:
+    """The stored pairs of the range. Where the transaction has deleted a range, a new scan begins behind it."""
+    while last is None or first < last:
+        for key, value in reader.scan(first, last, reverse=reverse):
+            if (erased := own.erased_around(key)) is not None:
+                break
+            yield key, value
+        else:
+            return
+        if reverse:
+            last = erased[0]
+        elif erased[1] is None:
+            return
+        else:
+            first = erased[1]
 
 
 def _merge(
-    stored: Iterator[tuple[bytes, bytes]],
-    own: dict[bytes, bytes | None],
-    erased: list[tuple[bytes, bytes | None]],
-    reverse: bool,
+    stored: Iterator[tuple[bytes, bytes]], own: Iterator[tuple[bytes, bytes | None]], reverse: bool
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """Both in order; of a key in both, what `own` says. None: deleted, by a key or by one of the ranges `erased`."""
-    ours = sorted(own.items(), reverse=reverse)
-    at = 0
+    """Merge two ordered streams. For a key that is in both, `own` counts. A value of None means deleted."""
+    ours = next(own, None)
     for key, value in stored:
-        while at < len(ours) and (ours[at][0] > key if reverse else ours[at][0] < key):
-            yield ours[at]
-            at += 1
-        if at < len(ours) and ours[at][0] == key:
-            yield ours[at]
-            at += 1
-        elif any(_within(key, first, last) for first, last in erased):
-            yield key, None
+        while ours is not None and (ours[0] > key if reverse else ours[0] < key):
+            yield ours
+            ours = next(own, None)
+        if ours is not None and ours[0] == key:
+            yield ours
+            ours = next(own, None)
         else:
             yield key, value
-    yield from ours[at:]
+    if ours is not None:
+        yield ours
+        yield from own

@@ -16,6 +16,7 @@ from nokv.engine.sst.external import ExportedFile
 from nokv.engine.sst.table import join, table_name
 from nokv.engine.values import value_name
 from nokv.engine.versions import VersionSet
+from nokv.env.files import may_link
 from nokv.errors import InvariantError, NotFound, PreconditionFailed, UsageError
 
 __all__ = ["export_tables", "ingest_tables", "link_tables"]
@@ -92,7 +93,7 @@ def ingest_tables(versions: VersionSet, groups: Sequence[Sequence[str]], sequenc
         for path, sequence, table in checked:
             number, target = versions.new_file()
             placed.append(target)
-            external.place(versions.files, path, target)
+            external.place(versions.files, path, target, link=may_link(versions.files, path, target))
             added.append(external.ingested_meta(table, number, sequence))
         if added:
             versions.apply(VersionEdit(added=added, families=families, last_sequence=max(sequences)))

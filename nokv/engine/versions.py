@@ -77,6 +77,7 @@ class VersionSet:
         self.runner = CompactionRunner(path, files, self.options, self.values)
         self.current = Version([[] for _ in range(self.options.levels_max)])
         self.families: dict[str, int] = {"plain": 0}
+        self.current.families = self.families
         self.dropped_families: set[int] = set()  # ids, since this was opened
         self.log_number = 0
         self.last_sequence = 0
@@ -120,6 +121,7 @@ class VersionSet:
             self.fold(edit, metas, manifest_path)
         values = self.values.open_all()
         self.current = Version(self._tables(metas.values(), {} if opened is None else opened), values)
+        self.current.families = self.families
         self._next_file_number = max(self._next_file_number, 1 + max([number, *file_numbers(names), *metas, *values]))
         if torn is None and not self.read_only:
             kept = self.runner.recover(names, self.current.files())
@@ -310,6 +312,7 @@ class VersionSet:
                 if number not in metas:
                     self._obsolete[number] = weakref.ref(opened[number])
             self._unwanted += self.values.install(edit, values)
+            version.families = self.families
             self.current = version
             del opened, tables
         self.remove_obsolete()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
+from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
@@ -29,19 +30,22 @@ from nokv.engine.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.engine.wal.log import NEVER
 from nokv.env.ports import Executor
-from nokv.errors import NoKVError, ReadOnly
+from nokv.errors import Conflict, NoKVError, ReadOnly
 
 __all__ = ["RoomPort", "WritePort", "Writer"]
 
 CLOSE_FLUSH_BYTES = 64 << 10  # a close leaves less than this to be replayed by the next open
+CHECKS_MAX = 1000  # of one commit
 LOG_BUFFERS_MAX = 3  # write buffers' worth of log, after which a memtable is flushed however small it is
 
 
 class RoomPort(Protocol):
     """What the compiled foreground asks first when it cannot go on. A directory that is only read needs no more."""
 
-    def make_room(self, store: WritableStore, size: int, /) -> None:
-        """Until a record of `size` bytes (0: none) and its operations fit. Raises if nothing may be written."""
+    def make_room(self, store: WritableStore, size: int, /) -> bool | None:
+        """Wait until a record of `size` bytes (0: none) and its operations fit. Raises if nothing may be written.
+
+        Return True for a nested write (see access.py), which goes on although the memtable is full."""
 
 
 class WritePort(RoomPort, Protocol):
@@ -93,14 +97,25 @@ class Writer(WritePort):
         self.waits = 0  # for a flush or a compaction, in one piece
 
     # -- room for the next record -------------------------------------------------------------------------------------
-    def make_room(self, store: WritableStore, size: int) -> None:
+    def make_room(self, store: WritableStore, size: int) -> bool:
         """Rotate the log, replace the memtable, or wait, until a record of `size` bytes fits."""
-        self._access.check_not_inside()
+        if self.is_nested():
+            self._room_for_nested(store, size)
+            return True
         with self._access.write:
             self._access.check_writable(store)
             # A thread that held this lock has cleared it, and an interrupt may have kept it from setting it again.
+            store._exclusive = False
             store.ready = True
         self._room_for(store, size)
+        return False
+
+    def is_nested(self) -> bool:
+        return self._access.is_nested() or self._wal.is_interrupted()
+
+    def _room_for_nested(self, store: WritableStore, size: int) -> None:
+        self._access.admit_nested(store, self._wal.is_locked())
+        self._room_in_log(size)
 
     def _room_for(self, store: WritableStore, size: int) -> None:
         with self._access.write:
@@ -129,15 +144,18 @@ class Writer(WritePort):
                 full = True
             if full:
                 self.replace_memtable(store)
+            self._room_in_log(size)
+
+    def _room_in_log(self, size: int) -> None:
+        try:
             if size:
-                try:
-                    self._wal.make_room(size)
-                except OSError as error:
-                    raise ReadOnly(
-                        f"{self._access.path}: no new WAL segment: {error}",
-                        cause=str(error),
-                        hint="free some space, then retry",
-                    ) from error
+                self._wal.make_room(size)
+        except OSError as error:
+            raise ReadOnly(
+                f"{self._access.path}: no new WAL segment: {error}",
+                cause=str(error),
+                hint="free some space, then retry",
+            ) from error
 
     def _log_is_long(self, mem: MemTable) -> bool:
         """Overwritten keys fill the log and not the memtable, and only a flush frees the log. Whole segments count,
@@ -205,37 +223,74 @@ class Writer(WritePort):
 
     # -- the log ------------------------------------------------------------------------------------------------------
     def append_unmapped(self, store: WritableStore, batch: WriteBatch, log: bool) -> None:
-        with self._access.write:
-            while True:
+        nested = self.is_nested()
+        with contextlib.nullcontext() if nested else self._access.write:
+            self.append(store, batch, log=log, nested=nested)
+
+    def append(
+        self,
+        store: WritableStore,
+        batch: WriteBatch,
+        *,
+        log: bool = True,
+        nested: bool = False,
+        after: int | None = None,
+    ) -> bool:
+        """Write the batch, for a caller that holds the write lock or is `nested`. Return False, and write nothing, if
+        `after` is no longer the newest sequence."""
+        size = batch.size_bytes if log else 0
+        while True:
+            if nested:
+                self._room_for_nested(store, size)
+            else:
                 self._access.check_writable(store)
-                if not store._has_room(batch.size_bytes, log):
-                    self._room_for(store, batch.size_bytes if log else 0)
-                    continue
-                try:
-                    if store._write_locked(batch, log):
+            try:
+                written = store._append(batch, log, nested, after)
+            except OSError as error:
+                self._wal.failure = f"append failed: {error}"
+                raise ReadOnly(f"{self._access.path} is read-only: {self._wal.failure}", cause=str(error)) from error
+            if written is not None:
+                return written
+            if not nested:
+                self._room_for(store, size)
+
+    def commit(self, store: WritableStore, batch: WriteBatch, check: Callable[[], None]) -> None:
+        """Write the batch at a moment at which `check` has just returned. Other writers wait meanwhile, except nested
+        ones: after one of those, `check` is called again."""
+        nested = self.is_nested()
+        with contextlib.nullcontext() if nested else self._access.write:
+            self._access.check_writable(store)
+            try:
+                if not nested:
+                    store.ready = False  # every other writer now asks for room, and waits for the lock
+                for _ in range(CHECKS_MAX):
+                    sequence = store.sequence
+                    check()
+                    if self.append(store, batch, nested=nested, after=sequence):
                         return
-                except OSError as error:
-                    self._wal.failure = f"append failed: {error}"
-                    raise ReadOnly(
-                        f"{self._access.path} is read-only: {self._wal.failure}", cause=str(error)
-                    ) from error
+            finally:
+                if not nested:
+                    self._access.let_writers_in(store)
+        raise Conflict("other writes kept coming between the check of a commit and its write", hint="run it again")
 
     def logged(self, store: WritableStore, sync: bool | None) -> None:
-        """What the foreground does after a record is in the log. A caller of `append_unmapped` calls this, too."""
+        """What the foreground does after a record is in the log. A caller of `append` calls this, too."""
         if not store.dirty:
             store.dirty = True
             self.log_is_dirty(store)
-        if sync or (sync is None and store.durability == DURABILITY_SYNC):
+        if sync or (sync is None and store._durability == DURABILITY_SYNC):
             self._wal.sync()
 
     def log_is_dirty(self, store: WritableStore) -> None:
         for watcher in tuple(self.watchers):
             if (signal := watcher()) is not None:
                 signal.set()
-        if store.durability != DURABILITY_INTERVAL:
+        if store._durability != DURABILITY_INTERVAL:
             return
         try:
-            if self._syncer is not None:
+            if self._access.exiting_thread:
+                self.sync_interval(store)
+            elif self._syncer is not None:
                 self._syncer.wake()
             else:
                 submit(self._flusher.executor, store, self.sync_interval)

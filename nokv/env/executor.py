@@ -84,6 +84,10 @@ class ThreadExecutor:
         self._closed = False
 
     @property
+    def thread(self) -> DaemonThread:
+        return self._thread
+
+    @property
     def started(self) -> bool:
         """Has it ever been given a step?"""
         return self._thread.started

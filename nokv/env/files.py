@@ -9,6 +9,8 @@ Rules the rest of the engine relies on:
 - A directory lock is a `flock` on an open file description: a second opener fails, in the same process too, and the
   kernel drops it
   when the process dies. No file is ever removed to unlock.
+- A new file takes the owner, group and permissions that its directory implies, whatever the umask is. So one run as
+  root, or as another member of the group, does not lock the directory's owner out.
 - macOS: fdatasync does not reach the platter, F_FULLFSYNC does.
 """
 
@@ -34,6 +36,7 @@ from nokv._ext.engine.disk import (
     create_file,
     exists,
     identity,
+    inherit,
     list_directory,
     read_file,
     remove_file,
@@ -45,7 +48,7 @@ from nokv._ext.engine.disk import (
 )
 from nokv.env.ports import Buffer, Files
 
-__all__ = ["FileLock", "MappedLogFile", "OsFiles", "OsWritableFile", "absolute", "hold", "let_go"]
+__all__ = ["FileLock", "MappedLogFile", "OsFiles", "OsWritableFile", "absolute", "hold", "let_go", "may_link"]
 
 # Of a new log: afterwards a sync of a record has no extent to convert and no size to journal. Only so much: reserved
 # blocks read as zero too, and writing zeros costs the disk as much as data. Through the map and not by `write`: a large
@@ -69,6 +72,12 @@ def absolute(files: Files, path: str) -> str:
     """A path that a caller gave us, such that it means the same thing until we are done with it."""
     method = getattr(type(files), "absolute", None)
     return path if method is None else method(files, path)
+
+
+def may_link(files: Files, source: str, target: str) -> bool:
+    """Return False if a copy must take the place of a hard link, which would keep the owner and mode of `source`."""
+    method = getattr(type(files), "suits", None)
+    return method is None or bool(method(files, source, target))
 
 
 def let_go(files: Files) -> None:
@@ -326,11 +335,27 @@ class OsFiles:
         while path and not self._is_directory(path):
             missing.append(path)
             path = os.path.dirname(path)
+        inside = bool(missing) and self._is_in_database(path)  # the umask decides about a database's own directory
         for folder in reversed(missing):
             at, name = self._place(folder)
             with contextlib.suppress(FileExistsError), _named(folder):
                 os.mkdir(name, dir_fd=at.fd)
+                fd = self._open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+                try:
+                    inherit(fd, at, name, permissions=inside)
+                finally:
+                    os.close(fd)
             self.sync_dir(os.path.dirname(folder))
+
+    def _is_in_database(self, path: str) -> bool:
+        """Return True if the directory `path` is a database's, or lies below one."""
+        if self._place(path)[0] is not _HERE:
+            return True
+        while not self.exists(os.path.join(path, "CURRENT")):
+            path, below = os.path.dirname(path), path
+            if path == below:
+                return False
+        return True
 
     def rename(self, source: str, target: str) -> None:
         (at, name), (to, new_name) = self._place(source), self._change(target)
@@ -349,6 +374,14 @@ class OsFiles:
         (at, name), (to, new_name) = self._place(source), self._change(target)
         with _named(source, target):
             os.link(name, new_name, src_dir_fd=at.fd, dst_dir_fd=to.fd)
+
+    def suits(self, source: str, target: str) -> bool:
+        """Return True if `target` may become another name of `source`: the users of its directory could read it."""
+        file, folder = self._stat(source), self._stat(os.path.dirname(target) or ".")
+        wanted = folder.st_mode & 0o044 | 0o400
+        if file.st_mode & 0o444 == 0o444:
+            return file.st_uid == folder.st_uid or os.geteuid() != 0
+        return (file.st_uid, file.st_gid) == (folder.st_uid, folder.st_gid) and file.st_mode & wanted == wanted
 
     def sync_dir(self, path: str) -> None:
         sync_directory(path or ".", *self._place(path or "."))
@@ -380,12 +413,12 @@ class OsFiles:
                         raise
                     except OSError:  # a network file system that locks files only
                         os.close(lock._fds.pop())
-                lock._fds.append(self._open(path, os.O_RDONLY if shared else os.O_RDWR | os.O_CREAT))
+                lock._fds.append(self._open(path, os.O_RDONLY) if shared else self._open_lock(path))
                 fcntl.flock(lock._fds[-1], kind)
                 if not shared and len(lock._fds) == 2 and os.fstat(lock._fds[1]).st_nlink > 1:
                     # A copy by hard links has the same lock file: whoever opens one of the two must not lock the other.
                     self.remove(path)
-                    own = self._open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+                    own = self._create_lock(path)
                     os.close(lock._fds.pop())
                     lock._fds.append(own)
                     fcntl.flock(own, kind)
@@ -395,6 +428,19 @@ class OsFiles:
         except BaseException:
             lock.abandon()
             raise
+
+    def _open_lock(self, path: str) -> int:
+        with contextlib.suppress(FileNotFoundError):
+            return self._open(path, os.O_RDWR)
+        try:
+            return self._create_lock(path)
+        except FileExistsError:
+            return self._open(path, os.O_RDWR)
+
+    def _create_lock(self, path: str) -> int:
+        fd = self._open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+        inherit(fd, *self._place(path))
+        return fd
 
     def _open(self, path: str, flags: int) -> int:
         at, name = self._place(path)

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from itertools import compress, starmap
 from types import FrameType
 
+from nokv._ext.threads.process import swap_handler
+
 __all__ = ["finish_first"]
 
 _Handler = Callable[[int, FrameType | None], object]
@@ -43,13 +45,13 @@ def finish_first(step: Callable[[], None]) -> None:
             handler = _signal.getsignal(number)
             if callable(handler):
                 replaced.append((number, handler, around(handler)))
-                _signal.signal(number, replaced[-1][2])
+                swap_handler(number, replaced[-1][2])
         step()
     finally:
         while replaced:
             try:  # a handler that is back already may raise: then once more, for those that are not
                 back = [(n, handler) for n, handler, ours in replaced if _signal.getsignal(n) is ours]
-                deque(starmap(_signal.signal, back), maxlen=0)  # with no bytecode between them
+                deque(starmap(swap_handler, back), maxlen=0)  # with no bytecode between them
                 replaced = []
             except BaseException as error:
                 raised.append(error)

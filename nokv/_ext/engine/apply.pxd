@@ -1,6 +1,6 @@
 from libc.stdint cimport uint8_t, uint64_t
 
-from nokv._ext.engine.batch cimport WriteBatch
+from nokv._ext.engine.batch cimport FamilyRef, WriteBatch
 from nokv._ext.engine.memtable cimport MemTable
 from nokv._ext.engine.view cimport Store
 from nokv._ext.engine.wal cimport LiveSegmentReader, WalCore
@@ -10,14 +10,16 @@ cdef class WritableStore(Store):
     cdef public object _port            # a WritePort, set once by the owner
     cdef public WalCore wal
     cdef public bint ready              # the fast path may run: open, writable, nothing to wait for
-    cdef public int durability          # 0 process, 1 interval, 2 sync
+    cdef public bint _exclusive         # not even a nested write may run (see nokv/engine/access.py)
+    cdef int durability                 # 0 process, 1 interval, 2 sync
     cdef public bint dirty              # something was logged since the owner was last told
     cdef public uint64_t room_bytes     # of the memtable, before the owner is asked for more
     cdef readonly uint64_t puts, deletes, range_deletes, batches, written_bytes
-    cdef int write_one(self, int kind, uint8_t family, object key, object value, object sync) except -1
-    cdef int put_expiring(self, uint8_t family, object key, object value, object ttl, object sync) except -1
-    cdef int _delete_range(self, int family, start, end, sync) except -1
-    cdef int _put_many(self, int family, object pairs, object sync) except -1
+    # `handle`: of `family`, if that can be dropped. The write is refused if it was, also while the write waited for room.
+    cdef int write_one(self, int kind, uint8_t family, object key, object value, object sync, FamilyRef handle=*) except -1
+    cdef int put_expiring(self, uint8_t family, object key, object value, object ttl, object sync, FamilyRef handle=*) except -1
+    cdef int _delete_range(self, int family, start, end, sync, FamilyRef handle=*) except -1
+    cdef int _put_many(self, int family, object pairs, object sync, FamilyRef handle=*) except -1
     cdef int put_plain(self, int family, object pairs, uint64_t size) except -1
     cdef int write_payload(self, WriteBatch batch, bint log) except -1
     cdef int after_log(self, object sync) except -1

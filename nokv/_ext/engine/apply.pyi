@@ -10,7 +10,8 @@ class WritableStore(Store):
     _port: RoomPort
     wal: WalCore
     ready: bool
-    durability: int
+    _exclusive: bool
+    _durability: int
     dirty: bool
     room_bytes: int
     puts: int
@@ -19,8 +20,7 @@ class WritableStore(Store):
     batches: int
     written_bytes: int
     def write(self, batch: WriteBatch, *, sync: bool | None = None, log: bool = True) -> None: ...
-    def _has_room(self, size: int, log: bool) -> bool: ...
-    def _write_locked(self, batch: WriteBatch, log: bool) -> bool: ...
+    def _append(self, batch: WriteBatch, log: bool, nested: bool, after: int | None) -> bool | None: ...
     def _replay_segment(self, segment: SegmentReader, end: int, flushed: int, path: str) -> None: ...
     def _follow_segment(
         self,

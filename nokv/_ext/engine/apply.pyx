@@ -1,3 +1,4 @@
+# cython: embedsignature.format=clinic
 """Writing: put, delete, write, put_many, recovery's replay, a follower's replay.
 
 Owns: the order "log, insert, publish". Does not own: when to flush, where files are, what to do when a log is full. For these it asks
@@ -21,6 +22,7 @@ from nokv._ext.engine.batch cimport (
     BATCH_HEADER_SIZE,
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
+    FamilyRef,
     WriteBatch,
     as_bytes,
     check_sizes,
@@ -193,13 +195,29 @@ cdef uint64_t _plain_size(object pairs) noexcept:
     return size if count else 0
 
 
+cdef inline bint may_write(WritableStore store, bint nested) noexcept:
+    """`nested`: the port has said that this write must not wait. It may then go beyond the room of the memtable, and past a commit."""
+    if nested:
+        return not store._exclusive and store.wal.failure is None
+    return store.ready and store.view.mem.t.used < store.room_bytes and store.wal.failure is None
+
+
 @cython.no_gc_clear          # what a cursor points into must outlive it, also when a cycle is collected
 cdef class WritableStore(Store):
     def __cinit__(self, *args, **kwargs):
         self.ready = False
 
+    @property
+    def _durability(self):
+        return self.durability
+
+    @_durability.setter
+    def _durability(self, int durability):
+        self.durability = durability
+
     # -- one write ----------------------------------------------------------------------------------------------------
-    cdef int write_one(self, int kind, uint8_t family, object key, object value, object sync) except -1:
+    cdef int write_one(self, int kind, uint8_t family, object key, object value, object sync, FamilyRef handle=None) except -1:
+        cdef bint nested = False
         cdef uint64_t need, key_size, value_size = 0, hash
         cdef const uint8_t* value_data = NULL
         cdef uint8_t* payload
@@ -222,18 +240,20 @@ cdef class WritableStore(Store):
         while True:
             if self.state != STATE_OPEN:
                 self.check_open()
+            if handle is not None and handle._dropped:
+                handle.refuse()
             mem = self.view.mem
-            if self.ready and mem.t.used < self.room_bytes and self.wal.failure is None:
+            if may_write(self, nested):
                 writer = self.wal.active
                 if writer.base == NULL:
                     batch = WriteBatch()
-                    batch.add(kind, family, key, value)
+                    batch.add(kind, family if handle is None else batch.family_id(handle), key, value)
                     self._port.append_unmapped(self, batch, True)
                     return self.after_log(sync)
                 if writer.has_room(need):
                     break
             mem, writer = None, None            # see the top of the file
-            self._port.make_room(self, need)
+            nested = self._port.make_room(self, need)
         hash = key_hash(family, <const uint8_t*>PyBytes_AS_STRING(key), key_size)
         prefetch_slot(&mem.t, hash)
         payload = writer.reserve()
@@ -243,7 +263,7 @@ cdef class WritableStore(Store):
                            value_data, value_size, &prefix)
         prefetch_node(&mem.t, hash)         # on its way while the record is checksummed
         if writer.commit(RECORD_BATCH, <uint64_t>(end - payload)) < 0:
-            return self.write_one(kind, family, key, value, sync)       # elsewhere, or raise what is the matter
+            return self.write_one(kind, family, key, value, sync, handle)      # elsewhere, or raise what is the matter
         self.wal.appended += 1
         self.wal.appended_bytes += need
         if mem.add_hashed(self.sequence + 1, kind, prefix, key_size + 1, hash, value_data, value_size,
@@ -308,19 +328,28 @@ cdef class WritableStore(Store):
         self.written_bytes += batch.size
         return 0
 
-    def _write_locked(self, WriteBatch batch not None, bint log):
-        """For the owner, who holds the write lock and has made room. False: the disk did not take the record. Nothing was done, and
-        there is no room any more."""
-        return self.write_payload(batch, log) == 0
-
-    def _has_room(self, uint64_t size, bint log):
+    def _append(self, WriteBatch batch not None, bint log, bint nested, after):
+        """Write the batch for a caller that holds the write lock, or is `nested`. Return True if it was written, False if `after` (None:
+        any) is no longer the newest sequence, and None if the caller has to make room first."""
         cdef SegmentWriter writer = self.wal.active
-        return self.view.mem.t.used < self.room_bytes and (not log or (writer is not None and writer.has_room(size)))
+        self.check_open()
+        batch.check_families()
+        if after is not None and self.sequence != <uint64_t>after:
+            return False
+        if batch.count == 0:
+            return True
+        if batch.family_max >= self.family_count:
+            raise NotFound(f"family {batch.family_max} does not exist in this database")
+        if self._exclusive if nested else self.view.mem.t.used >= self.room_bytes:
+            return None
+        if log and (writer is None or not writer.has_room(batch.size)):
+            return None
+        return True if self.write_payload(batch, log) == 0 else None
 
     def write(self, WriteBatch batch not None, *, sync=None, log=True):
         """Apply all operations of the batch, in order, atomically. `log=False`: no WAL record, durable only after a flush."""
         cdef SegmentWriter writer
-        cdef bint logged = log
+        cdef bint logged = log, nested = False
         if batch.count == 0:
             self.check_open()
             return
@@ -333,7 +362,9 @@ cdef class WritableStore(Store):
             while True:
                 if self.state != STATE_OPEN:
                     self.check_open()
-                if self.ready and self.view.mem.t.used < self.room_bytes and self.wal.failure is None:
+                if batch.families is not None:
+                    batch.check_families()
+                if may_write(self, nested):
                     writer = self.wal.active
                     if writer.base == NULL:
                         self._port.append_unmapped(self, batch, logged)
@@ -344,7 +375,7 @@ cdef class WritableStore(Store):
                     if writer.has_room(batch.size) and self.write_payload(batch, True) == 0:
                         break
                 writer = None                   # see the top of the file
-                self._port.make_room(self, batch.size if logged else 0)
+                nested = self._port.make_room(self, batch.size if logged else 0)
         finally:
             batch.frozen = False
         if logged:
@@ -353,18 +384,19 @@ cdef class WritableStore(Store):
                 self._port.prepare_segment(self)
             self.after_log(sync)
 
-    cdef int put_expiring(self, uint8_t family, object key, object value, object ttl, object sync) except -1:
+    cdef int put_expiring(self, uint8_t family, object key, object value, object ttl, object sync, FamilyRef handle=None) except -1:
         cdef uint64_t expiry = expiry_of(ttl, self._now_ms())
-        return self.write_one(KIND_EXPIRING_PUT, family, key, with_expiry(expiry, as_bytes(value, "value")), sync)
+        return self.write_one(KIND_EXPIRING_PUT, family, key, with_expiry(expiry, as_bytes(value, "value")), sync, handle)
 
-    cdef int _delete_range(self, int family, start, end, sync) except -1:
+    cdef int _delete_range(self, int family, start, end, sync, FamilyRef handle=None) except -1:
         cdef WriteBatch batch = WriteBatch()
         self.check_open()
-        batch.add_range(family, start, end)
+        batch.add_range(family if handle is None else batch.family_id(handle), start, end)
         self.write(batch, sync=sync)
         return 0
 
-    cdef int _put_many(self, int family, object pairs, object sync) except -1:
+    cdef int _put_many(self, int family, object pairs, object sync, FamilyRef handle=None) except -1:
+        cdef bint nested = False
         cdef WriteBatch batch
         cdef SegmentWriter writer
         cdef uint64_t need
@@ -375,7 +407,9 @@ cdef class WritableStore(Store):
                 break
             if self.state != STATE_OPEN:
                 self.check_open()
-            if self.ready and self.view.mem.t.used < self.room_bytes and self.wal.failure is None:
+            if handle is not None and handle._dropped:
+                handle.refuse()
+            if may_write(self, nested):
                 writer = self.wal.active
                 if writer.base == NULL:
                     break
@@ -384,9 +418,9 @@ cdef class WritableStore(Store):
                         self._port.prepare_segment(self)
                     return self.after_log(sync)
             writer = None                       # see the top of the file
-            self._port.make_room(self, need)
+            nested = self._port.make_room(self, need)
         batch = WriteBatch()
-        batch.put_many(pairs, family)
+        batch.put_many(pairs, family if handle is None else handle)
         self.write(batch, sync=sync)
         return 0
 

@@ -9,6 +9,7 @@ cdef enum:
     KEY_BYTES_MAX = 65536
     VALUE_BYTES_MAX = 0x3FFFFFFF
     BATCH_BYTES_MAX = 0x7FFFFFFF
+    FIRST_FREE_FAMILY = 16          # families with smaller ids are never dropped
 
 cdef inline bint sequences_are_sound(uint64_t first, uint32_t count) noexcept nogil:
     """A batch's operations have sequences from 1 to 2**56 - 1, and no sum wraps around."""
@@ -42,6 +43,13 @@ cdef inline uint8_t* write_record(uint8_t* out, int kind, uint8_t family, const 
         out += value_size
     return out
 
+cdef class FamilyRef:
+    """One family, from its creation to its drop. An id cannot stand for that, because a later family may get the same id."""
+    cdef readonly str name
+    cdef uint8_t number
+    cdef public bint _dropped           # set by the database, while no write can be appended
+    cdef int refuse(self) except -1     # raises NotFound
+
 cdef class WriteBatch:
     cdef uint8_t* data              # the WAL payload; its header is filled in when it is written
     cdef size_t size
@@ -52,7 +60,10 @@ cdef class WriteBatch:
     cdef bint frozen                # being written: nothing may be added
     cdef int family_max
     cdef object resolve
+    cdef object find
     cdef object now_ms
+    cdef dict families              # what the caller passed as `family` -> its FamilyRef; None: there is none
+    cdef int check_families(self) except -1
     cdef int family_id(self, object family) except -1
     cdef int add_range(self, int family, object start, object end) except -1
     cdef int add(self, int kind, int family, bytes key, bytes value) except -1

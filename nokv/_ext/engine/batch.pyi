@@ -13,10 +13,20 @@ class HasId(Protocol):
     @property
     def id(self) -> int: ...
 
+class FamilyRef:
+    name: str
+    _dropped: bool
+    @property
+    def id(self) -> int: ...
+
 class WriteBatch:
     size_bytes: int
     def __init__(
-        self, *, resolve: Callable[[str], int] | None = None, now_ms: Callable[[], int] | None = None
+        self,
+        *,
+        resolve: Callable[[str], int] | None = None,
+        find: Callable[[str | int], FamilyRef | None] | None = None,
+        now_ms: Callable[[], int] | None = None,
     ) -> None: ...
     def put(
         self,

@@ -1,3 +1,4 @@
+# cython: embedsignature.format=clinic
 """WriteBatch: operations that become visible and durable together. Its buffer is the WAL record's payload.
 
 Layout: docs/formats/write_batch.md. Threads: one at a time; a batch that is being written refuses changes.
@@ -14,7 +15,7 @@ from nokv._ext.engine.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_EXPIRING_PUT
 
 from datetime import timedelta
 
-from nokv.errors import BytesRequired, Corruption, UsageError
+from nokv.errors import BytesRequired, Corruption, NotFound, UsageError
 
 MILLISECOND = timedelta(milliseconds=1)
 KEY_BYTES_LIMIT = KEY_BYTES_MAX
@@ -134,6 +135,18 @@ cdef bytes with_expiry(uint64_t expiry, bytes value):
     return stored
 
 
+cdef class FamilyRef:
+    cdef int refuse(self) except -1:
+        raise NotFound(f"the family {self.name!r} was dropped", hint="db.family(name, create=True) makes a new one")
+
+    @property
+    def id(self):
+        """The number that stands for the family in the log and in tables. Raises NotFound if the family was dropped."""
+        if self._dropped:
+            self.refuse()
+        return self.number
+
+
 cdef class WriteBatch:
     """`put`, `delete` and `delete_range` collect; `db.write(batch)` applies all or nothing, in order. Reusable after `clear()`, and as it is."""
 
@@ -146,29 +159,57 @@ cdef class WriteBatch:
         self.count = 0
         self.family_max = 0
 
-    def __init__(self, *, resolve=None, now_ms=None):
-        """`resolve`: family name to id; `now_ms`: the clock that times to live count from. A database's `write_batch` gives both."""
+    def __init__(self, *, resolve=None, find=None, now_ms=None):
+        """A database's `write_batch` passes `find`, which returns the family of a name or an id (None for an unknown id), and `now_ms`,
+        the clock that times to live count from. `resolve` turns a name into a bare id, and is used if there is no `find`."""
         self.resolve = resolve
+        self.find = find
         self.now_ms = now_ms
 
     def __dealloc__(self):
         free(self.data)
 
     cdef int family_id(self, object family) except -1:
+        """Return the id of `family`, and remember the family itself, so that the write can be refused if it is dropped meanwhile."""
+        cdef FamilyRef found = None
         cdef int number
         if family is None:
             return 0
-        if isinstance(family, int):
-            number = family
-        elif isinstance(family, str):
-            if self.resolve is None:
-                raise UsageError("this batch does not know family names", hint="pass db.family(name), or use db.write_batch()")
-            number = self.resolve(family)
-        else:
-            number = family.id
-        if not 0 <= number <= 255:
-            raise UsageError(f"family id {number} is out of range")
-        return number
+        if self.families is not None and isinstance(family, (str, int, FamilyRef)):
+            found = self.families.get(family)
+        if found is None:
+            if isinstance(family, FamilyRef):
+                found = family
+            elif isinstance(family, str):
+                if self.find is None:
+                    if self.resolve is None:
+                        raise UsageError("this batch does not know family names", hint="pass db.family(name), or use db.write_batch()")
+                    return self.family_id(self.resolve(family))
+                found = self.find(family)
+            elif isinstance(family, int):
+                number = family
+                if not 0 <= number <= 255:
+                    raise UsageError(f"family id {number} is out of range")
+                if number >= FIRST_FREE_FAMILY and self.find is not None:
+                    found = self.find(number)
+                if found is None:
+                    return number
+            else:
+                return self.family_id(family._family if hasattr(family, "_family") else family.id)
+            if self.families is None:
+                self.families = {}
+            self.families[family] = found
+        if found._dropped:
+            found.refuse()
+        return found.number
+
+    cdef int check_families(self) except -1:
+        """Raise NotFound if a family of the batch was dropped. No other thread runs meanwhile."""
+        if self.families is not None:
+            for found in self.families.values():
+                if (<FamilyRef>found)._dropped:
+                    (<FamilyRef>found).refuse()
+        return 0
 
     cdef int add(self, int kind, int family, bytes key, bytes value) except -1:
         cdef uint64_t key_size = <uint64_t>PyBytes_GET_SIZE(key)
@@ -282,6 +323,7 @@ cdef class WriteBatch:
         self.size = BATCH_HEADER_SIZE
         self.count = self.deletes = self.range_deletes = 0
         self.clears += 1
+        self.families = None
         self.family_max = 0
 
     def __len__(self):

@@ -1,3 +1,4 @@
+# cython: embedsignature.format=clinic
 """The compiled foreground: put, get, delete, write, get_many, put_many, scan are one call into this module each.
 
 Owns: the verbs. What reads see is in view.pyx, how writes are made in apply.pyx, scans in scan.pyx, snapshots and families in

@@ -47,6 +47,8 @@ cdef extern from *:
     #include <fcntl.h>
     #include <pthread.h>
     #include <signal.h>
+    #include <stdlib.h>
+    #include <string.h>
     #include <sys/mman.h>
     #include <sys/stat.h>
     #include <unistd.h>
@@ -189,13 +191,49 @@ cdef extern from *:
         return fd < 0 ? -errno : fd;
     }
 
+    /* The status of the directory that holds `path`. 0 if it is unknown, or sticky: all users keep their own files in such a one. */
+    static int nokv_parent(int at, const char* path, struct stat* parent) {
+        const char* slash = strrchr(path, '/');
+        char* name = slash == NULL ? NULL : strndup(path, slash == path ? 1 : (size_t)(slash - path));
+        int known = (slash == NULL || name != NULL) && fstatat(at, name == NULL ? "." : name, parent, 0) == 0;
+        free(name);
+        return known && !(parent->st_mode & S_ISVTX);
+    }
+
+    /* Give the new file or directory `fd` the owner and the group of its parent, and with `permissions` its mode. What the user may not
+       change, or the file system does not keep, stays as it is. */
+    static void nokv_inherit(int fd, const struct stat* parent, int permissions) {
+        struct stat own;
+        mode_t mode;
+        if (fstat(fd, &own) != 0) return;
+        mode = S_ISDIR(own.st_mode) ? (parent->st_mode & 02777) | 0700 : (parent->st_mode & 0666) | 0600;
+        if (own.st_uid != parent->st_uid && fchown(fd, parent->st_uid, parent->st_gid) == 0) own.st_gid = parent->st_gid;
+        if (own.st_gid != parent->st_gid && fchown(fd, (uid_t)-1, parent->st_gid) != 0)
+            mode &= ~(mode_t)070 | (mode & 07) << 3;        /* another group gets no more than everybody does */
+        if (permissions && (own.st_mode & 07777) != mode) (void)fchmod(fd, mode);
+    }
+
+    static void nokv_inherit_at(int fd, int at, const char* path, int permissions) {
+        struct stat parent;
+        if (nokv_parent(at, path, &parent)) nokv_inherit(fd, &parent, permissions);
+    }
+
+    /* A file that does not exist yet, with the owner, group and permissions that its directory implies. The descriptor, or -errno. */
+    static int nokv_open_new(int at, const char* path, int flags) {
+        struct stat parent;
+        int fd, known = nokv_parent(at, path, &parent);
+        mode_t mode = known ? (parent.st_mode & 0644) | 0600 : 0644;
+        do fd = openat(at, path, flags | O_CREAT | O_EXCL | O_CLOEXEC, mode); while (fd < 0 && errno == EINTR);
+        if (fd < 0) return -errno;
+        if (known) nokv_inherit(fd, &parent, 1);
+        return fd;
+    }
+
     /* A new file to write, in place of what a former one of this name may have left: whoever still maps that keeps what it maps.
        The descriptor, or -errno. */
     static int nokv_create_file(int at, const char* path) {
-        int fd;
         if (unlinkat(at, path, 0) != 0 && errno != ENOENT) return -errno;
-        do fd = openat(at, path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0644); while (fd < 0 && errno == EINTR);
-        return fd < 0 ? -errno : fd;
+        return nokv_open_new(at, path, O_WRONLY);
     }
 
     /* After EINTR the descriptor is gone all the same. */
@@ -212,8 +250,9 @@ cdef extern from *:
         struct stat about;
         void* p;
         int failed = 0, fd;
-        do fd = openat(at, path, O_RDWR | O_CLOEXEC | (fresh ? O_CREAT | O_EXCL : 0), 0644); while (fd < 0 && errno == EINTR);
-        if (fd < 0) return errno;
+        if (fresh) fd = nokv_open_new(at, path, O_RDWR);
+        else do fd = openat(at, path, O_RDWR | O_CLOEXEC); while (fd < 0 && errno == EINTR);
+        if (fd < 0) return fresh ? -fd : errno;
         if (fresh) do failed = nokv_allocate(fd, (long long)capacity); while (failed == EINTR);
         else if (fstat(fd, &about) != 0) failed = errno;
         else if ((unsigned long long)about.st_size < capacity) failed = EINVAL;
@@ -267,6 +306,7 @@ cdef extern from *:
     int nokv_sync_directory(int at, const char* path) noexcept nogil
     int nokv_remove(int at, const char* path) noexcept nogil
     int nokv_create_file(int at, const char* path) noexcept nogil
+    void nokv_inherit_at(int fd, int at, const char* path, int permissions) noexcept nogil
     int nokv_close_file(int fd) noexcept nogil
     long long nokv_write(int fd, const char* data, size_t size) noexcept nogil
     int nokv_open_log(int at, const char* path, int fresh, size_t capacity, int* opened, void** base) noexcept nogil
@@ -423,6 +463,13 @@ def create_file(str path not None, Directory at=None, str name=None):
     if fd < 0:
         raise _error(-fd, path)
     return fd
+
+
+def inherit(int fd, Directory at not None, str name not None, *, bint permissions=True):
+    """Give the new file or directory `name`, which is open as `fd`, the owner, the group and (with `permissions`) the mode that its
+    directory implies, as far as this user may. `create_file` and `LogMap` do this by themselves."""
+    cdef bytes encoded = c_path(name)
+    nokv_inherit_at(fd, at.fd, encoded, permissions)
 
 
 def write_all(int fd, const unsigned char[::1] data):

@@ -3,6 +3,7 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Any, Literal, TypeVar, overload
 
+from nokv._ext.engine.batch import FamilyRef
 from nokv._ext.engine.iterator import Iterator
 from nokv._ext.engine.scan import Scan
 from nokv._ext.engine.view import Store
@@ -77,6 +78,7 @@ class Snapshot(_Reads):
     closed: bool
     def __init__(self, core: Store) -> None: ...
     def family(self, name: str | int) -> SnapshotFamily: ...
+    def _family_number(self, family: FamilyRef | str | int) -> int: ...
     def close(self) -> None: ...
     def __enter__(self) -> Snapshot: ...
     def __exit__(
@@ -88,7 +90,5 @@ class SnapshotFamily(_Reads):
     id: int
     def __init__(self, snapshot: Snapshot, name: str | int, number: int) -> None: ...
 
-class Family(_Reads, _Writes):
-    name: str
-    id: int
+class Family(FamilyRef, _Reads, _Writes):
     def __init__(self, core: Any, name: str, number: int) -> None: ...

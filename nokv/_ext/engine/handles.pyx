@@ -1,15 +1,21 @@
+# cython: embedsignature.format=clinic
 """Snapshots and families: the verbs of a database over another moment, or another keyspace."""
 
 cimport cython
 from libc.stdint cimport uint8_t, uint64_t
 
 from nokv._ext.engine.apply cimport WritableStore
-from nokv._ext.engine.batch cimport as_bytes
+from nokv._ext.engine.batch cimport FIRST_FREE_FAMILY, FamilyRef, as_bytes, prefix_bounds
 from nokv._ext.engine.cursor cimport KIND_DELETE, KIND_PUT
 from nokv._ext.engine.scan cimport new_scan
 from nokv._ext.engine.view cimport Store
 
 from nokv.errors import Closed
+
+cdef enum:
+    NO_FAMILY = FIRST_FREE_FAMILY - 1       # an id that no family ever gets, so it holds nothing
+
+cdef dict NO_NAMES = {}
 
 
 @cython.no_gc_clear          # what a cursor points into must outlive it, also when a cycle is collected
@@ -19,6 +25,7 @@ cdef class Snapshot:
     cdef Store core
     cdef readonly uint64_t sequence
     cdef uint64_t now_ms            # what expires later is there for this view, however long it is kept
+    cdef dict families              # name -> id, as of `sequence`
     cdef bint open
     cdef object __weakref__
 
@@ -27,6 +34,7 @@ cdef class Snapshot:
         self.core = core
         self.now_ms = core.view_time()
         self.sequence = core.sequence
+        self.families = core.view.version.families or NO_NAMES
         core.hold(self.sequence)
         self.open = True
         if self.now_ms:
@@ -69,7 +77,18 @@ cdef class Snapshot:
     def family(self, name):
         """The same verbs over one family, at this snapshot."""
         self.check()
-        return SnapshotFamily(self, name, self.core._family_number(name))
+        return SnapshotFamily(self, name, self._family_number(name))
+
+    def _family_number(self, family):
+        """Return the id to read. A family that was made after the snapshot is empty, also if its id was another family's then."""
+        self.check()
+        if isinstance(family, str) and family in self.families:
+            return self.families[family]
+        number = self.core._family_number(family)
+        name = getattr(family, "name", family)
+        if isinstance(name, str) and self.families.get(name) != number and number in self.families.values():
+            return NO_FAMILY
+        return number
 
     def close(self):
         self._release()
@@ -117,50 +136,75 @@ cdef class SnapshotFamily:
         return Iterator(s.core, self.id, s.sequence, s.now_ms, start, end, prefix, s)
 
 
-cdef class Family:
+cdef class Family(FamilyRef):
     """One keyspace of a database: the same verbs as the database itself, which is family 0."""
 
     cdef WritableStore core
-    cdef readonly str name
-    cdef readonly int id
 
-    def __cinit__(self, WritableStore core not None, str name not None, int number):
+    def __cinit__(self, WritableStore core not None, str name not None, uint8_t number):
         self.core = core
         self.name = name
-        self.id = number
+        self.number = number
+
+    cdef inline int check(self) except -1:
+        """Raise NotFound if the family was dropped. Call it last before a read: it lets no other thread run."""
+        cdef dict families
+        if self._dropped:
+            self.refuse()
+        if self.core.view.frozen:           # a reader publishes a view before it marks the handles
+            families = self.core.view.version.families
+            if families is not None and families.get(self.name) != self.number:
+                self.refuse()
+        return 0
 
     def get(self, key, default=None):
+        """The value under `key`, or `default`."""
         if type(key) is not bytes:
             key = as_bytes(key, "key")      # before the sequence: it may let a writer run
-        return self.core.read(<uint8_t>self.id, key, self.core.sequence, default, 0)
+        self.check()
+        return self.core.read(self.number, key, self.core.sequence, default, 0)
 
     def get_many(self, keys):
+        """Values in the order of the keys, None where there is none; one consistent view."""
         cdef uint64_t now_ms = self.core.view_time()
-        return self.core.read_many(<uint8_t>self.id, keys, self.core.sequence, now_ms)
+        self.check()
+        return self.core.read_many(self.number, keys, self.core.sequence, now_ms)
 
     def put(self, key, value, *, ttl=None, sync=None):
+        """Store `value` under `key`, as `DB.put` does."""
         if ttl is not None:
-            self.core.put_expiring(<uint8_t>self.id, key, value, ttl, sync)
+            self.core.put_expiring(self.number, key, value, ttl, sync, self)
             return
-        self.core.write_one(KIND_PUT, <uint8_t>self.id, key, value, sync)
+        self.core.write_one(KIND_PUT, self.number, key, value, sync, self)
 
     def delete(self, key, *, sync=None):
-        self.core.write_one(KIND_DELETE, <uint8_t>self.id, key, None, sync)
+        """Forget `key`, which need not exist."""
+        self.core.write_one(KIND_DELETE, self.number, key, None, sync, self)
 
-    def delete_range(self, start, end, *, sync=None):
-        self.core._delete_range(self.id, start, end, sync)
+    def delete_range(self, start=None, end=None, *, prefix=None, sync=None):
+        """Forget every key in start <= key < end (None: open), or with this prefix, at the cost of one."""
+        if prefix is not None:
+            start, end = prefix_bounds(start, end, prefix)
+        self.core._delete_range(self.number, start, end, sync, self)
 
     def put_many(self, pairs, *, sync=None):
-        self.core._put_many(self.id, pairs, sync)
+        """Store all (key, value) pairs atomically."""
+        self.core._put_many(self.number, pairs, sync, self)
 
     def scan(self, start=None, end=None, *, prefix=None, reverse=False, limit=None, keys=True, values=True):
+        """Iterate start <= key < end in key order (backwards with reverse=True), over the view of this moment."""
         cdef uint64_t now_ms = self.core.view_time()
-        return new_scan(self.core, <uint8_t>self.id, -1, now_ms, start, end, prefix, reverse, limit, keys, values)
+        made = new_scan(self.core, self.number, -1, now_ms, start, end, prefix, reverse, limit, keys, values)
+        self.check()                        # afterwards: other threads may run while a scan is made
+        return made
 
     def iterator(self, start=None, end=None, *, prefix=None):
+        """A position to move by hand, within start <= key < end, over the view of this moment."""
         from nokv._ext.engine.iterator import Iterator
 
-        return Iterator(self.core, self.id, None, self.core.view_time(), start, end, prefix)
+        made = Iterator(self.core, self.number, None, self.core.view_time(), start, end, prefix)
+        self.check()
+        return made
 
     def __repr__(self):
-        return f"<Family {self.name!r} id={self.id}>"
+        return f"<Family {self.name!r}, dropped>" if self._dropped else f"<Family {self.name!r} id={self.number}>"

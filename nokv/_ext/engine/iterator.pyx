@@ -1,3 +1,4 @@
+# cython: embedsignature.format=clinic
 """A cursor for people: seek, step both ways, look. Over the same merge and the same visibility rule as a scan.
 
 Owns: one position in one consistent view. Between calls it stands on a visible entry of its bounds, or on nothing.
@@ -471,7 +472,7 @@ cdef Py_ssize_t recently_changed(Store core, uint64_t sequence, list ranges) exc
     for table in (view.mem, *view.immutables):
         for s in range(sequence + 1, core.sequence + 1):
             node = (<MemTable>table).t.recent[s & (RECENT - 1)]
-            if node == NULL:
+            if node == NULL or (node.newest.packed >> 8) <= sequence:       # the slot is left over from an earlier write
                 continue
             for i in range(found):
                 lower, upper = <tuple>ranges[i]
@@ -495,6 +496,7 @@ def changed(Store core not None, uint64_t sequence, list ranges not None, bint t
     cdef bytes lower, upper, key
     cdef size_t size
     cdef Py_ssize_t at
+    tables = tables or view.version.newest_sequence > sequence      # a flush may have ended since the caller looked
     if not tables and core.sequence - sequence <= RECENT and (core.sequence - sequence) * len(ranges) <= RECENT * 64:
         at = recently_changed(core, sequence, ranges)
         if at >= 0:

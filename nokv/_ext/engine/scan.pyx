@@ -1,3 +1,4 @@
+# cython: embedsignature.format=clinic
 """Scans: lazy iterators of pairs, keys or values over one consistent view, filled in chunks by C loops.
 
 Owns: the bounds of a scan, what it holds while it lives, the loops that make items. A position to move by hand is in iterator.pyx.
@@ -194,6 +195,7 @@ cdef class Scan:
     cdef _release(self):
         self.done = True
         self.c = NULL
+        self._stop_looking()
         if self.walker != NULL:
             self.view.give_back(self.walker)
             self.walker = NULL
@@ -211,6 +213,13 @@ cdef class Scan:
         self._drop()
         self._release()
         self.failed = None
+
+    def __enter__(self):
+        self.check()
+        return self
+
+    def __exit__(self, *exc):
+        self.close()
 
     def __iter__(self):
         return self
@@ -271,6 +280,14 @@ cdef class Scan:
         if self.walker != NULL:
             self.walker.passage.watch = &self.watch if self.watched != NULL else NULL
 
+    cdef void _stop_looking(self) noexcept:
+        """End the watch after a chunk. Puts between two chunks are not watched, so the walker must not keep a pointer to it."""
+        if self.walker != NULL:
+            self.walker.passage.watch = NULL
+        if self.watched != NULL:
+            watch_end(self.watched, &self.watch)
+            self.watched = NULL
+
     cdef inline bint _pass(self, Cursor* c, bint backward) noexcept:
         """An entry gave no value. True: `c` has jumped, and stands where to go on."""
         if not self.looked:
@@ -326,6 +343,8 @@ cdef class Scan:
             if want > 0:
                 if self.walker == NULL:
                     self._start()
+                elif not self.walker.kept:      # its cursor passes hidden entries without calling `_pass`
+                    self._look_out()
                 if self.reverse:
                     self._fill_reverse(want)
                 else:
@@ -348,9 +367,7 @@ cdef class Scan:
             raise
         finally:
             self.busy = False
-            if self.watched != NULL:
-                watch_end(self.watched, &self.watch)
-                self.watched = NULL
+            self._stop_looking()
         if self.remaining >= 0:
             self.remaining -= self.count
         if self.ended or self.remaining == 0:

@@ -1,3 +1,4 @@
+# cython: embedsignature.format=clinic
 """The compiled foreground of a shared directory: every process appends to the same mapped log, and follows it to read.
 
     write   take the board's lock -> store the record at the end of the log -> move the board's sequence -> release
@@ -18,6 +19,7 @@ from nokv._ext.engine.batch cimport (
     BATCH_HEADER_SIZE,
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
+    FamilyRef,
     WriteBatch,
     as_bytes,
     check_sizes,
@@ -276,6 +278,25 @@ cdef class SharedCore(Core):
             self._make_room(size)
 
     @cython.final
+    cdef int lock_room_in(self, uint64_t size, FamilyRef handle, WriteBatch batch) except -1:
+        """As `lock_room`, for a write to `handle` or to the families of `batch`. Raises NotFound if any process has dropped one."""
+        while True:
+            self._see_families()
+            self.lock_room(size)
+            if self._names == self._board.page.names:
+                break
+            self._board.release()
+        try:
+            if batch is not None:
+                batch.check_families()
+            elif handle._dropped:
+                handle.refuse()
+        except BaseException:
+            self._board.release()
+            raise
+        return 0
+
+    @cython.final
     cdef uint8_t* reserve(self, uint64_t size, uint32_t count) noexcept:
         """Where the operations of the next batch go."""
         cdef Page* page = self._board.page
@@ -325,7 +346,7 @@ cdef class SharedCore(Core):
         return 0
 
     # -- writes -------------------------------------------------------------------------------------------------------
-    cdef int write_one(self, int kind, uint8_t family, object key, object value, object sync) except -1:
+    cdef int write_one(self, int kind, uint8_t family, object key, object value, object sync, FamilyRef handle=None) except -1:
         cdef bytes name = as_bytes(key, "key")
         cdef bytes stored = b"" if kind == KIND_DELETE else as_bytes(value, "value")
         cdef uint64_t key_size = PyBytes_GET_SIZE(name), value_size = PyBytes_GET_SIZE(stored)
@@ -335,7 +356,10 @@ cdef class SharedCore(Core):
         if key_size > KEY_BYTES_MAX or value_size > VALUE_BYTES_MAX:
             check_sizes(name, <Py_ssize_t>value_size - (EXPIRY_SIZE if kind_expires(kind) else 0))
         while not written:
-            self.lock_room(size)
+            if handle is None:
+                self.lock_room(size)
+            else:
+                self.lock_room_in(size, handle, None)
             write_record(self.reserve(size, 1), kind, family, <const uint8_t*>PyBytes_AS_STRING(name), key_size,
                          <const uint8_t*>PyBytes_AS_STRING(stored), value_size, &prefix)
             written = self.publish(size, 1)
@@ -347,10 +371,10 @@ cdef class SharedCore(Core):
             self.puts += 1
         return self.after_append(size, sync)
 
-    cdef int _put_many(self, int family, object pairs, object sync) except -1:
+    cdef int _put_many(self, int family, object pairs, object sync, FamilyRef handle=None) except -1:
         cdef WriteBatch batch = WriteBatch()
         self.check_open()
-        batch.put_many(pairs, family)
+        batch.put_many(pairs, family if handle is None else handle)
         self.write_batch_at(batch, None, None, sync)
         return 0
 
@@ -390,7 +414,10 @@ cdef class SharedCore(Core):
         batch.frozen = True
         try:
             while not written and not late:
-                self.lock_room(batch.size)
+                if batch.families is None:
+                    self.lock_room(batch.size)
+                else:
+                    self.lock_room_in(batch.size, None, batch)
                 board = self._board
                 try:
                     late = sequence is not None and not self.is_untouched(newest, ranges)
@@ -422,6 +449,9 @@ cdef class SharedCore(Core):
             self._see_families()
             if batch.family_max >= self.family_count:
                 raise NotFound(f"family {batch.family_max} does not exist in this database")
+        if batch.families is not None:
+            self._see_families()
+            batch.check_families()
         if batch.frozen:
             raise UsageError("the batch is being written")
         return 0

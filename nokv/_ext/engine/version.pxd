@@ -31,6 +31,7 @@ cdef class Version:
     cdef readonly tuple levels          # of tuples of Table
     cdef readonly dict values           # number -> ValueFile that the tables refer to
     cdef readonly uint64_t newest_sequence      # of all that its tables hold
+    cdef public dict families           # name -> id when this version was made; never changed. None: not known
     cdef Level* data
     cdef int level_count
     cdef RangeSource* range_sources     # the range deletes: a source for each table of level 0 and each level below

@@ -9,7 +9,6 @@ No write passes through another process. So none is in flight when the holder di
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
 import sys
@@ -33,9 +32,8 @@ from nokv.engine.access import Access
 from nokv.engine.checkpoint import write_checkpoint
 from nokv.engine.contents import WAL_DIRECTORY
 from nokv.engine.db import DB
-from nokv.engine.mapping import DroppedFamily, Family, Snapshot
+from nokv.engine.mapping import Family, Snapshot, mark_dropped
 from nokv.engine.opening import directory_name, reopen, typed_os_errors
-from nokv.engine.options import DURABILITIES
 from nokv.engine.reader import LiveManifest
 from nokv.engine.shared.collector import collector_paused
 from nokv.engine.shared.files import PinnedFiles, staged
@@ -48,6 +46,7 @@ from nokv.engine.sst.external import ExportedFile
 from nokv.engine.transfer import export_tables, link_tables
 from nokv.engine.versions import VersionSet
 from nokv.engine.wal.recovery import segment_name
+from nokv.env.exit import after_atexit
 from nokv.env.ports import Buffer, Files
 from nokv.errors import Busy, Closed, Indeterminate, NoKVError, NotSupported, ReadOnly
 
@@ -67,7 +66,7 @@ class SharedDB(SharedCore, DB):
     def __init__(self, setup: Setup, durability: str) -> None:
         self.path = setup.path
         self._absolute_path = setup.path if os.path.isabs(setup.path) else setup.files.absolute(setup.path)
-        self.durability = DURABILITIES.index(durability)
+        self.durability = durability
         self.view = View(MemTable(1), (), Version([]))  # stays empty
         self._setup = setup
         self._files = setup.files
@@ -143,10 +142,7 @@ class SharedDB(SharedCore, DB):
             names = board[Word.NAMES]
             self._families = families = self._tails.manifest.read().families
             self.family_count = max(self.family_count, *(number + 1 for number in families.values()))
-            for name, handle in list(self._family_handles.items()):
-                if families.get(name) != handle.id:
-                    del self._family_handles[name]
-                    handle.__class__ = DroppedFamily
+            mark_dropped(self._family_handles, families)
             self._names = names
 
     def _set_tail(self, tail: Tail | None) -> None:
@@ -343,7 +339,7 @@ class SharedDB(SharedCore, DB):
         """The receiver opens the directory again, with the same options."""
         self._check_open()
         options = asdict(self._setup.options) | asdict(self._setup.lsm_options)
-        return reopen, (self._absolute_path, {"shared": True, "durability": DURABILITIES[self.durability], **options})
+        return reopen, (self._absolute_path, {"shared": True, "durability": self.durability, **options})
 
     def __repr__(self) -> str:
         return f"<nokv.DB {self.path!r} shared, {'closed' if self.closed else 'open'}>"
@@ -387,6 +383,7 @@ class SharedDB(SharedCore, DB):
         if not self._mutex.acquire(blocking=False):  # another thread of the parent was moving the tail
             self._set_tail(None)
         self._mutex = threading.RLock()
+        self._access = Access(self.path, read_only=False, calls=None)
         self._forget_board()
         self._tails.forked()
         self.dirty = False
@@ -486,4 +483,4 @@ def _at_exit() -> None:
 
 
 os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)
-atexit.register(_at_exit)
+after_atexit(_at_exit)

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 
 from nokv._ext.engine.board import Board, Descriptor
 from nokv._ext.engine.crc32c import crc32c
-from nokv._ext.engine.disk import Directory, LogMap
+from nokv._ext.engine.disk import Directory, LogMap, inherit
 from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.engine.holder import refusal
 from nokv.engine.opening import LOCK_FILE
@@ -121,7 +121,11 @@ class Folder:
             if first and os.stat(LOCK_FILE, dir_fd=at).st_nlink > 1:  # a copy by hard links must not be locked with us
                 os.unlink(LOCK_FILE, dir_fd=at)
         if first or os.access(LOCK_FILE, os.F_OK, dir_fd=at):  # the others would take a new one for a restored backup
-            self._locks.append(Descriptor(at, LOCK_FILE, os.O_RDWR | os.O_CREAT))
+            try:
+                self._locks.append(Descriptor(at, LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_EXCL))
+                inherit(self._locks[1].fileno(), self.directory, LOCK_FILE)
+            except FileExistsError:
+                self._locks.append(Descriptor(at, LOCK_FILE, os.O_RDWR))
             if not try_lock(self._locks[1], fcntl.LOCK_SH):
                 return None
             self._files.watch_lock(LOCK_FILE, self._locks[1].fileno())

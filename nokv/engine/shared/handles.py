@@ -25,7 +25,7 @@ class SharedFamily(Family):
     _db: SharedDB
 
     def _number(self) -> int:
-        """NotFound if any process has dropped the family: the handle becomes a `DroppedFamily` on the way."""
+        """Return the id. Raises NotFound if any process has dropped the family."""
         self._db._see_families()
         return self.id
 
@@ -33,7 +33,9 @@ class SharedFamily(Family):
         return compiled.Family(self._db._fresh(), self.name, self._number())
 
     def get(self, key: Any, default: Any = None) -> Any:
-        return self._db._get_in(self._number(), key, default)
+        value = self._db._get_in(self.id, key, default)
+        self._number()  # afterwards, because the id may have been another family's by the time of the read
+        return value
 
     def get_many(self, keys: Any) -> list[bytes | None]:
         return self._reads().get_many(keys)
@@ -43,18 +45,6 @@ class SharedFamily(Family):
 
     def iterator(self, start: Any = None, end: Any = None, *, prefix: Any = None) -> Any:
         return self._reads().iterator(start, end, prefix=prefix)
-
-    def put(self, key: Any, value: Any, *, ttl: Any = None, sync: bool | None = None) -> None:
-        self._number()
-        Family.put(self, key, value, ttl=ttl, sync=sync)
-
-    def delete(self, key: Any, *, sync: bool | None = None) -> None:
-        self._number()
-        Family.delete(self, key, sync=sync)
-
-    def put_many(self, pairs: Any, *, sync: bool | None = None) -> None:
-        self._number()
-        Family.put_many(self, pairs, sync=sync)
 
 
 class SharedTransaction(Transaction):

@@ -8,13 +8,13 @@ is closed in between, so a holder that dies there leaves it closed until the nex
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections.abc import Iterator
 from typing import Any, cast
 
 from nokv._ext.engine.apply import skip_batches
 from nokv._ext.engine.board import Board
 from nokv._ext.engine.wal import DATA_START, SegmentReader
+from nokv._ext.threads.process import QuietLock
 from nokv.engine.shared.folder import Word
 from nokv.engine.wal import Wal
 from nokv.engine.wal.log import PAGE
@@ -27,7 +27,7 @@ __all__ = ["LentWal"]
 class _EndLock:
     """Reentrant, like the lock that it wraps."""
 
-    def __init__(self, wal: LentWal, inner: threading.RLock) -> None:
+    def __init__(self, wal: LentWal, inner: QuietLock) -> None:
         self._wal = wal
         self._inner = inner
         self._exits: list[contextlib.ExitStack] = []
@@ -67,7 +67,7 @@ class LentWal(Wal):
     def attach(self, board: Board, flushed: int) -> None:
         """Lend the log for the first time. `flushed` is the newest sequence in the tables."""
         self._board = board
-        self._lock = cast("threading.RLock", _EndLock(self, self._lock))
+        self._lock = cast(QuietLock, _EndLock(self, self._lock))
         self._lend_at(max(flushed, self._found_sequence))
 
     @property

@@ -210,13 +210,14 @@ def _content(files: Files, path: str) -> Buffer:
         raise Unavailable(f"{path} cannot be read: {error.strerror or error}", hint="check the disk") from error
 
 
-def place(files: Files, source: str, target: str) -> None:
+def place(files: Files, source: str, target: str, *, link: bool = True) -> None:
     """`target` becomes another name of `source`, or a copy where links cannot be made. Its content is on disk when this
     returns: whoever wrote `source` may never have synced it. Its name is not: sync the directory."""
     try:
-        files.link(source, target)
-        files.sync_file(target)
-        return
+        if link:
+            files.link(source, target)
+            files.sync_file(target)
+            return
     except OSError as error:
         if error.errno not in (errno.EXDEV, errno.EPERM, errno.EMLINK, errno.EOPNOTSUPP):
             raise

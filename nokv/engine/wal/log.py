@@ -13,8 +13,8 @@ and the unmapped path hold `_lock`; the sync leader holds no lock while it waits
 
 from __future__ import annotations
 
+import contextlib
 import struct
-import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Protocol
 
@@ -30,6 +30,7 @@ from nokv._ext.engine.wal import (
     SegmentWriter,
     WalCore,
 )
+from nokv._ext.threads.process import QuietLock, collector_paused
 from nokv._ext.threads.syncturn import SyncTurn
 from nokv.engine.wal.found import NO_SPACE, FoundSegment, renew, store_again
 from nokv.engine.wal.recovery import (
@@ -116,9 +117,9 @@ class Wal(WalCore):
         self._files = files
         self._directory = directory
         self._segment_bytes = segment_bytes
-        self._freeing = threading.RLock()  # held while segments are removed; taken before the other two
-        self._making = threading.RLock()  # held while a segment is made, taken or dropped; taken before `_lock`
-        self._lock = threading.RLock()
+        self._freeing = QuietLock()  # held while segments are removed; taken before the other two
+        self._making = QuietLock()  # held while a segment is made, taken or dropped; taken before `_lock`
+        self._lock = self._end_lock = QuietLock()  # a subclass may wrap `_lock`
         # `appended` when the last sync began; below zero: not even what was here before is on disk
         self._turn = SyncTurn(-1)
         self._sync_count = 0
@@ -414,6 +415,9 @@ class Wal(WalCore):
 
         `background`: nobody waits for it, and writers should not notice."""
         self._check_usable()
+        if self._is_syncing() and not self._doubtful and not self._found:
+            self._sync_nested()
+            return
         self.check_outside_sync()
         target = self.appended
         covered = -1
@@ -426,6 +430,32 @@ class Wal(WalCore):
             raise self._sync_failed(error) from error
         finally:
             self._turn.leave(covered)
+
+    def _sync_nested(self) -> None:
+        """Sync for a finalizer or a signal handler that runs inside a sync of its own thread, and so cannot wait for
+        the next one. It goes by the names of the files, and leaves all state to the sync that it has interrupted."""
+        try:
+            for info in list(self._segments):
+                with contextlib.suppress(FileNotFoundError):  # tables hold its records by now
+                    self._files.sync_file(info.path)
+            self._files.sync_dir(self._directory)
+        except OSError as error:
+            raise self._sync_failed(error) from error
+
+    def _is_syncing(self) -> bool:
+        try:
+            self._turn.check()
+        except UsageError:
+            return True
+        return False
+
+    def is_locked(self) -> bool:
+        """Return True if this thread holds a lock of the log."""
+        return self._end_lock._is_owned() or self._making._is_owned() or self._freeing._is_owned()
+
+    def is_interrupted(self) -> bool:
+        """Return True if this thread is in the middle of a call of the log: the caller is a finalizer or a handler."""
+        return self.is_locked() or self._is_syncing()
 
     def check_outside_sync(self) -> None:
         """UsageError on a thread that is in the middle of a sync: in a signal handler, or a finalizer."""
@@ -441,8 +471,9 @@ class Wal(WalCore):
         system. Synced for somebody, pages that are ready and still empty are written, too, which spares later syncs the
         journal. A background sync of a busy log takes only what has been written; the writer goes on behind it."""
         if self._doubtful and self._companion is not None:
-            self._companion.make_durable()
-            self._doubtful = False
+            with collector_paused:
+                self._companion.make_durable()
+                self._doubtful = False
         if self._found or background or self._sync_count % LINK_SYNCS == LINK_SYNCS - 1:
             self._leave()
         with self._lock:
@@ -640,7 +671,7 @@ class Wal(WalCore):
 
     def forked(self) -> None:
         """In the child of a fork, where the thread that held the lock does not exist. The log can be read on."""
-        self._lock = threading.RLock()
+        self._lock = self._end_lock = QuietLock()
 
     # -- the end ------------------------------------------------------------------------------------------------------
     def close(self, *, sync: bool = True) -> None:

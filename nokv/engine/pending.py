@@ -1,0 +1,151 @@
+"""The writes of one transaction to one family, until its commit.
+
+A dict holds the writes. Their order is made only when a scan or a range delete asks for it, and is kept from then on,
+so a transaction that only gets and puts never sorts, and a short scan does not depend on how much was written.
+
+A scan shows the writes that came before it. Rather than copy them, it keeps the old value of each key that is written
+while it is open.
+"""
+
+from __future__ import annotations
+
+import weakref
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterator
+from operator import itemgetter
+from typing import Any
+
+__all__ = ["ABSENT", "PendingWrites"]
+
+Range = tuple[bytes, bytes | None]
+
+ABSENT: Any = object()
+"""In the place of a value: the transaction has not written the key."""
+
+INSERTS_MAX = 16  # new keys that are inserted one by one; more are merged by a sort
+
+
+class PendingWrites:
+    """`values` has None for a deleted key. `erased` has the deleted ranges, in order and disjoint; a key that was
+    written after them is in `values`."""
+
+    __slots__ = ("_fresh", "_keys", "_walks", "erased", "expiries", "values")
+
+    def __init__(self) -> None:
+        self.values: dict[bytes, bytes | None] = {}
+        self.expiries: dict[bytes, int] = {}  # in Unix ms
+        self.erased: list[Range] = []
+        self._keys: list[bytes] = []  # of `values`, in order, without those in `_fresh`
+        self._fresh: list[bytes] = []
+        self._walks: list[weakref.ref[Walk]] = []
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value that was written, None if the key was deleted, and otherwise ABSENT."""
+        value = self.values.get(key, ABSENT)
+        if value is ABSENT and self.erased and _covering(self.erased, key) is not None:
+            return None
+        return value
+
+    def write(self, key: bytes, value: bytes | None, expires_at_ms: int | None = None) -> None:
+        old = self.values.get(key, ABSENT)
+        if self._walks:
+            for walk in self._open_walks():
+                walk.before.setdefault(key, old)
+        if old is ABSENT:
+            self._fresh.append(key)
+        self.values[key] = value
+        if expires_at_ms is not None:
+            self.expiries[key] = expires_at_ms
+        elif self.expiries:
+            self.expiries.pop(key, None)
+
+    def erase(self, first: bytes, last: bytes | None) -> None:
+        """Delete first <= key < last (None: open)."""
+        self._settle()
+        walks = self._open_walks()
+        if walks:  # they go on in the lists that they have
+            self._keys, self.erased = list(self._keys), list(self.erased)
+        keys, erased = self._keys, self.erased
+        inside = slice(bisect_left(keys, first), len(keys) if last is None else bisect_left(keys, last))
+        for key in keys[inside]:
+            for walk in walks:
+                walk.before.setdefault(key, self.values[key])
+            del self.values[key]
+            self.expiries.pop(key, None)
+        del keys[inside]
+        low = bisect_left(erased, first, key=_FIRST)
+        high = len(erased) if last is None else bisect_right(erased, last, key=_FIRST)
+        if low and ((end := erased[low - 1][1]) is None or end >= first):
+            low -= 1
+            first = erased[low][0]
+        if low < high and last is not None:
+            end = erased[high - 1][1]
+            last = None if end is None else max(last, end)
+        erased[low:high] = [(first, last)]
+
+    def walk(self, first: bytes, last: bytes | None, reverse: bool) -> Walk:
+        """Return the writes up to now in first <= key < last (None: open)."""
+        self._settle()
+        walk = Walk(self._keys, self.values, self.erased, (first, last), reverse)
+        self._walks = [*map(weakref.ref, self._open_walks()), weakref.ref(walk)]
+        return walk
+
+    def _open_walks(self) -> list[Walk]:
+        walks = [walk for reference in self._walks if (walk := reference()) is not None]
+        if not walks:
+            self._walks = []
+        return walks
+
+    def _settle(self) -> None:
+        if len(self._fresh) > INSERTS_MAX:
+            self._keys.extend(self._fresh)
+            self._keys.sort()
+        else:
+            for key in self._fresh:
+                insort(self._keys, key)
+        self._fresh.clear()
+
+
+class Walk:
+    """The pending writes of a range, as they were when a scan began."""
+
+    __slots__ = ("__weakref__", "_erased", "_keys", "_range", "_reverse", "_values", "before")
+
+    def __init__(
+        self, keys: list[bytes], values: dict[bytes, bytes | None], erased: list[Range], bounds: Range, reverse: bool
+    ) -> None:
+        self._keys = keys
+        self._values = values
+        self._erased = erased
+        self._range = bounds
+        self._reverse = reverse
+        self.before: dict[bytes, bytes | None] = {}  # the old values of the keys that were written since
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes | None]]:
+        """Each step searches its key again, because later scans insert keys into the same list."""
+        keys, (first, last) = self._keys, self._range
+        if self._reverse:
+            at = (len(keys) if last is None else bisect_left(keys, last)) - 1
+        else:
+            at = bisect_left(keys, first)
+        while 0 <= at < len(keys) and (key := keys[at]) >= first and (last is None or key < last):
+            value = self._values.get(key, ABSENT)
+            value = self.before.get(key, value)
+            if value is not ABSENT:
+                yield key, value
+            at = bisect_left(keys, key) - 1 if self._reverse else bisect_right(keys, key)
+
+    def erased_around(self, key: bytes) -> Range | None:
+        """Return the deleted range that holds `key`, or None."""
+        return _covering(self._erased, key) if self._erased else None
+
+
+_FIRST = itemgetter(0)
+
+
+def _covering(ranges: list[Range], key: bytes) -> Range | None:
+    at = bisect_right(ranges, key, key=_FIRST) - 1
+    if at < 0:
+        return None
+    end = ranges[at][1]
+    return ranges[at] if end is None or key < end else None
