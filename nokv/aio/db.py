@@ -91,6 +91,11 @@ class AsyncDB(Reads, Writes):
     def families(self) -> dict[str, int]:
         return self._target.families()
 
+    @property
+    def durability(self) -> str:
+        """What a write survives without `sync=True`: "process", "interval" or "sync"."""
+        return self._target.durability
+
     async def flush(self) -> None:
         await self._host.call(self._target.flush)
 

@@ -126,7 +126,19 @@ class Writes:
     _inside: DB  # the database, or the family's
 
     async def _run(self, function: Callable[[Transaction], T], sync: bool | None) -> T:
-        return await self._host.call(self._inside.run, function, sync=sync)
+        return await self._host.call(self._inside._atomically, lambda txn, _family: function(txn), sync)
+
+    async def _blocking(self, function: Callable[[Any], T]) -> T:
+        return await self._host.call(function, self._target)
+
+    async def popitem(self, *, sync: bool | None = None) -> tuple[bytes, bytes]:
+        """Forget the first key, and return it with its value. Atomic. NotFound if there is none."""
+        family = None if self._target is self._inside else self._target
+        return await self._run(lambda transaction: transaction.popitem(family=family), sync)
+
+    async def update(self, other: Any = (), /) -> None:
+        """Store what `other` holds, a mapping or pairs, in batches. For all or nothing: `put_many`."""
+        await self._host.call(self._target.update, other)
 
     @overload
     async def pop(self, key: Buffer, *, sync: bool | None = None) -> bytes: ...

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import threading
 from collections.abc import Callable, Iterable
 from datetime import timedelta
@@ -12,6 +11,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 from nokv.aio.handles import AsyncFamily, Pairs
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
+from nokv.aio.typed import TransactionTyped
 from nokv.engine.transaction import Transaction
 from nokv.env.ports import Buffer
 
@@ -53,15 +53,55 @@ class AsyncTransaction:
         prefix: Buffer | None = None,
         reverse: bool = False,
         limit: int | None = None,
+        keys: bool = True,
+        values: bool = True,
         family: Any = None,
-    ) -> AsyncScan[tuple[bytes, bytes]]:
+    ) -> AsyncScan[Any]:
         """Pairs in key order, with this transaction's own writes up to now."""
-        walk = self._inner.scan(start, end, prefix=prefix, reverse=reverse, limit=limit, family=_plain(family))
+        with self._mutex:  # it sorts the pending writes, which another scan may be reading
+            walk = self._inner.scan(
+                start, end, prefix=prefix, reverse=reverse, limit=limit, keys=keys, values=values, family=_plain(family)
+            )
+        return AsyncScan(self._host, lambda count: self._locked(walk.fetch, count), walk.close)
 
-        def fetch(count: int) -> list[tuple[bytes, bytes]]:
-            return self._locked(list, itertools.islice(walk, count))
+    async def _blocking(self, function: Callable[[Transaction], T]) -> T:
+        return await self._host.call(self._locked, function, self._inner)
 
-        return AsyncScan(self._host, fetch)
+    async def contains(self, key: Buffer, *, family: Any = None) -> bool:
+        """Return True if there is a value under `key`."""
+        return await self.get(key, family=family) is not None
+
+    async def count(
+        self,
+        start: Buffer | None = None,
+        end: Buffer | None = None,
+        *,
+        prefix: Buffer | None = None,
+        family: Any = None,
+    ) -> int:
+        """Return the number of keys in start <= key < end, or with this prefix, by scanning."""
+        return await self._blocking(lambda txn: txn.count(start, end, prefix=prefix, family=_plain(family)))
+
+    async def pop(self, key: Buffer, *default: Any, family: Any = None) -> Any:
+        """Delete `key` and return its value. If there is none, return the default, or raise NotFound."""
+        return await self._blocking(lambda txn: txn.pop(key, *default, family=_plain(family)))
+
+    async def popitem(self, *, family: Any = None) -> tuple[bytes, bytes]:
+        """Delete the first key, and return it with its value. Raises NotFound if there is none."""
+        return await self._blocking(lambda txn: txn.popitem(family=_plain(family)))
+
+    async def setdefault(self, key: Buffer, default: Buffer, *, family: Any = None) -> bytes:
+        """Return the value under `key`. If there is none, store `default` and return that."""
+        return await self._blocking(lambda txn: txn.setdefault(key, default, family=_plain(family)))
+
+    def typed(self, *, key: Any, value: Any) -> TransactionTyped:
+        """The plain keyspace with other keys and values than bytes, as `nokv.DB.typed` says."""
+        return TransactionTyped(self, key, value)
+
+    @property
+    def sequence(self) -> int:
+        """The sequence of the snapshot that it reads."""
+        return self._inner.sequence
 
     def put(self, key: Buffer, value: Buffer, family: Any = None, *, ttl: int | timedelta | None = None) -> None:
         self._inner.put(key, value, family=_plain(family), ttl=ttl)
@@ -72,8 +112,18 @@ class AsyncTransaction:
     def delete(self, key: Buffer, family: Any = None) -> None:
         self._inner.delete(key, family=_plain(family))
 
-    def delete_range(self, start: Buffer | None, end: Buffer | None, family: Any = None) -> None:
-        self._inner.delete_range(start, end, family=_plain(family))
+    def delete_range(
+        self,
+        start: Buffer | None = None,
+        end: Buffer | None = None,
+        family: Any = None,
+        *,
+        prefix: Buffer | None = None,
+    ) -> None:
+        self._locked(self._inner.delete_range, start, end, prefix=prefix, family=_plain(family))
+
+    def clear(self, family: Any = None) -> None:
+        self.delete_range(family=family)
 
     async def commit(self) -> None:
         """Conflict: nothing was written; run it again. If this is cancelled, it may or may not have been committed."""

@@ -20,6 +20,7 @@ from nokv.engine.flusher import ENGINE, Flusher
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
 from nokv.engine.pacer import Pacer
+from nokv.engine.reclaim import Reclaimer
 from nokv.engine.recovery import recover
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.stats import Work, engine_stats
@@ -85,6 +86,11 @@ class Background:
         access.threads = [thread.thread for thread in self.threads]
         if self.syncer is not None:
             access.threads.append(self.syncer.thread)
+        self.reclaimer = None
+        if executor is None and not options.wal_retainers:  # a server decides by itself when to flush
+            self.reclaimer = Reclaimer(store, access, self.versions, self.compactor, self.writer.flush_soon)
+            access.threads.append(self.reclaimer.thread)
+            self.writer.on_write = self.flusher.on_table = self.reclaimer.start
 
     def begin(self, store: WritableStore) -> None:
         """The store is open now, and has its port."""
@@ -94,6 +100,14 @@ class Background:
         if self.versions.runner.unfinished is not None:  # its files take room until it has ended
             self.compactor.submit(store)
         self.shorten_log(store)
+        if self.reclaimer is not None and (
+            store.view.mem.deletes or store.view.mem.ranges() or self._may_hold_garbage()
+        ):
+            self.reclaimer.start()
+
+    def _may_hold_garbage(self) -> bool:
+        tables = (table.properties for level in self.versions.current.levels for table in level)
+        return any(each["deletes"] or each["range_deletes"] or each["expiring"] for each in tables)
 
     def shorten_log(self, store: WritableStore) -> None:
         """Free the segments that earlier processes have left, if the memtable has been read from many."""
@@ -142,6 +156,8 @@ class Background:
         return not any(thread.started for thread in self.threads)
 
     def stop_threads(self) -> None:
+        if self.reclaimer is not None:
+            self.reclaimer.stop()
         if self.syncer is not None:
             self.syncer.stop()
         for thread in self.threads:

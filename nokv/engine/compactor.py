@@ -81,6 +81,7 @@ class Compactor:
             try:
                 if merge(LiveSequences(store), store._expired_ms()):
                     self.show(store)
+                self._versions.remove_obsolete()  # until `show`, the view kept the replaced tables alive
             except OSError as error:
                 raise self._access.failed(store, "compaction", error) from error
 

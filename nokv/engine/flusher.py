@@ -43,6 +43,7 @@ class Flusher:
         self._buffer_bytes = options.write_buffer_bytes
         self._on_flush = on_flush  # called after each flush
         self.executor = executor
+        self.on_table: Callable[[], None] = lambda: None  # called after each flush, before `on_flush`
         self.count = 0
         self.bytes = 0
         self.began_ns = 0  # the last one, or the running one
@@ -94,6 +95,7 @@ class Flusher:
             self._count(store, used, began)
             self._wal.retain(ENGINE, log_number)
         self._compactor.submit(store)
+        self.on_table()
         for callback in list(self._on_flush):
             callback()
         return True

@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class WrappedScan(Iterator[T]):
-    """An iterator with `fetch`, `close` and `with`. After an error it raises at its end, so that it never seems whole."""
+    """An iterator with `fetch`, `close` and `with`. After an error it raises at its end, and never seems whole."""
 
     __slots__ = ("_failed", "_items", "_source")
 

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
 from datetime import timedelta
-from types import TracebackType
 from operator import itemgetter
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
 
 from nokv._ext.engine.batch import (

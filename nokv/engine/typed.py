@@ -13,7 +13,9 @@ from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, M
 from datetime import timedelta
 from typing import Any, Generic, Protocol, TypeVar, cast, overload
 
-from nokv.engine.mapping import ReadMapping, keys_of, merged_pair
+from nokv._ext.engine.db import Core
+from nokv.engine.mapping import Family, ReadMapping, keys_of, merged_pair
+from nokv.engine.scans import WrappedScan
 from nokv.errors import Corruption, NotFound, UsageError
 
 __all__ = ["Codec", "Typed", "codec_of"]
@@ -174,12 +176,26 @@ class Typed(MutableMapping[K, V], Generic[K, V]):
         prefix: K | None = None,
         reverse: bool = False,
         limit: int | None = None,
-    ) -> Iterator[tuple[K, V]]:
+    ) -> WrappedScan[tuple[K, V]]:
         """Pairs with start <= key < end, or with this prefix, in the order of the stored keys, over one view."""
         found = self.raw.scan(
             self._bound(start), self._bound(end), prefix=self._bound(prefix), reverse=reverse, limit=limit
         )
-        return map(self.pair_of, found)
+        return WrappedScan(map(self.pair_of, found), found)
+
+    def count(self, start: K | None = None, end: K | None = None, *, prefix: K | None = None) -> int:
+        """Return the number of keys in start <= key < end, or with this prefix, by scanning."""
+        return sum(1 for _ in self.raw.scan(self._bound(start), self._bound(end), prefix=self._bound(prefix)))
+
+    def delete_range(
+        self, start: K | None = None, end: K | None = None, *, prefix: K | None = None, **options: Any
+    ) -> None:
+        """Forget every key in start <= key < end (None: open), or with this prefix."""
+        self.raw.delete_range(self._bound(start), self._bound(end), prefix=self._bound(prefix), **options)
+
+    def clear(self) -> None:
+        """Delete every key, as the handle's `delete_range` does."""
+        self.raw.delete_range(None, None)
 
     def family(self, name: str, **options: Any) -> Typed[K, V]:
         """A family of the same kinds."""
@@ -224,15 +240,55 @@ class Typed(MutableMapping[K, V], Generic[K, V]):
         return _Values(self)
 
     def pop(self, key: K, default: Any = _MISSING) -> Any:
-        """Forget `key`; the value that was under it, or `default`."""
-        if not hasattr(self.raw, "pop"):  # a transaction
-            return super().pop(key) if default is _MISSING else super().pop(key, default)
-        data = self.raw.pop(self.key_bytes(key), None)
-        if data is not None:
-            return self._out(self._decode_value, data, "value")
-        if default is _MISSING:
+        """Forget `key`; the value that was under it, or `default`. Atomic. A value that cannot be decoded stays."""
+        stored = self.key_bytes(key)
+
+        def take(txn: Any, **family: Any) -> Any:
+            data = txn.get(stored, **family)
+            if data is None:
+                return default
+            value = self.value_of(data)
+            txn.delete(stored, **family)
+            return value
+
+        value = self._atomically(take)
+        if value is _MISSING:
             raise NotFound(f"no key {key!r}")
-        return default
+        return value
+
+    def popitem(self) -> tuple[K, V]:
+        """Forget the first key, and return it with its value. Atomic. NotFound if there is none."""
+
+        def take(txn: Any, **family: Any) -> tuple[K, V]:
+            for pair in txn.scan(limit=1, **family):
+                decoded = self.pair_of(pair)
+                txn.delete(pair[0], **family)
+                return decoded
+            raise NotFound("there is no key left")
+
+        return self._atomically(take)
+
+    def setdefault(self, key: K, default: Any = None) -> V:
+        """The value under `key`; if there is none, `default`, which is then stored. Atomic."""
+        stored = self.key_bytes(key)
+
+        def keep(txn: Any, **family: Any) -> V:
+            data = txn.get(stored, **family)
+            if data is not None:
+                return self.value_of(data)
+            txn.put(stored, self.value_bytes(default), **family)
+            return cast(V, default)
+
+        return self._atomically(keep)
+
+    def _atomically(self, step: Callable[..., D]) -> D:
+        """Run `step(transaction)` in a new transaction, or in the one that `raw` is. A family passes `family=`."""
+        raw = self.raw
+        if isinstance(raw, Family):
+            return raw._atomically(lambda txn, family: step(txn, family=family))
+        if isinstance(raw, Core):
+            return cast(D, cast(Any, raw)._atomically(lambda txn, _family: step(txn)))
+        return cast(D, raw.run(step)) if hasattr(raw, "run") else step(raw)  # a cluster's client has `run`
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store what `other` holds, as one batch."""

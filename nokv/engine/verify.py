@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from nokv._ext.engine.crc32c import crc32c
+from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest
+from nokv.engine.sst.table import join
 from nokv.engine.versions import VersionSet
 from nokv.errors import Corruption
 
@@ -34,10 +36,30 @@ def verify(versions: VersionSet) -> VerifyReport:
             size += table.meta.size
             try:
                 entries += table.verify()
-                found = crc32c(versions.files.map_file(table.path))
-                if found != table.meta.crc32c:
+                if crc32c(versions.files.map_file(table.path)) != table.meta.crc32c:
                     raise Corruption("the file's checksum differs from the manifest's", path=table.path, offset=0)
+            except FileNotFoundError:  # the table itself is mapped, and has been checked
+                if not versions.read_only or _is_live(versions, table.meta.number):
+                    raise
             except Corruption as error:
                 damaged.append(error)
     values, value_bytes, found_bad = versions.values.verify(version)
     return VerifyReport(count, entries, size + value_bytes, (*damaged, *found_bad), values)
+
+
+def _is_live(versions: VersionSet, number: int) -> bool:
+    """Return True if the manifest on disk still names the table. Otherwise the writer has compacted it away."""
+    files, current = versions.files, join(versions.path, CURRENT)
+    while True:
+        name = read_current(files, current)
+        path = join(versions.path, name)
+        try:
+            edits, _ = read_manifest(files.read_file(path), path, manifest_number(name) or 0)
+        except FileNotFoundError:
+            if read_current(files, current) == name:
+                raise
+            continue
+        live = False
+        for edit in edits:
+            live = (live and number not in edit.removed) or any(meta.number == number for meta in edit.added)
+        return live

@@ -94,6 +94,7 @@ class Writer(WritePort):
         self._log_executor = log_executor
         self._options = options
         self.watchers: set[weakref.ref[Signal]] = set()
+        self.on_write: Callable[[], None] = lambda: None  # called at the first write, and at some later ones
         self.waits = 0  # for a flush or a compaction, in one piece
 
     # -- room for the next record -------------------------------------------------------------------------------------
@@ -205,6 +206,18 @@ class Writer(WritePort):
                 self.replace_memtable(store)
         self._flusher.flush_all(store)
 
+    def flush_soon(self, store: WritableStore) -> None:
+        """Hand the memtable to the flush thread, unless that would have to wait for anything."""
+        if not self._access.write.acquire(blocking=False):
+            return
+        try:
+            self._access.check_writable(store)
+            crowded = len(self._versions.current.levels[0]) >= self._options.l0_files_slow
+            if len(store.view.mem) and not store.view.immutables and not crowded:
+                self.replace_memtable(store)
+        finally:
+            self._access.write.release()
+
     def finish(self, store: WritableStore) -> None:
         """The last flush, at a close. What is little stays in the log, and so does everything if the flush fails."""
         view = store.view
@@ -285,6 +298,7 @@ class Writer(WritePort):
         for watcher in tuple(self.watchers):
             if (signal := watcher()) is not None:
                 signal.set()
+        self.on_write()
         if store._durability != DURABILITY_INTERVAL:
             return
         try:

@@ -6,6 +6,7 @@ class MemTable:
     used_bytes: int
     allocated_bytes: int
     keys: int
+    deletes: int
     unlinked: int
     slots: int
     largest_sequence: int

@@ -643,6 +643,10 @@ cdef class MemTable:
         return count
 
     @property
+    def deletes(self):
+        return self.t.deletes
+
+    @property
     def keys(self):
         return self.t.nodes
 

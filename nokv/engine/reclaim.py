@@ -1,0 +1,108 @@
+"""Gives disk space back when no write comes that would start a flush or a compaction.
+
+Deletes that wait in the memtable free nothing until they are flushed. Values expire, and snapshots and scans end,
+without any write. So a timer looks at the directory once a second.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import weakref
+from collections.abc import Callable
+
+from nokv._ext.engine.apply import WritableStore
+from nokv._ext.threads.process import QuietLock
+from nokv.engine.access import Access
+from nokv.engine.compaction.garbage import partly_hidden
+from nokv.engine.compactor import Compactor
+from nokv.engine.versions import VersionSet
+from nokv.env.executor import DaemonThread
+from nokv.errors import NoKVError
+
+__all__ = ["Reclaimer"]
+
+TICK_S = 1.0
+FLUSH_PART = 4  # an idle memtable is flushed if its deletes may hide this part of the tables' entries
+
+
+class Reclaimer:
+    """Its thread starts when the directory has tables and something that may become garbage."""
+
+    def __init__(
+        self,
+        store: WritableStore,
+        access: Access,
+        versions: VersionSet,
+        compactor: Compactor,
+        flush: Callable[[WritableStore], None],
+    ) -> None:
+        self._store = weakref.ref(store)
+        self._access = access
+        self._versions = versions
+        self._compactor = compactor
+        self._flush = flush
+        self._mutex = QuietLock()
+        self._ends: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._stopping = False
+        self._sequence = -1  # at the last tick
+        self._judged = -1  # the sequence at which the memtable was last found not to be worth a flush
+        self._state: object = None  # of the tables and their readers, when compaction was last asked for
+        self.thread = DaemonThread("nokv-reclaim", self._run)
+
+    def start(self) -> None:
+        """Any thread. Without a thread to be had, space comes back after the next flush."""
+        if not self.thread.started and any(self._versions.current.levels):
+            with self._mutex, contextlib.suppress(RuntimeError):
+                if not self._stopping:
+                    self.thread.ensure()
+
+    def stop(self) -> None:
+        """Idempotent. After an interrupt it is to be called again."""
+        with self._mutex:
+            self._stopping = True
+        self._ends.put(None)
+        self.thread.join()
+
+    def _run(self, in_charge: Callable[[], bool]) -> None:
+        while in_charge() and not self._stopping:
+            with contextlib.suppress(queue.Empty):
+                self._ends.get(timeout=TICK_S)
+            store = self._store()
+            if store is None or self._stopping or store.state != 0:
+                return
+            self.tick(store)
+            del store
+
+    def tick(self, store: WritableStore) -> None:
+        """Start the work that is due if nothing was written since the last call."""
+        sequence, idle, self._sequence = store.sequence, store.sequence == self._sequence, store.sequence
+        if not idle or self._access.refusal:
+            return
+        try:
+            if self._judged != sequence and self._deletes_much(store):
+                self._flush(store)
+            self._judged = sequence
+            versions = self._versions
+            state = (versions.compactions, versions.last_sequence, min(store.snapshot_sequences(), default=None))
+            if state != self._state or versions.expiring:
+                self._state = state
+                self._compactor.submit(store)
+            versions.remove_obsolete()
+        except (OSError, NoKVError, MemoryError, RuntimeError) as error:
+            self._judged = sequence
+            if store.state == 0:
+                self._access.last_error = error
+
+    def _deletes_much(self, store: WritableStore) -> bool:
+        mem, version = store.view.mem, self._versions.current
+        tables = [table for level in version.levels for table in level]
+        entries = sum(table.meta.entries for table in tables)
+        hidden = mem.deletes
+        for part in mem.ranges():
+            fragments = part.fragments()
+            for table in tables:
+                meta = table.meta
+                whole = part.cover(meta.smallest) and part.cover(meta.largest)
+                hidden += meta.entries if whole else partly_hidden(table, fragments)
+        return bool(entries) and hidden * FLUSH_PART >= entries
