@@ -304,7 +304,7 @@ def test_space_of_a_deleted_range_comes_back_by_itself() -> None:
     full = store.size()
     store.db.delete_range(b"a", b"y")
     store.settle()
-    assert store.size() > full / 2  # one table that also holds a key which stays: nobody knows how much is hidden
+    assert store.size() < full / 100  # the table also holds a key which stays; its index says how much is hidden
     store.db.delete_range(None, None)
     assert store.settle() >= 1
     assert (store.size(), store.tables()) == (0, 0)

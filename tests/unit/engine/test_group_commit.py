@@ -317,7 +317,7 @@ def test_a_sync_inside_a_sync_leaves_the_outer_one_its_turn(tmp_path: Path) -> N
     disk.on_sync = on_sync
     write(b"record")
     finish(others)
-    assert [type(error) for error in refused] == [nokv.UsageError] * 3, refused
+    assert [type(error) for error in refused] == [nokv.UsageError], refused  # the close; the syncs are done
     assert most == 1, "two syncs at once"
     assert wal.stats()["unsynced_records"] == 0
     wal.close()

@@ -153,7 +153,7 @@ def test_a_handler_may_write_while_there_is_room(tmp_path: Path, handler: Handle
         assert dict(again.scan()) == {**ROWS, b"from the handler": b"1"}
 
 
-def test_a_handler_that_would_wait_for_the_flush_it_interrupts_is_refused(
+def test_a_handler_writes_without_waiting_for_the_flush_it_interrupts(
     tmp_path: Path, handler: Handler, files: Interrupting
 ) -> None:
     db = open_db(tmp_path / "db", files)
@@ -169,7 +169,7 @@ def test_a_handler_that_would_wait_for_the_flush_it_interrupts_is_refused(
     files.armed = True
     db.flush()
     files.armed = False
-    assert isinstance(handler.outcomes[0], UsageError) and "signal handler" in handler.outcomes[0].hint
+    assert set(handler.outcomes) == {"done"} and len(written) == 1000
     assert dict(db.scan()) == {**ROWS, **written}
     db.close()
 

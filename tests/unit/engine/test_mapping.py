@@ -157,7 +157,8 @@ def test_a_dropped_family_is_gone_with_its_data(tmp_path: Path) -> None:
                 use()
         with pytest.raises(nokv.NotFound):
             db.family("old")
-        db.write(late)  # made before the drop: it must not show in whoever gets the number
+        with pytest.raises(nokv.NotFound):
+            db.write(late)  # made before the drop: it must not show in whoever gets the number
         assert dict(kept) == ROWS
     with nokv.open(path, families=["new"]) as db:
         assert dict(db.family("new")) == {}
