@@ -41,7 +41,7 @@ class PendingWrites:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value that was written, None if the key was deleted, and otherwise ABSENT."""
-        value = self.values.get(key, ABSENT)
+        value: bytes | None = self.values.get(key, ABSENT)
         if value is ABSENT and self.erased and _covering(self.erased, key) is not None:
             return None
         return value
