@@ -22,7 +22,16 @@ from nokv.env.ports import Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
 from nokv.errors import NotFound, NotSupported, ReadOnly, Unavailable, UsageError
 
-__all__ = ["LOCK_FILE", "check_interpreter", "check_new", "directory_name", "held_files", "open_db", "reopen", "typed_os_errors"]
+__all__ = [
+    "LOCK_FILE",
+    "check_interpreter",
+    "check_new",
+    "directory_name",
+    "held_files",
+    "open_db",
+    "reopen",
+    "typed_os_errors",
+]
 
 LOCK_FILE = "LOCK"
 

@@ -28,6 +28,7 @@ from nokv._ext.engine.sharing import SharedCore
 from nokv._ext.engine.version import Version
 from nokv._ext.engine.view import View
 from nokv._ext.engine.wal import SegmentWriter
+from nokv._ext.threads.process import collector_paused
 from nokv.engine.access import Access
 from nokv.engine.checkpoint import write_checkpoint
 from nokv.engine.contents import WAL_DIRECTORY
@@ -35,7 +36,6 @@ from nokv.engine.db import DB
 from nokv.engine.mapping import Family, Snapshot, mark_dropped
 from nokv.engine.opening import directory_name, reopen, typed_os_errors
 from nokv.engine.reader import LiveManifest
-from nokv.engine.shared.collector import collector_paused
 from nokv.engine.shared.files import PinnedFiles, staged
 from nokv.engine.shared.folder import WATCHING_BYTE, Word
 from nokv.engine.shared.handles import SharedFamily, SharedTransaction
@@ -221,7 +221,7 @@ class SharedDB(SharedCore, DB):
         process comes between. `check` may read; it must not write."""
         self._fresh()  # so that little is left to follow while the others wait
         while True:
-            with collector_paused():
+            with collector_paused:
                 if self._write_checked(batch, check, sync):
                     return
             self._check_open()

@@ -20,10 +20,10 @@ from collections.abc import Iterator
 from nokv._ext.engine.board import Board, Descriptor
 from nokv._ext.engine.crc32c import crc32c
 from nokv._ext.engine.disk import Directory, LogMap, inherit
+from nokv._ext.threads.process import collector_paused
 from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.engine.holder import refusal
 from nokv.engine.opening import LOCK_FILE
-from nokv.engine.shared.collector import collector_paused
 from nokv.env.files import OsFiles
 from nokv.errors import Busy, Corruption, Locked, NotSupported
 
@@ -217,7 +217,7 @@ class Folder:
                 self._wait_for_helper()
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError, Busy, Locked):
-                stack.enter_context(collector_paused())
+                stack.enter_context(collector_paused)
                 stack.enter_context(self._gate(DYING_S))
                 self.board.descriptor.close()
                 if try_lock(self._locks[0], fcntl.LOCK_EX):

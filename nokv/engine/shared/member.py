@@ -19,8 +19,8 @@ from collections.abc import Callable
 from typing import Any
 
 from nokv._ext.engine.board import Board
+from nokv._ext.threads.process import collector_paused
 from nokv.engine.opening import typed_os_errors
-from nokv.engine.shared.collector import collector_paused
 from nokv.engine.shared.folder import Folder, Word
 from nokv.engine.shared.holder import Holder, HolderKind, Setup
 from nokv.engine.shared.launch import is_limited, start_helper
@@ -98,7 +98,7 @@ class Member:
     def _run(self) -> None:
         try:
             with typed_os_errors(self._setup.path), contextlib.ExitStack() as stack:
-                with collector_paused():  # a finalizer that used the handle here would wait for this very join
+                with collector_paused:  # a finalizer that used the handle here would wait for this very join
                     self.folder = Folder(self._setup.files, self._setup.path, helper=bool(self._kind))
                     stack.callback(self.folder.leave)
                     stack.callback(self._resign)
