@@ -133,6 +133,8 @@ cdef class Core:
     cdef public bint changed  # SETTINGS or GOAWAY has arrived; the owner clears the flag
     cdef object _accept, _decode
     cdef int64_t _message_bytes_max, _streams_max
+    cdef public int64_t burst_bytes  # of a very large message, so much is framed between two calls of `take`; 0: all
+    cdef readonly bint throttled  # a message waits for `go_on`
     cdef bint _prefaced, _held
     cdef bint _table_shrunk, _table_update_due
     cdef bytes _rest
@@ -222,6 +224,11 @@ cdef class Core:
             stream.unread -= size
             self._unread -= size
             self._give_back(stream)
+
+    def go_on(self):
+        """Frame the next burst of the messages that were throttled."""
+        self.throttled = False
+        self._push_blocked()
 
     def hold(self, bint held):
         """While the socket is full, a server's messages wait in their streams. A client that does not read its answers
@@ -331,6 +338,9 @@ cdef class Core:
                 continue
             rest = len(data) - stream.sent
             size = min(rest, self._sendable(stream))
+            if size and 0 < 8 * self.burst_bytes < len(data):
+                size = min(size, max(0, self.burst_bytes - <int64_t>self._out.size))
+                self.throttled = self.throttled or not size
             if rest and not size:
                 self._blocked[stream.number] = stream
                 self._backlog += stream.waiting - stream.counted

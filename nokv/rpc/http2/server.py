@@ -35,6 +35,9 @@ logger = logging.getLogger("nokv.rpc")
 SPARE_STREAMS = 1024
 """SETTINGS allow this many calls beyond the limit. A client then sends such a call and gets an error, where it would
 otherwise wait for a place without a word."""
+BURST_BYTES = 512 << 10
+"""A very large answer leaves in pieces of this size, one in each iteration of the event loop. A client may open its
+window to the whole answer, and copying all of it at once would hold up Raft."""
 HANDSHAKE_S = 10.0
 BACKLOG = 4096
 ACCEPTS_IN_A_ROW = 64
@@ -246,6 +249,7 @@ class Server:
 
         streams_max = min(self.limits.streams_max + SPARE_STREAMS, (1 << 31) - 1)
         core = Core(accept, message_bytes_max=self.message_bytes_max, streams_max=streams_max)
+        core.burst_bytes = BURST_BYTES
         wire = Wire(core, self._forget, None if self.site is None else self._http1)
         self._wires.add(wire)
         if surplus:

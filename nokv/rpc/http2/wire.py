@@ -57,7 +57,7 @@ class Wire(asyncio.Protocol):
         self._room: asyncio.Future[None] | None = None
         self._otherwise = otherwise  # None once the connection is known to be HTTP/2
         self._first = b""
-        self.flush_planned = False
+        self.flush_planned = self._burst_planned = False
         self._loop = asyncio.get_running_loop()
         self._forgiven_at = self._loop.time()
         self._gone: asyncio.Future[None] = self._loop.create_future()
@@ -192,8 +192,16 @@ class Wire(asyncio.Protocol):
             transport.write(out)
             if self._checking is None:
                 self._checking = self._loop.call_later(CHECK_S, self._check)
+            if self.core.throttled and not self._burst_planned:
+                self._burst_planned = True
+                self._loop.call_soon(self._next_burst)
         if self.core.broken:
             transport.close()
+
+    def _next_burst(self) -> None:
+        self._burst_planned = False
+        self.core.go_on()
+        self.flush()
 
     def flush_soon(self) -> None:
         """`flush` once for everything that is written in this turn of the loop."""
@@ -215,6 +223,8 @@ class Wire(asyncio.Protocol):
     async def close(self) -> None:
         """Returns when the connection is gone. What was written is still sent, if the other side takes it soon."""
         if self._transport is not None:
+            self.core.burst_bytes = 0
+            self.core.go_on()
             self.resume_writing()
             self.flush()
             self._transport.close()

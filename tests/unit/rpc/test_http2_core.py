@@ -200,3 +200,16 @@ def test_answers_keep_their_calls_open_while_the_socket_is_full() -> None:
     assert b"echo" not in side.take() and len(side.streams) == 10
     side.hold(False)
     assert side.take().count(b"echo") == 10 and not side.streams
+
+
+def test_a_large_message_is_framed_in_bursts() -> None:
+    side, _ = greeted()
+    side.burst_bytes = 1000
+    side.receive(frame(HEADERS, 4, 1, REQUEST))
+    side.take()
+    assert not side.send_message(side.streams[1], b"\xaa" * 20_000)
+    bursts = [side.take()]
+    while side.throttled:
+        side.go_on()
+        bursts.append(side.take())
+    assert max(map(len, bursts)) < 1100 and b"".join(bursts).count(b"\xaa") == 20_000
