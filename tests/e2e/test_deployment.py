@@ -25,7 +25,7 @@ import nokv
 from nokv.local.cluster import free_ports
 from nokv.rpc.certificates import init_ca, issue
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 NOKV = [sys.executable, "-m", "nokv.cli"]
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "monitoring"
 
@@ -75,6 +75,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         yield port
 
 
+@pytest.mark.long(ci=True)
 @needs("nghttp")
 @pytest.mark.parametrize("options", [[], ["-c", "0"], ["-w", "3", "-W", "4"], ["-b", "200"]])
 def test_nghttp(etcd: int, options: list[str]) -> None:
@@ -82,6 +83,7 @@ def test_nghttp(etcd: int, options: list[str]) -> None:
     assert "etcdserver" in subprocess.run(words, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
+@pytest.mark.long(ci=True)
 @needs("h2load")
 def test_h2load(etcd: int, tmp_path: Path) -> None:
     (tmp_path / "range").write_bytes(b"\0\0\0\0\3\n\1a")
@@ -90,6 +92,7 @@ def test_h2load(etcd: int, tmp_path: Path) -> None:
     assert "5000 succeeded" in subprocess.run(words, capture_output=True, text=True, timeout=90, check=True).stdout
 
 
+@pytest.mark.long(ci=True)
 @needs("nginx")
 def test_each_write_happens_once_behind_a_proxy_that_retires_connections(etcd: int, tmp_path: Path) -> None:
     (port,) = free_ports(1)
