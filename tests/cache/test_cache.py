@@ -173,3 +173,16 @@ def test_django_under_gunicorn_while_workers_are_killed(tmp_path):
         with running(tmp_path, *words, pass_fds=[fd]), ThreadPoolExecutor(4) as pool:
             totals = [total for found in pool.map(visitor, [True, False, False, False]) for total in found]
     assert len(set(totals)) == 1200
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+def test_a_cache_in_a_cluster(nokv_cluster):
+    with nokv.Cache(nokv_cluster(stores=1).coordinators[0], size_limit=1 << 20, timeout_s=60) as cache:
+        assert cache.add("a", [1], 1000, tag="t") and cache["a"] == [1] and cache.incr("n") == cache.pop("n") == 1
+        assert cache.memoize(tag="t")(lambda n: n + 1)(1) == 2 and cache.evict("t") == 2
+        for n in range(150):
+            cache[n] = bytes(20_000)
+        assert 0 not in cache and 149 in cache and 20 < len(cache) < 53
+        cache.clear()
+        assert not list(cache)
