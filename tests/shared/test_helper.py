@@ -3,9 +3,11 @@
 # ruff: noqa: S301
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -13,7 +15,7 @@ import pytest
 
 import nokv
 from nokv.engine.shared import tail
-from tests.shared.processes import SMALL, until
+from tests.shared.processes import ENVIRONMENT, SMALL, until
 
 pytestmark = pytest.mark.e2e
 
@@ -118,3 +120,30 @@ def test_old_snapshots_keep_their_data_in_files(join, monkeypatch):
     assert len(db) == 4 and not any(len(each.view.mem) for each in db._tails.live)
     for snapshot, seen in snapshots:
         assert dict(snapshot.scan()) == seen and all(snapshot.get(key) == seen.get(key) for key in (b"a", b"0", b"rx0"))
+
+
+AS_USER = """
+import os, sys, nokv, nokv.engine.shared.opening
+os.setgroups([4000]); os.setgid(int(sys.argv[1])); os.setuid(int(sys.argv[1]))
+with nokv.open("data", shared=True) as db:
+    db.put(sys.argv[1].encode(), bytes(1 << 20))
+    db.flush()
+    print(len(db), flush=True)
+    sys.stdin.read()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_users_of_one_group_share_a_directory(shared_path):
+    (shared_path / "data").mkdir()
+    os.chown(shared_path / "data", 0, 4000)
+    (shared_path / "data").chmod(0o770)
+    with contextlib.ExitStack() as stack:
+        users = []
+        for number in (1, 2):
+            line = [sys.executable, "-c", AS_USER, str(4000 + number)]
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+            users.append(stack.enter_context(subprocess.Popen(line, cwd=shared_path, env=ENVIRONMENT, **pipes)))
+            assert users[-1].stdout.readline() == b"%d\n" % number
+    assert [user.returncode for user in users] == [0, 0] and not (shared_path / "data" / "shared").exists()
