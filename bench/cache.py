@@ -2,6 +2,7 @@
 
 The rates are those of all processes together, on 20,000 text keys with values of 100 bytes, with default settings.
 "set, full" writes values of 1,000 bytes to random keys, ten times as many as fit into the size limit of 32 MiB.
+The rows that read are measured after a warm-up, because a new NoKV process first has to fill its own block cache.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from bench.report import human
 
 KEYS = 20_000
 LIMIT = 32 << 20
+WARM_UP_S = 0.15  # of its own processor time
 STORES: dict[str, Any] = {"nokv": nokv.Cache, "diskcache": diskcache.Cache}
 
 
@@ -40,6 +42,10 @@ def work(store: str, path: str, row: str, seconds: float, barrier: Any, results:
         items = numbers if row == "memoized call" else [f"key:{number}" for number in numbers]
         call = {"get": cache.get, "memoized call": cache.memoize()(compute)}.get(row, lambda key: cache.set(key, value))
         call(items[0])
+        warm = time.thread_time() + (0 if row.startswith("set") else WARM_UP_S)
+        while time.thread_time() < warm:
+            for item in random.sample(items, 50):
+                call(item)
         barrier.wait()
         began, done = time.monotonic(), 0
         while time.monotonic() < began + seconds:
