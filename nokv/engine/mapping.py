@@ -373,6 +373,17 @@ class Family(compiled.Family, StoredMapping):
     def __init__(self, db: DB, name: str, number: int) -> None:
         self._db = db  # the compiled base has taken the rest
 
+    def delete_range(
+        self,
+        start: Buffer | None = None,
+        end: Buffer | None = None,
+        *,
+        prefix: Buffer | None = None,
+        sync: bool | None = None,
+    ) -> None:
+        """Forget every key in start <= key < end (None: open), or with this prefix, at the cost of one."""
+        super().delete_range(start, end, prefix=prefix, sync=sync)
+
     def compact(self, start: Buffer | None = None, end: Buffer | None = None) -> None:
         """Rewrite the tables that touch start <= key < end (None: open), without superseded versions and what is
         deleted or has expired."""

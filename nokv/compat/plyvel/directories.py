@@ -11,14 +11,20 @@ from nokv.compat.plyvel.arguments import checked_comparator, engine_options, pat
 from nokv.compat.plyvel.errors import CorruptionError, Error, IOError, database_errors
 from nokv.engine.db import DB as Engine
 from nokv.engine.opening import open_db
-from nokv.errors import Corruption, Locked, NoKVError, NotFound, UsageError
+from nokv.errors import Corruption, Locked, NoKVError, NotFound, ReadOnly, UsageError
 
 
 def open_engine(path: str, create: bool, options: dict[str, Any]) -> Engine:
     try:
         return open_db(path, create=create, durability="process", **options)
     except NotFound as error:
+        if os.path.isdir(path) and not os.access(path, os.W_OK):  # LevelDB makes its lock file before it looks
+            raise IOError(f"IO error: {path}/LOCK: Permission denied") from error
         raise Error(f"Invalid argument: {path}: does not exist (create_if_missing is false)") from error
+    except ReadOnly as error:
+        if not os.path.isdir(path):  # LevelDB ignores that it cannot make the directory, and then misses it
+            raise Error(f"NotFound: {path}/LOCK: No such file or directory: {error}") from error
+        raise refusal(path, error) from error
     except UsageError as error:
         if not os.path.isdir(path):
             raise IOError(f"IO error: {path}/LOCK: Not a directory: {error}") from error

@@ -250,3 +250,11 @@ def test_same_output_of_whole_programs(tmp_path: Path, program: str) -> None:
         outputs.append(run.stdout.splitlines())
     assert outputs[0] == outputs[1]
     assert len(outputs[0]) >= 8
+
+
+def test_an_empty_directory_that_cannot_be_written_is_an_io_error(tmp_path, monkeypatch):
+    from nokv.compat import plyvel as face
+
+    monkeypatch.setattr("os.access", lambda *_: False)  # root may write everywhere
+    with pytest.raises(face.IOError, match="Permission denied"):
+        face.DB(str(tmp_path))
