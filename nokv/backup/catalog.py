@@ -8,10 +8,10 @@ import shlex
 from dataclasses import dataclass, field
 
 from nokv.backup.place import BACKUP_FILE, ID, SIZE_MAX, Backup, decode_backup
-from nokv.backup.storage import Storage, Stored
+from nokv.backup.storage import Place, Storage, Stored, open_storage
 from nokv.errors import Corruption, NotFound, UsageError
 
-__all__ = ["ABANDONED", "PRUNED", "RUNNING", "Catalog", "choose", "read_catalog", "source_tag"]
+__all__ = ["ABANDONED", "PRUNED", "RUNNING", "Catalog", "choose", "newest", "read_catalog", "source_tag"]
 
 RUNNING = "RUNNING"  # a backup writes it first, and commits by deleting it
 ABANDONED = "ABANDONED"  # a prune believes that the backup's process has died
@@ -82,6 +82,11 @@ def read_catalog(storage: Storage) -> Catalog:
     while queues := [queue for queue in queues if queue]:
         catalog.backups.append(min(queues, key=lambda queue: queue[0].data_ms).pop(0))
     return catalog
+
+
+def newest(place: Place) -> dict[str, int]:
+    """Return the Unix time in milliseconds of the newest backed-up data of each source."""
+    return {name: found[-1].data_ms for name, found in read_catalog(open_storage(place)).sources().items()}
 
 
 def _add(catalog: Catalog, storage: Storage, folder: str, names: dict[str, Stored]) -> None:

@@ -19,7 +19,7 @@ from nokv.cli.region import cluster_options
 from nokv.cli.target import Target, at_option, current_tls_dir, open_target, target_options
 from nokv.errors import UsageError
 
-__all__ = ["backup", "create", "digest", "list_", "mark", "metrics", "newest", "prune", "restore", "verify"]
+__all__ = ["backup", "create", "digest", "list_", "mark", "metrics", "prune", "restore", "verify"]
 
 COMMANDS = {
     "create": ("nokv.cli.backup:create", "Copy a directory or a running cluster to a place."),
@@ -272,19 +272,13 @@ def prune(place: str, dry_run: bool, output: str, **options: Any) -> None:
     emit("backup-prune", {**asdict(remove_old(place, dry_run=dry_run, **options)), "dry_run": dry_run}, output, human)
 
 
-def newest(place: str) -> dict[str, int]:
-    """Return the Unix time in milliseconds of the newest backed-up data of each source."""
-    from nokv.backup.catalog import read_catalog
-    from nokv.backup.storage import open_storage
-
-    return {name: found[-1].data_ms for name, found in read_catalog(open_storage(place)).sources().items()}
-
-
 @click.command()
 @place_argument
 def metrics(place: str) -> None:
     """Print the time of each source's newest backup in PLACE, for the textfile collector of node_exporter."""
     from prometheus_client import CollectorRegistry, Gauge, generate_latest
+
+    from nokv.backup.catalog import newest
 
     registry = CollectorRegistry()
     text = "Unix time of the data in the newest complete backup."

@@ -30,6 +30,7 @@ __all__ = ["dashboard"]
 @click.option("--addr", metavar="HOST:PORT", default="127.0.0.1:8379", show_default=True, help="Listen here.")
 @click.option("--drills", is_flag=True, help="Let admins kill, pause and partition the processes of --dir.")
 @click.option("--workdir", type=click.Path(exists=True, file_okay=False), help="Show this directory's promotion too.")
+@click.option("--backups", metavar="PLACE", envvar="NOKV_BACKUPS", help="Show the age of the newest backups in PLACE.")
 @click.option("--tokens", type=click.Path(path_type=Path), help="Lines of NAME ROLE TOKEN; made if it is missing.")
 @click.option("--https-dir", type=click.Path(path_type=Path), help="Serve HTTPS with tls.crt and tls.key in here.")
 @click.option("--allow-host", "hosts", multiple=True, metavar="NAME", help="A name that browsers use (repeatable).")
@@ -42,6 +43,7 @@ def dashboard(
     addr: str,
     drills: bool,
     workdir: str | None,
+    backups: str | None,
     tokens: Path | None,
     https_dir: Path | None,
     hosts: tuple[str, ...],
@@ -79,6 +81,7 @@ def dashboard(
         tls=current_tls(),
         https_dir=https_dir,
         hosts=hosts,
+        backups=backups,
     )
     options = DaemonOptions.settle(
         None,

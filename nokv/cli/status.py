@@ -40,7 +40,7 @@ def _backup_ages(place: str | None) -> tuple[dict[str, Any], str]:
     """A repository that cannot be read is reported, and does not hide the status of the database."""
     if not place:
         return {}, ""
-    from nokv.cli.backup import newest
+    from nokv.backup.catalog import newest
 
     try:
         ages = {name: int(time.time() - data_ms / 1000) for name, data_ms in newest(place).items()}

@@ -49,6 +49,7 @@ class Board:
     def __init__(self, heard: Heard, now_ms: int, workdir: str | None = None) -> None:
         self.heard = heard
         self.events: deque[Json] = deque(maxlen=EVENTS_MAX)
+        self.backups: Json | None = None
         self._began_ms = now_ms
         self._regions = RegionTable()
         self._figures = Figures()
@@ -65,7 +66,7 @@ class Board:
         self._regions.update(heard, now_ms)
         self._figures.update(heard.of("store"), now_ms)
         picture = planes(heard, self._regions, now_ms)
-        picture |= {"migration": self._migration.look(heard.routes, now_ms), "drill": drill}
+        picture |= {"migration": self._migration.look(heard.routes, now_ms), "drill": drill, "backups": self.backups}
         self._now = Moment(picture, self._regions.rows)
         logged, heard.root_events = heard.root_events, []
         for event in logged:

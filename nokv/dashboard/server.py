@@ -13,19 +13,21 @@ from typing import Any
 
 import uvicorn
 
+from nokv.backup.catalog import newest
 from nokv.dashboard.board import Board
 from nokv.dashboard.client import Watcher
 from nokv.dashboard.drills import DrillRunner
 from nokv.dashboard.heard import Heard
 from nokv.dashboard.service import DashboardService
 from nokv.dashboard.tokens import Token
-from nokv.errors import Unavailable, UsageError
+from nokv.errors import NoKVError, Unavailable, UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.rpc.tls import CERTIFICATE_FILE, KEY_FILE, Tls, split_address
 
 __all__ = ["DashboardConfig", "DashboardServer"]
 
 UPDATE_S = 0.2
+BACKUPS_S = 60.0
 CONNECTIONS_MAX = 256
 """Further requests are answered with 503."""
 LOOPBACK_NAMES = ("localhost", "127.0.0.1", "::1")
@@ -48,6 +50,8 @@ class DashboardConfig:
     """With tls.crt and tls.key, for the connections of browsers."""
     hosts: Sequence[str] = ()
     """Further names under which browsers reach the dashboard."""
+    backups: str | None = None
+    """A backup repository. The page shows the age of the newest backup of each source."""
 
 
 class DashboardServer:
@@ -80,6 +84,8 @@ class DashboardServer:
         scheme = "https" if self._config.https_dir else "http"
         self.url = f"{scheme}://{address.rpartition(':')[0]}:{listener.getsockname()[1]}"
         self._loops = [asyncio.create_task(self._watcher.run()), asyncio.create_task(self._update())]
+        if self._config.backups:
+            self._loops.append(asyncio.create_task(self._watch_backups(self._config.backups)))
         self._serving = [asyncio.create_task(self._http.serve([listener]))]
         for task in (*self._loops, *self._serving):
             task.add_done_callback(lambda _: self.failed.set())
@@ -103,6 +109,14 @@ class DashboardServer:
             self.board.update(_now_ms(), self._drills.report() if self._drills is not None else None)
             self._service.publish()
             await asyncio.sleep(UPDATE_S)
+
+    async def _watch_backups(self, place: str) -> None:
+        while True:
+            try:
+                self.board.backups = {"newest_ms": await asyncio.to_thread(newest, place)}
+            except (NoKVError, OSError) as error:
+                self.board.backups = {"error": str(error)}
+            await asyncio.sleep(BACKUPS_S)
 
 
 class _HttpServer(uvicorn.Server):

@@ -98,6 +98,7 @@ def digest(db):
     return ContentDigest().add_all(db.scan()).digest
 
 
+@pytest.mark.long(ci=True)
 def test_errors_and_interrupted_uploads(s3, tmp_path):
     faults, rng = itertools.cycle([None, 503, None, None, "cut", None, 500]), random.Random(1)
     with nokv.open(tmp_path / "db", write_buffer_bytes=128 << 20) as db:
@@ -114,6 +115,7 @@ def test_errors_and_interrupted_uploads(s3, tmp_path):
             assert digest(again) == digest(db)
 
 
+@pytest.mark.long(ci=True)
 def test_a_listing_of_several_pages(s3, tmp_path):
     storage, pages = bucket(s3, "pages"), []
     for number in range(1100):

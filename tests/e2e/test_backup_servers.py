@@ -13,7 +13,7 @@ import nokv
 from nokv.backup.create import create_from_open_directory
 from nokv.backup.restore import restore, verify
 
-pytestmark = [pytest.mark.long, pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long(ci=True), pytest.mark.e2e, pytest.mark.timeout(600)]
 
 
 @contextlib.contextmanager

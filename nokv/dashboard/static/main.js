@@ -70,9 +70,17 @@ function cluster(shown, mode) {
   return h("main.cluster", { "data-mode": mode },
     mode === "stale" && h("p.banner", {}, `No news from the dashboard's server for ${age}. ${then} The page keeps trying.`),
     mode === "paused" && h("p.banner", {}, `Paused. ${then} `, state.notice),
+    backups(picture),
     migration(picture),
     h("div.column", {}, planes(picture), charts(shown), regionPanel(shown)),
     h("div.column.side", {}, drills(picture), timeline(shown)));
+}
+
+function backups({ backups, now_ms }) {
+  if (!backups) return null;
+  const ages = Object.entries(backups.newest_ms ?? {}).map(([source, ms]) => `${duration(now_ms - ms)} old, of ${source}`);
+  const text = backups.error ? `unknown (${backups.error})` : ages.join(" · ") || "none";
+  return h("p.panel", { id: "backups" }, h("strong", {}, "Last backup: "), text);
 }
 
 function entrance() {

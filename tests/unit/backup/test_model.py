@@ -97,8 +97,7 @@ def test_a_kill_at_every_file_operation(tmp_path: Path) -> None:
     assert left == {f"{kept.id}/BACKUP.json", *(file.path for file in kept.files)}
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(1, 22))
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.long(ci=seed <= 5)) for seed in range(1, 22)])
 def test_reported_backups_restore_or_are_named(tmp_path: Path, seed: int) -> None:
     rng, place = random.Random(seed), tmp_path / "place"
     data, moments, flipped = {}, {}, set()
