@@ -101,6 +101,7 @@ class World:
         self.network._blocked = self.links.blocked
         self.rpc = RpcNetwork(self.links, lambda *_: None)
         self.options = {"engine_options": {"write_buffer_bytes": 256 << 10, "wal_segment_bytes": 64 << 10}, **options}
+        self.options.setdefault("bcrypt_cost", 4)
         self.failures: list[BaseException] = []
         self.timeout_s = 10.0
         self.ids = list(range(1, size + 1))

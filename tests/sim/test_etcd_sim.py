@@ -14,7 +14,6 @@ from nokv.gateway.etcd.core.machine import Machine
 from nokv.gateway.etcd.core.watches import Watches
 from nokv.gateway.etcd.member.node import EtcdNode
 from nokv.gateway.etcd.member.requests import answer
-from nokv.gateway.etcd.services import auth
 from nokv.multiraft.raftlog import RaftLog
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError
@@ -229,9 +228,7 @@ async def test_old_revisions_are_compacted_if_asked(world: World) -> None:
 
 @scenario()
 async def test_tokens_hold_at_every_member_and_guard_watches(world: World) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(auth, "BCRYPT_COST", 4)
-        await world.call(1, "UserAdd", name="root", password="secret")
+    await world.call(1, "UserAdd", name="root", password="secret")
     await world.call(1, "UserGrantRole", user="root", role="root")
     await world.call(1, "AuthEnable")
     world.isolate(3)

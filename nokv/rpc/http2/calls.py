@@ -126,7 +126,7 @@ class Call:
 
     def on_oversize(self, size: int) -> None:
         limit = self._stream.message_bytes_max
-        self.abandon(StatusCode.RESOURCE_EXHAUSTED, f"Received message larger than max ({size} vs. {limit})")
+        self.abandon(StatusCode.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {limit})")
 
     def on_failure(self, code: int, why: str) -> None:
         self.over = True

@@ -12,7 +12,6 @@ from typing import Any
 import grpc
 import pytest
 
-from nokv.gateway.etcd.services import auth
 from nokv.local.etcd import EtcdThread
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.etcd import METHODS, EtcdStub
@@ -65,7 +64,7 @@ class Pair:
 
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[Pair]:
-    with real_etcd(tmp_path, "--bcrypt-cost=4") as address, EtcdThread(tmp_path / "ours") as server:
+    with real_etcd(tmp_path, "--bcrypt-cost=4") as address, EtcdThread(tmp_path / "ours", bcrypt_cost=4) as server:
         with connected(server.address) as ours, connected(address) as real:
             yield Pair(ours, real)
 
@@ -239,8 +238,7 @@ def test_limits_and_alarms(pair: Pair) -> None:
 
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(1, 5, 50)))
-def test_users_and_roles(pair: Pair, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth, "BCRYPT_COST", 4)
+def test_users_and_roles(pair: Pair, seed: int) -> None:
     dice = Requests(seed)
     pair.ask("Authenticate", name="root", password="p")
     for method, fields in (
