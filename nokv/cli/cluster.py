@@ -123,8 +123,7 @@ def up(
     emit("cluster-status", settled_status(found) | page, output, status_text)
     if detach:
         return
-    note("Ctrl-C stops the cluster")
-    wait_for_signal()
+    wait_for_signal("Ctrl-C stops the cluster")
     note("stopping")
     with found.locked():
         _say_killed(found.stop_all())
@@ -144,11 +143,12 @@ def _dashboard(found: LocalCluster, *, start: bool, drills: bool) -> dict[str, A
     return {"dashboard": links(f"http://{record.address}", tokens, drills="--drills" in record.arguments)}
 
 
-def wait_for_signal() -> None:
-    """Returns on SIGINT or SIGTERM."""
+def wait_for_signal(prompt: str) -> None:
+    """Return on SIGINT or SIGTERM. `prompt` is printed only once both signals are handled."""
     stop = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stop.set())
+    note(prompt)
     stop.wait()
 
 

@@ -60,8 +60,7 @@ def run(
         with summary.recording_errors():
             job.run(meta_roots=meta_roots, replicas=replicas)
         if foreground:
-            note(f"attach: nokv scan --dir {quoted(cluster_dir)}   Ctrl-C stops it")
-            wait_for_signal()
+            wait_for_signal(f"attach: nokv scan --dir {quoted(cluster_dir)}   Ctrl-C stops it")
     finally:
         failed = sys.exc_info()[0] is not None
         with uninterrupted():
