@@ -146,7 +146,7 @@ ASAN_TESTS_BESIDE ?= tests/redis_gateway tests/shared $(addprefix tests/unit/,co
 ASAN_ENV = UBSAN_OPTIONS=print_stacktrace=1 LSAN_OPTIONS="suppressions=$(CURDIR)/scripts/dev/lsan.txt:print_suppressions=0" \
   PYTHONMALLOC=malloc PYTHONPATH="$(CURDIR)/build/asan:$(CURDIR)/build/asan/shell" \
   LD_PRELOAD="$$($${CC:-gcc} -print-file-name=libasan.so) $$($${CC:-gcc} -print-file-name=libubsan.so)"
-ASAN_PYTEST = ../../$(PY) -m pytest -n $(JOBS) --capture=sys -p no:cacheprovider -m "not long and not e2e" --timeout 900 $(PYTEST_ARGS)
+ASAN_PYTEST = ../../$(PY) -m pytest -n $(JOBS) --capture=sys -p no:cacheprovider -m "(not long or counted) and not e2e" --timeout 900 $(PYTEST_ARGS)
 test-asan: $(VENV)/.test
 	rm -rf build/asan && mkdir -p build/asan
 	cp -R nokv shell bench tests docs proto README.md pyproject.toml setup.py build/asan/

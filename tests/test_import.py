@@ -62,7 +62,7 @@ def test_version_help_and_completion_load_no_engine() -> None:
     for arguments, environment in ((["--version"], ""), (["--help"], ""), ([], complete)):
         modules, folders = _loaded(*arguments, environment=environment)
         assert not modules & HEAVY, (arguments, modules & HEAVY)
-        assert folders == {"_source", "_version", "errors", "cli"}, arguments
+        assert folders == {"_source", "_version", "errors", "cli", "env"}, arguments
 
 
 def test_get_on_a_directory_loads_the_engine_alone(tmp_path: Path) -> None:
@@ -86,7 +86,7 @@ async def test_one_call_to_a_cluster_loads_the_client_alone() -> None:
                 assert "asyncio" not in modules and "engine" not in folders
                 continue
             light = {"_ext", "_source", "_version", "cli", "engine", "errors", "literal"}
-            assert folders == light | {"client", "gateway", "pb", "region", "rpc"}, arguments
+            assert folders == light | {"client", "env", "gateway", "pb", "region", "rpc"}, arguments
     finally:
         await cluster.stop()
 

@@ -45,6 +45,9 @@ def absent(name: str) -> Callable[..., NoReturn]:
 class AbsentVerbs:
     """Of both clients, the blocking one and that for asyncio."""
 
+    durability = "sync"
+    """A cluster syncs every write before it acknowledges it."""
+
     family = absent("family")
     families = absent("families")
     drop_family = absent("drop_family")

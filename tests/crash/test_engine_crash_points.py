@@ -17,7 +17,7 @@ import pytest
 import nokv
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
-from tests.counts import count
+from tests.counts import count, sampled
 
 OPERATIONS = count(200, 200, 750)
 IMAGES = count(2, 6, 20)  # of each operation on the disk
@@ -161,7 +161,7 @@ def crash_points(slice_index: int, slices: int) -> Iterator[int]:
 
 
 @pytest.mark.counted
-@pytest.mark.parametrize("part", range(6))
+@pytest.mark.parametrize("part", sampled(range(6), 6))
 def test_crash_at_every_operation(part: int) -> None:
     """Every operation on the disk, each with some of the six kinds of image; over the six parts every kind has its
     turn."""

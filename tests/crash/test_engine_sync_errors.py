@@ -15,6 +15,7 @@ import nokv
 from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CrashFiles
+from tests.counts import sampled
 from tests.crash.test_engine_crash_points import HISTORY, MAKES_DURABLE, OPERATIONS, OPTIONS, WORKLOAD, carry_out
 
 KINDS = ("sync", "sync_dir")
@@ -81,7 +82,7 @@ def check(kind: str, at: int, times: int | None) -> None:
 
 
 @pytest.mark.parametrize("times", [1, None])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", sampled(KINDS, 2))
 def test_every_failed_sync_makes_it_read_only(kind: str, times: int | None) -> None:
     count = sync_calls(kind)
     assert count > 20

@@ -74,6 +74,7 @@ def most_calls(log: Path) -> Counter[str]:
     return most
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.timeout(5000)
 def test_a_fault_at_any_system_call(strace: str, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.counts import count
+from tests.counts import count, sampled
 from tests.crash.memory_failures import OPERATIONS
 from tests.sanitizer import without_leaks
 
@@ -44,7 +44,7 @@ def run(operation: str, kind: str, first: int, last: int, step: int, extra: dict
     return done.stdout
 
 
-@pytest.mark.parametrize("operation", OPERATIONS)
+@pytest.mark.parametrize("operation", sampled(OPERATIONS, 4))
 def test_our_own_allocations(shim: Path, operation: str) -> None:
     out = run(operation, "native", 1, 5000, 1, {"LD_PRELOAD": str(shim), "PYTHONMALLOC": "malloc"})
     assert "worked" in out, f"not all allocations of {operation} had their turn: {out}"
@@ -53,7 +53,7 @@ def test_our_own_allocations(shim: Path, operation: str) -> None:
 
 
 @pytest.mark.counted
-@pytest.mark.parametrize("operation", OPERATIONS)
+@pytest.mark.parametrize("operation", sampled(OPERATIONS, 4))
 def test_the_interpreters_allocations(operation: str) -> None:
     pytest.importorskip("_testcapi", reason="this Python was built without its test module")
     # flush: every one, since a failure inside threading.Event once left its lock taken for ever

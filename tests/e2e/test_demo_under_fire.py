@@ -89,6 +89,7 @@ def drawn_seed() -> int:
         pytest.param(1711228234, id="elected", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.long(ci=True)
 def test_one_process_dies_during_expand_and_one_during_transfer(tmp_path: Path, seed: int | None) -> None:
     seed = drawn_seed() if seed is None else seed
     print(f"again: NOKV_FIRE_SEED={seed} pytest {__file__}")

@@ -89,6 +89,7 @@ def test_no_acknowledged_write_is_lost_whoever_dies(job: tuple[MigrationRun, Led
     assert writer.acknowledged > 50
 
 
+@pytest.mark.long(ci=True)
 def test_a_target_that_dies_during_import_costs_nothing(job: tuple[MigrationRun, Ledger]) -> None:  # MIG-25
     migration, ledger = job
     migration.running.kill("store-2")
@@ -107,6 +108,7 @@ def test_a_target_that_dies_during_import_costs_nothing(job: tuple[MigrationRun,
     migration.replica_digests()
 
 
+@pytest.mark.long(ci=True)
 def test_membership_needs_no_coordinator(job: tuple[MigrationRun, Ledger], capsys: pytest.CaptureFixture[str]) -> None:
     """RS-20, MIG-39, MIG-41: expand, remove and expand again with the coordinator dead; data equal in the end."""
     migration, ledger = job

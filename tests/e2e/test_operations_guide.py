@@ -163,6 +163,7 @@ def test_disks_addresses_and_stores(guide: Guide) -> None:
     guide.check()
 
 
+@pytest.mark.long(ci=True)
 def test_a_lost_majority(guide: Guide) -> None:
     for store_id in (2, 3):
         guide.end(store_id)

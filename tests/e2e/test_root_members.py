@@ -109,6 +109,7 @@ def test_a_new_disk_under_the_same_command(truth: Truth) -> None:
     assert {peer["cluster_id"] for peer in truth.status().values()} == {status[1]["cluster_id"]}
 
 
+@pytest.mark.long(ci=True)
 def test_committed_events_outlive_a_majority_that_forgot(truth: Truth) -> None:
     """One member was away, another has an empty disk: they wait for the third, that knows everything."""
     three(truth)
@@ -158,6 +159,7 @@ def test_one_grows_to_three_by_the_commands_that_it_prints(truth: Truth) -> None
     truth.all_vote(2, 3)
 
 
+@pytest.mark.long(ci=True)
 def test_a_member_moves_and_a_copy_beside_it_is_refused(truth: Truth) -> None:
     three(truth)
     truth.end(3)
@@ -175,6 +177,7 @@ def test_a_member_moves_and_a_copy_beside_it_is_refused(truth: Truth) -> None:
     truth.all_vote(1, 2, 3)
 
 
+@pytest.mark.long(ci=True)
 def test_the_last_one_that_remembers_goes_on_alone(truth: Truth) -> None:
     three(truth)
     cluster_id = truth.status()[1]["cluster_id"]

@@ -141,6 +141,7 @@ class Threads:
             self.stop.set()
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 def test_eight_threads_see_what_may_be_seen(tmp_path: Path) -> None:
     seed = int(os.environ.get("NOKV_TEST_SEED", "11"))

@@ -347,6 +347,7 @@ def test_a_promoted_directory_keeps_all_its_types(ports):
         assert wire.many(*expected) == list(expected.values())
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 def test_transactions_of_two_gateways_are_strictly_serializable(ports):
     """Each gateway appends to its own list and reads the other's, which snapshot isolation alone would get wrong."""

@@ -119,6 +119,7 @@ class Site:
         return kind
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("flags", [[], pytest.param(["--preload"], marks=pytest.mark.long)], ids=["plain", "preload"])

@@ -12,6 +12,7 @@ from nokv.testing.sim.cluster.mutants import CLUSTER_MUTANTS
 from nokv.testing.sim.cluster.world import ClusterSim
 from nokv.testing.sim.control.mutants import planted
 from nokv.testing.sim.values import Violation
+from tests.counts import sampled
 
 SEEDS = 300
 CI_SEEDS = 100
@@ -79,7 +80,7 @@ def test_command_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert "1 seeds, 0 violations" in out and "operations" in out and "faults injected: " in out
 
 
-@pytest.mark.parametrize("name", ["readers_skip_locks", "apply_state_apart", "split_without_a_plan"])
+@pytest.mark.parametrize("name", sampled(["readers_skip_locks", "apply_state_apart", "split_without_a_plan"], 3))
 def test_some_planted_bugs_are_found_soon(name: str, capsys: pytest.CaptureFixture[str]) -> None:  # R8
     assert main(["cluster", "--mutants", "--mutant", name, "--seeds", "0:12", "--processes", "1"]) == 0
     assert name in capsys.readouterr().out

@@ -9,6 +9,7 @@ from nokv.testing.sim.__main__ import main
 from nokv.testing.sim.control.mutants import CONTROL_MUTANTS, planted
 from nokv.testing.sim.control.world import ControlSim
 from nokv.testing.sim.values import Violation
+from tests.counts import sampled
 
 FOUND_BY: dict[int, str] = {
     23: "calls whose time is short always began at the first meta-root: stopped, it hid the others for ever",
@@ -53,7 +54,7 @@ def test_more_seeds(first: int) -> None:
         play(seed)
 
 
-@pytest.mark.parametrize("seed", FOUND_BY)
+@pytest.mark.parametrize("seed", sampled(FOUND_BY, 6))
 def test_seeds_that_found_something(seed: int) -> None:
     play(seed)
 
@@ -64,7 +65,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert len(set(traces[0])) == 2
 
 
-@pytest.mark.parametrize("name", SLICE)
+@pytest.mark.parametrize("name", sampled(SLICE, 4))
 def test_planted_bugs_are_found_at_once(name: str) -> None:  # R8
     for seed in SLICE[name]:
         try:

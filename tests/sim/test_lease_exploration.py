@@ -6,6 +6,7 @@ import pytest
 
 from nokv.testing.sim.__main__ import main
 from nokv.testing.sim.lease import SETTINGS, VARIANTS, Setting, explore
+from tests.counts import sampled
 
 STATES = 8000
 STATES_LONG = 400_000
@@ -17,7 +18,7 @@ EXPECTED = {
 }
 
 
-@pytest.mark.parametrize("name", SETTINGS)
+@pytest.mark.parametrize("name", sampled(SETTINGS, 5))
 def test_every_interleaving_keeps_the_four_guarantees(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     found = explore(SETTINGS[name], depth=30, states_max=STATES)
     with capsys.disabled():  # what was explored is the point of the run: shown although it passes

@@ -13,6 +13,7 @@ from nokv.testing.sim.mutants import MUTANTS
 from nokv.testing.sim.raft import RaftSim
 from nokv.testing.sim.seeds import first_found, run_seed
 from nokv.testing.sim.values import Bugs, Violation
+from tests.counts import sampled
 
 SLICE = 20
 """The number of seeds that `make test` plays."""
@@ -76,7 +77,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert len(set(traces[0])) == 5
 
 
-@pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.parametrize("name", sampled(MUTANTS, 6))
 def test_planted_bugs_are_found(name: str) -> None:  # R8; as a table: --mutants
     hint = FIRST_SEED.get(name, 0)
     found = first_found("raft", name, [hint, *range(500)])
@@ -95,7 +96,9 @@ def test_lease_reads_are_safe_while_clocks_keep_their_bound(first: int) -> None:
 PROFILES = ("lease", "storm", "echo", "learners", "left_behind", "joint", "quiet")
 
 
-@pytest.mark.parametrize("name", [name for name, bugs in MUTANTS.items() if any(getattr(bugs, p) for p in PROFILES)])
+@pytest.mark.parametrize(
+    "name", sampled([name for name, bugs in MUTANTS.items() if any(getattr(bugs, p) for p in PROFILES)], 5)
+)
 def test_the_profile_of_a_planted_bug_alone_finds_nothing(name: str) -> None:
     """The schedule that finds it is harmless without it, so it is the bug that was found."""
     profile = {key: getattr(MUTANTS[name], key) for key in PROFILES}

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.counts import sampled
 from tests.sim.transactions import BUGS, run
 
 
-@pytest.mark.parametrize("seed", [1, 2, 15])
+@pytest.mark.parametrize("seed", sampled([1, 2, 15], 3))
 def test_seeds(seed: int) -> None:
     bank = run(seed, seconds=3)
     assert bank.transfers > 50
@@ -20,7 +21,7 @@ def test_more_seeds(seed: int) -> None:
     run(seed, seconds=20)
 
 
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize("bug", sampled(BUGS, 3))
 def test_planted_bugs_are_found(bug: str) -> None:
     with pytest.raises(AssertionError):
         for seed in range(1, 5):

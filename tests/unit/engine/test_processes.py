@@ -10,6 +10,7 @@ import pytest
 
 import nokv
 from nokv.testing.executor import StepExecutor
+from tests.counts import sampled
 from tests.sanitizer import without_leaks
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -93,7 +94,7 @@ db.put(b"k", b"w")
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.parametrize("late", [False, True])
+@pytest.mark.parametrize("late", sampled([False, True], 2))
 def test_overwriting_does_not_fill_the_disk(tmp_path: Path, late: bool) -> None:
     """Nor beside a snapshot, nor with large values, nor in a family; nor if each flush comes as `late` as it can."""
     segment = 1 << 18

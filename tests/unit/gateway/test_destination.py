@@ -27,6 +27,17 @@ def workdir(tmp_path: Path) -> str:
     return str(tmp_path / "db")
 
 
+def test_an_export_of_public_data_keeps_the_mode_of_the_old_file(shared_path: Path) -> None:
+    (shared_path / "db").mkdir()
+    (shared_path / "db").chmod(0o755)
+    nokv.open(shared_path / "db").close()
+    old = shared_path / "old.jsonl"
+    old.write_text("old\n")
+    old.chmod(0o640)
+    assert run(["export", str(old), "--workdir", str(shared_path / "db"), "--force"]) == 0
+    assert stat.S_IMODE(old.stat().st_mode) == 0o640
+
+
 def test_a_link_is_followed(tmp_path: Path, workdir: str) -> None:
     (tmp_path / "real.jsonl").write_text("old\n")
     (tmp_path / "real.jsonl").chmod(0o640)
@@ -35,7 +46,7 @@ def test_a_link_is_followed(tmp_path: Path, workdir: str) -> None:
     assert run(["export", str(tmp_path / "link.jsonl"), "--workdir", workdir, "--force"]) == 0
     assert (tmp_path / "link.jsonl").is_symlink()
     assert (tmp_path / "real.jsonl").read_text() == ROW
-    assert stat.S_IMODE((tmp_path / "real.jsonl").stat().st_mode) == 0o640
+    assert stat.S_IMODE((tmp_path / "real.jsonl").stat().st_mode) == 0o600  # Only we can reach the source.
     (tmp_path / "dangling").symlink_to("new.jsonl")
     assert run(["export", str(tmp_path / "dangling"), "--workdir", workdir]) == 0
     assert (tmp_path / "new.jsonl").read_text() == ROW

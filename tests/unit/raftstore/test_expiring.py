@@ -13,6 +13,7 @@ from nokv.errors import KeyLocked, NotLeader
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE
 from nokv.mvcc.requests import StepKind
 from nokv.mvcc.steps import Outcome
+from tests.counts import sampled
 
 from .sim import Sim
 from .test_transactions import do, know_each_other
@@ -131,7 +132,7 @@ def test_two_phases_keep_the_time(sim: Sim) -> None:
     assert sim.get(list(keys)) == [None, None]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", sampled(range(4), 4))
 def test_expired_values_are_removed_and_replicas_stay_equal(sim: Sim, seed: int) -> None:
     """Each store sweeps when it likes; what readers see depends on the log alone."""
     print(f"seed {seed}")

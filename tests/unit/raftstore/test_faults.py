@@ -17,6 +17,7 @@ import pytest
 from nokv._ext.cluster import command
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
 from nokv.raftstore.store import StoreOptions
+from tests.counts import sampled
 from tests.unit.raftstore.sim import Sim, SimStore
 
 KEYS = [b"key-%02d" % i for i in range(12)]
@@ -149,7 +150,7 @@ def wait(sim: Sim, answer: list[Any], leader: SimStore, life: object) -> NoKVErr
 
 
 # 12 found an intermediate compaction mark of the raft log taken for a hole; the others install snapshots.
-@pytest.mark.parametrize("seed", [0, 1, 6, 12, 19, 23])
+@pytest.mark.parametrize("seed", sampled([0, 1, 6, 12, 19, 23], 3))
 def test_seed(tmp_path: Path, seed: int) -> None:
     run(tmp_path, seed)
 

@@ -18,6 +18,7 @@ from nokv.errors import Indeterminate, NoKVError
 from nokv.histories.linearizability import Operation, find_violation
 from nokv.raftstore.store import StoreOptions
 from nokv.region import Peer, PeerRole
+from tests.counts import sampled
 from tests.unit.raftstore.sim import Sim, SimStore
 from tests.unit.raftstore.test_faults import fault
 
@@ -271,7 +272,7 @@ def whole(sim: Sim) -> int:
 
 
 # 31 found a replica that left before it had come to a split: the other half's replica there counted as a lost one.
-@pytest.mark.parametrize("seed", [0, 2, 3, 4, 5, 6, 31])
+@pytest.mark.parametrize("seed", sampled([0, 2, 3, 4, 5, 6, 31], 4))
 def test_seed(tmp_path: Path, seed: int) -> None:
     assert run(tmp_path, seed) > 2
 
@@ -282,6 +283,6 @@ def test_a_seed_whose_faults_let_few_splits_through(tmp_path: Path) -> None:
 
 # 129 found a learner that was removed while it was away and stood in the way of others; 146 a merge without a follower
 # that had not got the freeze.
-@pytest.mark.parametrize("seed", [2, 4, 129, 146])
+@pytest.mark.parametrize("seed", sampled([2, 4, 129, 146], 4))
 def test_seed_with_merges(tmp_path: Path, seed: int) -> None:
     run(tmp_path, seed, merges=True)

@@ -23,6 +23,7 @@ from nokv.mvcc.steps import Answer, Outcome
 from nokv.raftstore.neighbours import Ability
 from nokv.raftstore.store import StoreOptions
 from nokv.raftstore.transactions import StepQueue
+from tests.counts import sampled
 from tests.unit.raftstore.sim import Sim
 from tests.unit.raftstore.test_faults import fault
 
@@ -190,7 +191,7 @@ def run(directory: Path, seed: int, turns: int = 500) -> Bank:
     return bank
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", sampled(range(4), 4))
 def test_seed(tmp_path: Path, seed: int) -> None:
     bank = run(tmp_path, seed)
     print(f"{bank.transfers} transfers, {bank.audits} audits")

@@ -19,12 +19,13 @@ from nokv.mvcc.requests import Step, StepKind
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.raftstore import snapshot as snapshot_module
 from nokv.raftstore.applier import Applied, Applier
+from nokv.raftstore.dating import TimestampGate
 from nokv.raftstore.localmeta import ApplyState
 from nokv.raftstore.publishing import EventPublishing
 from nokv.raftstore.requests import KvRequest, RequestQueue
 from nokv.testing.sim.control.mutants import CONTROL_MUTANTS, Patch
 
-__all__ = ["CLUSTER_MUTANTS"]
+__all__ = ["CLUSTER_MUTANTS", "UNDATED"]
 
 
 # -- transactions -----------------------------------------------------------------------------------------------------
@@ -149,6 +150,10 @@ def _merge_forgets_max_ts(original: Any) -> Any:
     return take_in
 
 
+UNDATED: Patch = (TimestampGate, "lets_writes_pass", lambda _original: lambda _self: True)
+"""Not a bug: stores date all writes as they do while no coordinator answers. Only then does a region's `max_ts` decide
+a commit timestamp, so the mutants that lose it are played this way."""
+
 CLUSTER_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "secondaries_first": ((Committer, "_commit_primary", _secondaries_first),),
     "readers_skip_locks": (
@@ -159,12 +164,12 @@ CLUSTER_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "first_lock_wins": ((steps_module, "_refuse", _first_lock_wins),),
     "locks_not_loaded": ((LockedKeys, "load", _locks_not_loaded),),
     "followers_read_alone": ((RequestQueue, "_ask_index", _followers_read_alone),),
-    "reads_leave_no_trace": ((RequestQueue, "_take_floor_reads", _reads_leave_no_trace),),
-    "split_forgets_max_ts": ((Applier, "_apply_split", _split_forgets_max_ts),),
+    "reads_leave_no_trace": ((RequestQueue, "_take_floor_reads", _reads_leave_no_trace), UNDATED),
+    "split_forgets_max_ts": ((Applier, "_apply_split", _split_forgets_max_ts), UNDATED),
     "writes_pass_a_split": ((RequestQueue, "hold_writes", _writes_pass_a_split),),
     "split_without_a_plan": ((EventPublishing, "publish_planned", _split_without_a_plan),),
     "apply_state_apart": ((Applier, "apply", _apply_state_apart),),
     "snapshot_without_locks": ((snapshot_module, "region_ranges", _snapshot_without_locks),),
-    "merge_forgets_max_ts": ((Applier, "_take_in", _merge_forgets_max_ts),),
+    "merge_forgets_max_ts": ((Applier, "_take_in", _merge_forgets_max_ts), UNDATED),
     "log_not_synced": CONTROL_MUTANTS["log_not_synced"],
 }
