@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from nokv.testing.sim.__main__ import main
-from nokv.testing.sim.cluster.mutants import CLUSTER_MUTANTS
+from nokv.testing.sim.cluster.mutants import CLUSTER_MUTANTS, UNDATED
 from nokv.testing.sim.cluster.world import ClusterSim
 from nokv.testing.sim.control.mutants import planted
 from nokv.testing.sim.values import Violation
@@ -16,6 +16,8 @@ from tests.counts import sampled
 
 SEEDS = 300
 CI_SEEDS = 100
+FIRST_SEED = {"merge_forgets_max_ts": 25, "split_forgets_max_ts": 3, "writes_pass_a_split": 5}
+"""The seeds that found these planted bugs last time. They are tried first."""
 
 
 def play(seed: int) -> None:
@@ -65,13 +67,20 @@ def test_a_full_disk_ends_no_store_that_only_cuts_its_logs() -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", CLUSTER_MUTANTS)
 def test_planted_bugs_are_found(name: str) -> None:  # R8; as a table: --mutants
-    for seed in range(SEEDS):
+    for seed in (FIRST_SEED.get(name, 0), *range(SEEDS)):
         try:
             with planted(name, CLUSTER_MUTANTS):
                 ClusterSim(seed).run()
         except Violation:
             return
     pytest.fail(f"{name} survived {SEEDS} seeds")
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("name", [name for name, patches in CLUSTER_MUTANTS.items() if UNDATED in patches])
+def test_undated_writes_alone_find_nothing(name: str) -> None:
+    with planted("undated", {"undated": (UNDATED,)}):
+        play(FIRST_SEED.get(name, 0))
 
 
 def test_command_line(capsys: pytest.CaptureFixture[str]) -> None:
