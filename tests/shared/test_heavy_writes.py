@@ -185,6 +185,7 @@ def test_writes_go_on_while_a_closing_holder_finishes_a_compaction_that_was_aske
 
 
 @pytest.mark.long
+@pytest.mark.alone
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("ending", ["kill", "close", "none"])
