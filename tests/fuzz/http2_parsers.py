@@ -104,7 +104,7 @@ def dialogue() -> tuple[bytes, bytes]:
 
 def parse(data: Any, side: Any) -> list[Any]:
     whole, pieces = bytes(data), []
-    step = 1 + len(whole) % 977
+    step = max(1 + len(whole) % 977, len(whole) // 4096)  # More pieces would only measure the calls themselves.
     core, heard = side()
     core.receive(whole)
     other, again = side()
