@@ -36,7 +36,8 @@ MESSAGE_BYTES = 4 << 20
 def in_few_words(details: str) -> str:
     """What a failed call says. gRPC wraps the reason why there was no connection in three sentences."""
     _, wrapped, reason = details.partition("Failed to connect to remote host: ")
-    return reason.lower() if wrapped else details
+    # Older versions of grpcio add the system call and the errno.
+    return reason.lower().removeprefix("connect: ").partition(" (")[0] if wrapped else details
 
 
 def bind(server: Server, address: str, tls: Tls | None = None, advertise: str = "") -> str:

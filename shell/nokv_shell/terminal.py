@@ -51,7 +51,7 @@ class _History(FileHistory):
     def store_string(self, string: str) -> None:
         """A line that begins with a blank, or has an address with a password, is not written to the file."""
         if not string.startswith(" ") and not re.search(r"://\S*@", string):
-            with suppress(OSError):  # the line must run on a full disk too
+            with suppress(OSError, UnicodeEncodeError):  # The line must run even if it cannot be saved.
                 super().store_string(string)
 
 

@@ -151,8 +151,8 @@ async def test_a_message_over_the_limit(stub: Stub) -> None:
 async def test_streams(stub: Stub) -> None:
     call = stub.Count(b"1000")
     assert [answer async for answer in call] == [b"%d" % i for i in range(1000)]
-    assert dict(await call.initial_metadata())["hello"] == "you"
-    assert dict(await call.trailing_metadata())["bye"] == "now"
+    assert dict(iter(await call.initial_metadata()))["hello"] == "you"
+    assert dict(iter(await call.trailing_metadata()))["bye"] == "now"
     assert ((await call.code()).name, await call.details()) == ("OK", "")
     chat = stub.Chat()
     for word in (b"one", b"two", b"x" * 100_000):
@@ -201,7 +201,7 @@ async def test_errors(stub: Stub) -> None:
         await stub.Echo(b"abort")
     error = caught.value
     assert (error.code().name, error.details()) == ("FAILED_PRECONDITION", "100 % wrong: ü")
-    assert dict(error.trailing_metadata()) == {"why": "x", "raw-bin": b"\0\xff"}
+    assert dict(iter(error.trailing_metadata())) == {"why": "x", "raw-bin": b"\0\xff"}
     with pytest.raises(FAILED) as caught:
         await stub.Echo(b"raise")
     assert caught.value.code().name == "UNKNOWN" and "a bug" in caught.value.details()
@@ -240,7 +240,7 @@ async def test_blocking_clients(port: int) -> None:
 async def test_a_server_speaks_first(stub: Stub) -> None:
     """Its metadata comes before the first request."""
     chat = stub.Greet()
-    assert dict(await asyncio.wait_for(chat.initial_metadata(), 10))["hello"] == "first"
+    assert dict(iter(await asyncio.wait_for(chat.initial_metadata(), 10)))["hello"] == "first"
     await chat.done_writing()
     assert await chat.read() in ENDS
 
