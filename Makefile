@@ -29,8 +29,8 @@ LINTED := nokv shell bench examples tests scripts setup.py
 
 help:
 	@echo "make demo        the main job end to end: fill a directory, promote it, replicate it, break it, check it"
-	@echo "make test        the whole test suite, without the long tests (under 5 minutes on 2 cores)"
-	@echo "make test-quick  the unit tests that start no process (under a minute)"
+	@echo "make test        the whole test suite, without the long tests"
+	@echo "make test-quick  the unit tests that start no process"
 	@echo "make lint        ruff, mypy --strict, stubtest, the import-layer test"
 	@echo "make package     build a source distribution and a wheel, install them elsewhere, and try them there"
 	@echo "make build       .venv with pinned dependencies, and the extensions built in place"

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -64,6 +65,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return bool(marks) and (bool(cited & names) or any(mark.kwargs.get("ci") for mark in marks))
 
     items[:] = filter(selected, items)
+
+
+def pytest_collection_finish() -> None:
+    # Some tests start pytest for another project, which does not know these options.
+    os.environ.pop("PYTEST_ADDOPTS", None)
 
 
 class StrictSkips:
