@@ -87,7 +87,9 @@ build: $(VENV)/.installed
 test: build $(VENV)/.test
 	$(PY) -m pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder -m "not long" $(PYTEST_ARGS)
 
-QUICK_TESTS := tests/raft $(addprefix tests/unit/,aio compat dashboard engine env histories mvcc operator raft raftstore)
+QUICK_ENGINE := db delete_range iterator manifest mapping put_many ranges scan transaction ttl typed wal
+QUICK_TESTS := tests/raft $(QUICK_ENGINE:%=tests/unit/engine/test_%.py) \
+  $(addprefix tests/unit/,aio compat env histories mvcc operator raft raftstore)
 test-quick: build $(VENV)/.test
 	$(PY) -m pytest -n $(JOBS) --dist loadfile -m "not long and not e2e and not counted" --no-processes $(QUICK_TESTS) $(PYTEST_ARGS)
 
