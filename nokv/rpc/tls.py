@@ -20,7 +20,7 @@ import re
 import socket
 import ssl
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from nokv.errors import NotSupported, NotTrusted, UsageError
@@ -105,7 +105,9 @@ class Tls:
         if not isinstance(source, TlsFiles):
             directory = self.directory = Path(source)
             source = TlsFiles(directory / CERTIFICATE_FILE, directory / KEY_FILE, directory / CA_FILE)
-        self.files = source
+        # The files are read again when they change, by which time the program may be in another directory.
+        ca = source.ca and source.ca.absolute()
+        self.files = replace(source, certificate=source.certificate.absolute(), key=source.key.absolute(), ca=ca)
         self.reload_error = ""
         """The reason why the files could not be loaded at the last check, or "" if they are in use."""
         self._lock = threading.Lock()

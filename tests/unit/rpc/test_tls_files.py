@@ -42,3 +42,11 @@ def test_another_form_is_named(identities: Path, tmp_path: Path, name: str, chan
     with pytest.raises(UsageError, match="PEM") as caught:
         Tls(directory)
     assert str(directory / name) in str(caught.value) and says in caught.value.hint
+
+
+def test_the_files_are_found_after_a_change_of_the_current_directory(identities: Path, tmp_path: Path, monkeypatch):
+    monkeypatch.chdir(identities)
+    tls = Tls("ca/node")
+    monkeypatch.chdir(tmp_path)
+    tls.material(reread=True)
+    assert tls.problems(0) == []
