@@ -164,6 +164,7 @@ class AsyncClusterRows:
             return
         self.check_rows(rows)
         wrap = self._space.wrap
+        rows = list({row[0]: row for row in rows}.values())  # expiring values are written last, whatever their position
         await self._backend.write([(wrap(key), value) for key, value, at_ms in rows if at_ms is None], self._deadline())
         writes: dict[bytes, bytes] = {}
         expiries: dict[bytes, int] = {}

@@ -14,17 +14,61 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import BinaryIO
 
 from nokv.env.whole import replacing
 from nokv.errors import PreconditionFailed, UsageError
 
-__all__ = ["writing"]
+__all__ = ["check_format", "promised_format", "writing"]
+
+_FORMATS = {
+    ending: name
+    for name, endings in {
+        "gzip": "gz",
+        "JSON Lines": "jsonl ndjson json",
+        "CSV": "csv",
+        "TSV": "tsv tab",
+        "a Redis dump": "rdb",
+        "a Redis log": "aof",
+        "a database file": "db",
+        "an SQLite or DuckDB database": "sqlite sqlite3 db3 duckdb",
+        "a table of a storage engine": "sst ldb mdb",
+        "Parquet": "parquet pq parq",
+        "Arrow": "arrow arrows feather ipc",
+        "Avro": "avro",
+        "ORC": "orc",
+        "HDF5": "h5 hdf5 hdf",
+        "a spreadsheet": "xlsx xlsm xlsb xls ods numbers",
+        "an archive": "zip tar tgz tbz tbz2 txz tzst 7z rar",
+        "a compression other than gzip": "zst zstd xz lzma lz lz4 lzo bz2 bzip2 br snappy sz z gzip",
+        "an encrypted file": "gpg pgp age",
+        "a serialization format": "pkl pickle npy npz msgpack bson cbor rds dta sav mat dbf",
+        "XML": "xml",
+        "YAML": "yaml yml",
+        "TOML": "toml",
+        "SQL": "sql",
+        "a document": "html htm pdf docx",
+    }.items()
+    for ending in endings.split()
+}
 
 _DESCRIPTORS = {"-": 1, "/dev/stdout": 1, "/dev/stderr": 2}
 _DESCRIPTOR = re.compile(r"/(?:dev|proc/self)/fd/([0-9]+)")
+
+
+def promised_format(path: str) -> str | None:
+    """Return the format that other programs expect of a file with this name, or None if the name promises none."""
+    return _FORMATS.get(os.path.splitext(path)[1][1:].lower())
+
+
+def check_format(path: str, formats: Collection[str], *, hint: str) -> None:
+    """Raise UsageError if the name promises a format other than `formats`. With "gzip", .gz may follow any of them."""
+    packed = "gzip" in formats and promised_format(path) == "gzip"
+    promised = promised_format(path[: -len(".gz")] if packed else path)
+    if promised is not None and (promised not in formats or promised == "gzip"):
+        raise UsageError(f"the name {path} stands for {promised}, which this command does not write", hint=hint)
 
 
 @contextmanager
@@ -86,7 +130,13 @@ def _packed(stream: BinaryIO, path: str) -> Iterator[BinaryIO]:
 
 @contextmanager
 def _whole(path: str, old: os.stat_result | None, *, private: bool) -> Iterator[BinaryIO]:
-    with replacing(path, 0o600 if private or old is not None else 0o666) as stream:
+    """Replace `path` by a file that is no more readable than the old one, or than the umask allows."""
+    mode = (0o666 if old is None else old.st_mode & 0o666) & (0o600 if private else 0o666)
+    with replacing(path, mode) as stream:
+        new = os.fstat(stream.fileno())
+        if old is not None and old.st_gid != new.st_gid and new.st_mode & 0o060:
+            try:
+                os.fchown(stream.fileno(), -1, old.st_gid)
+            except OSError:  # we are not in the old group, and ours must not gain its access
+                os.fchmod(stream.fileno(), new.st_mode & 0o606)
         yield stream
-        if old is not None:
-            os.fchmod(stream.fileno(), stat.S_IMODE(old.st_mode) & (0o700 if private else 0o7777))

@@ -49,7 +49,7 @@ def open_directory(workdir: str, *, write: bool, create: bool = False, join: boo
 def is_private(workdir: str) -> bool:
     """Return True unless every user of this machine can read the database. A copy of private data is private."""
     path = Path(os.path.realpath(workdir))
-    if any(not folder.stat().st_mode & stat.S_IXOTH for folder in (path, *path.parents)):
+    if not path.exists() or any(not folder.stat().st_mode & stat.S_IXOTH for folder in (path, *path.parents)):
         return True
     for file in (path / "CURRENT", *path.glob("*.sst"), *path.glob("*.val"), *path.glob("wal"), *path.glob("wal/*")):
         with contextlib.suppress(FileNotFoundError):  # the writer has removed it

@@ -160,7 +160,7 @@ class Session:
 
     def _sink(self, command: Command, *, paged: bool) -> Sink:
         if command.onward:
-            return onward_sink(command.onward)
+            return onward_sink(command.onward, formats=self._formats(command))
         if (
             paged
             and self.interactive
@@ -170,6 +170,17 @@ class Session:
         ):
             return Pager(self._write, pager)
         return Sink(self._write, terminal=self.terminal)
+
+    def _formats(self, command: Command) -> tuple[str, ...] | None:
+        """Return the file formats that the command may print, or None for a stored value, which may be anything."""
+        if command.name == "get":
+            return None
+        if command.name == "redis export":
+            return ("a Redis dump", "a database file")
+        if command.name == "export":
+            return ("JSON Lines", "CSV", "TSV") if "--format" in command.given else ("JSON Lines",)
+        as_json = command.given.keys() & {"--json", "--output"} or self.settings["output"] != "table"
+        return ("JSON Lines",) if as_json or command.name not in QUICK else ()
 
     def _here(self, sink: Sink, work: Callable[[], _T]) -> _T:
         return run_interruptibly(lambda: routed(sink, work))

@@ -9,12 +9,13 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import click
 
 from nokv.cli.words import require_closed, tokenize
 from nokv.errors import NoKVError, UsageError
+from nokv.transfer.destination import check_format
 
 __all__ = ["Pager", "ReaderGone", "Sink", "onward_sink", "pager_command"]
 
@@ -106,8 +107,11 @@ class _File(Sink):
                 os.unlink(self._file.name)
 
 
-def onward_sink(text: str) -> Sink:
-    """Return the sink for a redirection: `| program`, `> file` or `>> file`."""
+def onward_sink(text: str, *, formats: Collection[str] | None = None) -> Sink:
+    """Return the sink for a redirection: `| program`, `> file` or `>> file`.
+
+    `formats` are those that the command prints, or None if it may print anything. A file whose name stands for another
+    format is refused."""
     sign, rest = text.split(None, 1)
     if sign == "|":
         return _Program(rest)
@@ -115,6 +119,9 @@ def onward_sink(text: str) -> Sink:
     require_closed(tokens)
     if len(tokens) != 1:
         raise UsageError(f"{sign} takes one file", hint="put a name with spaces in quotes")
+    if formats is not None:
+        hint = "name it .txt, give --output jsonl for .jsonl, or use: export FILE.csv"
+        check_format(tokens[0].word(), formats, hint=hint)
     return _File(tokens[0].word(), replace=sign == ">")
 
 

@@ -416,3 +416,13 @@ def test_the_history_follows_the_target(shell: Shell, tmp_path: Path, monkeypatc
         keys.send_text("\\connect other\rcount\rexit\r")
         assert interact(shell.session) == 0
     assert ["count" in history_path(name).read_text() for name in ("data", "other")] == [False, True]
+
+
+def test_a_redirection_refuses_a_name_that_stands_for_another_format(shell: Shell) -> None:
+    shell("put a 1")
+    for line in ("scan > a.csv", "scan > a.jsonl", "scan --json >> a.gz", "export - > a.parquet", "export - > a.csv"):
+        with pytest.raises(NoKVError, match="stands for"):
+            shell(line)
+    assert not list(Path().glob("a.*"))
+    for line in ("scan > a.txt", "scan --output jsonl > a.jsonl", "get a --raw > a.zip"):
+        shell(line)

@@ -151,3 +151,8 @@ def test_a_promoted_directory_is_read_until_it_is_served_and_never_written(tmp_p
     require_readable(str(tmp_path / "db"), write=False)
     with pytest.raises(ModeError, match="seeded: its data is read through its cluster"):
         require_readable(str(tmp_path / "db"), write=True)
+
+
+def test_the_last_row_of_a_key_wins_over_an_earlier_one_that_expires(bulk: BulkRows) -> None:
+    bulk.put_many([(b"a", b"old", 1 << 45), (b"a", b"new", None)])
+    assert list(bulk.rows()) == [(b"a", b"new", None)]

@@ -11,7 +11,7 @@ import stat
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, BinaryIO
 
@@ -22,10 +22,12 @@ from nokv.cli.output import counted, emit, note, output_option, quoted
 from nokv.cli.target import Target, open_data, open_target, parse_bytes, target_options, timeout_option
 from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, UsageError
-from nokv.transfer.destination import writing
+from nokv.literal import format_literal
+from nokv.transfer.destination import check_format, promised_format, writing
 from nokv.transfer.directory import is_private
 from nokv.transfer.foreign import KINDS as FOREIGN
 from nokv.transfer.foreign import foreign_kind, open_foreign
+from nokv.transfer.repeats import RepeatedKeys
 from nokv.transfer.rows import (
     CELL_CHARACTERS_MAX,
     COLUMNS,
@@ -48,6 +50,7 @@ __all__ = ["FORMATS", "Progress", "export", "import_", "read_rows", "reading", "
 BATCH_ROWS = 1000
 BATCH_BYTES = 1 << 20
 PROGRESS_INTERVAL_S = 0.2
+KIND_NAMES = {"jsonl": "JSON Lines", "csv": "CSV", "tsv": "TSV"}
 SEPARATOR_NAMES = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "pipe": "|"}
 
 
@@ -161,12 +164,13 @@ class _DryRun:
 class _Loader:
     """Stores batches of rows in order, and counts the rows stored."""
 
-    def __init__(self, db: BulkRows | _DryRun, progress: Progress, position: Any) -> None:
+    def __init__(self, db: BulkRows | _DryRun, progress: Progress, position: Any, repeats: RepeatedKeys) -> None:
         self.rows = 0
         self.expired = 0
         self._db = db
         self._progress = progress
         self._position = position
+        self._repeats = repeats
 
     def all(self, batches: Iterable[list[Row]]) -> None:
         for batch in batches:
@@ -175,7 +179,9 @@ class _Loader:
                 self.rows += len(batch)
                 now_ms = time.time_ns() // 1_000_000
                 self.expired += sum(expiry <= now_ms for expiry in filter(None, map(itemgetter(2), batch)))
+                self._repeats.add([row[0] for row in batch])
                 self._progress.update(self.rows, self._position())
+        self._repeats.finish()
 
     def so_far(self) -> str:
         if not self.rows or isinstance(self._db, _DryRun):
@@ -283,7 +289,8 @@ def import_(
 
     Rows are written in order, in batches, and are durable when the command returns. A bad row stops the import, and the
     error names its line and the number of rows stored. Importing the same file again is harmless. A directory or a
-    column family that does not exist is created.
+    column family that does not exist is created. Of several rows with one key the last is kept, and the result says how
+    many rows were replaced in this way.
     """
     foreign = {k: d for k, d in (("leveldb", from_leveldb), ("rocksdb", from_rocksdb)) if d is not None}
     _check_source(file, foreign)
@@ -291,8 +298,12 @@ def import_(
     if key_column is not None and (columns is not None or foreign):
         raise UsageError("--key-column is for a file that names its columns", hint="leave out --key-column")
     layout = Layout(separator, columns, skip_lines, verbatim, cell_mib << 20, key_column, quoted_cells)
+    if foreign and (kind or encoding or layout != Layout()):
+        raise UsageError("--format, --encoding, --columns and the like are for a file", hint="leave them out")
+    if column_family is not None and from_rocksdb is None:
+        raise UsageError("--column-family is for --from-rocksdb", hint="--family NAME chooses the family to write")
     with ExitStack() as opened:
-        pairs = None
+        pairs, repeats = None, opened.enter_context(closing(RepeatedKeys()))
         for kind, directory in foreign.items():
             scratch = None if target.workdir is None else _existing_folder(target.workdir)
             pairs = opened.enter_context(open_foreign(kind, directory, scratch, column_family))
@@ -301,17 +312,25 @@ def import_(
             note(f"{target.workdir} is a new directory")
         try:
             if pairs is not None:
-                rows = _import_pairs(db, pairs)
+                rows = _import_pairs(db, pairs, repeats)
             else:
                 assert file is not None
-                rows, kind = _import_file(db, file, kind, encoding, layout)
+                rows, kind = _import_file(db, file, kind, encoding, layout, repeats)
         finally:
             db.sync()
     source = file if file is not None else directory
-    payload, text = {"file": source, "format": kind, "rows": rows}, f"{rows} rows imported"
+    payload: dict[str, Any] = {"file": source, "format": kind, "rows": rows}
+    text = f"{rows} rows imported"
     if isinstance(db, _DryRun):
         payload |= {"dry_run": True, "replaced": db.replaced}
         text = f"would import {rows} rows; {db.replaced} of them differ from a stored value, which would be lost"
+    payload |= {"keys": rows - repeats.count, "repeated": repeats.count, "repeated_key": repeats.example}
+    if repeats.example is not None:
+        text += (
+            f"\nwarning  {counted(repeats.count, 'row')} {'would replace' if dry_run else 'replaced'} an earlier row "
+            f"with the same key, such as {format_literal(repeats.example, limit=80)}, "
+            f"which leaves {counted(rows - repeats.count, 'key')}"
+        )
     emit("import", payload, output, lambda _: text)
 
 
@@ -332,7 +351,7 @@ def _existing_folder(workdir: str) -> str:
 
 
 def _import_file(
-    db: BulkRows | _DryRun, file: str, kind: str | None, encoding: str | None, layout: Layout
+    db: BulkRows | _DryRun, file: str, kind: str | None, encoding: str | None, layout: Layout, repeats: RepeatedKeys
 ) -> tuple[int, str]:
     """Import a file, and return the number of rows and the detected format."""
     with reading(file) as (raw, size):
@@ -341,7 +360,7 @@ def _import_file(
         def position() -> int | None:
             return None if size is None else raw.tell()
 
-        store = _Loader(db, progress, position)
+        store = _Loader(db, progress, position, repeats)
         left_out: set[str] = set()
         try:
             with _noting_progress(store), packed_errors(file):
@@ -371,10 +390,10 @@ def _batches(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Row]]:
     yield batch
 
 
-def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]]) -> int:
+def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]], repeats: RepeatedKeys) -> int:
     """Import the pairs, and return their number."""
     progress = Progress("checked" if isinstance(db, _DryRun) else "imported", None)
-    store = _Loader(db, progress, lambda: None)
+    store = _Loader(db, progress, lambda: None, repeats)
     try:
         with _noting_progress(store):
             store.all(_batches(pairs))
@@ -412,8 +431,9 @@ def export(
 ) -> None:
     """Write keys and values in key order to FILE (- for standard output), as JSON Lines or CSV.
 
-    A name that ends in .gz is compressed. `nokv import` reads the file back byte for byte. A CSV cell that a
-    spreadsheet would evaluate as a formula is prefixed with text:.
+    A name that ends in .gz is compressed, and one that stands for another format, such as .parquet or .zip, is refused.
+    `nokv import` reads the file back byte for byte. A CSV cell that a spreadsheet would evaluate as a formula is
+    prefixed with text:.
 
     A non-empty FILE is refused without --force, and is replaced only once all rows are on disk. A named pipe or a
     device is written to directly. One export covers one column family (see --family).
@@ -425,7 +445,13 @@ def export(
         for name, text in (("prefix", prefix), ("start", start), ("end", end))
         if text is not None
     }
-    kind = kind or kind_of(file)
+    hint = "name it .jsonl, .csv or .tsv, each also with .gz; - writes to standard output, for a converter"
+    check_format(file, ("gzip", *KIND_NAMES.values()), hint=hint)
+    kind, name = kind or kind_of(file), file.lower().removesuffix(".gz")
+    if promised_format(name) not in (None, KIND_NAMES[kind]):
+        note(f"warning  {file} gets {KIND_NAMES[kind]} despite its name; import it with --format {kind}")
+    elif name.endswith(".json"):
+        note(f"warning  {file} gets JSON Lines, one object on each line; `jq -s .` makes one JSON document of it")
     progress = Progress("exported", None)
     rows = 0
     with open_target(target, write=False, timeout_s=timeout_s) as db:

@@ -83,7 +83,9 @@ def export(file: str, workdir: str, output: str) -> None:
     from nokv.env.whole import replacing
     from nokv.etcd.files.snapshot import write_snapshot
     from nokv.etcd.member.directory import dump_directory
+    from nokv.transfer.destination import check_format
 
+    check_format(file, ("a database file",), hint="name it .db")
     if os.path.lexists(file):
         raise PreconditionFailed(f"{file} exists already", hint="choose another name")
     folder = os.path.dirname(file) or "."

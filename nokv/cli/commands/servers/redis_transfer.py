@@ -33,8 +33,8 @@ from nokv.redis.rdb.writer import DISPUTED_BYTES, write_rdb
 from nokv.redis.server.database import Database, DirectoryDatabase
 from nokv.redis.storage.layout import STREAM, TYPE_NAMES
 from nokv.redis.storage.stream import show
-from nokv.transfer.destination import writing
-from nokv.transfer.directory import open_directory, require_readable
+from nokv.transfer.destination import check_format, writing
+from nokv.transfer.directory import is_private, open_directory, require_readable
 
 __all__ = ["export", "import_"]
 
@@ -114,7 +114,9 @@ def export(target: Target, file: str | None, url: str | None, force: bool, outpu
       nokv redis export --to redis://127.0.0.1:6380 --db data
     """
     if (remote := _remote(file, url, "--to")) is None:
-        with writing(file or "", force=force) as text:
+        check_format(file or "", ("gzip", "a Redis dump", "a database file"), hint="name it .rdb, or .rdb.gz")
+        private = target.workdir is None or is_private(target.workdir)
+        with writing(file or "", force=force, private=private) as text:
             if text.stream.isatty():  # type: ignore[attr-defined]
                 raise UsageError("an RDB file is not for a terminal", hint="name a file, or use a pipe")
             types = asyncio.run(

@@ -1,0 +1,115 @@
+"""Counts the rows of an import that replace an earlier row of the same input, exactly and in bounded memory."""
+
+from __future__ import annotations
+
+import heapq
+import marshal
+import tempfile
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from itertools import chain, pairwise
+from typing import IO
+
+__all__ = ["RepeatedKeys"]
+
+KEY_OVERHEAD_BYTES = 80  # a bytes object and its place in a set
+MEMORY_BYTES_MAX = 24 << 20  # at this bound the keys are sorted and moved to a temporary file
+BLOCK_BYTES = 64 << 10
+RUNS_MAX = 64  # this many temporary files of one level are merged into one
+
+
+@dataclass(slots=True)
+class _Run:
+    """Sorted, distinct keys in a temporary file that has no name."""
+
+    file: IO[bytes]
+    level: int
+    first: bytes
+    last: bytes
+
+    def keys(self) -> Iterator[bytes]:
+        self.file.seek(0)
+        while size := int.from_bytes(self.file.read(4)):
+            yield from marshal.loads(self.file.read(size))
+
+
+class RepeatedKeys:
+    """After `finish`, `count` is the number of keys given less the number of distinct ones, and `example` is a key that
+    was given more than once. The methods raise OSError if the temporary folder is full."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.example: bytes | None = None
+        self._recent: set[bytes] = set()
+        self._recent_bytes = 0
+        self._runs: list[_Run] = []
+
+    def add(self, keys: list[bytes]) -> None:
+        recent, before = self._recent, len(self._recent)
+        if self.example is None and not recent.isdisjoint(keys):
+            self.example = next(key for key in keys if key in recent)
+        recent.update(keys)
+        self.count += len(keys) - (len(recent) - before)
+        if self.count and self.example is None:
+            self.example = next(key for key, following in pairwise(sorted(keys)) if key == following)
+        if keys:
+            self._recent_bytes += (sum(map(len, keys)) // len(keys) + KEY_OVERHEAD_BYTES) * (len(recent) - before)
+        if self._recent_bytes > MEMORY_BYTES_MAX:
+            self._spill()
+
+    def finish(self) -> None:
+        """Find the repeats that are far apart in the input."""
+        if self._runs and self._recent:
+            self._spill()
+        spans = sorted((run.first, run.last) for run in self._runs)
+        if any(left[1] >= right[0] for left, right in pairwise(spans)):  # otherwise the input was sorted
+            for _ in self._distinct(self._runs):
+                pass
+
+    def close(self) -> None:
+        while self._runs:
+            self._runs.pop().file.close()
+
+    def _spill(self) -> None:
+        self._write(sorted(self._recent), 0)
+        self._recent, self._recent_bytes = set(), 0
+        while len(self._runs) >= RUNS_MAX and self._runs[-RUNS_MAX].level == self._runs[-1].level:
+            merged = self._runs[-RUNS_MAX:]
+            self._write(self._distinct(merged), merged[0].level + 1)
+            del self._runs[-RUNS_MAX - 1 : -1]
+            for run in merged:
+                run.file.close()
+
+    def _write(self, keys: Iterable[bytes], level: int) -> None:
+        left = iter(keys)
+        first = next(left)
+        run = _Run(tempfile.TemporaryFile(prefix="nokv-import-"), level, first, first)  # noqa: SIM115
+        self._runs.append(run)
+        for block in _blocks(chain([first], left)):
+            data = marshal.dumps(block)
+            run.file.write(len(data).to_bytes(4) + data)
+            run.last = block[-1]
+
+    def _distinct(self, runs: list[_Run]) -> Iterator[bytes]:
+        previous = None
+        for key in heapq.merge(*(run.keys() for run in runs)):
+            if key != previous:
+                previous = key
+                yield key
+                continue
+            self.count += 1
+            if self.example is None:
+                self.example = key
+
+
+def _blocks(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
+    block: list[bytes] = []
+    size = 0
+    for key in keys:
+        block.append(key)
+        size += len(key) + KEY_OVERHEAD_BYTES
+        if size >= BLOCK_BYTES:
+            yield block
+            block, size = [], 0
+    if block:
+        yield block
