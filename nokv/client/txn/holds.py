@@ -21,6 +21,8 @@ class Hold:
     """A timestamp to read at. The versions that are visible at it are kept while this object is referenced."""
 
     renew_ms = SNAPSHOT_HOLD_MS
+    released = False
+    """Set when its transaction has ended. The traceback of an error may refer to the hold for much longer."""
 
     def __init__(self, timestamp: int, time_ms: int = 0) -> None:
         """`time_ms` is the Unix time of a timestamp that does not contain it, such as a revision of etcd."""
@@ -29,7 +31,7 @@ class Hold:
 
 
 class Holds:
-    """Renews the holds of one client for as long as they are referenced."""
+    """Renews the holds of one client for as long as they are referenced and not released."""
 
     def __init__(self, control: Coordinators) -> None:
         self._control = control
@@ -37,6 +39,7 @@ class Holds:
         self._renewing: asyncio.Task[None] | None = None
 
     def keep(self, hold: Hold) -> None:
+        hold.released = False
         self._holds.add(hold)
         if self._renewing is None or self._renewing.done():
             self._renewing = asyncio.get_running_loop().create_task(self._renew())
@@ -45,7 +48,7 @@ class Holds:
         pause_s = HOLD_MS / 3000
         while True:
             await asyncio.sleep(pause_s)
-            timestamps = {(hold.timestamp, hold.renew_ms) for hold in self._holds}
+            timestamps = {(hold.timestamp, hold.renew_ms) for hold in self._holds if not hold.released}
             if not timestamps:
                 return
             for timestamp, renew_ms in timestamps:

@@ -117,8 +117,12 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         self._lazy = False
         known = dict(self._reads.values) if self._reads is not None else {}
         hold = await self.backend.begin(deadline)
-        if known:
-            self._compare(known, await self.backend.read_keys(list(known), hold.timestamp, deadline, False))
+        try:
+            if known:
+                self._compare(known, await self.backend.read_keys(list(known), hold.timestamp, deadline, False))
+        except BaseException:
+            hold.released = True
+            raise
         return hold
 
     def _compare(self, known: dict[bytes, bytes | None], values: list[bytes | None]) -> None:
@@ -444,6 +448,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
     def forget(self) -> None:
         """Roll back, from any thread."""
+        if self._point is not None and self._point.known is not None:
+            self._point.known.released = True  # a commit takes the hold up again
         self._point, self._writes, self._reads = None, {}, None
 
     @property
