@@ -352,7 +352,7 @@ def carry_out(
                 counts=counts,
             )
         case StepKind.ROLL_BACK:
-            return steps.roll_back(view, records, step.keys, start_ts=start_ts)
+            return steps.roll_back(view, records, step.keys, start_ts=start_ts, collected_ts=collected_ts)
         case StepKind.RESOLVE:
             first = step.first_key(start)
             done, more = steps.resolve(

@@ -6,6 +6,11 @@ docs/transactions.md has the whole table (state, step) -> outcome, and a test ch
 Every step may be repeated and may arrive late. A step makes either all of its writes or none. `view` is any object with
 the engine's read methods, and nothing else may write to it between a step and the write of its batch. Records below
 `collected_ts` may have been removed (docs/execution.md), so a transaction that began earlier may not take new locks.
+
+For such a transaction a missing commit record proves nothing. Neither does a rollback record, which a late step may
+have written after the commit record was removed. `commit` and `roll_back`, whose answers tell a client the outcome of
+its own transaction, then answer TOO_OLD. `check_status` and `check_keys` only decide about remaining locks. They may
+answer ROLLED_BACK, because a committed transaction keeps an outcome record for as long as it has locks.
 """
 
 from __future__ import annotations
@@ -219,7 +224,9 @@ def put_if_version(
         return Answer(Outcome.TOO_OLD, collected_ts, key)
     newest = 0
     for written_ts, kind, started in _records_since(view, key, start_ts):
-        if _is_own(written_ts, kind, started, start_ts):  # the step was resent
+        if _is_own(written_ts, kind, started, start_ts):  # the step was resent, or its client has withdrawn it
+            if kind == _ROLLBACK:
+                return Answer(Outcome.ROLLED_BACK, key=key)
             return Answer(Outcome.COMMITTED, written_ts, key, version=0 if value is None else expected + 1)
         if kind != _ROLLBACK:
             newest = max(newest, written_ts)
@@ -251,15 +258,15 @@ def commit(
     `forget` is called.
     """
     locked: list[tuple[bytes, Lock]] = []
+    decided = False
     for key in keys:
         lock = _lock_of(view, key, start_ts)
         if lock is None:
             fate = _fate(view, key, start_ts)
-            if fate is None:
-                return Answer(Outcome.TOO_OLD if start_ts < collected_ts else Outcome.ROLLED_BACK, key=key)
-            if fate.outcome is not Outcome.COMMITTED:
-                return fate
-            commit_ts = fate.ts
+            if fate is not None and fate.outcome is Outcome.COMMITTED:
+                decided, commit_ts = True, fate.ts
+            elif not decided:  # otherwise this key's commit record has been collected
+                return _without_commit(key, start_ts, collected_ts)
             continue
         if commit_ts < lock.min_commit_ts:
             return Answer(Outcome.TOO_EARLY, lock.min_commit_ts, key)
@@ -271,7 +278,7 @@ def commit(
     return Answer(Outcome.DONE, commit_ts)
 
 
-def roll_back(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts: int) -> Answer:
+def roll_back(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts: int, collected_ts: int = 0) -> Answer:
     """Roll back the transaction on `keys`, so that it can never commit them and a late prewrite is refused.
 
     Even a very old transaction gets a rollback record, because the next leader may not have swept as far as this one.
@@ -288,7 +295,9 @@ def roll_back(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts: 
         found.append((key, lock))
     for key, lock in found:
         _roll_back_lock(view, batch, key, start_ts, lock)
-    return Answer(Outcome.ROLLED_BACK)
+    if any(lock is not None for _, lock in found):
+        return Answer(Outcome.ROLLED_BACK)
+    return _without_commit(b"", start_ts, collected_ts)
 
 
 def resolve(
@@ -458,6 +467,11 @@ def _fate(view: ReadView, key: bytes, start_ts: int) -> Answer | None:
         if _is_own(commit_ts, kind, started, start_ts):
             return _ended(commit_ts, kind, key)
     return None
+
+
+def _without_commit(key: bytes, start_ts: int, collected_ts: int) -> Answer:
+    """Return the answer for a transaction that has neither a lock nor a commit record."""
+    return Answer(Outcome.TOO_OLD if start_ts < collected_ts else Outcome.ROLLED_BACK, key=key)
 
 
 def _is_own(commit_ts: int, kind: int, started: int, start_ts: int) -> bool:

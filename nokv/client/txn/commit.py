@@ -16,7 +16,7 @@ from typing import Any
 
 from nokv.client.arguments import is_small
 from nokv.client.backend import RUN_AGAIN, Commit, Scan
-from nokv.client.routing.attempt import Again, Doubt, Overtaking, unanswered
+from nokv.client.routing.attempt import Again, Doubt, Overtaking
 from nokv.client.routing.calls import UNSURE
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
@@ -25,7 +25,7 @@ from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.ranges import RangeLocks
 from nokv.client.txn.reads import Reader
 from nokv.client.txn.readset import RangeRead, ReadSet
-from nokv.client.txn.steps import Steps
+from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
 from nokv.client.txn.timestamps import UNREAD_MS
 from nokv.errors import Conflict, Corruption, InvariantError, KeyLocked, NoKVError
 from nokv.mvcc.requests import Step, StepKind, digest_of
@@ -90,6 +90,8 @@ class Committer:
             except Conflict:
                 if self._values is None or not self._doubt.unsure or not await self._fence(deadline):
                     raise
+            finally:
+                self._commit.hold.released = True
         return self._committed_ts
 
     def _keys(self) -> Sequence[Mutation]:
@@ -110,10 +112,8 @@ class Committer:
 
         Without the rollback record, a delayed request could still succeed once its keys have their old values again.
         """
-        primary = self._writes[0][0]
-        answer = await self._steps.one(primary, Step(StepKind.ROLL_BACK, self._start_ts, [(primary, None)]), deadline)
-        self._committed_ts = answer.ts
-        return answer.outcome is Outcome.COMMITTED
+        self._committed_ts = commit_ts_of(await self._steps.roll_back(self._writes[0][0], self._start_ts, deadline))
+        return self._committed_ts != 0
 
     async def _decide(self, route: Route, step: Step, deadline: float) -> Answer:
         """Send a step that may commit the transaction, and track whether its outcome is in doubt."""
@@ -129,7 +129,7 @@ class Committer:
         if answer.outcome in (Outcome.DONE, Outcome.COMMITTED):
             self._committed_ts = answer.ts
         elif answer.outcome is Outcome.TOO_OLD and self._doubt.unsure:
-            raise unanswered("the commit was not answered in time, and its traces are gone")
+            raise forgotten()
         elif answer.outcome is not Outcome.TOO_EARLY:
             raise _lost(answer)
         self._doubt.unsure = False
@@ -243,7 +243,7 @@ class Committer:
         except (Exception, asyncio.CancelledError):
             self._unlock(self._recover_and_settle())
             raise
-        self._committed_ts = status.ts if status.outcome is Outcome.COMMITTED else 0
+        self._committed_ts = commit_ts_of(status)
         self._doubt.unsure = False
 
     async def _recover_and_settle(self) -> None:
@@ -262,6 +262,8 @@ class Committer:
         if answer is None:
             step, done = Step(StepKind.COMMIT, self._start_ts, keys[:1], ts=self._committed_ts, flag=True), [0]
             answer = await self._steps.one(self._writes[0][0], step, self._sender.deadlines.now() + FINISH_S)
+        if answer.outcome is Outcome.TOO_OLD:
+            return  # the outcome record is gone, so every key has been committed
         if answer.outcome is not Outcome.DONE or answer.ts != self._committed_ts:
             raise InvariantError(f"transaction {self._start_ts} committed at {self._committed_ts}, but is {answer}")
         await self._commit_others(set(done))
@@ -310,9 +312,8 @@ class Committer:
                 raise
             if answer.outcome is Outcome.COMMITTED:
                 self._committed_ts = answer.ts
-            elif answer.outcome is Outcome.TOO_OLD and self._doubt.unsure and not self._parallel:
-                # A one-step commit may have preceded a split.
-                raise unanswered("the commit was not answered in time, and its traces are gone")
+            elif answer.outcome is Outcome.TOO_OLD and self._doubt.unsure:
+                raise forgotten()  # an earlier attempt may have committed, in parallel or in one step
             elif answer.outcome is not Outcome.DONE:
                 raise _lost(answer)
             earliest = max(earliest, answer.ts)
@@ -415,10 +416,11 @@ class Committer:
     async def _commit_others(self, done: set[int]) -> None:
         deadline = self._sender.deadlines.now() + FINISH_S
         others = [(key, None) for at, (key, _) in enumerate(self._writes) if at not in done]
-        await self._finish_keys(StepKind.COMMIT, others, self._committed_ts, deadline)
+        finished = await self._finish_keys(StepKind.COMMIT, others, self._committed_ts, deadline)
         if self._ranges is not None:
             await self._ranges.resolve(self._start_ts, self._committed_ts, deadline)
-        self._finishing.start(self._finish_keys(StepKind.FORGET, [(self._writes[0][0], None)], 0, deadline))
+        if finished:  # otherwise locks may be left, and their readers need the outcome
+            self._finishing.start(self._finish_keys(StepKind.FORGET, [(self._writes[0][0], None)], 0, deadline))
 
     # -- cleaning up --------------------------------------------------------------------------------------------------
     def _unlock(self, work: Coroutine[Any, Any, None]) -> None:
@@ -429,30 +431,36 @@ class Committer:
         deadlines = self._sender.deadlines
         return self._steps.submit(route, step, deadlines.now() + deadlines.timeout_s)
 
-    async def _finish_keys(self, kind: StepKind, keys: Sequence[Mutation], commit_ts: int, deadline: float) -> None:
-        """Send a step of this kind to the regions of `keys`: in the next wave, and then until it is answered."""
-        parts = self._steps.divide(keys)
+    async def _finish_keys(self, kind: StepKind, keys: Sequence[Mutation], commit_ts: int, deadline: float) -> bool:
+        """Send a step of this kind to the regions of `keys`: in the next wave, and then until it is answered.
+
+        Return False if a region has refused it. That happens if one of its keys was committed by a reader, and the
+        commit record has been collected since.
+        """
+        parts, answers = self._steps.divide(keys), []
         if parts is not None:
             steps = [Step(kind, self._start_ts, [keys[at] for at in part], ts=commit_ts) for _, part in parts]
             futures = [self._submit(route, step) for (route, _), step in zip(parts, steps, strict=True)]
             left: list[Mutation] = []
             for step, future in zip(steps, futures, strict=True):
-                if self._steps.answer_of(step, await future, Doubt()) is None:
+                if (answer := self._steps.answer_of(step, await future, Doubt())) is None:
                     left += step.mutations
+                else:
+                    answers.append(answer)
             keys = left
 
         async def act(route: Route, positions: list[int]) -> None:
             step = Step(kind, self._start_ts, [keys[at] for at in positions], ts=commit_ts)
-            await self._steps.ask(route, step, deadline)
+            answers.append(await self._steps.ask(route, step, deadline))
 
         if keys:
             await self._steps.everywhere(keys, act, deadline)
+        return all(answer.outcome is Outcome.DONE for answer in answers)
 
     async def _settle(self) -> None:
         """Clean up after the caller has given up. Roll back, unless the primary key turns out to be committed."""
         deadline = asyncio.get_running_loop().time() + FINISH_S
-        primary = self._writes[0][0]
-        answer = await self._steps.one(primary, Step(StepKind.ROLL_BACK, self._start_ts, [(primary, None)]), deadline)
+        answer = await self._steps.roll_back(self._writes[0][0], self._start_ts, deadline)
         if answer.outcome is Outcome.COMMITTED:
             self._committed_ts = answer.ts
             await self._commit_others(set())

@@ -15,7 +15,7 @@ from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts, pack_step
 from nokv.client.arguments import is_small
 from nokv.client.backend import RUN_AGAIN, Commit
-from nokv.client.routing.attempt import Again, Doubt
+from nokv.client.routing.attempt import Again, Doubt, unanswered
 from nokv.client.routing.calls import ALONE, UNSURE, Call, CallKind
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
@@ -38,7 +38,7 @@ from nokv.mvcc.locks import Lock, decode_lock, decode_pending, physical_ms
 from nokv.mvcc.requests import Step, StepKind, decode_answer, digest_of, encode_step
 from nokv.mvcc.steps import Answer, Mutation, Outcome
 
-__all__ = ["Steps"]
+__all__ = ["Steps", "commit_ts_of", "forgotten"]
 
 BEAR_S = 0.02
 """Most locks are released within this time, so a lock's transaction is looked up only after it."""
@@ -205,11 +205,16 @@ class Steps:
         answer = await self.once(parts[0][0], step, deadline, Doubt()) if parts else None
         return answer or await self.one(step.mutations[0][0], step, deadline)
 
+    async def roll_back(self, primary: bytes, start_ts: int, deadline: float) -> Answer:
+        """Keep a transaction from committing from now on. Return ROLLED_BACK, COMMITTED or TOO_OLD."""
+        return await self.one(primary, Step(StepKind.ROLL_BACK, start_ts, [(primary, None)]), deadline)
+
     # -- parallel commits ---------------------------------------------------------------------------------------------
     async def decide(self, keys: Sequence[bytes], start_ts: int, deadline: float, *, expired: bool) -> Answer:
         """Find out whether a parallel commit has locked all its `keys`, and record the outcome at the first one.
 
         Return COMMITTED or ROLLED_BACK. If a lock is missing and the transaction has not `expired`, return ALIVE.
+        TOO_OLD means that the transaction has ended, and that the records of its outcome may have been removed.
         """
         mutations, answers = [(key, None) for key in keys], []
 
@@ -220,19 +225,15 @@ class Steps:
         await self.everywhere(mutations, act, deadline)
         outcomes = [answer.outcome for answer in answers]
         if Outcome.COMMITTED in outcomes:  # a store may have committed another key before the primary
-            committed = answers[outcomes.index(Outcome.COMMITTED)]
-            await self.one(
-                keys[0], Step(StepKind.COMMIT, start_ts, mutations[:1], ts=committed.ts, flag=True), deadline
-            )
-            return committed
-        if Outcome.ROLLED_BACK in outcomes:
-            return await self.one(keys[0], Step(StepKind.ROLL_BACK, start_ts, mutations[:1]), deadline)
-        if Outcome.ALIVE in outcomes:
+            commit_ts = answers[outcomes.index(Outcome.COMMITTED)].ts
+        elif Outcome.ROLLED_BACK in outcomes:
+            return await self.roll_back(keys[0], start_ts, deadline)
+        elif Outcome.ALIVE in outcomes:
             return Answer(Outcome.ALIVE)
-        commit_ts = max(answer.ts for answer in answers)
-        commit = Step(StepKind.COMMIT, start_ts, mutations[:1], ts=commit_ts, flag=True)
-        final = await self.one(keys[0], commit, deadline)
-        return final if final.outcome is Outcome.ROLLED_BACK else Answer(Outcome.COMMITTED, commit_ts)
+        else:
+            commit_ts = max(answer.ts for answer in answers)
+        await self.one(keys[0], Step(StepKind.COMMIT, start_ts, mutations[:1], ts=commit_ts, flag=True), deadline)
+        return Answer(Outcome.COMMITTED, commit_ts)
 
     def unlocks(self, start_ts: int, task: asyncio.Task[None]) -> None:
         """Note that `task` removes the locks of one of this client's transactions."""
@@ -326,6 +327,21 @@ class Steps:
         first = [(key, None)] if len(key) <= WRITE_KEY_MAX else []  # a range lock may block a longer key
         await self.one(key, Step(StepKind.RESOLVE, lock.start_ts, first, ts=commit_ts), deadline)
         return 0
+
+
+def forgotten() -> Indeterminate:
+    """Return the error of a write that went unanswered, and is now too old for the store to know its outcome."""
+    return unanswered("the write was not answered in time, and the store no longer knows its outcome")
+
+
+def commit_ts_of(answer: Answer) -> int:
+    """Return the commit timestamp of a write that was in doubt, or 0 if `answer` proves that it never commits.
+
+    Raise Indeterminate if the store may have removed the records that would tell.
+    """
+    if answer.outcome is Outcome.TOO_OLD:
+        raise forgotten()
+    return answer.ts if answer.outcome is Outcome.COMMITTED else 0
 
 
 def _call(route: Route, step: Step, deadline: float) -> Call:

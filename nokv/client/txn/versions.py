@@ -9,12 +9,12 @@ from nokv._ext.base.batch import expiry_after
 from nokv._ext.cluster.command import pack_scan
 from nokv.api.arguments import VERSION_MAX, wrong_version
 from nokv.client.arguments import check_step_sizes
-from nokv.client.routing.attempt import Again, Doubt, Overtaking, results_of, unanswered
+from nokv.client.routing.attempt import Again, Doubt, Overtaking, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.holds import Hold
 from nokv.client.txn.oracle import Oracle
-from nokv.client.txn.steps import Steps
+from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
 from nokv.errors import (
     AmbiguousTimestamp,
     Corruption,
@@ -82,6 +82,8 @@ async def get_versioned(
             await sender.everywhere([0], lambda _: key, lambda _: 0, partial(read, ts), deadline, read_ts=ts)
         except AmbiguousTimestamp as error:
             await sender.deadlines.pause(backoff, deadline, error)
+        finally:
+            hold.released = True
     return found[0]
 
 
@@ -121,7 +123,10 @@ async def write_expecting(
         expiries = {} if ttl is None else {key: expiry_after(now_ms, ttl)}
         step = Step(StepKind.PUT_IF_VERSION, hold.timestamp, [(key, value)], ts=int(wanted), expiries=expiries)
         step.flag, step.reader_ts = bool(wanted.stamp) or wanted == 0, wanted.stamp
-        answer = await _attempt(sender, oracle, steps, step, hold, deadline)
+        try:
+            answer = await _attempt(sender, oracle, steps, step, hold, deadline)
+        finally:
+            hold.released = True
         if answer.outcome is Outcome.CONFLICT:
             raise wrong_version(key, _version(answer.version, answer.ts, unique=unique), expected)
         if answer.outcome is not Outcome.TOO_EARLY:
@@ -159,10 +164,15 @@ async def _attempt(sender: Sender, oracle: Oracle, steps: Steps, step: Step, hol
             await sender.deadlines.on_loop()
             oracle.keep(hold)
             await steps.everywhere(step.mutations, act, deadline)
-    answer = answers[0]
+        answer = answers[0]
+        if answer.outcome is Outcome.CONFLICT and doubt.unsure:
+            # The unanswered attempt may still arrive, and would succeed if the value that is in its way has expired.
+            ((key, value),) = step.mutations
+            if commit_ts := commit_ts_of(await steps.roll_back(key, step.start_ts, deadline)):
+                return Answer(Outcome.COMMITTED, commit_ts, version=0 if value is None else step.ts + 1)
     if answer.outcome is Outcome.TOO_OLD:
         if doubt.unsure:
-            raise unanswered("the write was not answered in time, and its traces are gone")
+            raise forgotten()
         raise PreconditionFailed("the write took so long that its timestamp is too old", hint="call again")
     return answer
 
