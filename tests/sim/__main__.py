@@ -1,7 +1,7 @@
-"""The command line of the Raft, control-plane and lease simulators.
+"""The command line of the simulators.
 
-python -m tests.sim raft|control --seeds 0:200 [--mutant NAME]
-python -m tests.sim raft|control --mutants [--seeds 0:500]
+python -m tests.sim raft|control|cluster|ledger --seeds 0:200 [--mutant NAME]
+python -m tests.sim raft|control|cluster|ledger --mutants [--seeds 0:500]
 python -m tests.sim lease [--states 200000]
 """
 

@@ -6,6 +6,7 @@ import traceback
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
 from tests.sim.cluster.mutants import CLUSTER_MUTANTS
 from tests.sim.cluster.world import ClusterReport, ClusterSim
 from tests.sim.control.mutants import CONTROL_MUTANTS, planted
@@ -66,10 +67,16 @@ def _run_cluster(seed: int, mutant: str) -> ClusterReport:
         return ClusterSim(seed).run()
 
 
+def _run_ledger(seed: int, mutant: str) -> ClusterReport:
+    with planted(mutant, LEDGER_MUTANTS):
+        return LedgerSim(seed).run()
+
+
 SYSTEMS = {
     "raft": System(_run_raft, tuple(MUTANTS)),
     "control": System(_run_control, tuple(CONTROL_MUTANTS)),
     "cluster": System(_run_cluster, tuple(CLUSTER_MUTANTS)),
+    "ledger": System(_run_ledger, tuple(LEDGER_MUTANTS)),
 }
 
 

@@ -1,0 +1,32 @@
+"""Every write happens once or not at all, also for clients that are away for minutes. See cluster/ledger.py."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
+from tests.sim.control.mutants import planted
+from tests.sim.values import Violation
+
+SEEDS = 200
+CI_SEEDS = 30
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long(ci=seed < CI_SEEDS)) for seed in range(4, SEEDS))]
+)
+def test_seeds(seed):
+    try:
+        report = LedgerSim(seed).run()
+    except Violation as violation:
+        pytest.fail(f"{violation}\nreplay: python -m tests.sim ledger --seeds {seed}:{seed + 1}")
+    assert report.faults["calls_that_returned"] > 10
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", LEDGER_MUTANTS)
+def test_planted_bugs_are_found(name):
+    with planted(name, LEDGER_MUTANTS), pytest.raises(Violation, match=r"effects|out of date"):
+        for seed in range(SEEDS):
+            LedgerSim(seed).run()
