@@ -12,14 +12,12 @@ from nokv.client.arguments import (
 )
 from nokv.client.base import AsyncClient
 from nokv.client.cluster import ClusterBackend
-from nokv.client.released import keeps_released_signatures
 from nokv.client.routing.routes import Route
 from nokv.rpc.tls import Tls
 
 __all__ = ["AsyncClusterClient"]
 
 
-@keeps_released_signatures
 class AsyncClusterClient(AsyncClient):
     """A client of a NoKV cluster, with the methods of a directory as coroutines. It belongs to one event loop.
 

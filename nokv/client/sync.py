@@ -24,7 +24,6 @@ from nokv.client.client import AsyncClusterClient
 from nokv.client.direct import DirectCalls
 from nokv.client.loop_thread import LoopThread
 from nokv.client.opening import connect_async
-from nokv.client.released import keeps_released_signatures
 from nokv.client.txn.snapshot import AsyncClusterSnapshot
 from nokv.client.txn.transaction import AsyncClusterTransaction
 from nokv.errors import Closed
@@ -37,7 +36,6 @@ __all__ = ["ClusterClient", "ClusterSnapshot", "ClusterTransaction"]
 _T = TypeVar("_T")
 
 
-@keeps_released_signatures
 class ClusterClient(BlockingWrites, AbsentMethods):
     """A blocking client of a cluster, of etcd or of TiKV, with the methods of a directory.
 

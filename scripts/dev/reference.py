@@ -82,7 +82,6 @@ def _object(path: str) -> Iterator[str]:
         if not owner.__module__.startswith("nokv"):
             continue
         attribute = getattr(value, member)
-        attribute = getattr(attribute, "target", attribute)  # see nokv/client/released.py
         text = inspect.getdoc(attribute) if callable(attribute) or inspect.isdatadescriptor(attribute) else None
         if callable(attribute):
             yield from (f"### `{value.__name__}.{member}()`", _signature(member, attribute), _prose(text))

@@ -16,8 +16,12 @@ import click
 MODULES = (
     "nokv",
     "nokv.aio",
+    "nokv.api",
+    "nokv.backup",
     "nokv.backup.create",
+    "nokv.cache",
     "nokv.client",
+    "nokv.compat.diskcache",
     "nokv.compat.plyvel",
     "nokv.errors",
     "nokv.local.etcd",
@@ -74,6 +78,8 @@ def broken_calls(old: Parameters | None, new: Parameters | None) -> Iterator[str
     """Yield the reasons why a call that matched the signature `old` may not match `new`."""
     if old is None or new is None:
         return
+    if [kind for _, kind, _ in old[1:]] == ["VAR_POSITIONAL", "VAR_KEYWORD"]:
+        return  # a placeholder or a wrapper promises no parameters
     names = {name: (at, kind, optional) for at, (name, kind, optional) in enumerate(new)}
     kinds = {kind for _, kind, _ in new}
     for at, (name, kind, optional) in enumerate(old):
