@@ -100,6 +100,16 @@ def test_a_backup_is_verified_and_restored(release: Path, name: str, want: dict[
         assert digest(db.scan()) == want["plain"]
 
 
+@pytest.mark.parametrize(("release", "name", "want"), [case for case in CASES if case.values[2]["shape"] == "cache"])
+def test_a_cache_keeps_its_entries(release: Path, name: str, want: dict[str, Any], tmp_path: Path) -> None:
+    entries = {"text": "wert", b"bytes": bytes(200_000), 7: 2**70, 1.5: None, ("a", 1): {"x": [1, (2, 3)], 4: {5}}}
+    with nokv.Cache(unpack(release, name, tmp_path)) as cache:
+        assert {key: cache.get(key, "missing") for key in entries} == entries
+        assert cache.get("far") is True
+        assert cache.memoize(name="square")(lambda x, unit=None: "computed again")(12, unit="m") == [144, "m"]
+        assert cache.evict("tagged") == 1
+
+
 def test_the_package_declares_the_version_that_it_reports() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     assert declared == nokv.__version__

@@ -26,6 +26,7 @@ from nokv.local.cluster import free_ports
 from tests.compat.test_released import CASES, unpack
 
 pytestmark = pytest.mark.e2e
+TABLE_VERSIONS = {"48beb85": 2, "a534cec": 3}
 
 
 def cases(shape: str) -> pytest.MarkDecorator:
@@ -84,6 +85,14 @@ def test_every_type_and_command_of_redis(release: Path, name: str, want: dict[st
                 things += [(database, key, ask("PEXPIRETIME", key), whole[ask("TYPE", key)](key)) for key in keys]
                 things.append(ask("DBSIZE"))
             assert fingerprint(things) == want["plain"]
+            if "format_2" in want:
+                things = [
+                    ask("HPEXPIRETIME", "fields", "FIELDS", 2, "a", "b"),
+                    ask("PFCOUNT", "visitors"),
+                    ask("GEODIST", "places", "berlin", "paris", "km"),
+                    ask("ZSCORE", "long", b"n" * 70_000),
+                ]
+                assert fingerprint(things) == want["format_2"]
             assert set(want["commands"]) <= {command.decode() for command in ask("COMMAND", "LIST")}
             assert f"nokv_version:{nokv.__version__}\r\nnokv_formats:redis-v1".encode() in ask("INFO", "server")
             assert (ask("ZADD", "zset", 1, "zz"), ask("ZREM", "zset", "zz")) == (b"1", b"1")
@@ -106,7 +115,7 @@ def test_the_revisions_and_leases_of_etcd(release: Path, name: str, want: dict[s
             assert fingerprint(json.loads(json.dumps(things, sort_keys=True))) == want["plain"]
             ask("kv/put", key=b"zz", value=b"1")
             ask("maintenance/defragment")
-        assert table_versions(path) <= {1, 2}  # the release can still open it
+        assert max(table_versions(path)) <= TABLE_VERSIONS[release.name]  # the release can still open it
 
 
 def table_versions(path: Path) -> set[int]:

@@ -34,7 +34,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1200)]
 
 BROKEN_STREAM = re.compile(r"Indeterminate\(.the connection broke while a write was under way")
-RELEASES = {"0.1.0": "803c394", "0.2.0": "48beb85"}
+RELEASES = {"0.1.0": "803c394", "0.2.0": "48beb85", "0.3.0": "a534cec"}
 DEPLOY = ROOT / "examples" / "deploy"
 NODES = (1, 2, 3)
 LARGE = os.urandom(6 << 20)  # the new format would cut it into parts
@@ -152,13 +152,13 @@ class Machines:
                 case _:
                     raise AssertionError(f"the test cannot run: {command}")
 
-    def roll(self, upgrade: Upgrade, commands: list[str], *nodes: int) -> set[str]:
+    def roll(self, upgrade: Upgrade, commands: list[str], *nodes: int, enabled: bool = False) -> set[str]:
         """Run the commands on one machine after the other, and return the releases that run afterwards."""
         for node in nodes:
             self.run(commands, node)
         upgrade.wait_healthy(Waiter(120))
         status = until(partial(complete_status, upgrade), "every process answers")
-        assert not status["enabled"]
+        assert bool(status["enabled"]) == enabled
         return {one["release"] for one in status["processes"]}
 
     def _exec_start(self, unit: str, node: int) -> list[str]:
@@ -317,6 +317,33 @@ def test_transactions_go_on_through_an_upgrade_from_0_2_0(machines: Machines, ol
         db.family("users", create=True).put(b"b", b"Ada")
         db.delete_range(b"b", b"c")
         assert (db.get(b"b"), db.family("users").get(b"b")) == (None, b"Ada")
+    check_replicas(coordinators)
+
+
+@pytest.mark.parametrize("old", ["0.3.0"], indirect=True)
+def test_transactions_go_on_through_an_upgrade_from_0_3_0(machines: Machines, old: Path) -> None:
+    before, forward = blocks("A rolling upgrade")
+    (back,) = blocks("Back to the release before")
+    machines.run(before)
+    coordinators = os.environ["NOKV_COORDINATOR"].split(",")
+    upgrade = Upgrade(coordinators, load_tls("ca/admin"))
+    founded = [old / "bin/nokv", "upgrade", "enable", "cluster-v3", "--confirm", "cluster-v3"]
+    until(lambda: subprocess.run(founded, check=False).returncode == 0, "cluster-v3 is on")
+    ok("region", "split", "--key", "o")
+    roll, previous = partial(machines.roll, upgrade, enabled=True), "0.3.0.dev0"  # as that commit calls itself
+
+    with (
+        load(old, coordinators, "ca/admin", "transactions"),
+        nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db,
+    ):
+        assert roll(forward, 1, 2) == {previous, nokv.__version__}
+        db.family("users", create=True).put(b"b", b"Ada")
+        assert roll(forward, 3) == {nokv.__version__}
+        db.put(b"large", LARGE)
+        db.compact()
+        assert roll(back, *NODES) == {previous}
+        assert (db.get(b"large"), db.family("users").get(b"b")) == (LARGE, b"Ada")
+        assert roll(forward, *NODES) == {nokv.__version__}
     check_replicas(coordinators)
 
 
