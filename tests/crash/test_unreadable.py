@@ -94,13 +94,13 @@ def test_a_table_that_was_cut_short(path: Path, name: str, warm: bool) -> None:
 def test_a_key_is_not_denied_by_an_unreadable_filter(path: Path) -> None:
     """The filter and the index are at the end of the file. Read as zeros, they would report every key as absent."""
     table = table_of(path)
-    with nokv.open(path, **PLAIN) as db:
-        assert db.get(key(1))
-        assert db.get(b"absent") is None
+    with nokv.open(path, **PLAIN) as used, nokv.open(path, read_only=True, **PLAIN) as unused:
+        assert used.get(key(1)) and next(used.scan())
         heal = cut(table, table.stat().st_size // PAGE * PAGE - 3 * PAGE)
         for wanted in (key(1), key(2500), b"absent"):
+            assert (used.get(wanted) is None) == (wanted == b"absent")  # it has its own copies of both
             with pytest.raises(nokv.errors.Unreadable):
-                db.get(wanted)
+                unused.get(wanted)
         heal()
 
 

@@ -3,7 +3,6 @@
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from nokv._ext.base.codec cimport get_fixed64
-from nokv._ext.base.guard cimport lost_maps
 
 cdef enum:
     LINE = 64                           # bytes of one filter line
@@ -73,8 +72,7 @@ cdef inline bint filter_may_hold(const uint8_t* filter, uint64_t lines, uint64_t
     for i in range(PROBES):
         bit = <uint32_t>(bits >> (10 + 9 * i)) & 511
         if not line[bit >> 3] & (1 << (bit & 7)):
-            # A page that the disk cannot read is all zeros, so it must not exclude a key.
-            return lost_maps[0] != 0
+            return False
     return True
 
 cdef extern from *:

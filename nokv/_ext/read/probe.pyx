@@ -6,7 +6,7 @@ use this module.
 
 from libc.stdint cimport uint8_t, uint32_t
 
-from nokv._ext.sst.block cimport TableData, check_parts
+from nokv._ext.sst.block cimport TableData
 from nokv._ext.base.cursor cimport CURSOR_OK, Cursor, Slice, TRAILER_SIZE, read_trailer
 from nokv._ext.base.filter cimport filter_hash, filter_may_hold
 from nokv._ext.memtable.memtable cimport MemTable
@@ -24,9 +24,7 @@ def may_hold(Table table not None, bytes prefix not None):
     with nogil:
         status = need(t, PART_FILTER)
     table.raise_status(status)
-    cdef bint answer = filter_may_hold(t.filter, t.filter_lines, filter_hash(<const uint8_t*><const char*>prefix, len(prefix)))
-    table.raise_status(check_parts(t))
-    return answer
+    return filter_may_hold(t.filter, t.filter_lines, filter_hash(<const uint8_t*><const char*>prefix, len(prefix)))
 
 
 def block_of(Table table not None, bytes prefix not None):
@@ -41,7 +39,6 @@ def block_of(Table table not None, bytes prefix not None):
     if t.blocks == 0:
         return None
     cdef uint32_t number = find_block(t, <const uint8_t*><const char*>prefix, len(prefix), <const uint8_t*><const char*>NEWEST)
-    table.raise_status(check_parts(t))
     if number >= t.blocks:
         return None
     return number, t.blocks, t.group_bytes if t.has_records else t.index[number].stored_size, \

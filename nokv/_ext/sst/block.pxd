@@ -6,20 +6,18 @@ multiple of eight:
 
     head  = the four key bytes after the prefix that all keys of the block share, as a number that sorts like them
     group = the heads of its entries (4 each) | the offset of each entry from the start of the CachedBlock (4 each)
-    entry = key size (4; the highest bit is LONG_VALUE) | value size (4) | internal key | value, or its address (8)
+    entry = key size (4) | value size (4) | internal key | value
 
 A search reads the block's first cache lines, one group and one entry, and checks nothing again. A function that may decode a
 zstd block takes the GIL while it does. Never call one while holding a lock that a thread with the GIL may wait for.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
-from libc.string cimport memcpy
 
 from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, Home, cache_find
 from nokv._ext.base.codec cimport get_fixed32
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport CURSOR_CORRUPT, CURSOR_OK, Slice
-from nokv._ext.base.guard cimport is_lost
 from nokv._ext.base.ranges cimport RangeList
 
 cdef extern from "<pthread.h>" nogil:
@@ -44,10 +42,9 @@ cdef struct IndexEntry:
     Slice key                           # internal key >= every key of the block and < every key of the next one
     uint64_t offset
     uint32_t stored_size                # without the trailer
-    bint in_head                        # `key` fits into its head and has a trailer of zeros, so the head is enough
 
 cdef struct TableData:                  # the fields that every get reads come first
-    const uint8_t* filter
+    const uint8_t* filter               # in `filter_copy` once it has been checked
     uint64_t filter_lines
     RangeList* ranges                   # the range deletes, or NULL
     int parts                           # the parts that have been checked and may be used (tableparts.pxd)
@@ -65,14 +62,12 @@ cdef struct TableData:                  # the fields that every get reads come f
     IndexEntry* index
     uint64_t* heads                     # for each index key: the eight bytes after the common prefix, as a big-endian number
     size_t common                       # length of the prefix that all index keys share
-    const uint8_t* common_bytes         # in `short_common` if they fit, so that a search touches no page of the file for them
-    uint8_t[40] short_common
+    const uint8_t* common_bytes
     uint32_t blocks
     bint mapped                         # `base` is a mapping of the file, whose pages may leave memory and come back
     uint64_t newest_sequence            # of its entries
     Slice smallest                      # family || user key; the range deletes are within these two keys as well
     Slice largest
-    uint8_t* verified                   # formats 1 and 2: a flag for each block whose checksum has matched once
     Home* homes                         # formats 1 and 2: one for each block
     uint64_t* pieces                    # the misses of the page cache in each piece of the file (residency.pyx), or NULL
     uint64_t entries
@@ -81,6 +76,8 @@ cdef struct TableData:                  # the fields that every get reads come f
     void* shared_symbols                # the address of Dictionary.symbols, or NULL
     int bad_parts                       # the parts that were found damaged; guarded by `checking`
     pthread_mutex_t checking
+    void* filter_copy                   # the checked copies of these blocks, or NULL
+    void* index_copy
     uint64_t filter_offset              # offsets and sizes of payloads
     uint64_t filter_size
     uint64_t index_offset
@@ -104,34 +101,17 @@ cdef struct BlockRoom:                  # buffers that are reused for consecutiv
 cdef enum:
     GROUP = 16
     ENTRY_ALIGN = 8
-    LONG_VALUE_SIZE = 32 << 10          # a value of this size or more in a plain block is not copied from the file
     EXPANDED_KEYS_MAX = 64 << 20        # a block whose keys take more is refused; no writer produces one
 
-cdef extern from *:
-    """#define NOKV_LONG_VALUE 0x80000000u"""
-    const uint32_t LONG_VALUE "NOKV_LONG_VALUE"
-
 cdef inline size_t entry_size(const uint8_t* entry) noexcept nogil:
-    cdef uint32_t key_size = (<Entry*>entry).key_size
-    cdef size_t value_size = (<Entry*>entry).value_size
-    if key_size & LONG_VALUE:
-        key_size ^= LONG_VALUE
-        value_size = sizeof(void*)
-    return (sizeof(Entry) + key_size + value_size + ENTRY_ALIGN - 1) & ~<size_t>(ENTRY_ALIGN - 1)
+    cdef size_t size = sizeof(Entry) + (<Entry*>entry).key_size + (<Entry*>entry).value_size
+    return (size + ENTRY_ALIGN - 1) & ~<size_t>(ENTRY_ALIGN - 1)
 
 cdef inline Slice entry_key(const uint8_t* entry) noexcept nogil:
-    cdef Slice key
-    key.data = entry + sizeof(Entry)
-    key.size = (<Entry*>entry).key_size & ~LONG_VALUE
-    return key
+    return Slice(entry + sizeof(Entry), (<Entry*>entry).key_size)
 
 cdef inline Slice entry_value(const uint8_t* entry) noexcept nogil:
-    cdef Slice value
-    value.data = entry + sizeof(Entry) + ((<Entry*>entry).key_size & ~LONG_VALUE)
-    value.size = (<Entry*>entry).value_size
-    if (<Entry*>entry).key_size & LONG_VALUE:
-        memcpy(&value.data, value.data, sizeof(void*))
-    return value
+    return Slice(entry + sizeof(Entry) + (<Entry*>entry).key_size, (<Entry*>entry).value_size)
 
 cdef inline size_t places_size(uint64_t count) noexcept nogil:
     """Return the size of the heads and groups of a block with `count` entries."""
@@ -166,12 +146,6 @@ cdef inline int damage(TableData* t, uint64_t offset, const char* reason) noexce
         t.error_reason = reason
         t.error_offset = <int64_t>offset
     return CURSOR_CORRUPT
-
-cdef inline int check_parts(TableData* t) noexcept nogil:
-    """Return CURSOR_CORRUPT if the disk has lost a page after the data blocks. Call this after using the filter or the index."""
-    if is_lost(t.base + t.data_end, t.size - t.data_end):
-        return damage(t, t.data_end, "the filter or the index cannot be read")
-    return CURSOR_OK
 
 cdef inline bint checksum_holds(const uint8_t* payload, uint64_t stored_size) noexcept nogil:
     return crc32c(0, payload, stored_size + 5) == get_fixed32(payload + stored_size + 5)

@@ -5,7 +5,7 @@
     entry   = varint shared | varint unshared | varint value size | unshared key bytes | value
     payload = entries | offset of each restart point (4 each) | how many (4)
 
-A block's checksum is verified the first time it is read. Its lengths, restart points and key order are checked every time.
+A block's checksum, lengths, restart points and key order are checked every time it is read from the file.
 It is then expanded (see block.pxd), so that readers search, compare and copy without decoding.
 """
 
@@ -97,26 +97,23 @@ cdef int load_block(TableData* t, uint32_t i, CachedBlock** block) noexcept nogi
 
 cdef int read_block(TableData* t, uint32_t i, BlockRoom* room) noexcept nogil:
     cdef IndexEntry* entry = &t.index[i]
-    cdef int status = expand_block(t, entry, i, room)
-    # The checksum may have matched earlier, but the pages may have left memory since.
-    if is_lost(t.base + entry.offset, entry.stored_size + BLOCK_TRAILER_SIZE):
+    cdef int status = expand_block(t, entry, room)
+    if is_lost(t.base + entry.offset, entry.stored_size + BLOCK_TRAILER_SIZE):      # after its checksum had matched
         return damage(t, entry.offset, "a data block cannot be read")
     return status
 
 
-cdef int expand_block(TableData* t, const IndexEntry* entry, uint32_t i, BlockRoom* room) noexcept nogil:
+cdef int expand_block(TableData* t, const IndexEntry* entry, BlockRoom* room) noexcept nogil:
     cdef const uint8_t* stored = t.base + entry.offset
     cdef uint8_t codec = stored[entry.stored_size]
     cdef size_t raw_size = get_fixed32(stored + entry.stored_size + 1)
     cdef int status
-    if not t.verified[i]:
-        if not checksum_holds(stored, entry.stored_size):
-            return damage(t, entry.offset, "the checksum of a data block does not match")
-        t.verified[i] = 1
+    if not checksum_holds(stored, entry.stored_size):
+        return damage(t, entry.offset, "the checksum of a data block does not match")
     if codec == CODEC_NONE:
         if raw_size != entry.stored_size:
             return damage(t, entry.offset, "a plain block states another size than it has")
-        return expand(t, entry.offset, stored, raw_size, True, room)
+        return expand(t, entry.offset, stored, raw_size, room)
     if codec != CODEC_ZSTD and codec != CODEC_LZ4:
         return damage(t, entry.offset, "a data block has an unknown codec")
     if raw_size > ZSTD_RAW_SIZE_MAX:
@@ -131,7 +128,7 @@ cdef int expand_block(TableData* t, const IndexEntry* entry, uint32_t i, BlockRo
         return damage(t, entry.offset, "a compressed block cannot be decoded to the stated size")
     if status != CURSOR_OK:
         return status
-    return expand(t, entry.offset, room.raw, raw_size, False, room)
+    return expand(t, entry.offset, room.raw, raw_size, room)
 
 
 # -- expanding --------------------------------------------------------------------------------------------------------
@@ -172,18 +169,14 @@ cdef inline const char* read_entry(Reader* r, size_t last_size, RawEntry* entry)
     return NULL
 
 
-cdef inline size_t expanded_size(const RawEntry* entry, bint in_place) noexcept nogil:
-    cdef size_t value_size = entry.value_size
-    if in_place and value_size >= LONG_VALUE_SIZE:
-        value_size = sizeof(void*)
-    return (sizeof(Entry) + entry.shared + entry.unshared + value_size + ENTRY_ALIGN - 1) & ~<size_t>(ENTRY_ALIGN - 1)
+cdef inline size_t expanded_size(const RawEntry* entry) noexcept nogil:
+    return (sizeof(Entry) + entry.shared + entry.unshared + entry.value_size + ENTRY_ALIGN - 1) & ~<size_t>(ENTRY_ALIGN - 1)
 
 
-cdef int expand(TableData* t, uint64_t offset, const uint8_t* raw, size_t raw_size, bint in_place, BlockRoom* room) noexcept nogil:
+cdef int expand(TableData* t, uint64_t offset, const uint8_t* raw, size_t raw_size, BlockRoom* room) noexcept nogil:
     """Expand a block in two passes: the first checks and measures the entries, and the second writes them.
 
-    With `in_place`, `raw` is part of the file, so long values stay there. The file may change between the passes, so the second
-    pass repeats the checks."""
+    `raw` may be part of the file, which may change between the passes, so the second pass repeats the checks."""
     cdef RawEntry entry
     cdef Reader r
     cdef const uint8_t* restarts
@@ -208,7 +201,7 @@ cdef int expand(TableData* t, uint64_t offset, const uint8_t* raw, size_t raw_si
             return damage(t, offset, wrong)
         last_size = entry.shared + entry.unshared
         keys += last_size
-        size += expanded_size(&entry, in_place)
+        size += expanded_size(&entry)
         count += 1
     if restart != restart_count or count == 0:
         return damage(t, offset, "the restart points do not fit the entries")
@@ -221,14 +214,14 @@ cdef int expand(TableData* t, uint64_t offset, const uint8_t* raw, size_t raw_si
     room.block.size = size
     room.block.count = count
     room.block.end = <uint32_t>size
-    wrong = write_entries(t, raw, entries_end, in_place, room.block)
+    wrong = write_entries(t, raw, entries_end, room.block)
     if wrong != NULL:
         return damage(t, offset, wrong)
     write_heads(room.block)
     return CURSOR_OK
 
 
-cdef const char* write_entries(TableData* t, const uint8_t* raw, size_t entries_end, bint in_place, CachedBlock* block) noexcept nogil:
+cdef const char* write_entries(TableData* t, const uint8_t* raw, size_t entries_end, CachedBlock* block) noexcept nogil:
     cdef Reader r = reader(raw, entries_end)
     cdef RawEntry entry
     cdef uint8_t* out = <uint8_t*>first_entry(block)
@@ -244,7 +237,7 @@ cdef const char* write_entries(TableData* t, const uint8_t* raw, size_t entries_
         wrong = read_entry(&r, last.size, &entry)
         if wrong != NULL:
             return wrong
-        size = expanded_size(&entry, in_place)
+        size = expanded_size(&entry)
         if size > <size_t>(end - out):
             return "a data block changed while it was read"
         entry_place(block, i)[0] = <uint32_t>(out - <uint8_t*>block)
@@ -257,11 +250,7 @@ cdef const char* write_entries(TableData* t, const uint8_t* raw, size_t entries_
         (<Entry*>out).key_size = <uint32_t>current.size
         (<Entry*>out).value_size = <uint32_t>entry.value_size
         key += current.size
-        if in_place and entry.value_size >= LONG_VALUE_SIZE:
-            (<Entry*>out).key_size |= LONG_VALUE
-            memcpy(key, &entry.value, sizeof(void*))
-        else:
-            memcpy(key, entry.value, entry.value_size)
+        memcpy(key, entry.value, entry.value_size)
         if t.has_global_sequence:       # on disk all sequences are 0
             put_trailer(key - TRAILER_SIZE, t.global_sequence, <int>(read_trailer(key - TRAILER_SIZE) & 255))
         if i and not (entry.unshared > TRAILER_SIZE and entry.shared + TRAILER_SIZE < last.size

@@ -8,7 +8,7 @@ In formats 1 and 2, a read searches the index and then a block from the block ca
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
-from libc.stdlib cimport free, malloc
+from libc.stdlib cimport malloc
 from libc.string cimport memcmp, memset
 
 from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, read_varint, reader
@@ -22,7 +22,6 @@ from nokv._ext.sst.block cimport (
     TableData,
     block_entry,
     cached_block,
-    check_parts,
     entry_key,
     entry_value,
     find_in_block,
@@ -41,6 +40,7 @@ from nokv._ext.sst.records cimport (
     slot_tag,
     unpack_value,
     unpacked_size,
+    walk_free,
     walk_seek,
 )
 from nokv._ext.sst.residency cimport check_is_due, fetch, fetch_blocks, is_resident, request
@@ -58,7 +58,7 @@ cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t ha
                    Slice* value, int* kind, CachedBlock** pin) noexcept nogil:
     cdef uint64_t deleted_at = 0 if t.ranges == NULL else ranges_cover(t.ranges, prefix, size, sequence)
     cdef uint64_t version = 0
-    cdef int status, found = need(t, PART_FILTER)
+    cdef int found = need(t, PART_FILTER)
     pin[0] = NULL
     if found != CURSOR_OK:
         return found
@@ -67,9 +67,6 @@ cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t ha
             found = get_record(t, Slice(prefix, size), hash, sequence, value, &version, pin)
         else:
             found = get_from_block(t, Slice(prefix, size), sequence, value, &version, pin)
-    status = check_parts(t)
-    if status != CURSOR_OK:
-        return status
     if found >= 0 and deleted_at > (version >> 8 if found else 0):
         value[0] = Slice(NULL, 0)
         kind[0] = KIND_DELETE
@@ -81,7 +78,7 @@ cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t ha
 # -- format 3 ---------------------------------------------------------------------------------------------------------
 cdef inline int get_record(TableData* t, Slice key, uint64_t hash, uint64_t sequence, Slice* value, uint64_t* version,
                            CachedBlock** pin) noexcept nogil:
-    cdef Record record = Record(0, Slice(NULL, 0), 0, Slice(NULL, 0))
+    cdef Record record = Record(0, Slice(NULL, 0), 0, Slice(NULL, 0), 0)
     cdef size_t size = 0
     cdef int status = UNDECIDED
     cdef bint may_be_cold = check_is_due(t)
@@ -181,8 +178,9 @@ cdef inline int find_by_hash(TableData* t, Slice key, uint64_t hash, uint64_t se
         if may_be_cold:
             fetch_group(t, place - 1)
         prefetch_at(t, place - 1)
-        if read_group(t, place - 1, t.data_end, &records, &continued):
+        if read_group(t.base + place - 1, t.data_end - (place - 1), place - 1, &records, &continued):
             start = records.pos
+            record.offset = place - 1
             if find_in_group(&records, continued, key, sequence, record) and not is_lost(start, <size_t>(records.pos - start)):
                 return 1
 
@@ -226,9 +224,11 @@ cdef int find_by_seek(TableData* t, Slice key, uint64_t sequence, Record* record
         fetch_blocks(t, number, 1)
     status = walk_seek(&walk, number, key, trailer)
     if walk.valid and walk.key.size == key.size + TRAILER_SIZE and memcmp(walk.key.data, key.data, key.size) == 0:
-        record[0] = walk.record
+        record[0] = walk.record             # its slices move from the walk's copy of the group to the file
+        record.suffix.data = t.base + record.offset + (record.suffix.data - walk.copy.data)
+        record.stored.data = t.base + record.offset + (record.stored.data - walk.copy.data)
         status = 1
-    free(walk.key.data)
+    walk_free(&walk)
     return status
 
 

@@ -6,10 +6,12 @@
     directory = common prefix of the groups' first keys | head of each group (4) | offset of each group (2) | count (1)
 
 A group has about 256 bytes, or one large record. Its checksum is verified every time it is read, so nothing is cached or
-remembered. No function here needs the GIL. The footer follows all data, so reading a few bytes past a group is safe.
+remembered. A walk can rest for any time, so it checks and reads copies of its directory and its group.
+No function here needs the GIL. The footer follows all data, so reading a few bytes past a group is safe.
 """
 
 from libc.stdint cimport uint8_t, uint16_t, uint32_t, uint64_t
+from libc.stdlib cimport free
 from libc.string cimport memcpy
 
 from nokv._ext.base.buffer cimport Buffer
@@ -18,12 +20,13 @@ from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport CURSOR_OK, EXPIRY_SIZE, KIND_EXPIRING_PUT, KIND_PUT, Slice
 from nokv._ext.base.guard cimport is_lost
 from nokv._ext.base.symbols cimport Symbols, unpack
-from nokv._ext.sst.block cimport PACKED_SIZE_MAX, TableData, damage
+from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, PACKED_SIZE_MAX, TableData, damage
 from nokv._ext.sst.tableparts cimport PART_DICTIONARY, need
 
 cdef enum:
     GROUPS_MAX = 32                     # in one block
     PREFIX_MAX = 255                    # bytes of the common prefix that a directory holds
+    DIRECTORY_MAX = PREFIX_MAX + 6 * GROUPS_MAX + 1
     TAG_KIND = 7                        # the bits of a record's tag
     TAG_PACKED = 8
     TAG_SEQUENCE_SHIFT = 4              # three bits: the number of bytes of the sequence
@@ -34,8 +37,9 @@ cdef struct Record:
     Slice suffix                        # the rest of family || user key
     uint8_t tag
     Slice stored
+    uint64_t offset                     # of its group in the file
 
-cdef struct Walk:                       # a position in a table; it starts as zeros, and its owner frees `key.data`
+cdef struct Walk:                       # a position in a table; it starts as zeros, and its owner calls walk_free
     TableData* table
     bint valid                          # it stands on `record`
     bint in_block                       # the fields from `block` to `offsets` describe a block of `table`
@@ -45,21 +49,27 @@ cdef struct Walk:                       # a position in a table; it starts as ze
     Record record
     uint64_t version                    # sequence << 8 | kind, as stored
     Buffer key                          # the internal key
+    Buffer copy                         # of the current group
     uint32_t block
     uint32_t groups
     Slice prefix
     const uint8_t* heads
     uint64_t[GROUPS_MAX + 1] offsets    # in the file; the last one is where the directory begins
+    uint8_t[DIRECTORY_MAX + BLOCK_TRAILER_SIZE] directory
 
-cdef inline bint read_group(const TableData* t, uint64_t offset, uint64_t limit, Reader* records, bint* continued) noexcept nogil:
-    """Return True if a group with a matching checksum begins at `offset` and ends at or before `limit`.
+cdef inline void walk_free(Walk* w) noexcept nogil:
+    free(w.key.data)
+    free(w.copy.data)
+
+cdef inline bint read_group(const uint8_t* group, uint64_t room, uint64_t offset, Reader* records, bint* continued) noexcept nogil:
+    """Return True if the `room` bytes at `group` begin with a group whose checksum matches. `offset` is its place in the file.
 
     The offset seeds the checksum, so a value that contains a copy of a group cannot be mistaken for one."""
     cdef uint64_t word = 0
-    if offset >= limit or limit - offset < 5:
+    if room < 5:
         return False
-    cdef const uint8_t* start = t.base + offset + 4
-    records[0] = reader(start, limit - offset - 4)
+    cdef const uint8_t* start = group + 4
+    records[0] = reader(start, room - 4)
     if not read_varint(records, &word) or word >> 1 > left(records) or word < 2:
         return False
     records.end = records.pos + (word >> 1)
@@ -131,7 +141,7 @@ cdef inline int unpacked_size(TableData* t, const Record* record, size_t* size) 
     cdef uint64_t stated = 0
     if (kind != KIND_PUT and kind != KIND_EXPIRING_PUT) or take(&r, plain_part(record)) == NULL \
             or not read_varint(&r, &stated) or stated > PACKED_SIZE_MAX:
-        return damage(t, <uint64_t>(record.stored.data - t.base), "a packed value has an impossible kind or size")
+        return damage(t, record.offset, "a packed value has an impossible kind or size")
     size[0] = plain_part(record) + stated
     return CURSOR_OK
 
@@ -147,6 +157,5 @@ cdef inline int unpack_value(TableData* t, const Record* record, uint8_t* out, s
     if not read_varint(&r, &stated) \
             or not unpack(<const Symbols*>t.symbols, r.pos, left(&r), out + plain, size - plain) \
             or is_lost(record.stored.data, record.stored.size):
-        return damage(t, <uint64_t>(record.stored.data - t.base),
-                      "a packed value cannot be unpacked to its stated size")
+        return damage(t, record.offset, "a packed value cannot be unpacked to its stated size")
     return CURSOR_OK

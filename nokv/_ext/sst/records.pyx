@@ -7,8 +7,7 @@ from nokv._ext.base.buffer cimport reserve
 from nokv._ext.base.codec cimport get_fixed32, left
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, TRAILER_SIZE, Slice, compare_bytes, put_trailer
-from nokv._ext.base.guard cimport is_lost
-from nokv._ext.sst.block cimport CODEC_RECORDS, INTERNAL_KEY_SIZE_MAX, IndexEntry, TableData, damage
+from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, CODEC_RECORDS, INTERNAL_KEY_SIZE_MAX, IndexEntry, TableData, damage
 from nokv._ext.sst.blockcache cimport nokv_ask_for
 
 cdef enum:
@@ -29,7 +28,7 @@ cdef void prefetch_directory(const TableData* t, uint32_t block) noexcept nogil:
 
 
 cdef int enter_block(Walk* w, uint32_t block) noexcept nogil:
-    """Verify the directory of a block and copy its offsets."""
+    """Copy and verify the directory of a block."""
     cdef TableData* t = w.table
     cdef const IndexEntry* entry = &t.index[block]
     cdef const uint8_t* end = t.base + entry.offset + entry.stored_size
@@ -40,8 +39,10 @@ cdef int enter_block(Walk* w, uint32_t block) noexcept nogil:
         return CURSOR_OK
     w.in_block = False
     size = get_fixed32(end + 1)
-    if size == 0 or size > entry.stored_size \
-            or crc32c(<uint32_t>entry.offset, end - size, size + 5) != get_fixed32(end + 5):
+    if size == 0 or size > entry.stored_size or size > DIRECTORY_MAX:
+        return damage(t, entry.offset, "the directory of a data block is malformed")
+    end = <const uint8_t*>memcpy(w.directory, end - size, size + BLOCK_TRAILER_SIZE) + size
+    if crc32c(<uint32_t>entry.offset, end - size, size + 5) != get_fixed32(end + 5):
         return damage(t, entry.offset, "the checksum of a data block's directory does not match")
     count = (end - 1)[0]
     if end[0] != CODEC_RECORDS or count == 0 or count > GROUPS_MAX or size < 1 + 6 * count:
@@ -54,7 +55,7 @@ cdef int enter_block(Walk* w, uint32_t block) noexcept nogil:
     w.offsets[count] = entry.offset + entry.stored_size - size
     for i in range(count):
         rising &= w.offsets[i] < w.offsets[i + 1]
-    if not rising or w.offsets[0] != entry.offset or is_lost(end - size, size):
+    if not rising or w.offsets[0] != entry.offset:
         return damage(t, entry.offset, "the directory of a data block is malformed")
     w.block = block
     w.groups = <uint32_t>count
@@ -65,9 +66,15 @@ cdef int enter_block(Walk* w, uint32_t block) noexcept nogil:
 cdef inline int enter_group(Walk* w, uint32_t group) noexcept nogil:
     """Stand on the first record of a group of the current block."""
     cdef bint continued = False
+    cdef uint64_t offset = w.offsets[group]
+    cdef size_t size = w.offsets[group + 1] - offset
     w.group = group
-    if not read_group(w.table, w.offsets[group], w.offsets[group + 1], &w.rest, &continued) \
-            or w.rest.end != w.table.base + w.offsets[group + 1]:
+    w.record.offset = offset
+    if not reserve(&w.copy, size + SHORT_SUFFIX):
+        w.valid = False
+        return CURSOR_NO_MEMORY
+    memcpy(w.copy.data, w.table.base + offset, size)
+    if not read_group(w.copy.data, size, offset, &w.rest, &continued) or w.rest.end != w.copy.data + size:
         return bad_group(w, "the checksum of a group of records does not match")
     w.ordinal = 0
     return read_current(w)
@@ -81,7 +88,6 @@ cdef int bad_group(Walk* w, const char* reason) noexcept nogil:
 cdef inline int read_current(Walk* w) noexcept nogil:
     """Parse the group's next record and build its key. If the walk is valid, it must follow the one before."""
     cdef Record* record = &w.record
-    cdef const uint8_t* start = w.rest.pos
     cdef size_t size, before = w.key.size - TRAILER_SIZE if w.valid else 0
     cdef uint64_t version
     cdef int order
@@ -106,8 +112,6 @@ cdef inline int read_current(Walk* w) noexcept nogil:
         memcpy(w.key.data + record.shared, record.suffix.data, record.suffix.size)
     put_trailer(w.key.data + size, w.table.global_sequence if w.table.has_global_sequence else version >> 8,
                 record.tag & TAG_KIND)
-    if is_lost(start, <size_t>(w.rest.pos - start)):        # a cursor can rest in a group long after it was verified
-        return bad_group(w, "a group of records cannot be read")
     w.key.size = size + TRAILER_SIZE
     w.version = version
     w.valid = True
@@ -162,7 +166,7 @@ cdef int walk_next(Walk* w) noexcept nogil:
         w.ordinal += 1
         return read_current(w)
     if w.group + 1 < w.groups:
-        prefetch_beyond(w.rest.end, w.offsets[w.group + 2] - w.offsets[w.group + 1])
+        prefetch_beyond(w.table.base + w.offsets[w.group + 1], w.offsets[w.group + 2] - w.offsets[w.group + 1])
         return enter_group(w, w.group + 1)
     if w.block + 1 < w.table.blocks:
         return first_of_block(w, w.block + 1)
@@ -227,8 +231,6 @@ cdef int walk_seek(Walk* w, uint32_t block, Slice key, const uint8_t* trailer) n
     if status != CURSOR_OK:
         return status
     compare_heads(w, key, &low, &high)
-    if is_lost(w.prefix.data, w.prefix.size + 4 * w.groups):
-        return damage(w.table, w.offsets[0], "the directory of a data block cannot be read")
     while low < high:                           # these groups have the same head as the key
         middle = low + (high - low) // 2
         status = stand_on(w, middle, 0)

@@ -18,10 +18,8 @@ from nokv._ext.sst.block cimport (
     CODEC_ZSTD,
     DIGEST_BYTES,
     HASHED_DATA_MAX,
-    IndexEntry,
     TableData,
     checksum_holds,
-    damage,
 )
 from nokv._ext.sst.blockcache cimport BlockCache, CachedBlock, cache_forget
 from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, read_bytes, read_varint, reader
@@ -436,13 +434,6 @@ cdef int verify_blocks(TableData* t, bint references, uint64_t* entries) noexcep
     cdef uint8_t* room = NULL
     cdef size_t room_size = 0
     cdef int status
-    cdef uint32_t i
-    cdef IndexEntry* entry
-    for i in range(0 if t.has_records else t.blocks):       # a cursor trusts a checksum of these formats that has matched once
-        entry = &t.index[i]
-        if not checksum_holds(t.base + entry.offset, entry.stored_size):
-            return damage(t, entry.offset, "the checksum of a data block does not match")
-        t.verified[i] = 1
     c = table_cursor(t, False)
     if c == NULL:
         return CURSOR_NO_MEMORY

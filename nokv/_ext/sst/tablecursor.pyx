@@ -18,7 +18,6 @@ from nokv._ext.sst.block cimport (
     ask_for_group,
     block_entry,
     cached_block,
-    check_parts,
     damage,
     entry_key,
     entry_size,
@@ -29,7 +28,6 @@ from nokv._ext.sst.block cimport (
     read_block,
 )
 from nokv._ext.sst.blockcache cimport CachedBlock, Home, hold_block, nokv_ask_for, release_block
-from nokv._ext.base.codec cimport get_fixed64
 from nokv._ext.base.buffer cimport Buffer, reserve
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, Cursor, CursorOps, Slice, TRAILER_SIZE, compare_bytes
 from nokv._ext.base.symbols cimport SLACK
@@ -41,6 +39,7 @@ from nokv._ext.sst.records cimport (
     unpack_value,
     unpacked_size,
     walk_first,
+    walk_free,
     walk_last,
     walk_next,
     walk_prev,
@@ -231,10 +230,7 @@ cdef uint32_t find_block(const TableData* t, const uint8_t* prefix, size_t size,
     while low < high:
         middle = low + (high - low) // 2
         key = t.index[middle].key
-        if t.index[middle].in_head and key.size - TRAILER_SIZE <= size and get_fixed64(trailer):
-            order = -1                  # known without the page of the index, which may have left memory
-        else:
-            order = compare_bytes(key.data, key.size - TRAILER_SIZE, prefix, size)
+        order = compare_bytes(key.data, key.size - TRAILER_SIZE, prefix, size)
         if order == 0:
             order = memcmp(key.data + key.size - TRAILER_SIZE, trailer, TRAILER_SIZE)
         if order < 0:
@@ -260,10 +256,7 @@ cdef inline bint begin_seek(TableCursor* tc, Slice internal_key, uint32_t* numbe
         return False
     number[0] = tc.asked_number if tc.asked else find_block(tc.table, internal_key.data, size, internal_key.data + size)
     tc.asked = False
-    cdef int status = check_parts(tc.table)
-    if status != CURSOR_OK:
-        fail(tc, status)
-    return status == CURSOR_OK
+    return True
 
 
 cdef void table_seek_first(Cursor* self) noexcept nogil:
@@ -436,6 +429,9 @@ cdef void table_rest(Cursor* self) noexcept nogil:
     if tc.unpacked.room > VALUE_ROOM_KEPT:
         free(tc.unpacked.data)
         tc.unpacked = Buffer(NULL, 0, 0)
+    if tc.walk.copy.room > VALUE_ROOM_KEPT:
+        free(tc.walk.copy.data)
+        tc.walk.copy = Buffer(NULL, 0, 0)
 
 
 cdef void table_destroy(Cursor* self) noexcept nogil:
@@ -443,7 +439,7 @@ cdef void table_destroy(Cursor* self) noexcept nogil:
     unload(tc)
     free_room(&tc.room)
     free(tc.unpacked.data)
-    free(tc.walk.key.data)
+    walk_free(&tc.walk)
     free(tc)
 
 

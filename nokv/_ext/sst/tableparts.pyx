@@ -3,11 +3,15 @@
 Opening a table checks only its footer and properties, and that the other parts are inside the file. Their contents are checked
 here, once, on first use, so that opening a directory is fast however large its tables are. A part that was found damaged returns
 CURSOR_CORRUPT on every later use.
+
+Each part is copied, and the copy is checked and used. The kernel reads a mapped page from the disk again after every eviction,
+so a check of the mapping would say nothing about later reads.
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memcpy
+from posix.stdlib cimport posix_memalign
 
 from nokv._ext.sst.block cimport (
     BLOCK_TRAILER_SIZE,
@@ -19,8 +23,9 @@ from nokv._ext.sst.block cimport (
     pthread_mutex_t,
 )
 from nokv._ext.sst.blockcache cimport Home
-from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, read_bytes, read_varint, reader
+from nokv._ext.base.codec cimport Reader, get_fixed32, left, read_bytes, read_varint, reader
 from nokv._ext.base.cursor cimport CURSOR_CORRUPT, CURSOR_NO_MEMORY, CURSOR_OK, Slice, TRAILER_SIZE, compare_internal
+from nokv._ext.base.filter cimport LINE
 from nokv._ext.base.symbols cimport Symbols
 from nokv._ext.sst.dictionary cimport load_symbols, loaded_symbols
 
@@ -41,6 +46,7 @@ cdef void parts_init(TableData* t) noexcept nogil:
 
 cdef void parts_free(TableData* t) noexcept nogil:
     free_index(t)
+    free(t.filter_copy)
     pthread_mutex_destroy(&t.checking)
 
 
@@ -61,46 +67,56 @@ cdef int check_part(TableData* t, int part) noexcept nogil:
     return status
 
 
-cdef int check_block(TableData* t, uint64_t offset, uint64_t size, const char* checksum, const char* frame) noexcept nogil:
-    cdef const uint8_t* payload = t.base + offset
-    if not checksum_holds(payload, size):
-        return damage(t, offset, checksum)
-    if payload[size] != CODEC_NONE or get_fixed32(payload + size + 1) != size:
-        return damage(t, offset, frame)
-    return CURSOR_OK
+cdef int copy_block(TableData* t, uint64_t offset, uint64_t size, void** copy, const uint8_t** payload,
+                    const char* reason) noexcept nogil:
+    """Copy an uncompressed block and check the copy, which the caller frees. The bytes keep their place in a cache line."""
+    if posix_memalign(copy, LINE, offset % LINE + size + BLOCK_TRAILER_SIZE) != 0:
+        copy[0] = NULL
+        return CURSOR_NO_MEMORY
+    payload[0] = <const uint8_t*>memcpy(<uint8_t*>copy[0] + offset % LINE, t.base + offset, size + BLOCK_TRAILER_SIZE)
+    if checksum_holds(payload[0], size) and payload[0][size] == CODEC_NONE and get_fixed32(payload[0] + size + 1) == size:
+        return CURSOR_OK
+    free(copy[0])
+    copy[0] = NULL
+    return damage(t, offset, reason)
 
 
 cdef int check_filter(TableData* t) noexcept nogil:
-    return check_block(t, t.filter_offset, t.filter_size, "the checksum of the filter block does not match",
-                       "the filter block states a wrong codec or size")
+    cdef const uint8_t* payload = NULL
+    cdef int status = copy_block(t, t.filter_offset, t.filter_size, &t.filter_copy, &payload,
+                                 "the checksum, codec or size of the filter block does not match")
+    if status == CURSOR_OK:
+        t.filter = payload + t.filter_size - LINE * t.filter_lines
+    return status
 
 
 cdef int check_dictionary(TableData* t) noexcept nogil:
     """Load the table's dictionary, unless another table has already loaded the same one."""
     cdef Symbols** shared = <Symbols**>t.shared_symbols
-    cdef uint8_t* copy
-    cdef size_t size = t.dictionary_size
+    cdef void* copy = NULL
+    cdef const uint8_t* payload = NULL
     cdef int status = CURSOR_OK
     if shared == NULL:
         return CURSOR_OK
     if loaded_symbols(shared) == NULL:
-        copy = <uint8_t*>malloc(size + BLOCK_TRAILER_SIZE)      # other tables will rely on it, so check the very bytes that are parsed
-        if copy == NULL:
-            return CURSOR_NO_MEMORY
-        memcpy(copy, t.base + t.dictionary_offset, size + BLOCK_TRAILER_SIZE)
-        status = load_symbols(shared, copy, size) if checksum_holds(copy, size) else CURSOR_CORRUPT
+        status = copy_block(t, t.dictionary_offset, t.dictionary_size, &copy, &payload,
+                            "the checksum, codec or size of the dictionary block does not match")
+        if status != CURSOR_OK:
+            return status
+        status = load_symbols(shared, payload, t.dictionary_size)
         free(copy)
         if status == CURSOR_CORRUPT:
-            return damage(t, t.dictionary_offset, "the dictionary block is malformed, or its checksum does not match")
+            return damage(t, t.dictionary_offset, "the dictionary block is malformed")
     t.symbols = loaded_symbols(shared)
     return status
 
 
 cdef int check_index(TableData* t) noexcept nogil:
-    cdef int status = check_block(t, t.index_offset, t.index_size, "the checksum of the index block does not match",
-                                  "the index block states a wrong codec or size")
+    cdef const uint8_t* payload = NULL
+    cdef int status = copy_block(t, t.index_offset, t.index_size, &t.index_copy, &payload,
+                                 "the checksum, codec or size of the index block does not match")
     if status == CURSOR_OK:
-        status = read_index(t)
+        status = read_index(t, payload)
         if status != CURSOR_OK:
             free_index(t)
     return status
@@ -110,16 +126,16 @@ cdef void free_index(TableData* t) noexcept nogil:
     """Free the index. The cache must hold no block of the table."""
     free(t.index)
     free(t.heads)
-    free(t.verified)
+    free(t.index_copy)
     free(t.homes)
     t.index = NULL
     t.heads = NULL
-    t.verified = NULL
+    t.index_copy = NULL
     t.homes = NULL
 
 
-cdef int read_index(TableData* t) noexcept nogil:
-    cdef Reader r = reader(t.base + t.index_offset, t.index_size)
+cdef int read_index(TableData* t, const uint8_t* payload) noexcept nogil:
+    cdef Reader r = reader(payload, t.index_size)
     cdef uint64_t at = 0, stored = 0
     cdef uint32_t i
     cdef IndexEntry* entry
@@ -128,9 +144,8 @@ cdef int read_index(TableData* t) noexcept nogil:
     if t.index == NULL or t.heads == NULL:
         return CURSOR_NO_MEMORY
     if not t.has_records:
-        t.verified = <uint8_t*>calloc(t.blocks, 1)
         t.homes = <Home*>calloc(t.blocks, sizeof(Home))
-        if t.verified == NULL or t.homes == NULL:
+        if t.homes == NULL:
             return CURSOR_NO_MEMORY
     for i in range(t.blocks):
         entry = &t.index[i]
@@ -161,9 +176,6 @@ cdef void read_heads(TableData* t) noexcept nogil:
         common += 1                     # the keys are sorted, so all share the common prefix of the first and the last
     t.common = common
     t.common_bytes = first.data
-    if common <= sizeof(t.short_common):
-        t.common_bytes = <const uint8_t*>memcpy(t.short_common, first.data, common)
     for i in range(t.blocks):
         size = t.index[i].key.size - TRAILER_SIZE
         t.heads[i] = head_of(t.index[i].key.data + common, size - common)
-        t.index[i].in_head = size - common <= sizeof(uint64_t) and get_fixed64(t.index[i].key.data + size) == 0
