@@ -14,6 +14,7 @@ import itertools
 import math
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from grpc_health.v1 import health_pb2
@@ -42,8 +43,8 @@ BATCH_PATH = "/nokv.v1.Kv/Batch"
 PIECES_KEY = "nokv-pieces"
 LAST_READ = "nokv-last-read"
 CONNECT_TIMEOUT_S = 1.0
-COORDINATOR_ATTEMPT_S = 1.0
-TIMEOUT_S_MAX = 30.0  # limit of the connect and coordinator timeouts, which double after each failure
+HEDGE_S = 0.25  # after this much silence of a coordinator, the others are asked too
+TIMEOUT_S_MAX = 30.0  # limit of the connect timeout, which doubles after each failure
 HANGS_S = 0.5  # a store that has answered nothing for this long may have lost its regions to others
 IDLE_S = 20.0  # after this much silence a connection may have been dropped without notice
 
@@ -467,14 +468,17 @@ class StorePool:
 
 
 class Coordinators:
-    """Calls the coordinators. Their addresses are tried in order, beginning with the one that answered last."""
+    """Calls the coordinators, beginning with the one that answered last.
+
+    A silent coordinator may be frozen, or only far away. So its call stays open while the others are asked, and the
+    first answer counts. Every call is safe to repeat.
+    """
 
     def __init__(self, addresses: list[str], tls: Tls | None, cluster: ClusterId) -> None:
         assert addresses
         self._addresses = list(addresses)
         self._cluster = cluster
         self._channels = Channels(ClusterDialer(Dialer(tls, message_bytes_max=MESSAGE_BYTES_MAX), cluster))
-        self._attempt_timeout_s = COORDINATOR_ATTEMPT_S
 
     async def route(self, key: bytes, timeout_s: float) -> Route | None:
         """Return the route of the key, or None if no region covers it yet."""
@@ -507,62 +511,85 @@ class Coordinators:
         await self._channels.close()
 
     async def _call(self, name: str, request: Any, timeout_s: float) -> Any:
-        """Try each coordinator once, and return the first answer. Return None if that answer is NOT_FOUND."""
+        """Return the first answer of any coordinator, or None if that answer is NOT_FOUND.
+
+        Each one is asked once. While a call is open, those that have refused are asked again, because a standby may
+        have taken over.
+        """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
-        reasons: list[str] = []
-        untrusted: list[NotTrusted | WrongCluster] = []
-        asked: set[str] = set()
+        deadline, hedge_s = loop.time() + timeout_s, min(HEDGE_S, timeout_s / (2 * len(self._addresses)))
+        refusals: dict[str, _Refusal] = {}
+        calls: dict[asyncio.Future[Any], str] = {}
         todo = list(self._addresses)
-        while todo:
-            address = todo.pop(0)
-            if address in asked:
-                continue
-            asked.add(address)
-            remaining = deadline - loop.time()
-            if remaining <= 0:
-                break
-            try:
-                call = method(self._channels.get(address), coordinator_pb2.DESCRIPTOR, "Coordinator", name)
-                answer = await call(request, timeout=min(remaining, self._attempt_timeout_s))
-            except RpcError as error:
-                if error.code() is StatusCode.NOT_FOUND:
-                    return None
-                if error.code() is StatusCode.DEADLINE_EXCEEDED:
-                    self._attempt_timeout_s = min(
-                        self._attempt_timeout_s * 2, TIMEOUT_S_MAX
-                    )  # it may be distant or busy
-                if (found := await self._channels.refusal(address, error)) is not None:
-                    untrusted.append(found)
-                    reasons.append(str(found))
-                    continue
-                said = short_details(error.details() or "")
-                if error.code() is StatusCode.PERMISSION_DENIED:
-                    raise error_from_rpc(error, address) from None
-                if isinstance(error_from_rpc(error), WrongCluster):
-                    untrusted.append(WrongCluster(f"{address}: {said}", hint="check the coordinators' addresses"))
-                    reasons.append(str(untrusted[-1]))
-                    continue
-                reasons.append(f"{address}: {error.code().name.lower().replace('_', ' ')}: {said}")
-                if leader := trailers(error).get("nokv-leader"):
-                    todo.insert(0, leader)
-                continue
-            try:
-                self._cluster.learn(answer.view.cluster_id if hasattr(answer, "view") else "")
-            except WrongCluster as other:
-                untrusted.append(WrongCluster(f"{address}: {other}", hint="check the coordinators' addresses"))
-                reasons.append(str(untrusted[-1]))
-                continue
-            if address in self._addresses:
-                self._addresses.remove(address)
-            self._addresses.insert(0, address)
-            self._attempt_timeout_s = COORDINATOR_ATTEMPT_S
-            return answer
-        if not reasons:
+        try:
+            while calls or (todo and loop.time() < deadline):
+                ended = []
+                if todo and (left_s := deadline - loop.time()) > 0:
+                    address = todo.pop(0)
+                    if len(self._addresses) == 1 and not refusals:  # a single coordinator needs no task
+                        ended.append((address, await self._ask(address, name, request, left_s)))
+                    else:
+                        calls[loop.create_task(self._ask(address, name, request, left_s))] = address
+                if calls:
+                    done, _ = await asyncio.wait(calls, timeout=hedge_s, return_when=asyncio.FIRST_COMPLETED)
+                    ended = [(calls.pop(call), call.result()) for call in list(calls) if call in done]
+                    if not (ended or todo):
+                        todo = [address for address in refusals if address not in calls.values()]
+                for address, answer in ended:
+                    if not isinstance(answer, _Refusal):
+                        if self._addresses[0] != address:
+                            self._addresses = [address, *(other for other in self._addresses if other != address)]
+                        return answer
+                    refusals[address] = answer
+                    if answer.leader and answer.leader not in (*refusals, *calls.values()):
+                        todo = [answer.leader, *(other for other in todo if other != answer.leader)]
+        finally:
+            for call in calls:
+                if not call.cancel() and not call.cancelled():
+                    call.exception()  # mark it as retrieved
+        if not refusals:
             raise DeadlineExceeded(f"no coordinator answered within {timeout_s:.3g} s: {', '.join(self._addresses)}")
-        if len(untrusted) == len(reasons):
+        untrusted = [refusal.untrusted for refusal in refusals.values() if refusal.untrusted is not None]
+        if len(untrusted) == len(refusals):
             raise untrusted[0]
-        raise Unavailable("; ".join(reasons), hint="is a coordinator running at this address?")
+        reasons = "; ".join(refusal.reason for refusal in refusals.values())
+        raise Unavailable(reasons, hint="is a coordinator running at this address?")
+
+    async def _ask(self, address: str, name: str, request: Any, timeout_s: float) -> Any:
+        """Call one coordinator. Return its answer, None for NOT_FOUND, or a `_Refusal`."""
+        try:
+            call = method(self._channels.get(address), coordinator_pb2.DESCRIPTOR, "Coordinator", name)
+            answer = await call(request, timeout=timeout_s)
+        except RpcError as error:
+            if error.code() is StatusCode.NOT_FOUND:
+                return None
+            if (found := await self._channels.refusal(address, error)) is not None:
+                return _Refusal(str(found), untrusted=found)
+            said = short_details(error.details() or "")
+            if error.code() is StatusCode.PERMISSION_DENIED:
+                raise error_from_rpc(error, address) from None
+            if isinstance(error_from_rpc(error), WrongCluster):
+                return _of_another_cluster(f"{address}: {said}")
+            reason = f"{address}: {error.code().name.lower().replace('_', ' ')}: {said}"
+            return _Refusal(reason, leader=trailers(error).get("nokv-leader", ""))
+        try:
+            self._cluster.learn(answer.view.cluster_id if hasattr(answer, "view") else "")
+        except WrongCluster as other:
+            return _of_another_cluster(f"{address}: {other}")
+        return answer
+
+
+@dataclass(frozen=True, slots=True)
+class _Refusal:
+    """The reason why a coordinator gave no answer. `leader` is the address of the lease holder, if it named one."""
+
+    reason: str
+    leader: str = ""
+    untrusted: NotTrusted | WrongCluster | None = None
+
+
+def _of_another_cluster(reason: str) -> _Refusal:
+    return _Refusal(reason, untrusted=WrongCluster(reason, hint="check the coordinators' addresses"))
 
 
 def _route(message: coordinator_pb2.Route) -> Route:
