@@ -121,6 +121,7 @@ NETWORK_FILES = frozenset(
         "nokv/multiraft/snapshot_stream.py",
         "nokv/multiraft/stream.py",
         "nokv/multiraft/transport.py",
+        "nokv/raftstore/control/cut_off.py",
         "nokv/raftstore/control/heartbeats.py",
         "nokv/raftstore/control/publisher.py",
         "nokv/raftstore/kv/dating.py",

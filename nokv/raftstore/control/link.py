@@ -15,6 +15,7 @@ from nokv.errors import (
     NoKVError,
 )
 from nokv.multiraft.transport import RaftTransport
+from nokv.raftstore.control.cut_off import CutOffLeaders
 from nokv.raftstore.control.heartbeats import Heartbeats
 from nokv.raftstore.control.loads import ProcessorUse
 from nokv.raftstore.control.operations import OperationRunner
@@ -59,6 +60,7 @@ class ControlLink:
         self._counted = (-1, 0)  # a value of `leaders.changes`, and the number of hosted regions at that time
         # `connect` creates these. The last three need a control plane that knows the identities of stores.
         self._heartbeats: Heartbeats | None = None
+        self._cut_off: CutOffLeaders | None = None
         self.publishing: EventPublishing | None = None
         self._claim: StoreIdClaim | None = None
         self._registrar: Registrar | None = None
@@ -89,6 +91,7 @@ class ControlLink:
         store.timestamps.ask = self._operations.on_end = heartbeats.soon
         if isinstance(control, OraclePort):
             store.gate = TimestampGate(control, store.timestamps, store.now_ns, lease_clock)
+            self._cut_off = CutOffLeaders(store, store.gate, peers, interval_s)
         store.on_leadership = lambda peer: heartbeats.soon()
         self.publishing = EventPublishing(store, control, heartbeats.registered)
         if isinstance(control, IdentityPort):
@@ -110,6 +113,8 @@ class ControlLink:
             tasks.loop(self._rebuild_loop(self._rebuilder))
         if self._heartbeats is not None:
             tasks.loop(self._heartbeats.run())
+        if self._cut_off is not None:
+            tasks.loop(self._cut_off.run())
         if self.publishing is not None:
             tasks.loop(self.publishing.run())
 

@@ -6,7 +6,7 @@ membership/plan.py computes the new descriptor, and applier.py applies it. Every
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
@@ -276,9 +276,12 @@ class RegionTopology:
         return recent if not mine.raw.quiet else self._store.host.hears(mine.region_id, peer_id)
 
     # -- leadership ---------------------------------------------------------------------------------------------------
-    def hand_over(self, peer: StorePeer) -> bool:
-        """Start a leader transfer to the best successor. Return False if there is none."""
-        target = successor(self.members(peer), peer.peer_id) if peer.is_leader else 0
+    def hand_over(self, peer: StorePeer, stores: Container[int] | None = None) -> bool:
+        """Start a leader transfer to the best successor, on one of `stores` if given. Return False if there is none."""
+        if not peer.is_leader:
+            return False
+        eligible = {one.peer_id for one in peer.region.peers if stores is None or one.store_id in stores}
+        target = successor([member for member in self.members(peer) if member.peer_id in eligible], peer.peer_id)
         if target:
             self._store.host.transfer_leader(peer.region_id, target)
         return bool(target)

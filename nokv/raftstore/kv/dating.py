@@ -76,6 +76,10 @@ class TimestampGate:
         self._wake.set()
         return self.calls + 1
 
+    def probe(self) -> None:
+        """Ask for a timestamp although no request needs one, so that `unreachable` is up to date."""
+        self._wake.set()
+
     def end_lease(self) -> None:
         """Stop using the lease, and refuse the one that the call in progress may bring."""
         self._lease_until_ns, self._recalled_call = 0, self.calls

@@ -37,6 +37,10 @@ class HeardTimestamps:
         self._asked_ns = asked_ns
         self.newest = max(self.newest, newest)
 
+    def silence_ns(self) -> int:
+        """Return how long ago the last request that brought a timestamp was sent."""
+        return self._clock.monotonic_ns() - self._asked_ns
+
     def heard_fence(self, timestamp: int, fence: int) -> None:
         """Note that the coordinator that has just named `timestamp` has this fence. Its successors start above it."""
         self._fenced = (timestamp, fence, self._clock.monotonic_ns())

@@ -115,6 +115,15 @@ class PeerStores:
             answer = await store.execution_status()
         return int(answer.starts_known.get(store_id, 0))
 
+    async def heard_timestamp(self, address: str) -> int:
+        """Return the newest timestamp that the store has from a coordinator. Release 0.3.0 reports 0."""
+        async with self._dial(address, self._tls) as channel:
+            try:
+                about = await kv_pb2_grpc.KvStub(channel).About(kv_pb2.AboutRequest(), timeout=self._timeout_s)
+            except RpcError as error:
+                raise _translate(error, address) from error
+        return int(about.heard_timestamp)
+
     async def is_store(self, address: str, store_id: int) -> bool | None:
         """Return whether store `store_id` is at `address`, or None if that is unknown because nothing answers."""
         host, port = split_address(address)

@@ -124,7 +124,12 @@ class KvService(kv_pb2_grpc.KvServicer):
 
     async def About(self, request: kv_pb2.AboutRequest, context: Any) -> kv_pb2.AboutResponse:
         return kv_pb2.AboutResponse(
-            entry_parts=True, transactions=True, region_splits=True, region_merges=True, range_deletes=True
+            entry_parts=True,
+            transactions=True,
+            region_splits=True,
+            region_merges=True,
+            range_deletes=True,
+            heard_timestamp=self._store.timestamps.newest,
         )
 
     async def ClearLock(self, request: kv_pb2.ClearLockRequest, context: Any) -> kv_pb2.ClearLockResponse:
