@@ -19,6 +19,7 @@ from itertools import chain
 
 from nokv._ext.cluster.mvcc import (
     TS_MAX,
+    Budget,
     Lifetimes,
     committed_many,
     decode_key,
@@ -184,6 +185,7 @@ class MvccReader:
         committed_only: bool = False,
         families: bool = False,
         lifetimes: Lifetimes | None = None,
+        budget: Budget | None = None,
     ) -> tuple[list[Pair], bool]:
         """Return the pairs of [start, end) at `ts`, and whether more are left. An empty `end` means no bound.
 
@@ -191,6 +193,9 @@ class MvccReader:
         `families` is set. Raises KeyLocked if the part that was read has a lock, even on a key that does not exist yet,
         and NotFound in a dropped family. With `committed_only` neither is raised: the result is what is committed in
         this view, which need not be a snapshot of the whole cluster.
+
+        A scan that uses up its `budget` says that more are left, even if it has no pair. It has then decided the keys
+        up to and including `budget.stopped_at`.
         """
         lifetimes = lifetimes or _lifetimes_at(ts)
         if families and not committed_only:
@@ -198,7 +203,7 @@ class MvccReader:
         spans = _spans(start, end, families=families)
         pairs: list[Pair] = []
         found: list[Pair] = []
-        size, more = 0, False
+        size, more, stop = 0, False, None
         for low, high, floor in self._pieces(spans, ts, reverse):
             size += sum(map(len, chain.from_iterable(found)))
             full = 0 < limit <= len(pairs) or 0 < bytes_max <= size  # then only find out whether anything is left
@@ -213,16 +218,22 @@ class MvccReader:
                 bytes_max=0 if full else bytes_max and bytes_max - size,
                 keys_only=keys_only or full,
                 floor=floor,
+                budget=budget,
             )
             if full:
-                more = bool(found)
+                more = more or bool(found)
             else:
                 pairs += found
+            if budget is not None and not pairs and (stop := budget.stopped_at) is not None:
+                decided, value = self._committed(stop, ts, lifetimes)  # This seeks, however many versions the key has.
+                if (value := value if decided else self._promoted.get(stop)) is not None:
+                    pairs.append((stop, b"" if keys_only else value))
             if more:
                 break
         if not committed_only and (self._locked_keys or self._ranges.locks):
             if more:
-                start, end = (pairs[-1][0], end) if reverse else (start, pairs[-1][0] + b"\0")
+                last = pairs[-1][0] if stop is None else stop
+                start, end = (last, end) if reverse else (start, last + b"\0")
             for low, high in _spans(start, end, families=families):
                 self._check_range(low, high, ts, passing)
         return pairs, more

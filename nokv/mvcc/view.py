@@ -14,7 +14,7 @@ from typing import Protocol
 from nokv._ext.cluster.mvcc import TS_MAX, decode_key, encode_key, encode_write, split_versioned_key, versioned_key
 from nokv.mvcc.locks import KIND_DELETE
 from nokv.mvcc.promoted import PromotedData
-from nokv.mvcc.ranges import RangeDeletes
+from nokv.mvcc.ranges import RangeDeletes, encode_range
 
 __all__ = [
     "FAMILY_DEFAULT",
@@ -90,6 +90,14 @@ class RegionView:
         if name == FAMILY_LOCK and self.ranges.locks:
             return _Locks(stored, self.ranges, self._own_ts)
         return stored
+
+    def at(self, snapshot: ReadView) -> RegionView:
+        """Return this view of a DB as of `snapshot`, which must be of the DB's current state. It reads no records."""
+        view = copy(self)
+        view.engine, view.promoted = snapshot, PromotedData(snapshot, self.promoted.families)
+        view._families = {name: snapshot.family(name) for name in MVCC_FAMILIES}
+        view.ranges = RangeDeletes((key, encode_range(record)) for key, record in self.ranges.records.items())
+        return view
 
     def for_transaction(self, start_ts: int) -> RegionView:
         """Return the view for a step of this transaction, which is not blocked by its own range locks."""

@@ -6,6 +6,7 @@ them. One thread.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -95,6 +96,7 @@ class StoreContext:
         self._waited_for: dict[StorePeer, None] = {}  # peers that have a request or a change with a deadline
         self._dirty: dict[StorePeer, None] = {}
         self._scheduled = False
+        self._long_work: deque[Callable[[], bool]] = deque()
         # Ids of proposals and reads start at a random value, so an entry from before a restart is never mistaken for a
         # new one.
         self._id = randrange(1 << 31) << 32
@@ -128,6 +130,23 @@ class StoreContext:
             if not peer.removed:
                 self._waited_for[peer] = None
                 peer.flush()
+
+    def in_steps(self, step: Callable[[], bool], /) -> None:
+        """Call `step` until it returns False. All such work together gets one call per event-loop iteration."""
+        self._long_work.append(step)
+        if len(self._long_work) == 1:
+            self._schedule(self._step_long_work)
+
+    def _step_long_work(self) -> None:
+        goes_on = False
+        try:
+            goes_on = self._long_work[0]()
+        finally:
+            step = self._long_work.popleft()
+            if goes_on:
+                self._long_work.append(step)
+            if self._long_work:
+                self._schedule(self._step_long_work)
 
     def watch_deadlines(self, peer: StorePeer) -> None:
         """Make `expire_requests` check this peer, which now has a request or a change with a deadline."""

@@ -23,6 +23,12 @@ class Lifetimes:
     next_ms: int
     def __init__(self, now_ms: int) -> None: ...
 
+@final
+class Budget:
+    rows: int
+    stopped_at: bytes | None
+    def __init__(self, rows: int) -> None: ...
+
 def resolve(
     key: bytes,
     versions: list[tuple[bytes, bytes]],
@@ -32,7 +38,9 @@ def resolve(
 
 @final
 class VisibleKeys:
-    def __init__(self, source: Iterable[tuple[bytes, bytes]], ts: int, reverse: bool) -> None: ...
+    def __init__(
+        self, source: Iterable[tuple[bytes, bytes]], ts: int, reverse: bool, budget: Budget | None = None
+    ) -> None: ...
 
 def scan_visible(
     write_pairs: Iterable[tuple[bytes, bytes]],
@@ -47,6 +55,7 @@ def scan_visible(
     keys_only: bool = False,
     locks: dict[bytes, bytes] | None = None,
     floor: int = 0,
+    budget: Budget | None = None,
 ) -> tuple[list[tuple[bytes, bytes]], bool]: ...
 def committed_many(
     core: Store,

@@ -225,6 +225,19 @@ cdef class Lifetimes:
         return False
 
 
+@cython.final
+cdef class Budget:
+    """Limits the number of stored rows that scans read, whether or not these are visible.
+
+    A scan that has used it up ends early, and sets `stopped_at` to the first key that it has not decided.
+    """
+    cdef public Py_ssize_t rows
+    cdef public bytes stopped_at
+
+    def __init__(self, Py_ssize_t rows):
+        self.rows = rows
+
+
 cdef object _long_value(object default_get, bytes key, uint64_t start_ts):
     value = default_get(versioned_key(key, start_ts))
     if value is None:
@@ -258,8 +271,10 @@ def resolve(bytes key not None, list versions not None, object default_get not N
 cdef class VisibleKeys:
     """Walks the `write` family in either direction, one user key at a time, and picks the version visible at `ts`.
 
-    `key` is None at the end. `record` is the deciding put or delete, or None if the key has no visible one.
+    `key` is None at the end. `record` is the deciding put or delete, or None if the key has no visible one. Once the
+    budget is used up, `record` means nothing.
     """
+    cdef Budget budget
     cdef object source
     cdef uint64_t ts
     cdef bint reverse
@@ -271,7 +286,8 @@ cdef class VisibleKeys:
     cdef uint64_t start_ts
     cdef uint64_t commit_ts
 
-    def __init__(self, source, uint64_t ts, bint reverse):
+    def __init__(self, source, uint64_t ts, bint reverse, Budget budget=None):
+        self.budget = budget
         self.source = iter(source)
         self.ts = ts
         self.reverse = reverse
@@ -304,6 +320,10 @@ cdef class VisibleKeys:
         n = PyBytes_GET_SIZE(current) - TIMESTAMP_BYTES
         self.key = _decoded_key(<const uint8_t*>PyBytes_AS_STRING(current), n)
         while True:
+            if self.budget is not None:
+                self.budget.rows -= 1
+                if self.budget.rows < 0:
+                    return 0
             commit_ts = get_timestamp(<const uint8_t*>PyBytes_AS_STRING(self.pending_key) + n)
             # Forward, versions come newest first: the first visible one decides. In reverse: the last visible one.
             if commit_ts <= self.ts and (self.reverse or self.record is None):
@@ -326,15 +346,17 @@ cdef class VisibleKeys:
 
 
 def scan_visible(write_pairs, plain_pairs, default_get, uint64_t ts, Lifetimes lifetimes not None, *, bint reverse=False,
-                 Py_ssize_t limit=0, Py_ssize_t bytes_max=0, bint keys_only=False, dict locks=None, uint64_t floor=0):
+                 Py_ssize_t limit=0, Py_ssize_t bytes_max=0, bint keys_only=False, dict locks=None, uint64_t floor=0,
+                 Budget budget=None):
     """Merge commit records and plain records into what a reader at `ts` sees: ([(key, value)], more).
 
     Both sources are iterators in the direction of the scan, `write_pairs` over versioned keys. A plain record counts as
     committed before every timestamp: it shows where no commit record is visible. `locks` maps keys to lock records the
     reader must not pass. A range tombstone at `floor` hides the commits below it; the caller then passes no plain records.
-    `limit` and `bytes_max` of 0 mean no limit. `more` is True if one of them stopped the scan and something is left.
+    `limit` and `bytes_max` of 0 mean no limit. `more` is True if one of them stopped the scan and something is left,
+    or if the `budget` did.
     """
-    cdef VisibleKeys committed = VisibleKeys(write_pairs, ts, reverse)
+    cdef VisibleKeys committed = VisibleKeys(write_pairs, ts, reverse, budget)
     cdef list out = []
     cdef Py_ssize_t total = 0, n = 0
     cdef bytes key, value, plain_key
@@ -355,6 +377,11 @@ def scan_visible(write_pairs, plain_pairs, default_get, uint64_t ts, Lifetimes l
         key = plain_key if from_plain else committed.key
         if key is None:
             raise BytesRequired("a key must be bytes, not None")
+        if budget is not None:
+            budget.rows -= from_plain
+            if budget.rows < 0:
+                budget.stopped_at = key
+                return out, True
         if locks is not None and key in locks:
             raise KeyLocked("the key is locked by a transaction", lock=(key, locks[key]))
         value = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from nokv.mvcc.locks import LockedKeys
@@ -29,6 +29,10 @@ class QueueStore(Protocol):
 
     def keep_versions(self, timestamp: int, /) -> None:
         """Keep the versions that a client needs to go on reading at this timestamp."""
+        ...
+
+    def in_steps(self, step: Callable[[], bool], /) -> None:
+        """Call `step` in later event-loop iterations until it returns False."""
         ...
 
     # -- time ---------------------------------------------------------------------------------------------------------

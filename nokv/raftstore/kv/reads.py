@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, cast
@@ -30,7 +30,8 @@ from nokv.errors import (
 )
 from nokv.mvcc import TS_MAX, MvccReader
 from nokv.mvcc.counting import present_stamp
-from nokv.mvcc.locks import physical_ms
+from nokv.mvcc.locks import LockedKeys, physical_ms
+from nokv.mvcc.view import RegionView
 from nokv.raft import ReadState
 from nokv.raftstore.applier import Applier
 from nokv.raftstore.kv import undated
@@ -223,17 +224,50 @@ class ReadQueue:
         try:
             self._check(request)
             results = self._read(reader, request, lifetimes)
-        except InvariantError:
-            raise  # the state of the store is wrong, so it must not write again
-        except NoKVError as error:
-            self._replies.send(request, error)
-        except Exception as error:  # Nothing has changed, and the client's retries would end one replica after another.
-            logger.exception("region %d: a read failed", self._region_id)
-            cause = f"{type(error).__name__}: {error}"
-            self._replies.send(request, Unavailable(f"region {self._region_id}: a read failed: {cause}"))
+        except Exception as error:
+            self._failed(request, error)
         else:
-            if lifetimes.next_ms == NEVER_MS or request.read_ts or not self._doubt(request, lifetimes.next_ms):
-                self._replies.send(request, None, results, request.commit_ts)
+            if results is None:
+                self._begin_long(request, lifetimes)
+            else:
+                self._send(request, results, lifetimes)
+
+    def _send(self, request: KvRequest, results: bytes, lifetimes: Lifetimes) -> None:
+        if lifetimes.next_ms == NEVER_MS or request.read_ts or not self._doubt(request, lifetimes.next_ms):
+            self._replies.send(request, None, results, request.commit_ts)
+
+    def _failed(self, request: KvRequest, error: Exception) -> None:
+        if isinstance(error, InvariantError):
+            raise error  # the state of the store is wrong, so it must not write again
+        if not isinstance(error, NoKVError):
+            # Nothing has changed, and the client's retries would end one replica after another.
+            logger.error("region %d: a read failed", self._region_id, exc_info=error)
+            error = Unavailable(f"region {self._region_id}: a read failed: {type(error).__name__}: {error}")
+        self._replies.send(request, error)
+
+    def _begin_long(self, request: KvRequest, lifetimes: Lifetimes) -> None:
+        """Read again in steps, from a snapshot of the current state, which later changes of the region do not touch."""
+        snapshot = self._store.db.snapshot()
+        view = self._applier.view.at(snapshot)
+        reader = MvccReader(view, LockedKeys(self._store.locked_keys))
+        steps = _run_commands(view, reader, request, lifetimes)
+
+        def step() -> bool:
+            try:
+                if self.closed:
+                    raise RegionNotFound(f"region {self._region_id} has left", region_id=self._region_id)
+                if request.deadline_ns <= self._store.now_ns():
+                    raise DeadlineExceeded("the deadline passed while a scan stepped over deleted keys")
+                next(steps)
+                return True
+            except StopIteration as end:
+                self._send(request, end.value, lifetimes)
+            except Exception as error:
+                self._failed(request, error)
+            snapshot.close()
+            return False
+
+        self._store.in_steps(step)
 
     def _doubt(self, request: KvRequest, expires_ms: int) -> bool:
         """Put off a read without a timestamp if a value that it found may have expired, and return True in that case.
@@ -282,7 +316,8 @@ class ReadQueue:
                 "what was visible then; take a new snapshot"
             )
 
-    def _read(self, reader: MvccReader, request: KvRequest, lifetimes: Lifetimes) -> bytes:
+    def _read(self, reader: MvccReader, request: KvRequest, lifetimes: Lifetimes) -> bytes | None:
+        """Return the packed results, or None if a scan needs more than one step."""
         ts = request.read_ts or TS_MAX
         if request.all_gets:
             bytes_max = min(request.answer_bytes_max, ANSWER_BYTES_MAX) or UNDIVIDED_BYTES_MAX
@@ -299,12 +334,24 @@ class ReadQueue:
                 if not request.read_ts:  # this timestamp is valid only for this region, not for the whole cluster
                     self._continuations.append(request.go_on_ts)
             return pack_results(values)
-        results: list[PackedResult] = []
-        for command in request.reads:
-            if isinstance(command, bytes):
-                results.append(reader.get_many([command], ts, passing=request.passing, lifetimes=lifetimes)[0])
-            else:
-                results.append(run_scan(self._applier.view, reader, command, ts, request.passing, lifetimes))
-                if wants_versions((command,)):
-                    request.commit_ts = present_stamp(self._applier.view, command[0], lifetimes.now_ms, ts)
-        return pack_results(results)
+        try:
+            next(_run_commands(self._applier.view, reader, request, lifetimes))
+        except StopIteration as end:
+            return cast("bytes", end.value)
+        return None
+
+
+def _run_commands(
+    view: RegionView, reader: MvccReader, request: KvRequest, lifetimes: Lifetimes
+) -> Generator[None, None, bytes]:
+    """Return the packed results of a group that has a scan. It yields whenever `run_scan` does."""
+    ts = request.read_ts or TS_MAX
+    results: list[PackedResult] = []
+    for command in request.reads:
+        if isinstance(command, bytes):
+            results.append(reader.get_many([command], ts, passing=request.passing, lifetimes=lifetimes)[0])
+        else:
+            results.append((yield from run_scan(view, reader, command, ts, request.passing, lifetimes)))
+            if wants_versions((command,)):
+                request.commit_ts = present_stamp(view, command[0], lifetimes.now_ms, ts)
+    return pack_results(results)

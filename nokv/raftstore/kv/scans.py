@@ -1,11 +1,16 @@
-"""Runs the scan command of a client, which returns values, values with their versions, or locks. Pure."""
+"""Runs the scan command of a client, which returns values, values with their versions, or locks. Pure.
+
+Limits bound the result of a scan but not its work, because deleted, expired and newer rows are read too. So a scan
+pauses after `ROWS_PER_STEP` rows. If it has found a pair by then it answers, and the client asks for the rest.
+"""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING
 
+from nokv._ext.cluster.mvcc import Budget
 from nokv.errors import KeyLocked
 from nokv.mvcc.counting import present_version
 from nokv.mvcc.locks import encode_lock
@@ -25,6 +30,8 @@ ANSWER_BYTES_MAX = 2 << 20
 """An answer ends with the value that fills it; the client asks again for the rest."""
 UNDIVIDED_BYTES_MAX = (64 << 20) + (64 << 10)
 """Maximum size of an answer to an older client, which needs it in one message."""
+ROWS_PER_STEP = 16_384
+"""Maximum number of stored rows that a scan reads in one event-loop iteration. That takes a few milliseconds."""
 SCAN_GROUP_MAX = 8
 """Maximum number of commands in a group that has a scan, because each of them may fill an answer."""
 
@@ -35,27 +42,41 @@ def wants_versions(reads: Sequence[bytes | Scan]) -> bool:
 
 def run_scan(
     view: ReadView, reader: MvccReader, command: Scan, ts: int, passing: Sequence[int], lifetimes: Lifetimes
-) -> PackedResult:
-    """Return the result in the form that `pack_results` takes. A lock fails only this scan, not its group."""
+) -> Generator[None, None, PackedResult]:
+    """Return the result in the form that `pack_results` takes. A lock fails only this scan, not its group.
+
+    It yields after each step that has found nothing. Only a caller whose view is a snapshot may resume it.
+    """
     start, end, limit, flags = command
     if flags & LOCKS:
         return _locks(view, start, end, limit)
-    keys_only = bool(flags & KEYS_ONLY)
-    try:
-        pairs, more = reader.scan(
-            start,
-            end,
-            ts,
-            limit=min(limit, sys.maxsize),  # the command has an unsigned number
-            bytes_max=ANSWER_BYTES_MAX,
-            reverse=bool(flags & REVERSE),
-            keys_only=keys_only,
-            passing=passing,
-            families=bool(flags & (FAMILIES | VERSIONS)),  # a scan for a version names one key
-            lifetimes=lifetimes,
-        )
-    except KeyLocked as error:
-        return error
+    keys_only, reverse = bool(flags & KEYS_ONLY), bool(flags & REVERSE)
+    while True:
+        budget = Budget(ROWS_PER_STEP)
+        try:
+            pairs, more = reader.scan(
+                start,
+                end,
+                ts,
+                limit=min(limit, sys.maxsize),  # the command has an unsigned number
+                bytes_max=ANSWER_BYTES_MAX,
+                reverse=reverse,
+                keys_only=keys_only,
+                passing=passing,
+                families=bool(flags & (FAMILIES | VERSIONS)),  # a scan for a version names one key
+                lifetimes=lifetimes,
+                budget=budget,
+            )
+        except KeyLocked as error:
+            return error
+        if (stop := budget.stopped_at) is None:
+            break
+        start, end = (start, stop) if reverse else (stop + b"\0", end)
+        if (end or reverse) and start >= end and (not pairs or pairs[-1][0] == stop):
+            more = False
+        if pairs or not more:
+            break
+        yield
     if flags & VERSIONS:
         now_ms = lifetimes.now_ms
         pairs = [(key, present_version(view, key, now_ms, ts).to_bytes(8, "big") + value) for key, value in pairs]

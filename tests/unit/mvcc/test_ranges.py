@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 import nokv
 from nokv._ext.base.batch import WriteBatch
-from nokv._ext.cluster.mvcc import encode_key, encode_write, versioned_key
+from nokv._ext.cluster.mvcc import Lifetimes, encode_key, encode_write, versioned_key
 from nokv._ext.cluster.sweep import sweep
 from nokv.keyspace import AREA_END, PLAIN, RESERVED, Keyspace, disjoint, in_area, own_ranges
 from nokv.mvcc import MVCC_FAMILIES, MvccReader
 from nokv.mvcc.counting import present_version
 from nokv.mvcc.ranges import RangeKind, RangeRecord, encode_range
 from nokv.mvcc.view import RegionView
+from nokv.raftstore.kv import scans
 
 KEYS = [b"", b"a", b"a\0", b"b", RESERVED[:-1], RESERVED, RESERVED + b"\0\0\0\x10a", AREA_END, b"\xff" * 20]
 SPACES = [PLAIN, Keyspace("one", 16), Keyspace("two", 17), Keyspace("created", 256)]
@@ -94,3 +96,25 @@ def compare(view: RegionView, states: dict[int, dict[bytes, bytes]], rng: random
             wanted = wanted[::-1] if reverse else wanted
             found = reader.scan(*space.bounds(start, b""), ts, reverse=reverse, limit=limit, families=bool(space.id))
             assert found == (wanted[:limit], len(wanted) > limit)
+            for keys_only in (False, True):
+                flags = scans.REVERSE * reverse | scans.FAMILIES * bool(space.id) | scans.KEYS_ONLY * keys_only
+                found = in_steps(view, *space.bounds(start, b""), limit, flags, ts, rng.randrange(1, 6))
+                assert found == [(key, b"" if keys_only else value) for key, value in wanted]
+
+
+def in_steps(view: RegionView, low: bytes, high: bytes, limit: int, flags: int, ts: int, rows: int) -> list:
+    """Read the range page by page as a client does, from a store that may read only `rows` in one step."""
+    found, more = [], True
+    with patch.object(scans, "ROWS_PER_STEP", rows):
+        while more:
+            steps = scans.run_scan(view, MvccReader(view), (low, high, limit, flags), ts, (), Lifetimes(0))
+            with pytest.raises(StopIteration) as end:
+                while True:
+                    next(steps)
+            pairs, more, _ = end.value.value
+            assert len(pairs) <= limit and (pairs or not more)
+            found += pairs
+            if more:
+                low, high = (low, pairs[-1][0]) if flags & scans.REVERSE else (pairs[-1][0] + b"\0", high)
+                more = bool(high) or not flags & scans.REVERSE
+    return found
