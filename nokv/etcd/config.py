@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from nokv.engine.options import Options
 from nokv.errors import UsageError
+from nokv.multiraft.endpoint import timeout_scale
 from nokv.multiraft.membership.decide import node_of
 from nokv.rpc.tls import Tls, split_address
 
@@ -84,6 +85,10 @@ class EtcdConfig:
     serves_json: bool = True
     token_idle_s: float = 300.0
     bcrypt_cost: int = 10
+
+    @property
+    def timeout_scale(self) -> float:
+        return timeout_scale(self.tick_interval_s, self.election_ticks)
 
     def validate(self) -> None:
         for node_id, address in ((self.node_id, self.address), *self.peers.items()):

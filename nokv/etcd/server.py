@@ -24,6 +24,7 @@ from nokv.etcd.services import Services
 from nokv.metaroot.server import ServerPorts
 from nokv.multiraft.host import MultiRaftHost
 from nokv.multiraft.membership.decide import node_of
+from nokv.multiraft.membership.driver import ASK_S
 from nokv.rpc.http2.server import Server
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.http2.web import Site
@@ -68,6 +69,7 @@ class EtcdServer:
         self._serves_clients = serves_clients
         self._vitals = vitals
         self._parts = AsyncExitStack()
+        self._has_started = False
 
     async def start(self) -> None:
         """Start the member. A sole member serves requests on return, but one of several may still wait for
@@ -85,10 +87,11 @@ class EtcdServer:
 
     async def _start(self) -> None:
         config, ports, parts, loop = self.config, self._ports, self._parts, asyncio.get_running_loop()
+        ask_s = ASK_S * config.timeout_scale
         if config.urls is not None:
-            await identify(config, config.urls, ports.files, PeerCalls(ports.dial).ask_at)
+            await identify(config, config.urls, ports.files, PeerCalls(ports.dial, ask_s).ask_at)
         directory = Directory(config.workdir, config.node_id, ports.files, ports.executor, config.engine_options)
-        parts.callback(directory.close)
+        parts.callback(self._close, directory)
         roster = directory.machine.roster
         listening = self._listen(roster) if config.urls is None else self._listen_at(config.urls)
         server, peer_server, peer_address, client_address = listening
@@ -96,8 +99,8 @@ class EtcdServer:
             if config.urls.keeps_address and config.node_id in roster.members:
                 peer_address = roster.members[config.node_id].peer_address
             config.peers = {config.node_id: peer_address}
-        peers = Peers(directory, config.peers, ports.dial)
-        transport = ports.transport(config.node_id, peers.resolve)
+        peers = Peers(directory, config.peers, ports.dial, ask_s)
+        transport = ports.open_transport(config.node_id, peers.resolve, config.timeout_scale)
         parts.push_async_callback(transport.close)
         host = MultiRaftHost(
             directory.raftlog,
@@ -145,6 +148,12 @@ class EtcdServer:
         task = loop.create_task(membership.run())
         task.add_done_callback(self._ended)
         parts.push_async_callback(self._resign, task)
+        self._has_started = True
+
+    def _close(self, directory: Directory) -> None:
+        directory.close()
+        if self._has_started and self.node.host.failure is None:
+            self.membership.stopped()
 
     def _listen(self, roster: Roster) -> tuple[Any, Any, str, str]:
         """Open the ports, and return (client server, peer server, advertised peer address, advertised
@@ -201,11 +210,12 @@ class EtcdServer:
         await asyncio.wait([task])
         if node.leads and node.host.failure is None and self.membership.hand_over():
             with suppress(RpcError):  # The others will hold an election instead.
-                await node.until(lambda: node.leader_id and not node.leads, HAND_OVER_S)
+                await node.until(lambda: node.leader_id and not node.leads, HAND_OVER_S * node.config.timeout_scale)
 
     def waits_for(self) -> str:
-        """Return the reason why this member cannot serve requests now, or "" if it can."""
-        return self.membership.waits_for() or ("" if self.node.leader_id else "no leader is known")
+        """Return "" if this member votes and has caught up, and otherwise the reason why not."""
+        membership = self.membership
+        return membership.waits_for() or (membership.why_no_vote() if self.node.leader_id else "no leader is known")
 
     def collect(self) -> Iterator[Metric]:
         """Yield etcd's metrics without those of the process, which the caller's registry already has."""

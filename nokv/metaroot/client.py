@@ -145,10 +145,19 @@ class RootCalls:
         return response
 
     async def status_message(
-        self, address: str | None = None, *, asker: tuple[int, str] = (0, ""), timeout_s: float | None = None
+        self,
+        address: str | None = None,
+        *,
+        asker: tuple[int, str] = (0, ""),
+        incarnation: tuple[str, int] = ("", 0),
+        timeout_s: float | None = None,
     ) -> root_pb2.RootStatusResponse:
-        """Like `status`, but return the complete response. A meta-root passes its own id and address as `asker`."""
+        """Like `status`, but return the complete response.
+
+        A meta-root passes its own id and address as `asker`, and its directory id and its number as `incarnation`.
+        """
         request = root_pb2.RootStatusRequest(node_id=asker[0], address=asker[1])
+        request.directory, request.incarnation = incarnation
         ask = self._dispatcher.call if address is None else partial(self._dispatcher.at, address)
         answer: root_pb2.RootStatusResponse = await ask(
             lambda stub, limit: stub.Status(request, timeout=limit), timeout_s

@@ -208,25 +208,26 @@ class RootNode(GroupCallbacks):
         """Wait until everything acknowledged before the call is applied here (ReadIndex). Only the leader
         can do this.
         """
-        while True:
-            self._check_leads()
-            if len(self._reads) >= PENDING_MAX:
-                raise Busy(f"{PENDING_MAX} reads are waiting")
-            self._request_id += 1
-            context = self._request_id.to_bytes(8, "big")
-            future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._reads[context] = future
-            try:
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        contexts: list[bytes] = []  # An answer to any attempt counts, because distant members answer late.
+        try:
+            while not future.done():
+                self._check_leads()
+                if len(self._reads) >= PENDING_MAX:
+                    raise Busy(f"{PENDING_MAX} reads are waiting")
+                self._request_id += 1
+                contexts.append(self._request_id.to_bytes(8, "big"))
+                self._reads[contexts[-1]] = future
                 assert self.group is not None
-                self.group.read_index(context)
-                async with asyncio.timeout(BARRIER_RETRY_S):
-                    await future
-                return
-            except TimeoutError:
-                continue
-            except ProposalDropped as error:
-                raise self.not_leader() from error
-            finally:
+                self.group.read_index(contexts[-1])
+                await asyncio.wait([future], timeout=BARRIER_RETRY_S)
+            future.result()
+        except ProposalDropped as error:
+            raise self.not_leader() from error
+        finally:
+            if not future.cancel():
+                future.exception()  # mark it as retrieved
+            for context in contexts:
                 self._reads.pop(context, None)
 
     async def follow(

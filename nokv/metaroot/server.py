@@ -18,7 +18,7 @@ from typing import Any
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from nokv.env.ports import Clock, Executor, Files
-from nokv.errors import Corruption, ModeError, NoKVError, PreconditionFailed, UsageError
+from nokv.errors import Corruption, ModeError, NoKVError, PreconditionFailed, ReadOnly, UsageError
 from nokv.metaroot.checkpoints import CheckpointFiles
 from nokv.metaroot.directory import INITIAL_INDEX, INITIAL_TERM, ROOT_GROUP_ID, membership_at_end, restore
 from nokv.metaroot.machine import RootMachine
@@ -26,11 +26,13 @@ from nokv.metaroot.membership.node import MemberNode
 from nokv.metaroot.node import RootNode
 from nokv.metaroot.service import RootService
 from nokv.metaroot.wire import decode_checkpoint, encode_checkpoint
+from nokv.multiraft.endpoint import TransportOptions, timeout_scale
 from nokv.multiraft.host import MultiRaftHost, exit_process
 from nokv.multiraft.membership.decide import NO_FLOOR, Floor, LocalMember, node_of
 from nokv.multiraft.membership.directory import MemberRecord
 from nokv.multiraft.membership.driver import MembershipDriver, random_id
 from nokv.multiraft.raftlog import RaftLog
+from nokv.multiraft.retention import needed_index
 from nokv.multiraft.transport import RaftTransport
 from nokv.pb import root_pb2, root_pb2_grpc
 from nokv.raft.confchange import ConfChangeV2, decode_conf_change
@@ -50,6 +52,9 @@ from nokv.rpc.transport import bind
 __all__ = ["ROOT_GROUP_ID", "ROOT_SERVICE", "RootConfig", "RootServer", "ServerPorts"]
 
 ROOT_SERVICE = root_pb2.DESCRIPTOR.services_by_name["Root"].full_name
+CUT_AGAIN_S = 1.0
+HELD_CHECKPOINTS_MAX = 8
+"""For a member that catches up, the log is kept for this many further checkpoints."""
 log = logging.getLogger("nokv.metaroot")
 
 
@@ -72,6 +77,10 @@ class RootConfig:
     tail_heartbeat_s: float = 0.5
     joins: bool = False
     """True if it joins a running cluster. It then never founds one, and `peers` may be incomplete."""
+
+    @property
+    def timeout_scale(self) -> float:
+        return timeout_scale(self.tick_interval_s, self.election_ticks)
 
     def validate(self) -> None:
         if self.node_id <= 0:
@@ -114,8 +123,6 @@ class ServerPorts:
 
     def __post_init__(self) -> None:
         self.dial = with_cluster(self.dial, self.cluster)
-        if self.transport is RaftTransport:
-            self.transport = self._introduced_transport
 
     @classmethod
     def over(cls, tls: Tls | None, limits: Limits | None = None) -> ServerPorts:
@@ -125,10 +132,14 @@ class ServerPorts:
     def open_server(self) -> Any:
         return open_server(MESSAGE_BYTES_MAX, self.cluster, self.limits) if self.server is None else self.server()
 
-    def _introduced_transport(self, node_id: int, resolve: Resolve) -> RaftTransport:
+    def open_transport(self, node_id: int, resolve: Resolve, scale: float) -> RaftTransport:
+        """Create the Raft transport. `scale` is the member's `timeout_scale`."""
+        if self.transport is not RaftTransport:
+            return self.transport(node_id, resolve)
         return RaftTransport(
             node_id,
             resolve,
+            options=TransportOptions().scaled(scale),
             tls=self.tls,
             identity=lambda: (self.cluster.value, 0),
             accepts=lambda _node_id, cluster_id, _incarnation: self.cluster.refusal(cluster_id),
@@ -186,13 +197,16 @@ class RootServer:
         self._checkpoints: CheckpointFiles | None = None
         self._checkpoint_task: asyncio.Task[None] | None = None
         self.member: MemberNode | None = None
-        self.driver = MembershipDriver(config.node_id, "meta-root", config.workdir, self._ports.files)
+        self.driver = MembershipDriver(
+            config.node_id, "meta-root", config.workdir, self._ports.files, config.timeout_scale
+        )
         self.refusal: NoKVError | None = None
         """The reason why this process must end. The `refused` event is set along with it."""
         self.refused = asyncio.Event()
         self._membership: asyncio.Task[None] | None = None
         self._voters_at_end: tuple[int, ...] = ()
         self._newest: _NewestCheckpoint | None = None
+        self._cut_again: asyncio.TimerHandle | None = None
 
     # -- start and stop ------------------------------------------------------------------------------------------------
     async def start(self) -> None:
@@ -222,7 +236,7 @@ class RootServer:
             self._server = ports.open_server()
             self.address = bind(self._server, config.address, ports.tls)
         address = node.configured.setdefault(config.node_id, self.address)
-        self._transport = ports.transport(config.node_id, node.resolve)
+        self._transport = ports.open_transport(config.node_id, node.resolve, config.timeout_scale)
         self._host = MultiRaftHost(
             self._raftlog,
             self._transport,
@@ -259,6 +273,7 @@ class RootServer:
         if self._server is not None:
             await self._server.stop(grace=0.2)
             self._server = None
+        failed = self._host is None or self._host.failure is not None
         if self._host is not None:
             self._host.stop()
             self._host = None
@@ -268,6 +283,8 @@ class RootServer:
         if self._db is not None:
             self._db.close()
             self._db = None
+            if not failed:
+                self.driver.stopped()
 
     # -- the MemberHost interface (membership/node.py) -----------------------------------------------------------------
     def _refuse(self, error: NoKVError) -> None:
@@ -460,11 +477,31 @@ class RootServer:
                 return  # a snapshot was installed meanwhile
             await asyncio.to_thread(self._checkpoints.write, checkpoint.index, data)
             self._newest = _NewestCheckpoint(checkpoint.index, checkpoint.term, data, members)
-            self._raftlog.group(ROOT_GROUP_ID).compact(self._checkpoints.compactable_index(), members)
+            self._cut_log()
         except OSError:
             log.exception("checkpoint failed; the log is unchanged, and the checkpoint will be retried")
         finally:
             self._checkpoint_task = None
+
+    def _cut_log(self) -> None:
+        """Truncate the log as far as the checkpoints allow, except for the entries that a member needs to catch up."""
+        assert self._raftlog is not None and self._checkpoints is not None
+        if self._cut_again is not None:
+            self._cut_again.cancel()
+        if self._host is None or self._newest is None or not self._host.has_group(ROOT_GROUP_ID):
+            return
+        group, index = self._raftlog.group(ROOT_GROUP_ID), self._checkpoints.compactable_index()
+        needed = needed_index(self._host.node(ROOT_GROUP_ID).state, group.first_index())
+        if needed is not None and 0 < index - needed <= HELD_CHECKPOINTS_MAX * self.config.checkpoint_every:
+            index, self._cut_again = needed, asyncio.get_running_loop().call_later(CUT_AGAIN_S, self._cut_log)
+        try:
+            group.compact(index, self._newest.membership)
+        except (OSError, ReadOnly) as error:
+            log.warning("the log cannot be truncated: %s", error)
+
+    def waits_for(self) -> str:
+        """Return "" if this member votes and has caught up, and otherwise the reason why not."""
+        return "it is starting" if self.member is None else self.member.waits_for()
 
     # -- statistics ----------------------------------------------------------------------------------------------------
     def stats(self) -> dict[str, Any]:

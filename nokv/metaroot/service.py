@@ -158,7 +158,7 @@ class RootService(root_pb2_grpc.RootServicer):
         self, request: root_pb2.RootStatusRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> root_pb2.RootStatusResponse:
         if request.node_id and request.address and caller_of(context).may(Role.NODE):
-            self._member.met(request.node_id, request.address)
+            self._member.met(request.node_id, request.address, request.directory, request.incarnation)
         return self._member.status()
 
     async def Join(

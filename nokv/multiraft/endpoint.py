@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from nokv._ext.cluster.raftcodec import BATCH_BYTES_MAX
@@ -18,13 +18,21 @@ from nokv.rpc.http2.status import RpcError
 from nokv.rpc.tls import Tls
 from nokv.rpc.transport import open_channel
 
-__all__ = ["FAILURES", "MESSAGE_BYTES_MAX", "Endpoint", "TransportOptions", "reason_of"]
+__all__ = ["FAILURES", "MESSAGE_BYTES_MAX", "Endpoint", "TransportOptions", "reason_of", "timeout_scale"]
 
 MESSAGE_BYTES_MAX = BATCH_BYTES_MAX + (1 << 20)
 """The message size that the gRPC server must accept."""
 
 FAILURES = (RpcError, asyncio.InvalidStateError, TimeoutError, OSError)
 """The exceptions that a call raises when the peer is down, is too slow or refuses it."""
+
+
+def timeout_scale(tick_interval_s: float, election_ticks: int) -> float:
+    """Return the factor for the timeouts between members, which are written for an election timeout of up to a second.
+
+    A longer election timeout is how an operator says that the members are far apart, or slow.
+    """
+    return max(1.0, tick_interval_s * election_ticks)
 
 
 def reason_of(error: BaseException) -> str:
@@ -57,6 +65,10 @@ class TransportOptions:
     """Rate limit for all outgoing snapshots together, or 0 for no limit."""
     watchdog_threshold: int = 5
     """The number of consecutive failures of one peer that activates the watchdog."""
+
+    def scaled(self, scale: float) -> TransportOptions:
+        """Return these options for a `timeout_scale`."""
+        return replace(self, send_timeout_s=self.send_timeout_s * scale)
 
     def __post_init__(self) -> None:
         for name in ("send_timeout_s", "backoff_initial_s", "backoff_max_s", "snapshot_timeout_s"):

@@ -394,15 +394,26 @@ class RootTailResponse(_message.Message):
     def __init__(self, outcome: _Optional[str] = ..., events: _Optional[_Iterable[_Union[RootEvent, _Mapping]]] = ..., state: _Optional[_Union[RootState, _Mapping]] = ..., last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., more: bool = ...) -> None: ...
 
 class RootStatusRequest(_message.Message):
-    __slots__ = ("node_id", "address")
+    __slots__ = ("node_id", "address", "directory", "incarnation")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    DIRECTORY_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ...) -> None: ...
+    directory: str
+    incarnation: int
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., directory: _Optional[str] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class RootStatusResponse(_message.Message):
-    __slots__ = ("node_id", "leader_id", "leader_address", "term", "commit_index", "applied_index", "last", "members", "first_revision", "cluster_id", "format", "standing", "reason", "directory", "peer_id", "last_index", "last_term", "roots", "copied", "founders", "release")
+    __slots__ = ("node_id", "leader_id", "leader_address", "term", "commit_index", "applied_index", "last", "members", "first_revision", "cluster_id", "format", "standing", "reason", "directory", "peer_id", "last_index", "last_term", "roots", "copied", "founders", "release", "incarnations", "witnessed")
+    class IncarnationsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -424,6 +435,8 @@ class RootStatusResponse(_message.Message):
     COPIED_FIELD_NUMBER: _ClassVar[int]
     FOUNDERS_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
+    INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
+    WITNESSED_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     leader_id: int
     leader_address: str
@@ -445,7 +458,9 @@ class RootStatusResponse(_message.Message):
     copied: bool
     founders: _containers.RepeatedCompositeFieldContainer[RootPeer]
     release: _meta_pb2.Release
-    def __init__(self, node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., members: _Optional[_Iterable[_Union[RootMember, _Mapping]]] = ..., first_revision: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format: _Optional[int] = ..., standing: _Optional[str] = ..., reason: _Optional[str] = ..., directory: _Optional[str] = ..., peer_id: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., copied: bool = ..., founders: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ...) -> None: ...
+    incarnations: _containers.ScalarMap[str, int]
+    witnessed: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., members: _Optional[_Iterable[_Union[RootMember, _Mapping]]] = ..., first_revision: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format: _Optional[int] = ..., standing: _Optional[str] = ..., reason: _Optional[str] = ..., directory: _Optional[str] = ..., peer_id: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., copied: bool = ..., founders: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., incarnations: _Optional[_Mapping[str, int]] = ..., witnessed: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RootMember(_message.Message):
     __slots__ = ("node_id", "address", "voter", "peer_id", "match_index", "active")

@@ -103,6 +103,7 @@ class Progress:
         "next",
         "pending_snapshot",
         "recent_active",
+        "restoring",
         "sent_commit",
         "state",
         "was_active",
@@ -123,6 +124,7 @@ class Progress:
         self.awaited = 0
         self.state = _PROBE
         self.pending_snapshot = 0
+        self.restoring = False  # True from a snapshot until the member accepts entries, or the transfer fails
         self.recent_active = recent_active
         self.was_active = False  # the value of `recent_active` at the last quorum check
         self.flow_paused = False
@@ -141,6 +143,7 @@ class Progress:
         other.awaited = self.awaited
         other.state = self.state
         other.pending_snapshot = self.pending_snapshot
+        other.restoring = self.restoring
         other.flow_paused = self.flow_paused
         other.was_active = self.was_active
         return other
@@ -151,7 +154,7 @@ class Progress:
             # Continue after the snapshot. If it did not arrive, the caller has cleared pending_snapshot.
             pending = self.pending_snapshot
             self._reset(_PROBE)
-            self.next = max(self.match + 1, pending + 1)
+            self.next, self.restoring = max(self.match + 1, pending + 1), pending > 0
         else:
             self._reset(_PROBE)
             self.next = self.match + 1
@@ -159,11 +162,11 @@ class Progress:
 
     def become_replicate(self) -> None:
         self._reset(_REPLICATE)
-        self.next = self.match + 1
+        self.next, self.restoring = self.match + 1, False
 
     def become_snapshot(self, index: int) -> None:
         self._reset(_SNAPSHOT)
-        self.pending_snapshot = index
+        self.pending_snapshot, self.restoring = index, True
         self.next = index + 1
         self.sent_commit = index
 

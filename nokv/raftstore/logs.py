@@ -6,8 +6,10 @@ must be replayed from the log.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
+
+from nokv.multiraft.retention import needed_index
 
 if TYPE_CHECKING:
     from nokv.raftstore.localmeta import LocalMeta
@@ -16,8 +18,13 @@ if TYPE_CHECKING:
 
 __all__ = ["cut_logs", "logs_need_flush"]
 
+Exported = Callable[[int], int | None]
+"""Returns the applied index of the outgoing snapshot of a region, or None if it has none."""
 
-def cut_logs(peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions) -> None:
+
+def cut_logs(
+    peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions, exported: Exported = lambda _: None
+) -> None:
     """Truncate the logs that are too long.
 
     If all logs together exceed their limit, the longest are truncated first, and keep no entries for followers.
@@ -27,11 +34,11 @@ def cut_logs(peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions)
         peers = sorted(peers, key=lambda peer: peer.log.live_bytes, reverse=True)
     for peer in peers:
         before = peer.log.live_bytes
-        _cut_log(peer, meta, options, crowded=excess > 0)
+        _cut_log(peer, meta, options, exported, crowded=excess > 0)
         excess -= before - peer.log.live_bytes
 
 
-def _cut_log(peer: StorePeer, meta: LocalMeta, options: StoreOptions, *, crowded: bool) -> None:
+def _cut_log(peer: StorePeer, meta: LocalMeta, options: StoreOptions, exported: Exported, *, crowded: bool) -> None:
     log = peer.log
     first, last = log.first_index(), log.last_index()
     many = last - first >= options.log_entries_max
@@ -45,7 +52,8 @@ def _cut_log(peer: StorePeer, meta: LocalMeta, options: StoreOptions, *, crowded
         kept = peer.applied.index - options.log_entries_slack if many else first
         if log.live_bytes > options.log_bytes_max:
             kept = max(kept, log.suffix_start(options.log_bytes_max // 2) - 1)
-        target = min(target, kept, peer.needed_index())
+        needed = needed_index(peer.raw.state, first, exported(peer.region_id))
+        target = min(target, kept, last if needed is None else needed)
     if target > first:
         log.compact(target, flushed.conf_state)
 

@@ -35,7 +35,7 @@ from nokv.errors import (
     PreconditionFailed,
     WrongCluster,
 )
-from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX, TransportOptions
+from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX, TransportOptions, timeout_scale
 from nokv.multiraft.host import MultiRaftHost, exit_process, exit_with_message
 from nokv.multiraft.raftlog import RaftLog, WalPort
 from nokv.multiraft.transport import RaftTransport
@@ -72,6 +72,7 @@ __all__ = ["StoreConfig", "StoreNode", "StorePorts"]
 logger = logging.getLogger("nokv.raftstore")
 
 STOP_GRACE_S = 0.5
+PEER_CALL_S = 3.0
 PROBLEMS_SHOWN_MAX = 5
 HAND_OVER_S = 1.5
 FINISH_WRITES_S = 1.5
@@ -169,7 +170,8 @@ class StoreNode:
         self._stopped = False
         self._mode = ""
         self._tasks = ports.tasks(f"nokv-store-{config.store_id}", self._fail)
-        self._peers = ports.peers(tls=config.tls)
+        self._scale = timeout_scale(config.tick_interval_s, config.election_ticks)
+        self._peers = ports.peers(timeout_s=PEER_CALL_S * self._scale, tls=config.tls)
         # `start` creates these, in this order.
         self._db: DB | None = None
         self._server: Server | None = None
@@ -238,14 +240,18 @@ class StoreNode:
         return [peer.region for peer in self.store.hosted()]
 
     def waits_for(self) -> str:
-        """Describe in one line what keeps this store from serving, or return "" if nothing does."""
+        """Return "" if every replica of this store votes and has caught up, and otherwise one line that says why."""
         if not self.ready.is_set():
             return "recovering"
         if problems := self.link.problems():
             return "; ".join(problems[:PROBLEMS_SHOWN_MAX])
         leaderless = self.store.leaders.leaderless()
         names = ", ".join(str(peer.region_id) for peer in leaderless[:PROBLEMS_SHOWN_MAX])
-        return f"no leader in {len(leaderless)} of its regions: {names}" if leaderless else ""
+        if leaderless:
+            return f"no leader in {len(leaderless)} of its regions: {names}"
+        behind = self.store.catching_up.regions()
+        names = ", ".join(map(str, behind[:PROBLEMS_SHOWN_MAX]))
+        return f"it is catching up in {len(behind)} of its regions: {names}" if behind else ""
 
     def stats(self) -> dict[str, Any]:
         store = self.store
@@ -387,7 +393,7 @@ class StoreNode:
         transport = self._transport = self._ports.transport(
             config.store_id,
             lambda number: store.address_of(number) or None,
-            options=TransportOptions(snapshot_bytes_per_s=config.snapshot_bytes_per_s),
+            options=TransportOptions(snapshot_bytes_per_s=config.snapshot_bytes_per_s).scaled(self._scale),
             tls=config.tls,
             identity=lambda: (self.cluster.value, link.incarnation),
             accepts=self._accepts,
@@ -522,7 +528,8 @@ class StoreNode:
         led = [peer for peer in self.store.leaders.led() if self.store.topology.hand_over(peer)]
         if led:
             with contextlib.suppress(NoKVError):
-                await self.wait_until(lambda: not any(p.is_leader for p in led), HAND_OVER_S, "leaders stay here")
+                timeout_s = HAND_OVER_S * self._scale
+                await self.wait_until(lambda: not any(p.is_leader for p in led), timeout_s, "leaders stay here")
 
     async def _finish_writes(self) -> None:
         """Refuse new requests and wait for the accepted writes, whose outcome would otherwise be unknown.
@@ -535,7 +542,7 @@ class StoreNode:
             return not any(peer.requests.writes.has_requests for peer in self.store.hosted())
 
         with contextlib.suppress(NoKVError):
-            await self.wait_until(finished, FINISH_WRITES_S, "writes are still under way")
+            await self.wait_until(finished, FINISH_WRITES_S * self._scale, "writes are still under way")
 
     def _fail(self, error: BaseException) -> None:
         """Stop serving and call `on_fatal`, because a bug has ended a background loop.

@@ -28,7 +28,6 @@ from nokv.raft import (
     ReadState,
     SoftState,
 )
-from nokv.raft.progress import ProgressState
 from nokv.raftstore.applier import Applied, AppliedChange, AppliedMerge, AppliedSplit, Applier
 from nokv.raftstore.kv.ports import QueueStore
 from nokv.raftstore.kv.requests import RequestQueue
@@ -151,6 +150,8 @@ class StorePeer(GroupCallbacks):
         self.raw = raw
         self.log = log
         self.removed = False
+        self.leader_commit = 0
+        """The answer to the first ReadIndex request of this replica, or 0."""
         self.applier = Applier(
             store.db,
             store.meta,
@@ -227,13 +228,6 @@ class StorePeer(GroupCallbacks):
     def waited_for(self) -> bool:
         """True if a request or a change with a deadline is pending."""
         return self.requests.outstanding > 0 or self._change is not None
-
-    def needed_index(self) -> int:
-        """Return the index that every up-to-date follower has reached. The other followers will get a snapshot."""
-        if not self.is_leader:
-            return self.log.last_index()
-        matched = (p.match for p in self.raw.status().progress.values() if p.state is ProgressState.REPLICATE)
-        return min(matched, default=self.log.last_index())
 
     def address_of(self, peer: Peer | None) -> str:
         return "" if peer is None else self._store.address_of(peer.store_id)
@@ -354,6 +348,7 @@ class StorePeer(GroupCallbacks):
         self._store.leadership_changed(self, was_leader)
 
     def on_read_states(self, states: list[ReadState]) -> None:
+        self.leader_commit = self.leader_commit or states[0].index
         self.requests.reads.confirmed(states)
         if self.requests.reads.doubtful:
             self._store.flush_soon(self)

@@ -337,7 +337,7 @@ class RegionSnapshots:
         self._export_root = os.path.join(store.db.path, "raft", "export")
         self._staging_root = os.path.join(store.db.path, "raft", "staging")
         self._ready: dict[int, _Export] = {}
-        self._running: set[int] = set()
+        self._running: dict[int, int] = {}  # region id -> the applied index of the export that is being made
         self._staged: dict[tuple[int, int, int], _Staged] = {}
         self._sequence = 0
         self.exports = 0
@@ -369,6 +369,11 @@ class RegionSnapshots:
             self.start_export(peer)
         raise SnapshotTemporarilyUnavailable
 
+    def exported(self, region_id: int) -> int | None:
+        """Return the applied index of the region's newest export, which may still be running, or None."""
+        ready = self._ready.get(region_id)
+        return self._running.get(region_id, None if ready is None else ready.manifest.applied_index)
+
     def export_directory(self, peer: StorePeer) -> str:
         """Return a new path for an export that the caller creates and removes."""
         return self._next_directory(self._export_root, peer.region_id, peer.applied.index)
@@ -377,7 +382,7 @@ class RegionSnapshots:
         region_id = peer.region_id
         if region_id in self._running or not peer.hosted:
             return
-        self._running.add(region_id)
+        self._running[region_id] = peer.applied.index
         directory = self._next_directory(self._export_root, region_id, peer.applied.index)
         view = self._store.db.snapshot()  # at exactly the applied index: apply runs on this thread
         region, applied, merged = peer.region, peer.applied, self._merges.into(region_id)
@@ -389,7 +394,7 @@ class RegionSnapshots:
                 view.close()
 
         def done(manifest: SnapshotManifest | None, error: BaseException | None) -> None:
-            self._running.discard(region_id)
+            del self._running[region_id]
             if manifest is None:
                 self.last_error = f"export of region {region_id}: {error}"
                 self._remove_directory(directory)
@@ -497,9 +502,9 @@ class RegionSnapshots:
             metadata.index, metadata.term, manifest.max_ts, True, metadata.conf_state, manifest.undated
         )
         groups: list[list[str]] = []
-        cleared = self._write_tombstones(os.path.join(directory, "clear.sst"), manifest.region)
-        if cleared:
-            groups.append([cleared])
+        deletions = self.staging_directory(peer.region_id)
+        if cleared := self._write_tombstones(deletions, manifest.region):
+            groups.append(cleared)
         data = [os.path.join(directory, file.name) for file in manifest.files if file.entries]
         if data:
             groups.append(data)
@@ -528,20 +533,19 @@ class RegionSnapshots:
             self._children.gap_made(gap)
         self._garbage.opened(peer)
         self.installs += 1
+        self._remove_directory(deletions)
         self._remove_directory(directory)
         return manifest.region, applied
 
-    def _write_tombstones(self, path: str, region: Region) -> str | None:
-        """Write a table that deletes every key now in the region's ranges. Return None if there are none."""
+    def _write_tombstones(self, directory: str, region: Region) -> list[str]:
+        """Write tables that delete every key now in the region's ranges, and return their paths."""
         db = self._store.db
-        rows: list[tuple[int, bytes, bytes | None]] = []
-        for name, start, end in sorted(region_ranges(db, region), key=lambda each: db.family(each[0]).id):
-            family = db.family(name)
-            rows.extend((family.id, key, None) for key in family.scan(start, end, values=False))
-        if not rows:
-            return None
-        write_external(self._files, path, rows, families=db.families())
-        return path
+        ranges = region_ranges(db, region)
+        if not any(
+            True for name, start, end in ranges for _ in db.family(name).scan(start, end, values=False, limit=1)
+        ):
+            return []
+        return [os.path.join(directory, table.name) for table in db.export_sst(directory, ranges, tombstones=True)]
 
     # -- housekeeping -------------------------------------------------------------------------------------------------
     def tick(self) -> None:

@@ -29,6 +29,7 @@ from nokv.raftstore.control.loads import RegionLoads
 from nokv.raftstore.control.topology import RegionTopology
 from nokv.raftstore.kv.cleanup import CommitCleanup
 from nokv.raftstore.kv.garbage import GarbageCollector
+from nokv.raftstore.lifecycle.catching_up import CatchingUp
 from nokv.raftstore.localmeta import StoreIdent
 from nokv.raftstore.logs import cut_logs, logs_need_flush
 from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica
@@ -121,6 +122,7 @@ class RegionStore(StoreContext):
         self.sizes = RegionSizes(self)
         self.loads = RegionLoads(self)
         self.meter = Meter(self.clock)
+        self.catching_up = CatchingUp(lambda peer: self.read_index(peer.region_id, self.new_id().to_bytes(8, "big")))
         # Every request passes through these, so they are bound directly.
         self.submit = self.admission.submit
         self.replica_lost, self.source_lost = self.replicas.replica_lost, self.replicas.source_lost
@@ -155,6 +157,7 @@ class RegionStore(StoreContext):
                 self.replicas.open_peer(region)
             else:
                 self._held.append(region)
+        self.catching_up.add(self.hosted())
         if trusted:
             self.children.clear_gaps()
 
@@ -177,6 +180,7 @@ class RegionStore(StoreContext):
                 self.replicas.leave(LostReplica(region.region_id, own.peer_id, LossReason.OLDER))
             else:
                 self.replicas.open_peer(region)
+        self.catching_up.add(self.hosted())
         self.children.clear_gaps()
 
     @property
@@ -282,6 +286,7 @@ class RegionStore(StoreContext):
         self.cleanup.flush()
         self._promises.tick()
         self.leaders.tick()
+        self.catching_up.tick()
         self.uninitialized.tick()
         self.snapshots.tick()
         self.garbage.tick()
@@ -295,7 +300,7 @@ class RegionStore(StoreContext):
         """Truncate the Raft logs that are too long. Call this after a flush, and periodically."""
         try:
             self.merges.flushed()
-            cut_logs(self.hosted(), self.meta, self.options)
+            cut_logs(self.hosted(), self.meta, self.options, self.snapshots.exported)
         except (ReadOnly, OSError) as error:  # for example a full disk; reads continue
             logger.warning("the store cannot cut its logs: %s", error)
 

@@ -24,9 +24,9 @@ SLICE = {
     "grant_without_seal": range(1),
     "take_beyond_fence": range(1),
     "tail_skips_after_state": range(1),
-    "restore_forgets_changes": range(4, 5),
+    "restore_forgets_changes": range(1, 2),
     "forgetful_members_vote": range(6, 7),
-    "copies_feel_at_home": range(9, 10),
+    "copies_feel_at_home": range(1, 2),
     "strangers_are_served": range(1),
 }
 """Seeds that are known to find each mutant quickly. The full search is a long test."""

@@ -103,7 +103,7 @@ class Pages:
         if name == "linearizable_read":
             return await self._health_problem(["NOSPACE", "CORRUPT"], alone=False)
         if name == "non_learner":
-            return "the member is a learner" if self._services.node.is_learner else ""
+            return self._services.membership.why_no_vote()
         self._services.node.directory.keyspace.head(b"health")  # A failed read results in status 500.
         return ""
 

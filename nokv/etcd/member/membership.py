@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -20,7 +21,7 @@ from nokv.etcd.member.node import EtcdNode
 from nokv.etcd.member.peers import Admission, Introduction, MemberStatus, Peers
 from nokv.multiraft.membership.decide import LocalMember, MemberEntry, Report, Verdict, node_of
 from nokv.multiraft.membership.directory import MemberRecord
-from nokv.multiraft.membership.driver import MembershipDriver, random_id
+from nokv.multiraft.membership.driver import ANNOUNCE_S, MembershipDriver, random_id
 from nokv.multiraft.membership.leader import needed_changes, promotable, successor
 from nokv.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange
 from nokv.raft.errors import ProposalDropped
@@ -45,7 +46,8 @@ class Membership:
         self._peers = peers
         self._peer_address = peer_address
         self._client_address = client_address
-        self._driver = MembershipDriver(self._id, "member", node.config.workdir, node.ports.files)
+        config = node.config
+        self._driver = MembershipDriver(self._id, "member", config.workdir, node.ports.files, config.timeout_scale)
         self._check_options()
         node.ports.files.makedirs(f"{node.config.workdir}/root")
         if not self._driver.load():
@@ -79,14 +81,32 @@ class Membership:
         voters = self._node.machine.applied.membership.voters if self._node.directory.has_log else ()
         return ({node_of(peer_id) for peer_id in voters} or self._peers.known()) - {self._id}
 
+    def why_no_vote(self) -> str:
+        """Return "" if this member is a voter with a complete log, and otherwise the reason why it is not."""
+        node = self._node
+        if node.is_learner:
+            return "the member is a learner"
+        votes = node.raft is not None and node.raft.id in node.machine.applied.membership.voters
+        return "" if votes and not self._driver.record.copied else "it does not vote until it has caught up"
+
     async def ask_others(self) -> list[MemberStatus]:
-        return await self._peers.ask((self.others | self._peers.known()) - {self._id}, self._introduction())
+        return await self._ask((self.others | self._peers.known()) - {self._id})
+
+    async def _ask(self, nodes: Iterable[int]) -> list[MemberStatus]:
+        me = self._introduction()
+        statuses = await self._peers.ask(nodes, me)
+        for one in statuses:
+            self._driver.answered(one.report, one.directory, me.incarnation)
+        return statuses
 
     def _introduction(self) -> Introduction:
-        """Identify this member to another. A copy omits its directory id, because the original may still be running."""
-        return Introduction(
-            self._id, self._peer_address, "" if self._driver.record.copied else self._driver.record.directory
-        )
+        """Identify this member to another.
+
+        A copy omits its directory id until it takes part, because the original may still be running.
+        """
+        driver = self._driver
+        directory = "" if driver.record.copied and not driver.takes_part else driver.record.directory
+        return Introduction(self._id, self._peer_address, directory, driver.incarnation)
 
     def _local_member(self) -> LocalMember:
         me, directory = self._driver.identity(), self._node.directory
@@ -100,12 +120,27 @@ class Membership:
     # -- life cycle ----------------------------------------------------------------------------------------------------
     async def run(self) -> None:
         """Call `step` periodically. Raises MemberRefused if this process cannot be the configured member."""
+        announcing = asyncio.create_task(self._announce())
+        try:
+            while True:
+                try:
+                    await self.step()
+                except RpcError as error:
+                    log.debug("the membership has to wait: %s", error)
+                await asyncio.sleep(STEP_S)
+        finally:
+            announcing.cancel()
+
+    async def _announce(self) -> None:
+        """Tell every other member this incarnation. It is a task of its own, because a silent member takes long."""
         while True:
-            try:
-                await self.step()
-            except RpcError as error:
-                log.debug("the membership has to wait: %s", error)
-            await asyncio.sleep(STEP_S)
+            if nodes := self._driver.uninformed(self._peers.known() - {self._id}, asyncio.get_running_loop().time()):
+                await self._ask(nodes)
+            await asyncio.sleep(ANNOUNCE_S)
+
+    def stopped(self) -> None:
+        """Record a clean stop. Call this after the directory was closed."""
+        self._driver.stopped()
 
     async def step(self) -> None:
         node = self._node
@@ -125,6 +160,8 @@ class Membership:
 
     async def _start(self) -> None:
         node, roster = self._node, self._node.machine.roster
+        now = asyncio.get_running_loop().time
+        asked_s = now()
         statuses = await self.ask_others() if self.others else []
         if not (node.directory.has_log or node.config.joins) and node.config.token:
             for one in statuses:
@@ -132,6 +169,10 @@ class Membership:
                     return self._set_reason(f"member {one.report.node_id} has another --initial-cluster-token")
         me = self._local_member()
         found = self._driver.decide(me, [one.report for one in statuses], self.others)
+        self._driver.note_round(found, now() - asked_s)
+        self._peers.ask_s = self._driver.ask_s
+        if self._driver.record.copied and found.verdict is Verdict.RUN:
+            await self._refuse_if_original_runs(statuses)
         if found.verdict is Verdict.REFUSE:
             raise MemberRefused(found.reason, hint=_ADD_HINT)
         if found.verdict is Verdict.WAIT:
@@ -150,8 +191,16 @@ class Membership:
             node.directory.begin_log(tuple(sorted({self._id, *node.config.peers})))
         if not self._driver.record.peer_id:
             self._driver.save(replace(self._driver.record, peer_id=self._id))
+        self._driver.begin()
         node.begin(self._driver.record.peer_id, found.floor)
         self._set_reason("")
+
+    async def _refuse_if_original_runs(self, statuses: list[MemberStatus]) -> None:
+        recorded = {one.report.roots[self._id].address for one in statuses if self._id in one.report.roots}
+        for address in sorted(recorded - {"", self._peer_address}):
+            there = await self._peers.ask_at(address, self._introduction())
+            if there is not None and self._driver.record.directory == there.directory and not there.report.copied:
+                raise MemberRefused(f"member {self._id} runs at {address}: stop that one first")
 
     def _obstacle_to_founding(self, statuses: list[MemberStatus]) -> str:
         config, roster = self._node.config, self._node.machine.roster
@@ -256,6 +305,8 @@ class Membership:
         known = roster.members.get(asker.node_id)
         if known is not None and asker.directory and known.directory == asker.directory:
             self._peers.heard[asker.node_id] = asker.address
+        if asker.node_id in self._peers.known():
+            self._driver.met(asker.node_id, asker.directory, asker.incarnation)
         entries = {i: MemberEntry(i, one.peer_id, one.peer_address, one.directory) for i, one in roster.members.items()}
         # A removed member is announced only when Raft no longer needs its vote.
         entries |= {i: MemberEntry(i, peer, "", "") for i, peer in roster.removed.items() if peer not in raft.voters}
@@ -274,6 +325,8 @@ class Membership:
             roots=entries,
             members=sorted(roster.members or node.config.peers),
             matches={peer_id: one.match for peer_id, one in progress.items()},
+            incarnations=self._driver.incarnations(),
+            witnessed=self._driver.witnessed(),
         )
         return MemberStatus(report, me.directory, roster.origin, node.machine.applied.index, node.config.token)
 

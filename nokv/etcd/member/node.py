@@ -90,6 +90,8 @@ class EtcdNode(GroupCallbacks):
         self.streams: dict[Callable[[], None], bool] = {}
         """Maps a callback that wakes each open stream, so that it can end, to whether the stream requires a leader."""
         self._loop = asyncio.get_running_loop()
+        self._timeout_s = TIMEOUT_S + 2 * (config.timeout_scale - 1)  # as in etcd, it includes two election timeouts
+        self._grace_s = LEASE_GRACE_S * config.timeout_scale
         session = ports.rng.getrandbits(63)
         self._writes, self._reads = Writes(session), Reads(session)
         self._applier = Applier(directory, self._writes, config.apply_slice_cost, self._written)
@@ -173,9 +175,9 @@ class EtcdNode(GroupCallbacks):
     async def barrier(self) -> None:
         await replied(partial(self.read, bytes))
 
-    async def until(self, condition: Callable[[], object], timeout_s: float = TIMEOUT_S) -> None:
+    async def until(self, condition: Callable[[], object], timeout_s: float | None = None) -> None:
         """Poll until `condition()` is true, or raise etcd's timeout error. This is meant for rare requests."""
-        deadline = self._loop.time() + timeout_s
+        deadline = self._loop.time() + (self._timeout_s if timeout_s is None else timeout_s)
         while not condition():
             if self.stopped or self._loop.time() > deadline:
                 raise errors.STOPPED() if self.stopped else errors.TIMEOUT()
@@ -331,8 +333,8 @@ class EtcdNode(GroupCallbacks):
         self.read_clock()
         # A long entry must not make requests time out, including its own.
         if not (self._applier.paused and self.leader_id):
-            self._writes.fail_older(self._now_s - TIMEOUT_S, errors.TIMEOUT)
-            self._reads.fail_older(self._now_s - TIMEOUT_S, errors.TIMEOUT)
+            self._writes.fail_older(self._now_s - self._timeout_s, errors.TIMEOUT)
+            self._reads.fail_older(self._now_s - self._timeout_s, errors.TIMEOUT)
         if self._now_s > self._indexed_s + HISTORY_INDEX_S:
             self._indexed_s = self._now_s
             if not any(stream.behind for stream in self.watches.streams):
@@ -342,7 +344,7 @@ class EtcdNode(GroupCallbacks):
                 wake()
         if self.raft is None or self.installing:
             return
-        if self.leads and self._now_s > self._leader_changed_s + LEASE_GRACE_S and not self._applier.paused:
+        if self.leads and self._now_s > self._leader_changed_s + self._grace_s and not self._applier.paused:
             for expiry in self.machine.leases.due(EXPIRIES_PER_TICK):
                 self.submit(Op.EXPIRE, "", arguments(*expiry), ignore)
             keyspace, keep = self.machine.keyspace, self.config.keep_revisions
@@ -351,7 +353,7 @@ class EtcdNode(GroupCallbacks):
         if self.config.keep_s:
             self._compact_by_age()
         self._flush()
-        self.snapshots.maintain(min(one.match for one in self.raft.state.progress.values()) if self.leads else None)
+        self.snapshots.maintain(self.raft.state)
         if not self._sweeping:
             self._sweep()
 

@@ -24,16 +24,19 @@ T = TypeVar("T")
 log = logging.getLogger("nokv.etcd")
 
 SERVICE = "nokv.v1.EtcdMember"
-ASK_S, JOIN_S, HASH_S = 1.0, 3.0, 60.0
+COMMIT_ASKS = 3
+"""A call that makes its server commit an entry may take as long as this many questions."""
+HASH_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """Identifies the calling member."""
+    """Identifies the calling member. `incarnation` is 0 unless it takes part."""
 
     node_id: int
     address: str
     directory: str
+    incarnation: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,14 +76,15 @@ def serve_peers(server: Any, **methods: Callable[[Any], Awaitable[object]]) -> N
 
 
 class PeerCalls:
-    """Calls members by their addresses, and logs each kind of failure once."""
+    """Calls members by their addresses, and logs each kind of failure once. `ask_s` is the timeout of a question."""
 
-    def __init__(self, dial: Dial) -> None:
+    def __init__(self, dial: Dial, ask_s: float) -> None:
+        self.ask_s = ask_s
         self._dial = dial
         self._logged_errors: dict[str, str] = {}
 
     async def ask_at(self, address: str, me: Introduction) -> MemberStatus | None:
-        return await self._call(address, "Ask", me, MemberStatus, ASK_S)
+        return await self._call(address, "Ask", me, MemberStatus, self.ask_s)
 
     async def _call(self, address: str, name: str, me: Introduction, kind: type[T], timeout_s: float) -> T | None:
         channel = self._dial(address)
@@ -98,10 +102,10 @@ class PeerCalls:
 
 
 class Peers(PeerCalls):
-    def __init__(self, directory: Directory, configured: Mapping[int, str], dial: Dial) -> None:
+    def __init__(self, directory: Directory, configured: Mapping[int, str], dial: Dial, ask_s: float) -> None:
         self.heard: dict[int, str] = {}
         """Addresses that members have announced. A member may have moved while there was no leader to record that."""
-        super().__init__(dial)
+        super().__init__(dial, ask_s)
         self._directory = directory
         self._configured = configured
         self._dialled: Counter[int] = Counter()
@@ -135,13 +139,15 @@ class Peers(PeerCalls):
         return list(found.values())
 
     async def join(self, node_id: int, me: Introduction) -> Admission:
-        return await self._call(self.resolve(node_id) or "", "Join", me, Admission, JOIN_S) or Admission()
+        address = self.resolve(node_id) or ""
+        return await self._call(address, "Join", me, Admission, COMMIT_ASKS * self.ask_s) or Admission()
 
     async def question(self, node_id: int, name: str, question: Question) -> int | None:
         """Return the member's answer to Lease or Hash, or None if it has none. Raises RpcError."""
         channel = self._dial(self.resolve(node_id) or "")
         try:
             call = channel.unary_unary(f"/{SERVICE}/{name}", request_serializer=encode, response_deserializer=bytes)
-            return decode(await call(question, timeout=HASH_S if name == "Hash" else ASK_S), tuple[int | None])[0]
+            timeout_s = HASH_S if name == "Hash" else COMMIT_ASKS * self.ask_s
+            return decode(await call(question, timeout=timeout_s), tuple[int | None])[0]
         finally:
             await channel.close(None)

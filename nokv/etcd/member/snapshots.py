@@ -20,7 +20,9 @@ from nokv.etcd.core.commands import decode
 from nokv.etcd.core.machine import APPLIED_ROW, Applied
 from nokv.etcd.member.directory import SHARED_ROWS, Directory
 from nokv.multiraft.ports import SNAPSHOT_CHUNK_BYTES_MAX, SnapshotOffer, SnapshotPayload
+from nokv.multiraft.retention import needed_index
 from nokv.raft.errors import SnapshotTemporarilyUnavailable
+from nokv.raft.state import MemberState
 from nokv.raft.types import RaftSnapshot, SnapshotMetadata
 
 __all__ = ["Snapshots"]
@@ -28,7 +30,7 @@ __all__ = ["Snapshots"]
 log = logging.getLogger("nokv.etcd")
 
 HELD_LOG_FACTOR = 8
-"""While a member is receiving a snapshot, the log may grow to this multiple of its limit."""
+"""While a member catches up, the log may grow to this multiple of its limit."""
 LOG_ENTRIES_MAX = 20_000
 """The limit on the number of entries. Small entries cost more memory and restart time than their size suggests."""
 RETRY_S = 1.0
@@ -111,28 +113,31 @@ class Snapshots:
         return folder
 
     # -- the log ------------------------------------------------------------------------------------------------------
-    def maintain(self, slowest_index: int | None) -> None:
-        """Truncate the log if needed. Call this on each tick.
-
-        `slowest_index` is the lowest match index among the members, or None on a follower.
-        """
+    def maintain(self, raft: MemberState) -> None:
+        """Truncate the log if needed. Call this on each tick."""
         directory, entries = self._directory, self._directory.log
         applied = directory.machine.applied
         for folder in [folder for folder, index in self._staged.items() if index <= applied.index]:
             del self._staged[folder]
             _remove(self._files, folder)
         fill = max(entries.live_bytes / self._log_bytes_max, (applied.index - entries.first_index()) / LOG_ENTRIES_MAX)
-        if self._export is not None:
-            if slowest_index is not None and slowest_index < self._export.metadata.index and fill < HELD_LOG_FACTOR:
-                return
+        exported = None if self._export is None else self._export.metadata.index
+        needed = needed_index(raft, entries.first_index(), exported) if fill < HELD_LOG_FACTOR else None
+        if exported is not None and not (needed is not None and self._is_behind(raft, exported)):
             self._export = None
         if fill <= 1 or self._busy:
             return
         index = max(entries.suffix_start(self._log_bytes_max // 2) - 1, applied.index - LOG_ENTRIES_MAX // 2)
+        if needed is not None and (index := min(index, needed)) < entries.first_index():
+            return
         flushed = directory.flushed_index()
         if not entries.compact(min(index, flushed), applied.membership) and flushed < applied.index:
             self._busy = True
             self._spawn(self._flush())
+
+    @staticmethod
+    def _is_behind(raft: MemberState, index: int) -> bool:
+        return any(progress.match < index for progress in raft.progress.values())
 
     async def _flush(self) -> None:
         await asyncio.to_thread(self._directory.db.flush)

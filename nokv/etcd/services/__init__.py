@@ -27,6 +27,7 @@ class Services:
     """All services of one member. `unary` and `streams` map gRPC paths to methods."""
 
     def __init__(self, node: EtcdNode, membership: Membership, questions: Questions) -> None:
+        self.membership = membership
         self.node = node
         self.gate = gate = Gate(node)
         self.unary, self.streams = gate.unary, gate.streams

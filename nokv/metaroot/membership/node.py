@@ -25,7 +25,7 @@ from nokv.metaroot.membership.wire import report_from_pb
 from nokv.metaroot.node import RootNode
 from nokv.metaroot.wire import FORMAT_VERSION, root_peer_to_pb, token_to_pb
 from nokv.multiraft.membership.decide import NO_FLOOR, Floor, LocalMember, Report, Verdict, next_peer_id, node_of
-from nokv.multiraft.membership.driver import MembershipDriver, random_id
+from nokv.multiraft.membership.driver import ANNOUNCE_S, MembershipDriver, random_id
 from nokv.multiraft.membership.leader import needed_changes, promotable, successor
 from nokv.pb import root_pb2
 from nokv.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange
@@ -35,7 +35,6 @@ from nokv.rpc.release import formats_on, own_release
 
 __all__ = ["MemberHost", "MemberNode"]
 
-ASK_S = 1.0
 RETRY_S = 0.2
 LEAD_S = 0.5
 CHANGE_S = 5.0
@@ -86,6 +85,7 @@ class MemberNode:
         self._refuse = refuse
         self._joins = joins
         self._last_wrong_cluster = ""
+        self._commit_at_start: int | None = None  # the leader's commit index, some time after this member began
         self._wakeup = asyncio.Event()
         self._changing = asyncio.Lock()
 
@@ -98,6 +98,29 @@ class MemberNode:
         return True
 
     async def run(self) -> None:
+        announcing = asyncio.create_task(self._announce())
+        try:
+            await self._run()
+        finally:
+            announcing.cancel()
+
+    async def _announce(self) -> None:
+        """Tell every other member this incarnation. It is a task of its own, because a silent member takes long."""
+        while True:
+            await self._ask(self._driver.uninformed(self._known_nodes(), asyncio.get_running_loop().time()))
+            await asyncio.sleep(ANNOUNCE_S)
+
+    def waits_for(self) -> str:
+        """Return "" if this member votes and has caught up, and otherwise the reason why not."""
+        node = self._node
+        if self.reason or not node.leader_id:
+            return self.reason or "no leader is known"
+        if self._driver.record.peer_id not in node.voters:
+            return "it does not vote until it has caught up"
+        behind = self._commit_at_start is None or node.machine.applied_index < self._commit_at_start
+        return "it is catching up" if self._driver.record.copied or (behind and not node.leads) else ""
+
+    async def _run(self) -> None:
         while True:
             try:
                 if self._driver.must_rejoin:
@@ -146,16 +169,19 @@ class MemberNode:
         if record.peer_id != peer_id or founders:
             alone = {own: record.directory} if founders == [own] else {}
             self._driver.save(replace(record, peer_id=peer_id, founders=record.founders or alone))
+        self._driver.begin()
         self._host.begin(peer_id, founders=founders, floor=floor)
         self.standing, self.reason = "member", ""
 
     async def _start(self) -> None:
         if self.standing == "diverged":
             return
-        driver, others = self._driver, self._host.others()
+        driver, others, now = self._driver, self._host.others(), asyncio.get_running_loop().time
+        asked_s = now()
         answers = await self._statuses(others)
         reports = [report_from_pb(answer) for answer in answers]
         found = driver.decide(self._host.local_member(), reports, others)
+        driver.note_round(found, now() - asked_s)
         if driver.record.copied and (original := await self._address_of_original(answers)):
             self._refuse(_in_use(self._node.node_id, original))
         elif found.verdict is Verdict.WAIT:
@@ -186,7 +212,7 @@ class MemberNode:
         async with self._client([own]) as client:
             for address in sorted(addresses - {"", self._address}):
                 with suppress(NoKVError):
-                    answer = await client.status_message(address, timeout_s=ASK_S)
+                    answer = await client.status_message(address, timeout_s=self._driver.ask_s)
                     if (answer.node_id, answer.directory) == (own, self._driver.record.directory):
                         return address
         return ""
@@ -238,8 +264,11 @@ class MemberNode:
             self._refuse(MemberRefused(f"meta-root {node.node_id} was removed from {name}"))
         elif node.leader_id and (not node.peers or self._driver.record.peer_id in node.peers):
             self._driver.confirm_copy(node.machine.applied_index)
+            if self._commit_at_start is None:  # Heartbeats tell a follower no more than it has.
+                for answer in await self._statuses([node.leader_id]):
+                    self._commit_at_start = answer.commit_index if answer.leader_id == answer.node_id else None
             return
-        for _ in range(round(ORPHANED_S / LEAD_S)):
+        for _ in range(round(ORPHANED_S * self._driver.scale / LEAD_S)):
             await self._pause(LEAD_S)
             if self._driver.must_rejoin or (node.leader_id and self._driver.record.peer_id in node.peers):
                 return
@@ -250,10 +279,11 @@ class MemberNode:
         except MemberRefused as error:
             self._refuse(error)
 
-    def met(self, node_id: int, address: str) -> None:
-        """Note the address that a member called from. It may have moved while there was no leader to record that."""
+    def met(self, node_id: int, address: str, directory: str, incarnation: int) -> None:
+        """Note what a member says of itself. It may have moved while there was no leader to record its address."""
         if node_id in self._known_nodes():
             self._node.met[node_id] = address
+            self._driver.met(node_id, directory, incarnation)
 
     def status(self) -> root_pb2.RootStatusResponse:
         """Return the status that operators and starting members ask for."""
@@ -279,6 +309,8 @@ class MemberNode:
             reason=self.reason,
             directory=me.directory,
             copied=self._driver.record.copied,
+            incarnations=self._driver.incarnations(),
+            witnessed=self._driver.witnessed(),
             peer_id=me.peer_id,
             last_index=me.last_index if self.standing == "member" or not self._driver.must_rejoin else 0,
             last_term=me.last_term,
@@ -321,12 +353,14 @@ class MemberNode:
         found: dict[int, root_pb2.RootStatusResponse] = {}
         if not nodes:
             return []
-        # A copied directory does not announce its address, because the original may still be running.
-        me = (0, "") if self._driver.record.copied else (self._node.node_id, self._address)
+        driver = self._driver
+        # A copy does not announce its address before it takes part, because the original may still be running.
+        me = (0, "") if driver.record.copied and not driver.takes_part else (self._node.node_id, self._address)
+        incarnation = (driver.record.directory, driver.incarnation)
 
         async def ask(client: RootClient, node_id: int, address: str) -> None:
             try:
-                answer = await client.status_message(address, asker=me, timeout_s=ASK_S)
+                answer = await client.status_message(address, asker=me, incarnation=incarnation, timeout_s=driver.ask_s)
             except WrongCluster as error:
                 if str(error) != self._last_wrong_cluster:
                     log.warning("meta-root %d at %s: %s", node_id, address, error)
@@ -336,6 +370,7 @@ class MemberNode:
             else:
                 if answer.node_id == node_id:
                     found.setdefault(node_id, answer)
+                    driver.answered(report_from_pb(answer), answer.directory, incarnation[1])
 
         async with self._client(nodes) as client:
             asked = [ask(client, node_id, address) for node_id in nodes for address in self._node.addresses(node_id)]
@@ -344,7 +379,7 @@ class MemberNode:
 
     # -- leading ------------------------------------------------------------------------------------------------------
     async def _lead(self) -> None:
-        node = self._node
+        node, self._commit_at_start = self._node, 0
         self._driver.confirm_copy(node.machine.applied_index)
         state = node.machine.state
         mine = state.roots.get(node.node_id)
@@ -498,7 +533,7 @@ class MemberNode:
         """
         node, loop = self._node, asyncio.get_running_loop()
         heard: set[int] = set()
-        ends = loop.time() + HEARD_S
+        ends = loop.time() + HEARD_S * self._driver.scale
         while loop.time() < ends and not node.peers <= heard:
             status = node.raft_status()
             if status is None or not node.leads:
@@ -544,7 +579,7 @@ class MemberNode:
         Raft turns a change that it cannot make yet into an empty entry, so one proposal may not be enough.
         """
         node, loop = self._node, asyncio.get_running_loop()
-        ends = loop.time() + CHANGE_S
+        ends = loop.time() + CHANGE_S * self._driver.scale
         while changes := pending():
             if not node.leads:
                 raise node.not_leader()

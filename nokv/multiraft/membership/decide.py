@@ -6,11 +6,17 @@ takes part, a member compares its directory with the reports of the others:
 
     all members answered, and none has a log          FOUND    the first start of the cluster
     its log is consistent with a majority's reports   RUN      an ordinary restart
+    it was moved after a clean stop                   RUN      if all answer, or a majority that saw it run
     its directory is a copy, as are most others       RUN      with a vote floor; all were moved together
     it has no log, or less than the others recorded   REJOIN   it gets a new peer id and is rebuilt
     it is not a member                                REFUSE
 
 The old peer id of a rejoining member no longer counts, so the remaining members must form a majority without it.
+
+Each start is a new *incarnation*, whose number the other members remember. A directory with a lower number is an old
+copy. That leaves one case open: a copy that is newer than everything that the members who answer have seen. Its
+content is the same as after a power cut. So a directory whose files have new inodes is treated as a copy too, unless it
+was stopped cleanly and the others confirm that no incarnation followed.
 """
 
 from __future__ import annotations
@@ -28,6 +34,7 @@ __all__ = [
     "Report",
     "Verdict",
     "judge",
+    "newest_incarnation",
     "next_peer_id",
     "node_of",
 ]
@@ -86,7 +93,11 @@ NO_FLOOR = Floor()
 
 @dataclass(frozen=True, slots=True)
 class LocalMember:
-    """This member's own state. `copied` is True if its directory was copied or restored from a backup."""
+    """This member's own state.
+
+    `copied` is True if its directory may have been copied or restored from a backup. `stopped` is True if its last
+    `incarnation` ended with a clean stop.
+    """
 
     node_id: int
     peer_id: int
@@ -97,6 +108,8 @@ class LocalMember:
     copied: bool = False
     noun: str = "meta-root"
     """The word for a member in messages."""
+    incarnation: int = 0
+    stopped: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +117,9 @@ class Report:
     """Another member's report about itself and the cluster.
 
     `matches` maps peer ids to their acknowledged log index, and only a leader fills it. `empty` is True if the member
-    has no log or, for release 0.1.0, which creates its log at once, a log without events.
+    has no log or, for release 0.1.0, which creates its log at once, a log without events. `incarnations` maps directory
+    ids to the newest incarnation that it knows of, and has its own while it takes part. `witnessed` lists those that
+    the reporting process has itself seen running.
     """
 
     node_id: int
@@ -120,6 +135,8 @@ class Report:
     roots: Mapping[int, MemberEntry] = field(default_factory=dict)
     members: Collection[int] = ()
     matches: Mapping[int, int] = field(default_factory=dict)
+    incarnations: Mapping[str, int] = field(default_factory=dict)
+    witnessed: Collection[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +144,11 @@ class Judgement:
     verdict: Verdict
     reason: str = ""
     floor: Floor = NO_FLOOR
+
+
+def newest_incarnation(me: LocalMember, reports: Sequence[Report]) -> int:
+    """Return the newest incarnation of this directory. If it is above `me.incarnation`, this is an old copy."""
+    return max([me.incarnation, *(report.incarnations.get(me.directory, 0) for report in reports)])
 
 
 def judge(me: LocalMember, reports: Sequence[Report], others: Collection[int]) -> Judgement:
@@ -168,19 +190,34 @@ def _judge_log(me: LocalMember, reports: Sequence[Report], others: Collection[in
         if match > me.last_index:
             text = f"its log ends at entry {me.last_index}, and it has acknowledged entry {match}"
             return Judgement(Verdict.REJOIN, text)
-    if not me.copied:
-        majority = (len(others) + 1) // 2 + 1
+    majority = (len(others) + 1) // 2 + 1
+    outdated = newest_incarnation(me, reports) > me.incarnation
+    if not (me.copied or outdated):
         if len(reports) + 1 >= majority:
             return Judgement(Verdict.RUN)
         return Judgement(Verdict.WAIT, f"no majority can be reached: {_names(me, missing)} did not answer")
+    all_have_logs = not missing and not any(report.empty for report in reports)
+    if me.stopped and not outdated:
+        if all_have_logs:
+            return Judgement(Verdict.RUN, floor=_floor(me, reports))
+        if sum(report.node_id in others and _saw_last_run(report, me) for report in reports) + 1 >= majority:
+            return Judgement(Verdict.RUN)
     if any(report.leads or report.knows_leader for report in reports):
         return Judgement(Verdict.REJOIN, "its directory was copied or restored, and may lack what it acknowledged")
-    originals = [report for report in reports if not report.copied and not report.empty]
-    if missing or len(originals) >= (len(others) + 1) // 2 + 1 or any(report.empty for report in reports):
+    if not all_have_logs or sum(not report.copied for report in reports) >= majority:
         who = f", or for {_names(me, missing)}" if missing else ""
         return Judgement(Verdict.WAIT, f"its directory was copied or restored: it waits for a leader{who}")
+    return Judgement(Verdict.RUN, floor=_floor(me, reports))
+
+
+def _saw_last_run(report: Report, me: LocalMember) -> bool:
+    """Return True if the reporter has run since this directory's last incarnation, and so would know of a later one."""
+    return me.directory in report.witnessed and report.incarnations.get(me.directory) == me.incarnation
+
+
+def _floor(me: LocalMember, reports: Sequence[Report]) -> Floor:
     log_term, index = max([(me.last_term, me.last_index), *((r.last_term, r.last_index) for r in reports)])
-    return Judgement(Verdict.RUN, floor=Floor(log_term, index, max(me.term, *(r.term for r in reports))))
+    return Floor(log_term, index, max(me.term, *(r.term for r in reports)))
 
 
 def _names(me: LocalMember, nodes: Sequence[int]) -> str:

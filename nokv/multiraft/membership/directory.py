@@ -1,10 +1,10 @@
 """The files that identify a member's directory (docs/formats/root_member.md).
 
-    root/MEMBER.json    the random id of the directory, and the member that it belongs to
-    root/HOME.json      the inode and change time that MEMBER.json had when it was written
+    root/MEMBER.json         the random id of the directory, and the member that it belongs to
+    root/INCARNATIONS.json   how often this member has started, and what it remembers of the other members' starts
+    root/HOME.json           the inode that MEMBER.json had when it was written
 
-In a copy or a restored backup, MEMBER.json has a different inode or change time. The member can therefore detect on its
-own, at the next start, that its data may be out of date.
+decide.py explains how they reveal a copy. Owners, modes and times play no part.
 """
 
 from __future__ import annotations
@@ -17,10 +17,19 @@ from nokv.env.ports import Files
 from nokv.env.whole import json_checksum, replace_file
 from nokv.errors import Corruption, NotSupported
 
-__all__ = ["MEMBER_FILE", "MemberRecord", "read_member", "write_member"]
+__all__ = [
+    "MEMBER_FILE",
+    "Incarnations",
+    "MemberRecord",
+    "read_incarnations",
+    "read_member",
+    "write_incarnations",
+    "write_member",
+]
 
 MEMBER_FILE = "root/MEMBER.json"
 HOME_FILE = "root/HOME.json"
+INCARNATIONS_FILE = "root/INCARNATIONS.json"
 FORMAT = 1
 MEMBER_BYTES_MAX = 16 << 10
 
@@ -39,6 +48,21 @@ class MemberRecord:
     cluster_id: str = ""
     stamp: int = 0
     copied: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Incarnations:
+    """The contents of INCARNATIONS.json.
+
+    `own` rises at each start, and from time to time while the member runs. `stopped` means that this incarnation ended
+    with a clean stop. `behind` means that the directory is a copy that has not caught up yet. `others` maps the node id
+    of each other member to its directory id and its newest known incarnation.
+    """
+
+    own: int = 0
+    stopped: bool = False
+    behind: bool = False
+    others: dict[int, tuple[str, int]] = field(default_factory=dict)
 
 
 def _read(path: str, files: Files) -> dict[str, Any]:
@@ -79,8 +103,7 @@ def read_member(workdir: str, files: Files) -> MemberRecord | None:
     location = _read(home, files) if files.exists(home) else {}
     if location.get("stamp") != record.stamp:  # The process died between writing the two files.
         return _record_location(workdir, record, files)
-    _, inode, _, changed_ns, _ = files.identity(path)
-    return replace(record, copied=(location.get("inode"), location.get("changed_ns")) != (inode, changed_ns))
+    return replace(record, copied=location.get("inode") != files.identity(path)[1])
 
 
 def write_member(workdir: str, record: MemberRecord, files: Files) -> MemberRecord:
@@ -100,6 +123,26 @@ def write_member(workdir: str, record: MemberRecord, files: Files) -> MemberReco
 
 def _record_location(workdir: str, record: MemberRecord, files: Files) -> MemberRecord:
     _, inode, _, changed_ns, _ = files.identity(f"{workdir}/{MEMBER_FILE}")
-    fields = {"stamp": record.stamp, "inode": inode, "changed_ns": changed_ns}
+    fields = {"stamp": record.stamp, "inode": inode, "changed_ns": changed_ns}  # Release 0.3.0 compares the time too.
     _write(f"{workdir}/{HOME_FILE}", fields, files)
     return record
+
+
+def read_incarnations(workdir: str, files: Files) -> Incarnations:
+    """Read the incarnations, which a directory of release 0.3.0 does not have yet. Raises Corruption."""
+    path = f"{workdir}/{INCARNATIONS_FILE}"
+    if not files.exists(path):
+        return Incarnations()
+    fields = _read(path, files)
+    try:
+        others = {int(node_id): (str(name), int(number)) for node_id, (name, number) in fields["others"].items()}
+        return Incarnations(int(fields["own"]), bool(fields["stopped"]), bool(fields["behind"]), others)
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise Corruption(f"not a member file: {type(error).__name__}: {error}", path=path) from error
+
+
+def write_incarnations(workdir: str, known: Incarnations, files: Files) -> None:
+    """Durably replace the incarnations."""
+    others = {str(node_id): list(entry) for node_id, entry in sorted(known.others.items())}
+    fields = {"own": known.own, "stopped": known.stopped, "behind": known.behind, "others": others}
+    _write(f"{workdir}/{INCARNATIONS_FILE}", fields, files)

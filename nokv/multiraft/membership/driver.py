@@ -9,16 +9,45 @@ The meta-root and the etcd server have different protocols between members, so e
 
 from __future__ import annotations
 
+import logging
 import random
 from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
 from typing import Protocol
 
 from nokv.env.ports import Files
 from nokv.errors import MemberRefused
-from nokv.multiraft.membership.decide import NO_FLOOR, Judgement, LocalMember, Report, judge
-from nokv.multiraft.membership.directory import MemberRecord, read_member, write_member
+from nokv.multiraft.membership.decide import (
+    NO_FLOOR,
+    Judgement,
+    LocalMember,
+    Report,
+    Verdict,
+    judge,
+    newest_incarnation,
+)
+from nokv.multiraft.membership.directory import (
+    Incarnations,
+    MemberRecord,
+    read_incarnations,
+    read_member,
+    write_incarnations,
+    write_member,
+)
 
-__all__ = ["Member", "MembershipDriver", "random_id"]
+__all__ = ["ANNOUNCE_S", "ASK_S", "Member", "MembershipDriver", "random_id"]
+
+log = logging.getLogger("nokv.multiraft")
+
+ASK_S = 1.0
+ASK_GROWTH_MAX = 4
+ANNOUNCE_S = 0.2
+"""The interval at which a server calls `uninformed`."""
+RENEW_S = 600.0
+"""A running member takes a new incarnation at this interval, so that a copy of its directory soon counts as old."""
+REMIND_S = 1.0
+REMEMBERED_MAX = 64
+DIRECTORY_ID_MAX = 64
 
 
 def random_id(rng: random.Random) -> str:
@@ -46,38 +75,64 @@ class Member(Protocol):
 
 
 class MembershipDriver:
-    """The identity of the member in `workdir`. `noun` is the word for a member in messages. Not thread-safe."""
+    """The identity of the member in `workdir`. Not thread-safe.
 
-    def __init__(self, node_id: int, noun: str, workdir: str, files: Files) -> None:
+    `noun` is the word for a member in messages, and `scale` is its `timeout_scale`.
+    """
+
+    def __init__(self, node_id: int, noun: str, workdir: str, files: Files, scale: float = 1.0) -> None:
         self.record = MemberRecord("")
         self.must_rejoin = False
+        self.takes_part = False
+        self.scale = scale
+        self.ask_s = ASK_S * scale
+        """The timeout for asking another member for its report, which includes opening a connection."""
         self._node_id = node_id
         self._noun = noun
         self._workdir = workdir
         self._files = files
         self._floor = NO_FLOOR
+        self._known = Incarnations()
+        self._newest = 0  # the newest incarnation of this directory that any member has reported
+        self._witnessed: set[int] = set()  # the members whose entry in `_known` this process has seen running
+        self._informed: set[int] = set()  # the members that know this incarnation
+        self._renew_at_s: float | None = None
+        self._remind_at_s = 0.0
 
     def load(self) -> bool:
         """Read `record` from the directory. Return False if the directory has none. Raises Corruption."""
         found = read_member(self._workdir, self._files)
         if found is not None:
-            self.record = found
+            self._known = read_incarnations(self._workdir, self._files)
+            self.record = replace(found, copied=found.copied or self._known.behind)
         return found is not None
 
     def save(self, record: MemberRecord) -> None:
-        """Durably replace `record`."""
+        """Durably replace `record`. From then on the directory no longer counts as a copy."""
         self.record = write_member(self._workdir, record, self._files)
+        if self._known.behind:
+            self._store(replace(self._known, behind=False))
 
     def identity(self) -> LocalMember:
         """Describe this member as if it had no log. The caller adds the position of its log."""
         record = self.record
-        return LocalMember(self._node_id, record.peer_id, record.directory, copied=record.copied, noun=self._noun)
+        me = LocalMember(self._node_id, record.peer_id, record.directory, copied=record.copied, noun=self._noun)
+        return replace(me, incarnation=self._known.own, stopped=self._known.stopped)
 
     def decide(self, me: LocalMember, reports: Sequence[Report], others: Collection[int]) -> Judgement:
         """Decide how this member starts, and remember how far a copied directory must catch up."""
+        self._newest = max(self._newest, newest_incarnation(me, reports))
+        if self._newest > me.incarnation:  # This stays true if the member that remembers it stops answering.
+            self.record = replace(self.record, copied=True)
+            me = replace(me, copied=True, stopped=False)
         judgement = judge(me, reports, others)
         self._floor = judgement.floor
         return judgement
+
+    def note_round(self, judgement: Judgement, seconds: float) -> None:
+        """Allow more time after a round of questions that timed out, because the others may be distant or busy."""
+        if judgement.verdict is Verdict.WAIT and seconds >= 0.9 * self.ask_s:
+            self.ask_s = min(2 * self.ask_s, ASK_GROWTH_MAX * ASK_S * self.scale)
 
     def confirm_copy(self, applied_index: int) -> None:
         """Stop treating the directory as a copy once it has caught up with the longest log seen at the start.
@@ -87,6 +142,75 @@ class MembershipDriver:
         if self.record.copied and applied_index >= self._floor.index:
             self.save(self.record)
 
+    # -- incarnations -------------------------------------------------------------------------------------------------
+    def begin(self) -> None:
+        """Durably take a new incarnation. Call this before the member takes part in Raft."""
+        self._store(
+            replace(self._known, own=max(self._known.own, self._newest) + 1, stopped=False, behind=self.record.copied)
+        )
+        self.takes_part, self._informed, self._remind_at_s = True, set(), 0.0
+
+    def stopped(self) -> None:
+        """Record a clean stop. Call this after the last write to the log."""
+        if self.takes_part and not self.record.copied:
+            self._store_if_possible(replace(self._known, stopped=True))
+        self.takes_part = False
+
+    @property
+    def incarnation(self) -> int:
+        """The incarnation to announce to the other members, or 0 while this member does not take part."""
+        return self._known.own if self.takes_part else 0
+
+    def incarnations(self) -> dict[str, int]:
+        """Return the value for `Report.incarnations`."""
+        return dict(self._known.others.values()) | ({self.record.directory: self._known.own} if self.takes_part else {})
+
+    def witnessed(self) -> list[str]:
+        """Return the value for `Report.witnessed`."""
+        return [directory for node_id, (directory, _) in self._known.others.items() if node_id in self._witnessed]
+
+    def met(self, node_id: int, directory: str, incarnation: int) -> None:
+        """Remember that another member runs as this incarnation, unless that is 0."""
+        others, entry = self._known.others, (directory, incarnation)
+        known_directory, known = others.get(node_id, ("", 0))
+        if not incarnation or node_id == self._node_id or not 0 < len(directory) <= DIRECTORY_ID_MAX:
+            return
+        if directory != known_directory or incarnation > known:
+            kept = [item for item in others.items() if item[0] != node_id][1 - REMEMBERED_MAX :]
+            self._store_if_possible(replace(self._known, others=dict([*kept, (node_id, entry)])))
+        if self._known.others.get(node_id) == entry:
+            self._witnessed.add(node_id)
+
+    def answered(self, report: Report, directory: str, announced: int) -> None:
+        """Learn from the report of the member in `directory`, to which this one has `announced` an incarnation."""
+        self.met(report.node_id, directory, report.incarnations.get(directory, 0))
+        if announced == self._known.own:
+            self._informed.add(report.node_id)
+
+    def uninformed(self, others: Collection[int], now_s: float) -> list[int]:
+        """Return the members to ask now, because they do not know this incarnation yet."""
+        if not self.takes_part or now_s < self._remind_at_s:
+            return []
+        if self._renew_at_s is None or now_s >= self._renew_at_s:
+            if self._renew_at_s is not None and others:
+                self._store_if_possible(replace(self._known, own=self._known.own + 1))
+                self._informed = set()
+            self._renew_at_s = now_s + RENEW_S
+        self._remind_at_s = now_s + REMIND_S
+        return sorted(set(others) - self._informed)
+
+    def _store(self, known: Incarnations) -> None:
+        write_incarnations(self._workdir, known, self._files)
+        self._known = known
+
+    def _store_if_possible(self, known: Incarnations) -> None:
+        """Store `known`, or keep the old state if the disk is full. That only makes a copy harder to recognise."""
+        try:
+            self._store(known)
+        except OSError as error:
+            log.warning("%s %d cannot record the incarnations of the members: %s", self._noun, self._node_id, error)
+
+    # -- rejoining ----------------------------------------------------------------------------------------------------
     def was_replaced(self, reports: Iterable[Report], hint: str = "") -> bool:
         """Return True if the others know this member under a newer peer id, so that it must rejoin.
 
@@ -109,7 +233,7 @@ class MembershipDriver:
 
         Nothing is written until `rejoin` succeeds.
         """
-        self.must_rejoin = True
+        self.must_rejoin, self.takes_part = True, False
         self.record = MemberRecord(random_id(rng), self.record.peer_id)
 
     async def rejoin(self, member: Member) -> bool:
@@ -121,6 +245,7 @@ class MembershipDriver:
             return False
         member.discard_log()
         self.save(MemberRecord(directory, peer_id))
+        self.begin()
         member.start_empty(peer_id)
         self.must_rejoin = False
         return True

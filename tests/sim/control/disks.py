@@ -147,7 +147,7 @@ class DiskFaults:
         copy, original = twin.server, root.server
         takes_part = copy is not None and copy.node is not None and copy.node.group is not None
         if takes_part and copy is not None and not isinstance(copy.refusal, MemberRefused):
-            if root.life is life and original is not None and original.record.peer_id == copy.record.peer_id:
+            if root.life is life and original and original.driver.record.peer_id == copy.driver.record.peer_id:
                 raise Violation(f"{twin.name} and {root.name}, whose copy it is, take part as one")
             if not self.sim.healing:  # an operator stops both, and the member gets a new disk
                 root.kill()

@@ -6,6 +6,7 @@ Members lose their disk, come back with an old one, move, are added and are remo
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import shutil
 from dataclasses import replace
@@ -30,7 +31,14 @@ from nokv.metaroot.recovery import IDS_AHEAD, StoreReport, rebuild, recover, sur
 from nokv.metaroot.server import RootConfig, RootServer, ServerPorts
 from nokv.metaroot.state import Incarnation, fold
 from nokv.multiraft.membership.decide import Floor, LocalMember, Report, Verdict, judge, next_peer_id, node_of
-from nokv.multiraft.membership.directory import MemberRecord, read_member, write_member
+from nokv.multiraft.membership.directory import (
+    Incarnations,
+    MemberRecord,
+    read_incarnations,
+    read_member,
+    write_incarnations,
+    write_member,
+)
 from nokv.region import Peer, Region, RegionEpoch, Store
 from tests.support.addresses import free_addresses
 from tests.unit.metaroot.harness import Roots, eventually
@@ -54,6 +62,10 @@ FOUNDED = Report(1, empty=False, last_index=1, founders={1: "a", 2: "b", 3: "c"}
 REPLACED = Report(1, empty=False, last_index=60, roots={3: RootPeer(3, next_peer_id(3), "a:3", "x")})
 GONE = Report(1, empty=False, last_index=60, roots={3: RootPeer(3, 3, "", "")}, members=(1, 2))
 REMEMBERS = Report(1, empty=False, last_index=60, matches={3: 51})
+FIFTH = replace(OLD, incarnation=5)
+MOVED = replace(COPY, incarnation=5, stopped=True)
+KNOWS_5, KNOWS_6 = (replace(LOG_1, incarnations={"c": number}) for number in (5, 6))
+SAW_4, SAW_5, SAW_6 = (replace(LOG_1, incarnations={"c": number}, witnessed=["c"]) for number in (4, 5, 6))
 
 CASES: list[tuple[str, LocalMember, list[Report], Verdict]] = [
     ("the first start, all are here", NEW, [EMPTY_1, EMPTY_2], Verdict.FOUND),
@@ -75,6 +87,15 @@ CASES: list[tuple[str, LocalMember, list[Report], Verdict]] = [
     ("a restored copy, the others will elect a leader", COPY, [LOG_1, LOG_2], Verdict.WAIT),
     ("a restored copy, and a new disk", COPY, [MOVED_1, EMPTY_2], Verdict.WAIT),
     ("all were moved together", COPY, [MOVED_1, MOVED_2], Verdict.RUN),
+    ("the newest incarnation", FIFTH, [KNOWS_5], Verdict.RUN),
+    ("an earlier incarnation, no leader", FIFTH, [KNOWS_6], Verdict.WAIT),
+    ("an earlier incarnation, a leader", FIFTH, [LEADS, replace(KNOWS_6, node_id=2)], Verdict.REJOIN),
+    ("moved after a clean stop, all answer", MOVED, [LEADS, LOG_2], Verdict.RUN),
+    ("moved after a clean stop, one saw its last run", MOVED, [SAW_5], Verdict.RUN),
+    ("moved after a clean stop, the one that answers has restarted", MOVED, [KNOWS_5], Verdict.WAIT),
+    ("moved after a clean stop, the one that answers missed its last run", MOVED, [SAW_4], Verdict.WAIT),
+    ("moved after a clean stop, but the original ran again", MOVED, [SAW_6, LOG_2], Verdict.WAIT),
+    ("copied while it ran", replace(MOVED, stopped=False), [SAW_5], Verdict.WAIT),
 ]
 
 
@@ -91,6 +112,14 @@ def test_a_copy_among_copies_votes_above_a_floor_only() -> None:
     assert (node_of(next_peer_id(next_peer_id(7))), node_of(7)) == (7, 7)
 
 
+def change_metadata(directory: Path) -> None:
+    """Change owners, modes and times, as Kubernetes does to a volume."""
+    for path in directory.rglob("*"):
+        os.chown(path, -1, path.stat().st_gid)
+        path.chmod(path.stat().st_mode | 0o060)
+        os.utime(path, (1, 1))
+
+
 def test_a_directory_knows_that_it_was_copied(tmp_path: Path) -> None:
     files = OsFiles()
     home = tmp_path / "root-1"
@@ -104,20 +133,22 @@ def test_a_directory_knows_that_it_was_copied(tmp_path: Path) -> None:
     shutil.copytree(home, tmp_path / "copy")
     found = read_member(str(tmp_path / "copy"), files)
     assert found is not None and found.copied
-    shutil.rmtree(home)
-    shutil.copytree(tmp_path / "copy", home)  # restored in its old place, perhaps with its old inodes
-    found = read_member(str(home), files)
-    assert found is not None and found.copied
-    write_member(str(home), found, files)
-    found = read_member(str(home), files)
+    write_member(str(tmp_path / "copy"), found, files)
+    found = read_member(str(tmp_path / "copy"), files)
     assert found is not None and not found.copied
-    for name in ("MEMBER.json", "HOME.json"):
+    change_metadata(home)
+    assert read_member(str(home), files) == written
+    assert read_incarnations(str(home), files) == Incarnations()
+    known = Incarnations(5, True, False, {2: ("e", 9)})
+    write_incarnations(str(home), known, files)
+    assert read_incarnations(str(home), files) == known
+    for name in ("MEMBER.json", "HOME.json", "INCARNATIONS.json"):
         path = home / "root" / name
         good = path.read_bytes()
         for position in range(len(good)):
             path.write_bytes(good[:position] + bytes([good[position] ^ 1]) + good[position + 1 :])
             with pytest.raises(Corruption):
-                read_member(str(home), files)
+                read_member(str(home), files), read_incarnations(str(home), files)
         path.write_bytes(good)
 
 
@@ -195,6 +226,21 @@ async def test_last_nights_copy_is_filled_again(tmp_path: Path) -> None:
         await eventually(lambda: all_vote(roots), "three voters again")
         status = await client.status_message(roots.peers[follower])
         assert status.peer_id > 1 << 40
+        await client.close()
+
+
+async def test_two_of_three_serve_after_chown(tmp_path: Path) -> None:
+    async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
+        client = roots.client()
+        await client.append([store(1)])
+        for node_id in (3, 2, 1):
+            await roots.stop(node_id)
+        change_metadata(tmp_path)
+        for node_id in (1, 2):
+            await roots.start(node_id)
+        await eventually(lambda: not any(roots.servers[i].waits_for() for i in (1, 2)), "both are ready")
+        await client.append([store(2)])
+        assert [roots.servers[i].driver.record.peer_id for i in (1, 2)] == [1, 2]
         await client.close()
 
 

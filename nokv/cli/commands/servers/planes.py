@@ -194,13 +194,8 @@ async def _meta_root(
     config = RootConfig(node_id, addr, workdir, members, tick_interval_s=tick_ms / 1000, joins=joins)
     server = RootServer(config, ports=ServerPorts.over(options.tls, options.limits))
 
-    def waits_for() -> str:
-        if server.member is not None and server.member.reason:
-            return server.member.reason
-        return "" if server.node is not None and server.node.leader_id else "no leader is known"
-
     ready = f"meta-root node={node_id} addr={addr}"
-    await run_daemon(server, lambda: ready, options, waits_for, server.refused)
+    await run_daemon(server, lambda: ready, options, server.waits_for, server.refused)
     if server.refusal is not None:
         raise server.refusal
 

@@ -1,0 +1,38 @@
+"""Finds the part of a leader's log that its members still need. Pure.
+
+A member that gets a snapshot needs the entries after it. If they are truncated meanwhile, it gets another snapshot, and
+beside enough writes it never catches up. So every user of `multiraft` truncates no further than `needed_index`, until
+its log reaches a bound of its own.
+"""
+
+from __future__ import annotations
+
+from nokv.raft.progress import Progress, ProgressState
+from nokv.raft.state import MemberState
+
+__all__ = ["needed_index"]
+
+
+def needed_index(state: MemberState, first_index: int, exported_index: int | None = None) -> int | None:
+    """Return the highest index up to which the log may be truncated, or None if no member needs any of it.
+
+    `first_index` is the first entry in the log. `exported_index` is that of a snapshot that is being made or waits to
+    be sent. A member that is down does not count.
+    """
+    if state.leader != state.id:
+        return None
+    needs = []
+    for member_id, progress in state.progress.items():
+        if member_id != state.id and _is_served(progress):
+            index = progress.match if progress.state is ProgressState.REPLICATE else progress.next - 1
+            if index + 1 >= first_index:
+                needs.append(index)
+            elif exported_index is not None and exported_index + 1 >= first_index:
+                needs.append(exported_index)
+    return min(needs, default=None)
+
+
+def _is_served(progress: Progress) -> bool:
+    """Return True if the member follows the log, answers, or installs a snapshot, during which it is silent."""
+    follows = progress.state is ProgressState.REPLICATE
+    return follows or progress.restoring or progress.recent_active or progress.was_active
