@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
+from tests.sim.cluster.liveness import LivenessSim
 from tests.sim.cluster.mutants import CLUSTER_MUTANTS
 from tests.sim.cluster.world import ClusterReport, ClusterSim
 from tests.sim.control.mutants import CONTROL_MUTANTS, planted
@@ -72,11 +73,16 @@ def _run_ledger(seed: int, mutant: str) -> ClusterReport:
         return LedgerSim(seed).run()
 
 
+def _run_liveness(seed: int, mutant: str) -> ClusterReport:
+    return LivenessSim(seed).run()
+
+
 SYSTEMS = {
     "raft": System(_run_raft, tuple(MUTANTS)),
     "control": System(_run_control, tuple(CONTROL_MUTANTS)),
     "cluster": System(_run_cluster, tuple(CLUSTER_MUTANTS)),
     "ledger": System(_run_ledger, tuple(LEDGER_MUTANTS)),
+    "liveness": System(_run_liveness, ()),
 }
 
 

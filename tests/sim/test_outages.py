@@ -1,0 +1,299 @@
+"""Long, partial and routine failures in virtual time: the liveness modes, and one scenario for each known kind."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from nokv.etcd.member import snapshots
+from nokv.rpc.http2.status import RpcError
+from nokv.testing.network import SimNetwork
+from tests.sim.cluster.clients import connect
+from tests.sim.cluster.liveness import LivenessSim
+from tests.sim.control.disks import copied
+from tests.sim.etcd_world import World
+
+
+def in_cluster(script: Any) -> None:
+    """Run `script(sim, db)` in a healthy cluster with the default options."""
+    sim = LivenessSim(1)
+
+    async def program() -> None:
+        await asyncio.sleep(2)
+        db = connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng())
+        db.backend.deadlines.timeout_s = 5.0
+        await transact(db)
+        await script(sim, db)
+
+    with sim.founded():
+        sim.finish("the script", program(), 120)
+
+
+async def transact(db: Any, **options: Any) -> None:
+    await db.put(b"0-a", b"1", **options)
+    async with db.transaction(**options) as txn:
+        txn.put(b"9-z", await txn.get(b"0-a"))
+    assert [key async for key in db.scan(**options)]
+
+
+def cut(sim: LivenessSim, ones: Any, others: Any) -> None:
+    sim.links.blocked |= {
+        pair for a in ones for b in others for pair in ((a.node_id, b.node_id), (b.node_id, a.node_id))
+    }
+
+
+def leaders(sim: LivenessSim) -> set[Any]:
+    return {store for store, _ in sim.operator.leaders()}
+
+
+@pytest.mark.parametrize("timeout_s", [0.5, 5.0])
+def test_old_and_new_clients_get_past_a_frozen_coordinator(timeout_s: float) -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
+        holder.life.pause()
+        while not standby.serving():
+            await asyncio.gather(db.timestamp(timeout_s=timeout_s), return_exceptions=True)
+        await asyncio.sleep(3)
+        new = connect(sim.rpc, sim.judge, [holder.config.address, standby.config.address], sim._rng())
+        for client in (db, new):
+            await transact(client, timeout_s=timeout_s)
+
+    in_cluster(script)
+
+
+def test_a_client_waits_for_a_distant_coordinator_beside_a_frozen_one() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
+        standby.life.pause()
+        new = connect(sim.rpc, sim.judge, [standby.config.address, holder.config.address], sim._rng())
+        holder.life.pause()
+        sim.loop.call_later(1.2, holder.life.resume)
+        assert await new.timestamp(timeout_s=2.5)
+
+    in_cluster(script)
+
+
+@pytest.mark.parametrize("idle", [False, True])
+def test_a_store_without_a_coordinator_hands_its_regions_over(idle: bool) -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        store = min(leaders(sim), key=lambda each: each.node_id)
+        cut(sim, [store], sim.coordinators)
+        for _ in range(14 if idle else 8):
+            await asyncio.gather(*([] if idle else [db.put(b"0-a", b"1")]), asyncio.sleep(0.5))
+        assert store not in leaders(sim)
+        await transact(db)
+
+    in_cluster(script)
+
+
+def test_no_leader_moves_while_no_store_has_a_coordinator() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        before = {(peer.region_id, peer.term) for _, peer in sim.operator.leaders()}
+        for coordinator in sim.coordinators:
+            coordinator.life.pause()
+        for _ in range(30):
+            await asyncio.gather(db.put(b"0-a", b"1"), asyncio.sleep(0.5))
+        for coordinator in sim.coordinators:
+            coordinator.life.resume()
+        await asyncio.sleep(15)
+        assert {(peer.region_id, peer.term) for _, peer in sim.operator.leaders()} == before
+
+    in_cluster(script)
+
+
+def hold_snapshots(network: SimNetwork, seconds: float) -> None:
+    """Make every snapshot take this long on its way."""
+    deliver = network._deliver_snapshot
+    network._deliver_snapshot = lambda *arguments: network._loop.call_later(seconds, deliver, *arguments)
+
+
+def test_a_store_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_before() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        leader, peer = next(pair for pair in sim.operator.leaders() if pair[1].region.contains(b"0-a"))
+        store = leader.node.store
+        store.options = type(store.options)(log_entries_max=20, log_entries_slack=2)
+        late = next(each for each in sim.stores if each is not leader and peer.region.peer_on(each.node_id))
+
+        async def write() -> None:
+            for _ in range(25):
+                await asyncio.gather(db.put(b"0-a", b"1"), asyncio.sleep(0.01))
+            store.db.flush()
+            store.cut_logs()
+
+        late.kill()
+        for _ in range(8):
+            await write()
+        hold_snapshots(sim.network, 3.0)
+        late.start()
+        waited = set()
+        for _ in range(24):
+            await write()
+            waited.add(late.node.waits_for().partition(":")[0])
+        assert "it is catching up in 1 of its regions" in waited and not late.node.waits_for()
+        assert late.node.store.snapshots.installs == 1
+        assert peer.log.last_index() - peer.log.first_index() < 40
+
+    in_cluster(script)
+
+
+def test_a_meta_root_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_before() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        late = next(root for root in sim.roots if not root.leads)
+        late.kill()
+        for root in sim.roots:
+            root.config.checkpoint_every = 4
+
+        async def write() -> None:
+            await sim.operator._ids.alloc_id(5000)  # Each call moves the fence.
+            await asyncio.sleep(0.2)
+
+        for _ in range(20):
+            await write()
+        hold_snapshots(sim.network, 3.0)
+        late.start()
+        waited = set()
+        for _ in range(30):
+            await write()
+            waited.add(late.server.waits_for())
+        assert "it is catching up" in waited and not late.server.waits_for()
+        assert late.server._host.snapshots_installed == 1
+
+    in_cluster(script)
+
+
+# -- etcd --------------------------------------------------------------------------------------------------------------
+def in_etcd(script: Any, size: int = 3, **options: Any) -> None:
+    async def prepared(world: World) -> None:
+        await world.whole()
+        await world.call(1, "Put", key=b"k", value=b"v")
+        await asyncio.sleep(2)
+        await script(world)
+
+    World(0, size, **options).run(prepared)
+
+
+async def stop(world: World, *node_ids: int) -> None:
+    for node_id in node_ids:
+        world.members[node_id].stop()
+        await world.until(lambda node_id=node_id: not world.members[node_id].up)
+
+
+def test_a_member_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_before() -> None:
+    async def script(world: World) -> None:
+        leader = world.leader()
+        late = world.members[leader % 3 + 1]
+        late.kill()
+        late.files = type(late.files)()
+        hold_snapshots(world.network, 2.0)
+        late.start()
+        for _ in range(120):
+            await asyncio.gather(world.call(leader, "Put", key=b"k", value=bytes(1000)), asyncio.sleep(0.05))
+            node = late.server.node
+            assert late.server.waits_for() or node.raft.id in node.machine.applied.membership.voters
+        assert world.is_whole() and late.server.node.host.snapshots_installed == 1
+
+    in_etcd(script, log_bytes_max=10_000)
+
+
+def test_the_log_that_is_kept_for_a_member_has_a_bound() -> None:
+    async def script(world: World) -> None:
+        leader = world.leader()
+        world.members[leader % 3 + 1].life.pause()
+        sizes = []
+        for _ in range(150):
+            await asyncio.gather(world.call(leader, "Put", key=b"k", value=bytes(1000)), asyncio.sleep(0.05))
+            sizes.append(world.members[leader].server.node.directory.log.live_bytes)
+        assert max(sizes) < (snapshots.HELD_LOG_FACTOR + 1) * 10_000 and sizes[-1] < 20_000
+
+    in_etcd(script, log_bytes_max=10_000)
+
+
+@pytest.mark.parametrize("others_run", [1, 2])
+def test_a_member_that_was_moved_after_a_clean_stop_keeps_its_vote(others_run: int) -> None:
+    async def script(world: World) -> None:
+        await stop(world, *[3][: 2 - others_run], 2)
+        world.members[2].files = copied(world.members[2].files, 1)
+        world.members[2].start()
+        await world.until(lambda: world.members[2].running and not world.members[2].server.waits_for(), 5)
+        await world.call(2, "Put", key=b"k")
+        assert world.members[2].server.node.raft.id == 2
+
+    in_etcd(script)
+
+
+@pytest.mark.parametrize("age", ["a restart", "a quarter of an hour"])
+def test_a_disk_that_was_rolled_back_as_a_whole_does_not_outvote_a_write(age: str) -> None:
+    """The files have their old inodes, so only the memory of member 3 reveals the copy."""
+
+    async def script(world: World) -> None:
+        second = world.members[2]
+        if age == "a restart":
+            await stop(world, 2)
+        old = second.files.crash_clone("process", seed=1)
+        await world.whole()
+        if age != "a restart":
+            for member in world.members.values():
+                member.server.membership._driver._renew_at_s -= 900
+        await asyncio.sleep(3)
+        world.members[3].kill()
+        await world.call(1, "Put", key=b"k", value=b"new")
+        world.members[1].kill()
+        second.kill()
+        second.files = old
+        second.start(), world.members[3].start()
+        await asyncio.sleep(1)
+        with pytest.raises(RpcError, match="timed out"):
+            await world.call(3, "Range", key=b"k")
+        await world.whole()
+        assert (await world.call(2, "Range", key=b"k")).kvs[0].value == b"new"
+
+    in_etcd(script)
+
+
+def test_a_cleanly_stopped_copy_waits_if_no_member_has_seen_its_last_run() -> None:
+    async def script(world: World) -> None:
+        await stop(world, 3, 2)
+        old = copied(world.members[2].files, 1)
+        world.members[2].start()
+        await world.call(1, "Put", key=b"k", value=b"new")
+        await stop(world, 1, 2)
+        world.members[2].files = old
+        world.members[2].start(), world.members[3].start()
+        await asyncio.sleep(1)
+        with pytest.raises(RpcError, match="timed out"):
+            await world.call(3, "Range", key=b"k")
+        await world.whole()
+        assert (await world.call(2, "Range", key=b"k")).kvs[0].value == b"new"
+
+    in_etcd(script)
+
+
+def test_all_disks_are_rolled_back_to_different_times() -> None:
+    async def script(world: World) -> None:
+        old = {}
+        for node_id in world.ids:
+            old[node_id] = copied(world.members[node_id].files, 1)
+            await stop(world, node_id)
+            await world.whole()
+            await asyncio.sleep(2)
+        for node_id, member in world.members.items():
+            member.kill()
+            member.files = old[node_id]
+        await world.whole()
+        assert (await world.call(2, "Range", key=b"k")).kvs[0].value == b"v"
+
+    in_etcd(script)
+
+
+@pytest.mark.parametrize(("tick_s", "one_way_s"), [(0.5, 2.0), (0.1, 0.6)])
+def test_distant_members_form_a_cluster(tick_s: float, one_way_s: float) -> None:
+    """A question takes several round trips on a new connection, which the delay of `links` stands for."""
+
+    async def script(world: World) -> None:
+        world.links.delay_s, world.network.delay_s = (one_way_s, one_way_s), (0.2, 0.2)
+        await world.whole()
+        await world.call(1, "Put", key=b"k")
+
+    World(0, 3, tick_interval_s=tick_s).run(script)
