@@ -19,6 +19,7 @@ import nokv
 from nokv.cache.codec import BYTES, decode_key, decode_value, encode_entry, encode_key, entry_details
 from nokv.cache.memoize import MISSING, Leases, memoized
 from nokv.cache.sweeper import ENTRY_OVERHEAD, Sweeper, engine_options
+from nokv.env.paths import local_path
 from nokv.errors import NoKVError, NotFound, UsageError
 
 __all__ = ["Cache"]
@@ -63,7 +64,7 @@ class Cache(MutableMapping[Any, Any]):
             self.location = location
             self._db = nokv.connect(location, **options)
         else:
-            self.location = os.path.abspath(location)
+            self.location = os.path.abspath(local_path(location))
             self._db = nokv.open(location, shared=True, **engine_options(size_limit) | options)
         self._arguments = {"size_limit": size_limit, "serializer": serializer, "namespace": namespace, **options}
         self._pickles = serializer == "pickle"

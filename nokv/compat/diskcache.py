@@ -11,6 +11,7 @@ from typing import Any, Self
 
 from nokv import cache
 from nokv.cache.memoize import MISSING
+from nokv.env.paths import local_path
 from nokv.errors import Busy as Timeout
 from nokv.errors import NotSupported
 
@@ -30,7 +31,7 @@ class Cache:
         if settings.pop("eviction_policy", None) == "none":
             settings["size_limit"] = None
         self._settings = {name: value for name, value in settings.items() if not name.startswith(IGNORED)}
-        self._cache = cache.Cache(os.path.abspath(self.directory), **self._settings)
+        self._cache = cache.Cache(os.path.abspath(local_path(self.directory)), **self._settings)
         self.size_limit = self._cache.size_limit
 
     def get(

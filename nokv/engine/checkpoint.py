@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 
-from nokv.engine.contents import WAL_DIRECTORY
+from nokv.engine.contents import WAL_DIRECTORY, is_own
 from nokv.engine.manifest.edit import FileMeta, ValueFileMeta, VersionEdit
 from nokv.engine.manifest.log import CURRENT, ManifestWriter, manifest_name, write_current
 from nokv.engine.sst.external import place
@@ -43,7 +43,8 @@ def write_checkpoint(
     The caller must keep the tables from being removed meanwhile. Raises PreconditionFailed if `directory` exists and is
     not empty."""
     directory = absolute(files, directory)
-    if files.exists(directory) and files.listdir(directory):
+    existed = files.exists(directory)
+    if existed and files.listdir(directory):
         raise PreconditionFailed(f"{directory} is not empty", hint="give a directory that does not exist yet")
     try:
         files.makedirs(directory)
@@ -55,7 +56,9 @@ def write_checkpoint(
         write_manifest(files, directory, number, tables, families, last_sequence, FIRST_LOG_NUMBER, values)
     except BaseException:
         with contextlib.suppress(OSError):  # anything that stays has no CURRENT, so it does not open
-            _remove(files, directory)
+            _empty(files, directory)
+            if not existed:
+                files.rmdir(directory)
         raise
     parent = directory.rpartition("/")[0] or ("/" if directory.startswith("/") else ".")
     files.sync_dir(parent)
@@ -97,12 +100,12 @@ def write_manifest(
     write_current(files, f"{directory}/{CURRENT}", name)
 
 
-def _remove(files: Files, directory: str) -> None:
+def _empty(files: Files, directory: str) -> None:
     log = f"{directory}/{WAL_DIRECTORY}"
     if files.exists(log):
         for name in files.listdir(log):
             files.remove(f"{log}/{name}")
         files.rmdir(log)
     for name in files.listdir(directory):
-        files.remove(f"{directory}/{name}")
-    files.rmdir(directory)
+        if is_own(files, f"{directory}/{name}"):
+            files.remove(f"{directory}/{name}")

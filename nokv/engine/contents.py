@@ -1,4 +1,4 @@
-"""Finds out whether a directory holds a NoKV database, another store's files, or neither.
+"""Finds out whether a directory holds a NoKV database or another store, and which of its files NoKV has made.
 
 File names are not enough, because LevelDB and RocksDB also have a CURRENT, a MANIFEST-000004 and a 000009.sst. The
 first or last bytes of the files decide. Nothing is changed, and no lock file is created.
@@ -8,23 +8,33 @@ from __future__ import annotations
 
 import re
 import shlex
+import stat
 import struct
 from dataclasses import dataclass
 
+from nokv.engine.manifest.leftovers import PROGRESS, PROGRESS_MAGIC
 from nokv.engine.manifest.log import CURRENT, manifest_number
 from nokv.engine.manifest.log import MAGIC as MANIFEST_MAGIC
+from nokv.engine.mode import MODE_FILE
 from nokv.engine.sst.table import table_number
 from nokv.engine.values import value_number
 from nokv.engine.wal.recovery import MAGIC as SEGMENT_MAGIC
 from nokv.engine.wal.recovery import segment_number
+from nokv.env.files import file_mode
+from nokv.env.ownership import PARTIAL, begins_with, in_the_way, is_file, is_socket, read_part
 from nokv.env.ports import Files
 from nokv.errors import NotFound, UsageError
 
 __all__ = [
     "OtherStore",
     "find_other_store",
+    "foreign_names",
     "holds_database",
+    "is_own",
+    "own_shared_files",
+    "refuse_foreign_files",
     "refuse_other_store",
+    "remove_copies",
     "require_database",
     "require_directory",
 ]
@@ -32,8 +42,12 @@ __all__ = [
 WAL_DIRECTORY = "wal"
 SHARED_DIRECTORY = "shared"  # exists while processes share the directory, and after they were killed
 SHARED_FILES = ("board", "socket")
+SHARED_MAGIC = b"NoKVSHR\0"  # at the start of the control page
+SHARED_MODES = (0o700, 0o770)  # a folder `shared/` with other permissions is not ours
+SHARED_TABLE = re.compile(r"[0-9a-f]{16}\.sst")
 TABLE_MAGIC = b"NOKVSST\x01"  # at the end of a table
 VALUE_MAGIC = b"NOKVVAL\x01"  # at the start of a value file
+FIXED_NAMES = {CURRENT: b"nokv ", PROGRESS: PROGRESS_MAGIC, MODE_FILE: b'{\n  "format": '}  # and their first bytes
 SINGLE_FILES = re.compile(r".+\.(db|db3|sqlite|sqlite3|bolt|etcd)", re.IGNORECASE)
 FILES_MAX = 100  # maximum number of such files that are examined
 BOLT_MAGIC = struct.pack("<I", 0xED0CDAED)
@@ -75,6 +89,74 @@ def holds_database(files: Files, path: str) -> bool:
         if found:
             return True
     return False
+
+
+def is_own(files: Files, path: str) -> bool:
+    """Return True if `path` has a name that the engine uses in its directory, and its content shows that we made it."""
+    name = path.rpartition("/")[2]
+    if name.startswith(PARTIAL):
+        return is_file(files, path)
+    if table_number(name) is not None or SHARED_TABLE.fullmatch(name):
+        return read_part(files, path, -len(TABLE_MAGIC), len(TABLE_MAGIC)) in (TABLE_MAGIC, b"")
+    magic = _magic(name)
+    return magic is not None and begins_with(files, path, magic)
+
+
+def _magic(name: str) -> bytes | None:
+    """Return the first bytes of the engine's file of this name, or None if it has no such file."""
+    if value_number(name) is not None:
+        return VALUE_MAGIC
+    if manifest_number(name) is not None:
+        return MANIFEST_MAGIC
+    return FIXED_NAMES.get(name.removesuffix(".tmp"))
+
+
+def refuse_foreign_files(files: Files, path: str) -> None:
+    """Raise UsageError if a new database in the directory `path` would take a user's file for one of its own."""
+    for name in files.listdir(path):
+        needed = name in (CURRENT, MODE_FILE) or value_number(name) is not None or manifest_number(name) is not None
+        file = f"{path}/{name}"
+        if needed and not is_own(files, file) and file_mode(files, file):
+            raise in_the_way(file)
+
+
+def remove_copies(files: Files, folder: str, listing: str = "", magic: bytes = b"") -> None:
+    """Remove a folder of copied or exported tables, whose file `listing` begins with `magic`.
+
+    Anything in it that NoKV has not made stays, and so does the folder then. The caller syncs the parent."""
+    if not stat.S_ISDIR(file_mode(files, folder)):
+        return
+    foreign = foreign_names(files, folder, listing, magic)
+    for name in files.listdir(folder):
+        if name not in foreign:
+            files.remove(f"{folder}/{name}")
+    if not foreign:
+        files.rmdir(folder)
+
+
+def foreign_names(files: Files, folder: str, listing: str = "", magic: bytes = b"") -> list[str]:
+    """Return the names in a folder of tables that `remove_copies` leaves."""
+    if folder.rpartition("/")[2].startswith(PARTIAL):
+        return [name for name in files.listdir(folder) if not is_file(files, f"{folder}/{name}")]
+
+    def is_ours(name: str) -> bool:
+        path = f"{folder}/{name}"
+        return begins_with(files, path, magic) if name == listing else is_own(files, path)
+
+    return [name for name in files.listdir(folder) if not is_ours(name)]
+
+
+def own_shared_files(files: Files, directory: str) -> list[str]:
+    """Return the names in the folder `shared/` that NoKV has made."""
+    _, socket = SHARED_FILES
+
+    def is_ours(name: str) -> bool:
+        path = f"{directory}/{name}"
+        if name in SHARED_FILES:
+            return is_socket(files, path) if name == socket else begins_with(files, path, SHARED_MAGIC)
+        return bool(SHARED_TABLE.fullmatch(name.removeprefix(PARTIAL))) and is_own(files, path)
+
+    return [name for name in files.listdir(directory) if is_ours(name)]
 
 
 def _holds_log(files: Files, directory: str) -> bool:

@@ -50,6 +50,7 @@ from nokv.engine.wal import Wal
 from nokv.env.executor import Undisturbed
 from nokv.env.exit import after_atexit
 from nokv.env.files import absolute
+from nokv.env.paths import expand_home
 from nokv.env.ports import Buffer, Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
 from nokv.errors import NoKVError, NotFound, NotSupported, UsageError
@@ -525,11 +526,12 @@ class DB(Core, DirectoryMapping):
         Raises PreconditionFailed if its families have other ids here, and Unavailable if its disk fails. Raises
         ReadOnly if the database's own disk fails or is full, and Closed.
         """
+        one_path = (str, bytes, os.PathLike)
         try:
-            if isinstance(tables, (str, bytes, os.PathLike)):
+            if isinstance(tables, one_path):
                 raise TypeError(f"one path, {tables!r}")
             groups = [
-                [os.fsdecode(table)] if isinstance(table, (str, bytes, os.PathLike)) else [*map(os.fsdecode, table)]
+                [expand_home(os.fsdecode(path)) for path in ([table] if isinstance(table, one_path) else table)]
                 for table in tables
             ]
         except TypeError as error:

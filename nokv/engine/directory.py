@@ -7,9 +7,10 @@ import errno
 import os
 from collections.abc import Iterator
 
-from nokv.engine.contents import refuse_other_store
+from nokv.engine.contents import refuse_foreign_files, refuse_other_store
 from nokv.engine.versions import VersionSet
 from nokv.env.files import OsFiles, hold
+from nokv.env.paths import local_path
 from nokv.env.ports import Files
 from nokv.errors import NotFound, ReadOnly, Unavailable, UsageError
 
@@ -49,15 +50,7 @@ def _absent_hint(read_only: bool) -> str:
 
 def directory_name(path: str | os.PathLike[str]) -> str:
     """Return a caller's directory argument as text that can be passed to the operating system. Raises UsageError."""
-    try:
-        name = os.fsdecode(os.fspath(path))
-    except TypeError as error:
-        raise UsageError(f"{path!r} is not a path", hint="a path is text, bytes or os.PathLike") from error
-    if "\0" in name:
-        raise UsageError(f"{name!r}: a path must not contain a zero byte", hint="check the path")
-    if not name:
-        raise UsageError("the path is empty", hint="name a directory; '.' is the current one")
-    return name.rstrip("/") or "/"
+    return local_path(path).rstrip("/") or "/"
 
 
 @contextlib.contextmanager
@@ -99,3 +92,4 @@ def check_new(files: Files, path: str, create: bool, read_only: bool) -> None:
     except NotFound:
         if not create:
             raise NotFound(f"{path} holds no database", hint=_absent_hint(read_only)) from None
+        refuse_foreign_files(files, path)

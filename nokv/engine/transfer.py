@@ -96,8 +96,8 @@ def ingest_tables(versions: VersionSet, groups: Sequence[Sequence[str]], sequenc
         added = []
         for path, sequence, table in checked:
             number, target = versions.new_file()
-            placed.append(target)
             external.place(versions.files, path, target, link=may_link(versions.files, path, target))
+            placed.append(target)
             added.append(external.ingested_meta(table, number, sequence))
         if added:
             versions.apply(VersionEdit(added=added, families=families, last_sequence=max(sequences)))

@@ -33,7 +33,7 @@ from nokv.engine.compaction.picker import (
     pick_range,
 )
 from nokv.engine.compaction.run import CompactionRunner
-from nokv.engine.contents import refuse_other_store
+from nokv.engine.contents import is_own, refuse_other_store
 from nokv.engine.manifest.edit import FAMILIES_MAX, FileMeta, VersionEdit
 from nokv.engine.manifest.leftovers import file_numbers, find_leftovers
 from nokv.engine.manifest.log import (
@@ -215,7 +215,7 @@ class VersionSet:
         if leftovers:
             self.make_durable()
         for path in (join(self.path, name) for name in leftovers):
-            if self.files.exists(path):  # a new CURRENT may have taken the place of an unfinished one
+            if is_own(self.files, path):
                 self.files.remove(path)
 
     def recognise(self, witness: bytes) -> bool:

@@ -6,8 +6,9 @@
   change of the current directory, by a rename of the directory, and by another directory taking its name.
 - A directory lock is a `flock` on an open file description. A second opener fails, even in the same process, and the
   kernel releases the lock when the process dies. No file is ever removed to unlock.
-- A new file gets the owner, group and permissions that its directory implies, regardless of the umask. A single run
-  as root, or as another member of the group, therefore does not lock out the directory's owner.
+- A new file gets the owner and group of its directory, and the permissions of its database's CURRENT. A single run
+  as root, or as another member of the group, therefore does not lock out the directory's owner. Where there is no
+  CURRENT yet, the umask decides, except that a group keeps its access to a directory that is set up for it.
 - On macOS, syncs use F_FULLFSYNC, because fdatasync does not reach the medium.
 """
 
@@ -51,8 +52,10 @@ __all__ = [
     "OsFiles",
     "OsWritableFile",
     "absolute",
+    "file_mode",
     "free_bytes",
     "hold",
+    "is_linked_lock",
     "let_go",
     "may_link",
 ]
@@ -92,6 +95,27 @@ def may_link(files: Files, source: str, target: str) -> bool:
     """Return False if a copy must take the place of a hard link, which would keep the owner and mode of `source`."""
     method = getattr(type(files), "suits", None)
     return method is None or bool(method(files, source, target))
+
+
+def file_mode(files: Files, path: str) -> int:
+    """Return the type and permissions of `path`, without following a symbolic link, or 0 if there is no such name."""
+    method = getattr(type(files), "mode", None)
+    if method is not None:
+        return int(method(files, path))
+    if not files.exists(path):
+        return 0
+    try:
+        files.listdir(path)
+    except NotADirectoryError:
+        return stat.S_IFREG | 0o600
+    except FileNotFoundError:
+        return 0
+    return stat.S_IFDIR | 0o700
+
+
+def is_linked_lock(status: os.stat_result) -> bool:
+    """Return True for a lock file that a hard-linked copy of its directory shares. Our lock files are empty."""
+    return stat.S_ISREG(status.st_mode) and status.st_nlink > 1 and not status.st_size
 
 
 def let_go(files: Files) -> None:
@@ -354,6 +378,13 @@ class OsFiles:
     def exists(self, path: str) -> bool:
         return exists(path, *self._place(path))
 
+    def mode(self, path: str) -> int:
+        """See `file_mode`."""
+        try:
+            return self._stat(path, follow=False).st_mode
+        except (FileNotFoundError, NotADirectoryError):
+            return 0
+
     def size(self, path: str) -> int:
         return self._stat(path).st_size
 
@@ -406,12 +437,14 @@ class OsFiles:
             os.link(name, new_name, src_dir_fd=at.fd, dst_dir_fd=to.fd)
 
     def suits(self, source: str, target: str) -> bool:
-        """Return True if `target` may become another name of `source`: the users of its directory could read it."""
-        file, folder = self._stat(source), self._stat(os.path.dirname(target) or ".")
-        wanted = folder.st_mode & 0o044 | 0o400
+        """Return True if `target` may become another name of `source`: it has the readers of that database's files."""
+        directory = os.path.dirname(target) or "."
+        file, folder = self._stat(source), self._stat(directory)
+        if (file.st_mode ^ self._stat(f"{directory}/CURRENT").st_mode) & 0o444:
+            return False
         if file.st_mode & 0o444 == 0o444:
             return file.st_uid == folder.st_uid or os.geteuid() != 0
-        return (file.st_uid, file.st_gid) == (folder.st_uid, folder.st_gid) and file.st_mode & wanted == wanted
+        return (file.st_uid, file.st_gid) == (folder.st_uid, folder.st_gid)
 
     def sync_dir(self, path: str) -> None:
         sync_directory(path or ".", *self._place(path or "."))
@@ -445,7 +478,7 @@ class OsFiles:
                         os.close(lock._fds.pop())
                 lock._fds.append(self._open(path, os.O_RDONLY) if shared else self._open_lock(path))
                 fcntl.flock(lock._fds[-1], kind)
-                if not shared and len(lock._fds) == 2 and os.fstat(lock._fds[1]).st_nlink > 1:
+                if not shared and len(lock._fds) == 2 and is_linked_lock(self._stat(path, follow=False)):
                     # A hard-linked copy has the same lock file, and opening one directory must not lock the other.
                     self.remove(path)
                     own = self._create_lock(path)
@@ -480,10 +513,10 @@ class OsFiles:
             error.filename = path
             raise
 
-    def _stat(self, path: str) -> os.stat_result:
+    def _stat(self, path: str, *, follow: bool = True) -> os.stat_result:
         at, name = self._place(path)
         try:
-            return os.stat(name, dir_fd=at.fd)
+            return os.stat(name, dir_fd=at.fd, follow_symlinks=follow)
         except OSError as error:
             error.filename = path
             raise

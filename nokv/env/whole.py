@@ -14,17 +14,24 @@ from collections.abc import Iterator, Mapping
 from typing import BinaryIO
 
 from nokv._ext.base.crc32c import crc32c
-from nokv.env.files import OsFiles
+from nokv.env.files import OsFiles, file_mode
+from nokv.env.ownership import begins_with, in_the_way, partial_path
 from nokv.env.ports import Buffer, Files, WritableFile
 
 __all__ = ["json_checksum", "replace_file", "replacing", "write_all", "write_synced"]
+
+MAGIC_BYTES = 12  # all versions of a file begin with the same bytes, at least this many
 
 
 def replace_file(path: str, data: bytes, files: Files, *, sync: bool = True) -> None:
     """Replace a file atomically, by way of `path`.tmp. The caller keeps other writers of this file out.
 
     The new content is durable when this returns. Without `sync`, it only survives the death of the process."""
+    if file_mode(files, path) and not files.exists(path):  # a broken link, which the caller has taken for no file
+        raise in_the_way(path)
     temporary = f"{path}.tmp"
+    if file_mode(files, temporary) and not begins_with(files, temporary, data[:MAGIC_BYTES]):
+        temporary = partial_path(path)  # that one is a user's file, and not what an earlier call has left
     _write_new(temporary, data, files, sync=sync)
     files.rename(temporary, path)
     if sync:

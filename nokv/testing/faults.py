@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from nokv.env.files import absolute, hold, let_go
+from nokv.env.files import absolute, file_mode, hold, let_go
 from nokv.env.ports import Buffer, DirectoryLock, Files, LogFile, WritableFile
 
 __all__ = ["Fault", "FaultFiles"]
@@ -69,6 +69,9 @@ class FaultFiles:
 
     def absolute(self, path: str) -> str:
         return absolute(self.inner, path)
+
+    def mode(self, path: str) -> int:
+        return file_mode(self.inner, path)
 
     def fail(
         self,

@@ -44,6 +44,7 @@ cdef extern from *:
     #include <dirent.h>
     #include <errno.h>
     #include <fcntl.h>
+    #include <limits.h>
     #include <pthread.h>
     #include <signal.h>
     #include <stdlib.h>
@@ -199,32 +200,59 @@ cdef extern from *:
         return known && !(parent->st_mode & S_ISVTX);
     }
 
-    /* Give the new file or directory `fd` the owner and the group of its parent, and with `permissions` its mode. What the user may not
-       change, or the file system does not keep, stays as it is. */
-    static void nokv_inherit(int fd, const struct stat* parent, int permissions) {
+    /* The permissions of the CURRENT of the database that `path` lies in, at most three folders deep. 0 if there is none. */
+    static mode_t nokv_database_mode(int at, const char* path) {
+        char name[PATH_MAX];
+        struct stat current, folder;
+        size_t end = strlen(path);
+        int depth;
+        if (end + sizeof "CURRENT" > sizeof name) return 0;
+        memcpy(name, path, end);
+        for (depth = 0; depth < 4 && end > 0; depth++) {
+            do end--; while (end > 0 && name[end - 1] != '/');
+            strcpy(name + end, "CURRENT");
+            if (fstatat(at, name, &current, 0) != 0 || !S_ISREG(current.st_mode)) continue;
+            /* In a sticky directory, another user may have made a file of this name. */
+            return current.st_uid == geteuid() || nokv_parent(at, name, &folder) ? (current.st_mode & 0666) | 0600 : 0;
+        }
+        return 0;
+    }
+
+    /* Give the new file or directory `fd` the owner and the group of its parent, which is NULL if it is unknown or sticky.
+
+       With `permissions`, set its mode too: that of the database's files, `model`. Without a model it keeps what the umask has left,
+       as far as the parent grants the same, and the group of a directory that is set up for a group may write.
+       What the user may not change, or the file system does not keep, stays as it is. */
+    static void nokv_inherit(int fd, const struct stat* parent, mode_t model, int permissions) {
         struct stat own;
-        mode_t mode;
+        mode_t mode, all;
         if (fstat(fd, &own) != 0) return;
-        mode = S_ISDIR(own.st_mode) ? (parent->st_mode & 02777) | 0700 : (parent->st_mode & 0666) | 0600;
-        if (own.st_uid != parent->st_uid && fchown(fd, parent->st_uid, parent->st_gid) == 0) own.st_gid = parent->st_gid;
-        if (own.st_gid != parent->st_gid && fchown(fd, (uid_t)-1, parent->st_gid) != 0)
-            mode &= ~(mode_t)070 | (mode & 07) << 3;        /* another group gets no more than everybody does */
+        all = S_ISDIR(own.st_mode) ? 0777 : 0666;
+        mode = model ? (model | (model & 0444) >> 2) & all : own.st_mode & all;
+        if (parent != NULL) {
+            int for_group = parent->st_mode & S_IWGRP && (parent->st_mode & S_ISGID || !(parent->st_mode & S_IWOTH));
+            if (!model) mode = ((mode & parent->st_mode) | 0700 | (for_group ? parent->st_mode & 070 : 0)) & all;
+            if (S_ISDIR(own.st_mode)) mode |= parent->st_mode & S_ISGID;
+            if (own.st_uid != parent->st_uid && fchown(fd, parent->st_uid, parent->st_gid) == 0) own.st_gid = parent->st_gid;
+            if (own.st_gid != parent->st_gid && fchown(fd, (uid_t)-1, parent->st_gid) != 0)
+                mode &= ~(mode_t)070 | (mode & 07) << 3;        /* another group gets no more than everybody does */
+        }
         if (permissions && (own.st_mode & 07777) != mode) (void)fchmod(fd, mode);
     }
 
     static void nokv_inherit_at(int fd, int at, const char* path, int permissions) {
         struct stat parent;
-        if (nokv_parent(at, path, &parent)) nokv_inherit(fd, &parent, permissions);
+        nokv_inherit(fd, nokv_parent(at, path, &parent) ? &parent : NULL, nokv_database_mode(at, path), permissions);
     }
 
-    /* A file that does not exist yet, with the owner, group and permissions that its directory implies. The descriptor, or -errno. */
+    /* A file that does not exist yet, with the owner, group and permissions of `nokv_inherit`. The descriptor, or -errno. */
     static int nokv_open_new(int at, const char* path, int flags) {
         struct stat parent;
         int fd, known = nokv_parent(at, path, &parent);
-        mode_t mode = known ? (parent.st_mode & 0644) | 0600 : 0644;
+        mode_t model = nokv_database_mode(at, path), mode = model ? 0600 : known ? (parent.st_mode & 0644) | 0600 : 0644;
         do fd = openat(at, path, flags | O_CREAT | O_EXCL | O_CLOEXEC, mode); while (fd < 0 && errno == EINTR);
         if (fd < 0) return -errno;
-        if (known) nokv_inherit(fd, &parent, 1);
+        nokv_inherit(fd, known ? &parent : NULL, model, 1);
         return fd;
     }
 
@@ -469,8 +497,8 @@ def create_file(str path not None, Directory at=None, str name=None):
 
 
 def inherit(int fd, Directory at not None, str name not None, *, bint permissions=True):
-    """Give the new file or directory `name`, which is open as `fd`, the owner, the group and (with `permissions`) the mode that its
-    directory implies, as far as this user may. `create_file` and `LogMap` do this by themselves."""
+    """Give the new file or directory `name`, which is open as `fd`, the owner and the group of its directory, and with `permissions`
+    the mode of its database's files, as far as this user may. `create_file` and `LogMap` do this by themselves."""
     cdef bytes encoded = c_path(name)
     nokv_inherit_at(fd, at.fd, encoded, permissions)
 

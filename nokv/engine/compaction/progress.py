@@ -16,16 +16,18 @@ from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.fields import FieldReader
 from nokv.engine.compaction.picker import Compaction, Levels
 from nokv.engine.manifest.edit import ValueFileMeta, VersionEdit, counted, decode_edit, encode_edit
-from nokv.engine.manifest.leftovers import PROGRESS_FILES
+from nokv.engine.manifest.leftovers import PROGRESS_FILES, PROGRESS_MAGIC
 from nokv.engine.sst.table import join, table_name
 from nokv.engine.values import value_name
+from nokv.env.files import file_mode
+from nokv.env.ownership import begins_with
 from nokv.env.ports import Files
 from nokv.env.whole import replace_file
 from nokv.errors import Corruption, NotSupported
 
 __all__ = ["Progress", "ProgressFile", "Record", "decode_record", "encode_record"]
 
-MAGIC = b"NOKVCMP\x01"
+MAGIC = PROGRESS_MAGIC
 FORMAT_VERSION = 1
 HEADER = struct.Struct("<8sIIBB")
 CHECKSUM = struct.Struct("<I")
@@ -92,14 +94,19 @@ class ProgressFile:
         self._directory = directory
         self._files = files
         self._path, self._temporary = (join(directory, name) for name in PROGRESS_FILES)
+        self._made = False  # `begin` has created the file
 
     def begin(self) -> None:
         """Create an empty file, which says that a compaction is running and needs no disk space."""
-        if not self._files.exists(self._path):
+        if not file_mode(self._files, self._path):
             self._files.create(self._path).close()
+            self._made = True
 
     def save(self, progress: Progress, levels: Levels, values: Mapping[int, ValueFileMeta]) -> None:
+        """Record the progress, unless a user's file has the name."""
         assert progress.lower is not None
+        if file_mode(self._files, self._path) and not self._is_ours(self._path):
+            return
         step, witness = progress.compaction, self._witness(progress, levels, values)
         record = Record(witness, step.output_level, step.bottom, step.compress, progress.lower, progress.edit)
         replace_file(self._path, encode_record(record), self._files, sync=False)
@@ -122,8 +129,14 @@ class ProgressFile:
 
     def remove(self) -> None:
         for path in (self._path, self._temporary):
-            if self._files.exists(path):
+            if self._is_ours(path):
                 self._files.remove(path)
+        self._made = False
+
+    def _is_ours(self, path: str) -> bool:
+        if self._made and path == self._path:
+            return self._files.exists(path)
+        return begins_with(self._files, path, MAGIC)
 
     def _witness(self, progress: Progress, levels: Levels, values: Mapping[int, ValueFileMeta]) -> int:
         """Return a checksum that changes if another compaction has run, or if an output was replaced by a copy.

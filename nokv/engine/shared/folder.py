@@ -2,7 +2,8 @@
 
 Every member has a shared lock on the directory and on LOCK. That keeps out an open without `shared=True`, even while
 there is no holder. Members join and leave one at a time, under a lock on the folder. The first member creates a new
-control page, so files that a crash or a copy left in the folder are never trusted.
+control page, so files that a crash or a copy left in the folder are never trusted. A user's own folder of this name is
+used as it is: its files and its permissions stay.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.disk import Directory, LogMap, inherit
 from nokv._ext.shared.controlpage import ControlPage, Descriptor
 from nokv._ext.threads.process import collector_paused
-from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES
+from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES, SHARED_MAGIC, SHARED_MODES, own_shared_files
 from nokv.engine.directory import LOCK_FILE
 from nokv.engine.holder import refusal
-from nokv.env.files import OsFiles
-from nokv.errors import Busy, Closed, Corruption, Locked, NotSupported
+from nokv.env.files import OsFiles, is_linked_lock
+from nokv.env.ownership import in_the_way
+from nokv.errors import Busy, Closed, Corruption, Locked, NotSupported, UsageError
 
 __all__ = [
     "CLOSING_BYTE",
@@ -41,7 +43,7 @@ __all__ = [
 
 PAGE_FILE, SOCKET = SHARED_FILES
 PAGE_BYTES = 4096
-MAGIC = b"NoKVSHR\0"
+MAGIC = SHARED_MAGIC
 TIMEOUT_S = 30.0  # how long to wait for a process that shows no sign of life
 DYING_S = 1.0  # an exiting process loses its slot and its lock of the directory at slightly different times
 STOPPED_S = 0.5  # a helper that is silent for this long is sent SIGCONT
@@ -138,7 +140,7 @@ class Folder:
         if not try_lock(self._locks[0], fcntl.LOCK_SH):
             return None
         with contextlib.suppress(FileNotFoundError):
-            if first and os.stat(LOCK_FILE, dir_fd=at).st_nlink > 1:  # a hard-linked copy must not share our lock
+            if first and is_linked_lock(os.lstat(LOCK_FILE, dir_fd=at)):  # a copy must not share our lock
                 os.unlink(LOCK_FILE, dir_fd=at)
         # The others would mistake a new one for a restored backup.
         if first or os.access(LOCK_FILE, os.F_OK, dir_fd=at):
@@ -202,8 +204,7 @@ class Folder:
         at = self.directory.fd
         for _ in range(int(timeout_s / PAUSE_S)):
             if not self._helper:
-                with contextlib.suppress(FileExistsError):
-                    os.mkdir(SHARED_DIRECTORY, 0o700, dir_fd=at)
+                self._make_folder()
             with contextlib.ExitStack() as stack:
                 try:
                     self._own_folder()
@@ -217,21 +218,29 @@ class Folder:
                         raise
                     continue
                 if passed:
-                    self.admit(".", gate.fileno(), 0o700)  # a copy may have other permissions
                     yield
                     return
             time.sleep(PAUSE_S)
         raise Busy(f"{self.path}: a process has stopped while it opened or closed it", hint="continue or end it")
 
+    def _make_folder(self) -> None:
+        # It exists already, or the last member has just removed it again.
+        with contextlib.suppress(FileExistsError, FileNotFoundError):
+            os.mkdir(SHARED_DIRECTORY, 0o700, dir_fd=self.directory.fd)
+            with contextlib.closing(Descriptor(self.directory.fd, SHARED_DIRECTORY, FOLDER | os.O_NOFOLLOW)) as made:
+                self.admit(".", made.fileno(), 0o700)
+
     def _own_folder(self) -> os.stat_result:
         found = os.lstat(SHARED_DIRECTORY, dir_fd=self.directory.fd)
+        if not stat.S_ISDIR(found.st_mode):
+            raise in_the_way(f"{self.path}/{SHARED_DIRECTORY}")
         outer, me = os.fstat(self.directory.fd), os.geteuid()
         of_group = outer.st_mode & stat.S_IWGRP and found.st_gid == outer.st_gid and found.st_mode & stat.S_IWGRP
         if found.st_uid != me and not of_group and (me, found.st_uid) != (0, outer.st_uid):
             raise Locked(
                 f"{self.path} is shared by processes of another user ({found.st_uid})",
                 hint="run as that user, or make the directory writable for a common group before it is opened; "
-                f"if none of them runs any more, remove {self.path}/{SHARED_DIRECTORY}",
+                f"if none of them runs any more, move {self.path}/{SHARED_DIRECTORY} away",
             )
         return found
 
@@ -247,6 +256,10 @@ class Folder:
 
     def _make_page(self) -> None:
         self._empty()
+        folder = f"{self.path}/{SHARED_DIRECTORY}"
+        for name in self._files.listdir(folder):
+            if name in SHARED_FILES:
+                raise in_the_way(f"{folder}/{name}")
         with open(os.open(PAGE_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=self.inside.fd), "wb") as file:
             file.write(HEADER.ljust(PAGE_BYTES, b"\0"))
         self.admit(PAGE_FILE, self.inside.fd, 0o600)
@@ -305,20 +318,21 @@ class Folder:
         with collector_paused, contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(self._gate(DYING_S))
-            except (OSError, Busy, Locked):
+            except (OSError, Busy, Locked, UsageError):
                 locked = False
             else:
                 locked = True
             yield locked
 
     def _empty(self) -> None:
-        for name in self._files.listdir(f"{self.path}/{SHARED_DIRECTORY}"):
-            with contextlib.suppress(FileNotFoundError, IsADirectoryError):
+        for name in own_shared_files(self._files, f"{self.path}/{SHARED_DIRECTORY}"):
+            with contextlib.suppress(FileNotFoundError):
                 os.unlink(name, dir_fd=self.inside.fd)
 
     def _remove_if_empty(self) -> None:
         with contextlib.suppress(OSError):
-            os.rmdir(SHARED_DIRECTORY, dir_fd=self.directory.fd)
+            if os.lstat(SHARED_DIRECTORY, dir_fd=self.directory.fd).st_mode & 0o777 in SHARED_MODES:
+                os.rmdir(SHARED_DIRECTORY, dir_fd=self.directory.fd)
 
 
 def _outlive_helper(descriptor: Descriptor, continue_helper: Callable[[], object]) -> bool:

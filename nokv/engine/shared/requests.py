@@ -10,6 +10,7 @@ import fcntl
 import json
 import os
 import socket
+import stat
 import struct
 import sys
 import threading
@@ -114,7 +115,8 @@ class Server:
         self.listener = socket.socket(socket.AF_UNIX)
         try:
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(SOCKET, dir_fd=folder.inside.fd)
+                if stat.S_ISSOCK(os.lstat(SOCKET, dir_fd=folder.inside.fd).st_mode):
+                    os.unlink(SOCKET, dir_fd=folder.inside.fd)
             with _address(folder) as address:
                 self.listener.bind(address)
             folder.admit(SOCKET, folder.inside.fd, 0o600)

@@ -10,7 +10,8 @@ from __future__ import annotations
 import contextlib
 import errno
 import itertools
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from nokv._ext.base.crc32c import crc32c
@@ -23,6 +24,8 @@ from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import WrittenTable, join, table_name, table_number, write_table
+from nokv.env.files import file_mode
+from nokv.env.ownership import partial_path
 from nokv.env.ports import Buffer, Files
 from nokv.env.whole import write_all
 from nokv.errors import Corruption, PreconditionFailed, Unavailable, UsageError
@@ -215,23 +218,42 @@ def _content(files: Files, path: str) -> Buffer:
 def place(files: Files, source: str, target: str, *, link: bool = True) -> None:
     """Hard-link `source` to `target`, or copy it if that is not possible.
 
-    This syncs the content, because the writer of `source` may not have done so. The caller syncs the directory."""
+    This syncs the content, because the writer of `source` may not have done so. The caller syncs the directory.
+    An existing `target` raises FileExistsError. An error leaves no new file."""
     try:
         if link:
             files.link(source, target)
-            files.sync_file(target)
-            return
     except OSError as error:
         if error.errno not in (errno.EXDEV, errno.EPERM, errno.EMLINK, errno.EOPNOTSUPP):
             raise
-    data = memoryview(files.map_file(source))
-    file = files.create(target)
+        link = False
+    if not link:
+        _copy(files, source, target)
+        return
+    with _removed_after_error(files, target):
+        files.sync_file(target)
+
+
+def _copy(files: Files, source: str, target: str) -> None:
+    if file_mode(files, target):
+        raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), target)
+    data, partial = memoryview(files.map_file(source)), partial_path(target)
+    with _removed_after_error(files, partial):
+        with contextlib.closing(files.create(partial)) as file:
+            for start in range(0, len(data), COPY_BYTES):
+                write_all(file, data[start : start + COPY_BYTES])
+            file.sync()
+        files.rename(partial, target)
+
+
+@contextlib.contextmanager
+def _removed_after_error(files: Files, path: str) -> Iterator[None]:
     try:
-        for start in range(0, len(data), COPY_BYTES):
-            write_all(file, data[start : start + COPY_BYTES])
-        file.sync()
-    finally:
-        file.close()
+        yield
+    except Exception:
+        with contextlib.suppress(OSError):  # the first error is the one to report
+            files.remove(path)
+        raise
 
 
 def ingested_meta(table: Table, number: int, sequence: int) -> FileMeta:

@@ -23,6 +23,7 @@ from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.encoding import Encoding
 from nokv.engine.sst.options import LsmOptions
+from nokv.env.ownership import partial_path
 from nokv.env.ports import Files
 from nokv.errors import Corruption
 
@@ -123,7 +124,8 @@ def write_table(
     """Yield a builder to fill. After the block, the file is complete and synced, but its name is not synced.
 
     The file is removed if nothing was added or if the block raised."""
-    file = files.create(path)
+    partial = partial_path(path)
+    file = files.create(partial)
     written = WrittenTable(number, path, {})
     try:
         builder = new_builder(
@@ -141,13 +143,15 @@ def write_table(
             written.properties = builder.finish()
             file.sync()
         file.close()
+        if written.properties:
+            files.rename(partial, path)
     except Exception:
         with contextlib.suppress(OSError):  # what cannot be removed now is a leftover that the next open removes
             file.close()
-            files.remove(path)
+            files.remove(partial)
         raise
     if not written.properties:
-        files.remove(path)
+        files.remove(partial)
 
 
 def write_tables(

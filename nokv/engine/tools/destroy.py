@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
+import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
 
-from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES, WAL_DIRECTORY, require_database
+from nokv.engine.contents import (
+    SHARED_DIRECTORY,
+    SHARED_MODES,
+    WAL_DIRECTORY,
+    is_own,
+    own_shared_files,
+    require_database,
+)
 from nokv.engine.directory import LOCK_FILE, directory_name, typed_os_errors
 from nokv.engine.holder import is_shared
 from nokv.engine.keyversions import origin_number
-from nokv.engine.manifest.leftovers import PROGRESS_FILES
-from nokv.engine.manifest.log import CURRENT, manifest_number
-from nokv.engine.mode import MODE_FILE, STANDALONE, check_open, read_mode
-from nokv.engine.sst.table import table_number
-from nokv.engine.values import value_number
-from nokv.engine.wal.recovery import FREE_SUFFIX, SEGMENT_SUFFIX, segment_number
-from nokv.env.files import OsFiles, hold
+from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest
+from nokv.engine.mode import STANDALONE, check_open, read_mode
+from nokv.engine.sst.table import table_name, table_number
+from nokv.engine.values import value_name, value_number
+from nokv.engine.wal.recovery import is_log_file
+from nokv.env.files import OsFiles, file_mode, hold
+from nokv.env.ownership import read_part
 from nokv.env.ports import Files
-from nokv.errors import Locked
+from nokv.errors import Corruption, Locked, NotSupported
 
 __all__ = ["destroy", "is_ours", "locked"]
 
@@ -29,6 +37,7 @@ STAYS = (errno.EBUSY, errno.ENOTDIR, errno.EACCES, errno.EPERM, errno.ENOTEMPTY,
 
 def destroy(path: str | os.PathLike[str], *, files: Files | None = None) -> tuple[str, ...]:
     """Remove the database in the directory `path`: its tables, log and manifest. Other files and `lost/` stay.
+    So does a file that the manifest does not name and that is too damaged to be recognised.
 
     Return the names that are left. If there are none, the directory is removed too, unless it is a mount point or a
     link, or may not be removed. Raises NotFound (there is no NoKV database, and nothing was touched), Locked, and
@@ -36,24 +45,17 @@ def destroy(path: str | os.PathLike[str], *, files: Files | None = None) -> tupl
     path, files = directory_name(path), files or OsFiles()
     with typed_os_errors(path, "removed"), locked(files, path, shared=False):
         check_open(path, STANDALONE, read_mode(path, files))
-        log = f"{path}/{WAL_DIRECTORY}"
-        if files.exists(log):
-            for name in files.listdir(log):
-                if _is_of_log(name):
-                    files.remove(f"{log}/{name}")
-            _remove_folder(files, log)
-        shared = f"{path}/{SHARED_DIRECTORY}"
-        if files.exists(f"{shared}/{SHARED_FILES[0]}"):
-            for name in files.listdir(shared):
-                files.remove(f"{shared}/{name}")
-            _remove_folder(files, shared)
-        names = files.listdir(path)
-        for name in names:
-            if is_ours(name) or name in (MODE_FILE, f"{MODE_FILE}.tmp", f"{CURRENT}.tmp", *PROGRESS_FILES):
-                files.remove(f"{path}/{name}")
-        for name in (CURRENT, LOCK_FILE):  # last, so that a repeated call still finds a database
-            if name in names:
-                files.remove(f"{path}/{name}")
+        log, shared = f"{path}/{WAL_DIRECTORY}", f"{path}/{SHARED_DIRECTORY}"
+        _remove(files, log, [name for name in _list(files, log) if is_log_file(files, f"{log}/{name}")])
+        _remove_folder(files, log)
+        if stat.S_ISDIR(mode := file_mode(files, shared)):
+            _remove(files, shared, own_shared_files(files, shared))
+            if mode & 0o777 in SHARED_MODES:
+                _remove_folder(files, shared)
+        named = _named_files(files, path)
+        own = [name for name in files.listdir(path) if name in named or _is_own(files, path, name)]
+        # These two go last, so that a repeated call still finds a database.
+        _remove(files, path, sorted(own, key=lambda name: name in (CURRENT, LOCK_FILE)))
         files.sync_dir(path)
         left = files.listdir(path)
         if not left:
@@ -66,11 +68,36 @@ def is_ours(name: str) -> bool:
     return any(parse(name) is not None for parse in (table_number, value_number, manifest_number, origin_number))
 
 
-def _is_of_log(name: str) -> bool:
-    return (
-        segment_number(name.removesuffix(FREE_SUFFIX) + SEGMENT_SUFFIX if name.endswith(FREE_SUFFIX) else name)
-        is not None
-    )
+def _is_own(files: Files, path: str, name: str) -> bool:
+    if name == LOCK_FILE or origin_number(name) is not None:
+        return read_part(files, f"{path}/{name}", 0, 1) == b""
+    return is_own(files, f"{path}/{name}")
+
+
+def _named_files(files: Files, path: str) -> set[str]:
+    """Return the files that CURRENT and the manifest name. They are ours, however damaged they are."""
+    names: set[str] = set()
+    with contextlib.suppress(FileNotFoundError, Corruption, NotSupported):  # the content of each file decides then
+        manifest = read_current(files, f"{path}/{CURRENT}")
+        names |= {CURRENT, manifest}
+        edits, _ = read_manifest(files.read_file(f"{path}/{manifest}"), manifest, manifest_number(manifest) or 0)
+        for edit in edits:
+            names |= {table_name(meta.number) for meta in edit.added}
+            names |= {value_name(meta.number) for meta in edit.values_added}
+            names -= {table_name(number) for number in set(edit.removed) - {meta.number for meta in edit.added}}
+    return names
+
+
+def _list(files: Files, path: str) -> list[str]:
+    try:
+        return files.listdir(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
+def _remove(files: Files, path: str, names: list[str]) -> None:
+    for name in names:
+        files.remove(f"{path}/{name}")
 
 
 def _remove_folder(files: Files, path: str) -> None:
@@ -78,11 +105,11 @@ def _remove_folder(files: Files, path: str) -> None:
     try:
         files.rmdir(path)
     except OSError as error:
-        if error.errno not in STAYS:
+        if error.errno not in (errno.ENOENT, *STAYS):
             raise
 
 
-@contextmanager
+@contextlib.contextmanager
 def locked(files: Files, path: str, *, shared: bool) -> Iterator[None]:
     """Lock the directory of a closed database. Raises NotFound if there is none, UsageError for a file, and Locked."""
     require_database(files, path)

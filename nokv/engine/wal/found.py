@@ -15,7 +15,8 @@ import contextlib
 import errno
 
 from nokv._ext.wal.segment import DATA_START, SegmentReader, SegmentWriter
-from nokv.engine.wal.recovery import FREE_SUFFIX, SEGMENT_SUFFIX, SegmentInfo
+from nokv.engine.wal.recovery import FREE_SUFFIX, SEGMENT_SUFFIX, SegmentInfo, is_log_file
+from nokv.env.files import file_mode
 from nokv.env.ports import Buffer, Files, LogFile
 
 __all__ = ["NO_SPACE", "FoundSegment", "renew", "store_again"]
@@ -47,8 +48,10 @@ def renew(files: Files, info: SegmentInfo) -> None:
     """Make the segment's records up to `info.end` durable, regardless of earlier write errors. Raise OSError if the
     disk fails, or if it now returns other data than before."""
     fresh = info.path.removesuffix(SEGMENT_SUFFIX) + FREE_SUFFIX  # the next open removes files with this suffix
-    if files.exists(fresh):
+    if is_log_file(files, fresh):
         files.remove(fresh)
+    elif file_mode(files, fresh):
+        raise FileExistsError(errno.EEXIST, "NoKV needs this name, and did not make what is there", fresh)
     file: LogFile | None = None
     try:
         file = files.open_log(fresh, info.capacity)

@@ -49,6 +49,7 @@ from nokv.engine.wal.recovery import (
     skip,
 )
 from nokv.engine.wal.replay import LogPosition, replay_segments
+from nokv.env.files import file_mode
 from nokv.env.ports import Files
 from nokv.errors import Closed, Corruption, InvariantError, ReadOnly, UsageError
 
@@ -639,9 +640,9 @@ class Wal(WalCore):
         # Recycling makes later syncs cheaper, as there is no extent to convert, but zeroing costs as much IO as the
         # log.
         syncs, self._syncs_at_release = self._sync_count - self._syncs_at_release, self._sync_count
-        worth = syncs >= self._recycle_syncs
-        if worth and info.capacity == self._segment_bytes and len(self._free) < FREE_SEGMENTS_MAX:
-            target = info.path.removesuffix(".wal") + FREE_SUFFIX
+        worth = syncs >= self._recycle_syncs and info.capacity == self._segment_bytes
+        target = info.path.removesuffix(".wal") + FREE_SUFFIX
+        if worth and len(self._free) < FREE_SEGMENTS_MAX and not file_mode(self._files, target):
             self._files.rename(info.path, target)
             self._free.append(target)
         else:

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from nokv._ext.wal.segment import DATA_START, HEADER_SIZE, TYPE_LINK, TYPE_SEGMENT, SegmentReader
+from nokv.env.ownership import SECTOR_BYTES, read_part
 from nokv.env.ports import Buffer, Files
 from nokv.errors import Corruption, NotSupported
 
@@ -30,6 +31,7 @@ __all__ = [
     "check_beginning",
     "decode_segment_header",
     "encode_segment_header",
+    "is_log_file",
     "missing_log",
     "read_info",
     "read_link",
@@ -55,7 +57,19 @@ def segment_name(number: int) -> str:
 
 def segment_number(name: str) -> int | None:
     stem = name[: -len(SEGMENT_SUFFIX)]
-    return int(stem) if name.endswith(SEGMENT_SUFFIX) and stem.isascii() and stem.isdigit() else None
+    numbered = len(stem) >= 10 and stem.isascii() and stem.isdigit()
+    return int(stem) if numbered and name.endswith(SEGMENT_SUFFIX) else None
+
+
+def is_log_file(files: Files, path: str) -> bool:
+    """Return True if NoKV has made `path`: a segment, a freed one, or one whose header a crash has left unfinished."""
+    if segment_number(path.rpartition("/")[2].replace(FREE_SUFFIX, SEGMENT_SUFFIX)) is None:
+        return False
+    head = read_part(files, path, 0, SECTOR_BYTES)
+    if head is None:
+        return False
+    unfinished = not any(head[DATA_START:] if len(head) == SECTOR_BYTES else head)
+    return unfinished or head.startswith(MAGIC, HEADER_SIZE)
 
 
 def encode_segment_header(capacity: int, previous: int) -> bytes:
@@ -148,6 +162,9 @@ def recover(
     found = _find_segments(files, directory, log)
     chain = _follow_names(found)
     _check_blank(found, chain)
+    for _, path in found.blank if to_write else ():  # a writer removes them
+        if not is_log_file(files, path):
+            raise Corruption("not a WAL segment", path=path, offset=0, hint="move it away, or: nokv repair")
     in_chain = {info.number for info in chain}
     outside = [(info.number, info.path) for info in found.infos.values() if info.number not in in_chain]
     log.leftovers = sorted(found.blank + outside)
@@ -195,7 +212,7 @@ def _find_segments(files: Files, directory: str, log: RecoveredLog) -> _FoundFil
         number = segment_number(name)
         path = f"{directory}/{name}"
         if number is None:
-            if name.endswith(FREE_SUFFIX):
+            if is_log_file(files, path):
                 log.free.append(path)
             continue
         log.highest_number = max(log.highest_number, number)

@@ -2,6 +2,7 @@
 
 import gc
 import os
+import stat
 import subprocess
 import sys
 import threading
@@ -11,6 +12,7 @@ import weakref
 import pytest
 
 import nokv
+from tests.support.umask import umask_of
 
 PROGRAM = """
 import atexit, faulthandler, os, signal, sys
@@ -55,21 +57,62 @@ def test_finalizers_write_wherever_the_collector_runs(tmp_path):
         assert len(db) == 0
 
 
-@pytest.mark.parametrize(("mode", "umask"), [(0o700, 0), (0o770, 0o077)])
-def test_new_files_follow_their_directory(tmp_path, mode, umask):
-    owner = (65534, 65533) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
+def write_every_kind_of_file(path, **options):
+    with nokv.open(path, **options) as db:
+        db.put(b"large", bytes(100_000))
+        db.put_many((b"%d" % number, bytes(1000)) for number in range(600))  # fills the first segment of the log
+        db.compact()
+
+
+def modes(path):
+    """Return the modes of the files and of the folders below `path`."""
+    found = [(each.is_dir(), each.stat().st_mode & 0o777) for each in path.rglob("*")]
+    return {mode for is_dir, mode in found if not is_dir}, {mode for is_dir, mode in found if is_dir}
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize(
+    ("directory", "umask", "file", "folder"),
+    [
+        (0o755, 0o077, 0o600, 0o700),
+        (0o755, 0o027, 0o640, 0o750),
+        (0o755, 0o022, 0o644, 0o755),
+        (0o777, 0o077, 0o600, 0o700),  # a container's volume
+        (0o1777, 0o077, 0o600, 0o700),
+        (0o700, 0, 0o600, 0o700),
+        (0o770, 0o077, 0o660, 0o770),  # set up for a group
+        (0o2775, 0o077, 0o660, 0o770),
+        (0o2775, 0o022, 0o664, 0o775),
+    ],
+    ids=oct,
+)
+def test_a_new_database_follows_the_umask(tmp_path, directory, umask, file, folder, shared):
+    owner = (65534, 65533) if os.geteuid() == 0 and not directory & stat.S_ISVTX else (os.geteuid(), os.getegid())
     os.chown(tmp_path, *owner)
-    tmp_path.chmod(mode)
-    umask = os.umask(umask)
-    try:
-        with nokv.open(tmp_path) as db:
-            db.put(b"large", bytes(100_000))
-            db.compact()
-    finally:
-        os.umask(umask)
-    for path in tmp_path.rglob("*"):
-        found = path.stat()
-        assert (found.st_uid, found.st_gid, found.st_mode & 0o777) == (*owner, mode if path.is_dir() else mode & 0o666)
+    tmp_path.chmod(directory)
+    with umask_of(umask):
+        write_every_kind_of_file(tmp_path, shared=shared)
+    assert modes(tmp_path) == ({file}, {folder})
+    assert {(each.stat().st_uid, each.stat().st_gid) for each in tmp_path.rglob("*")} == {owner}
+
+
+@pytest.mark.parametrize(("mode", "umask"), [(0o600, 0), (0o660, 0o077), (0o644, 0o077)], ids=oct)
+def test_new_files_have_the_mode_of_the_existing_ones(tmp_path, mode, umask):
+    path = tmp_path / "db"
+    with umask_of(0o022):
+        write_every_kind_of_file(path)
+        with nokv.open(path) as db:
+            exported = db.export_sst(tmp_path / "tables")
+    (path / "LOCK").unlink()
+    for each in path.rglob("*"):
+        if each.is_file():
+            each.chmod(mode)
+    with umask_of(umask):
+        write_every_kind_of_file(path)
+        with nokv.open(path) as db:
+            db.ingest_sst([tmp_path / "tables" / table.name for table in exported])
+    assert modes(path)[0] == {mode}
+    assert modes(tmp_path / "tables")[0] == {0o644}
 
 
 def test_a_python_without_the_gil_is_refused(tmp_path, monkeypatch):

@@ -145,8 +145,16 @@ def test_files_that_no_edit_names_go_when_the_directory_is_opened(tmp_path: Path
         db.flush()
         found = every(db)
     names = {path.name for path in (tmp_path / "a").iterdir()}
-    for name in ("000777.sst", "MANIFEST-000778", "CURRENT.tmp"):
-        (tmp_path / "a" / name).write_bytes(b"of a step that was cut short")
+    table = next((tmp_path / "a").glob("*.sst")).read_bytes()
+    cut_short = {
+        "000776.sst": table,
+        "nokv-partial-000777.sst": table[:-9],
+        "MANIFEST-000778": b"NOKVMA",
+        "000779.val": bytes(600) + b"a later sector",
+        "CURRENT.tmp": b"",
+    }
+    for name, data in cut_short.items():
+        (tmp_path / "a" / name).write_bytes(data)
     with nokv.open(str(tmp_path / "a")) as db:
         assert every(db) == found
     assert {path.name for path in (tmp_path / "a").iterdir()} == names

@@ -1,0 +1,54 @@
+"""Interprets the paths that users give: a leading `~` is the home directory, and a server's address is not a path.
+
+A name that exists exactly as it is written is always used as it is, because earlier releases created such folders.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+
+from nokv.errors import UsageError
+
+__all__ = ["expand_home", "local_path"]
+
+_HOST_PORT = r"([\w.-]+|\[[\w:.%]+\]):\d{1,5}"
+_ADDRESS = re.compile(
+    rf"""[a-z][a-z0-9+.-]*://.*
+    | (nokv|etcds?|tikv|rediss?|https?|s3|gs):/.*           # pathlib drops the second slash
+    | file:.+
+    | {_HOST_PORT}(\s*,\s*{_HOST_PORT})+
+    | (localhost|\d+(\.\d+){{3}}|\[[\w:.%]+\]):\d{{1,5}}
+    | [\w.-]*:[1-9]\d{{2,4}}                                # "shard:1" and "at-19:30" are ordinary names
+    """,
+    re.VERBOSE | re.IGNORECASE | re.ASCII,
+)
+
+
+def expand_home(path: str) -> str:
+    """Replace a leading `~` or `~user` by that home directory. Raise UsageError if the home directory is unknown."""
+    if not path.startswith("~") or os.path.lexists(path):
+        return path
+    expanded = os.path.expanduser(path)
+    if expanded.partition("/")[0] == "~":
+        raise UsageError(f"{path}: the home directory is unknown", hint="set HOME, or give the whole path")
+    return expanded
+
+
+def local_path(path: str | os.PathLike[str]) -> str:
+    """Return a caller's path as text that can be passed to the operating system. Raises UsageError."""
+    try:
+        name = os.fsdecode(os.fspath(path))
+    except TypeError as error:
+        raise UsageError(f"{path!r} is not a path", hint="a path is text, bytes or os.PathLike") from error
+    if "\0" in name:
+        raise UsageError(f"{name!r}: a path must not contain a zero byte", hint="check the path")
+    if not name:
+        raise UsageError("the path is empty", hint="name a directory; '.' is the current one")
+    if ":" in name and _ADDRESS.fullmatch(name.strip().rstrip("/")) and not os.path.lexists(name):
+        shown = re.sub(r"(?<=/)[^/].*@", "", name)  # without a password
+        raise UsageError(
+            f"{shown} is an address, and a local path is needed here",
+            hint="nokv.connect opens an address; for a folder of this name, give its absolute path",
+        )
+    return expand_home(name)

@@ -1,0 +1,111 @@
+"""Addresses and `~` in the paths that users give."""
+
+import asyncio
+import os
+from pathlib import Path
+
+import pytest
+
+import nokv
+from nokv.compat import diskcache, plyvel
+from nokv.env.paths import local_path
+
+ADDRESSES = [
+    "nokv://host:2379",
+    "nokv://host",
+    "NOKV://host:2379/",
+    "etcd://user:secret@host:2379",
+    "redis://localhost/0",
+    "s3://bucket/data",
+    "postgresql+asyncpg://host/db",
+    "file:data",
+    "file:///var/lib/data",
+    "127.0.0.1:1",
+    "localhost:80",
+    "[::1]:2379",
+    ":2379",
+    "coordinator:2379",
+    "db-1.example.org:2379",
+    "a:1,b:2",
+    Path("nokv://host:2379"),
+    b"nokv://host:2379",
+]
+
+
+def with_db(use):
+    def call(path):
+        with nokv.open("source") as db:
+            db.put(b"key", b"value")
+            use(db, path)
+
+    return call
+
+
+async def open_async(path):
+    async with nokv.aio.open(path):
+        pass
+
+
+MAKERS = {
+    "open": lambda path: nokv.open(path).close(),
+    "shared": lambda path: nokv.open(path, shared=True).close(),
+    "aio": lambda path: asyncio.run(open_async(path)),
+    "cache": lambda path: nokv.Cache(Path(path)).close(),
+    "plyvel": lambda path: plyvel.DB(path, create_if_missing=True).close(),
+    "checkpoint": with_db(nokv.DB.checkpoint),
+    "export_sst": with_db(nokv.DB.export_sst),
+    "link_tables": with_db(nokv.DB.link_tables),
+}
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path, monkeypatch):
+    (tmp_path / "here").mkdir()
+    monkeypatch.chdir(tmp_path / "here")
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    return tmp_path / "home"
+
+
+@pytest.mark.parametrize("address", ADDRESSES, ids=repr)
+def test_an_address_is_not_a_path(address):
+    with pytest.raises(nokv.UsageError, match="is an address") as caught:
+        nokv.open(address)
+    assert "nokv.connect" in caught.value.hint and "secret" not in str(caught.value)
+    assert not os.listdir()
+
+
+@pytest.mark.parametrize("name", ["shard:1", "at-19:30", "2026-01-02T03:04:05", "./host:2379", "a/b:2379", "~x~", "a~"])
+def test_other_names_are_unchanged(name):
+    assert local_path(name) == name
+
+
+@pytest.mark.parametrize("maker", MAKERS)
+def test_nothing_makes_a_folder_of_an_address_or_a_tilde(maker, home):
+    with pytest.raises((nokv.UsageError, plyvel.Error), match="is an address"):
+        MAKERS[maker]("nokv://host:2379")
+    MAKERS[maker]("~/data")
+    assert os.listdir(home / "data") and set(os.listdir()) <= {"source"}
+
+
+def test_every_call_finds_a_database_in_the_home_directory(home):
+    for kind in (nokv.Cache, diskcache.Cache):
+        kind("~/data").close()
+    with nokv.Cache("~/data") as cache:
+        assert cache.location == str(home / "data")
+    with nokv.connect("file:~/data") as db:
+        db.put(b"key", b"value")
+        db.ingest_sst([f"~/tables/{table.name}" for table in db.export_sst("~/tables")])
+    nokv.check("~/data")
+    nokv.repair("~/data")
+    nokv.destroy("~/data")
+    assert not os.listdir() and os.listdir(home) == ["tables"]
+
+
+@pytest.mark.parametrize("name", ["nokv://host:2379", "127.0.0.1:1", "file:data", "~/data"])
+def test_a_database_that_an_earlier_release_made_under_such_a_name_opens(name, home):
+    with nokv.open(f"./{name}") as db:
+        db.put(b"key", b"value")
+    for options in ({}, {"read_only": True}, {"shared": True}):
+        with nokv.open(name, **options) as db:
+            assert db[b"key"] == b"value"
+    assert nokv.destroy(name) == () and not home.exists()
