@@ -124,6 +124,7 @@ class DB(Core, DirectoryMapping):
     _log_type: type[Wal] = Wal
     _family_type = Family
     _version_marker: tuple[int, int] | None = None  # see keyversions.py
+    _dropping: int | None = None  # the id of the family that is being dropped
 
     def __init__(
         self,
@@ -295,13 +296,22 @@ class DB(Core, DirectoryMapping):
     def watch(self, *, prefix: Buffer = b"", family: Family | str | None = None) -> Watcher:
         """Return a blocking iterator of the changes to keys with this prefix, in order, from now on.
 
-        It raises FellBehind if it lags by more than four times `wal_segment_bytes` of log. Expiry is not a change."""
+        It raises FellBehind if it lags by more than four times `wal_segment_bytes` of log, and NotFound after the
+        family has been dropped. Expiry is not a change."""
         from nokv.engine.contents import WAL_DIRECTORY
         from nokv.engine.watch import Watcher
 
         self._check_open()
         number, prefix = self._family_number(family), as_bytes(prefix, "prefix")
-        return Watcher(self._watch_source(), self._files, f"{self.path}/{WAL_DIRECTORY}", number, prefix)
+        handle = self._find_family(family if isinstance(family, str) else number)
+        if handle is None:
+            raise NotFound(f"family {number} does not exist")
+        check, log = partial(self._family_number, handle), f"{self.path}/{WAL_DIRECTORY}"
+        watcher = Watcher(self._watch_source(), self._files, log, number, prefix, check)
+        watcher.emptied = self._dropping == number  # it may have begun after the deletion of the keys
+        if (self._family_number(family), check()) != (number, number):  # it has begun after a drop
+            raise NotFound(f"the family {handle.name!r} was dropped")
+        return watcher
 
     def _watch_source(self) -> Source:
         from nokv.engine.watch import OwnLog
@@ -420,12 +430,15 @@ class DB(Core, DirectoryMapping):
     def _drop_family(self, name: str) -> None:
         with self._access.alone(self):
             background = self._writable()
+            self._dropping = self._family_id(name)
             try:
-                self._empty_family(background, self._family_id(name))
+                self._empty_family(background, self._dropping)
                 background.versions.drop_family(name)
             except OSError as error:
                 raise self._access.failed(self, "dropping a family", error) from error
             mark_dropped(self._family_handles, background.versions.families)
+            self._dropping = None
+            background.writer.wake_watchers()
             background.compactor.show(self)
 
     def _empty_family(self, background: Background, number: int) -> None:

@@ -23,7 +23,7 @@ from nokv.engine.wal import Wal
 from nokv.engine.wal.follow import Follower
 from nokv.engine.writer import Writer
 from nokv.env.ports import Files
-from nokv.errors import Corruption, FellBehind
+from nokv.errors import Corruption, FellBehind, NotFound
 
 __all__ = ["Change", "OwnLog", "Source", "Watcher"]
 
@@ -60,8 +60,13 @@ class Source(Protocol):
 class Watcher:
     """An iterator of `Change`, made by `db.watch`. One thread reads it, and any thread may close it."""
 
-    def __init__(self, source: Source, files: Files, log: str, family: int, prefix: bytes) -> None:
+    def __init__(
+        self, source: Source, files: Files, log: str, family: int, prefix: bytes, check_family: Callable[[], object]
+    ) -> None:
+        """`check_family` raises NotFound once the family has been dropped."""
         self._source, self._files, self._log = source, files, log
+        self._check_family = check_family
+        self.emptied = False  # the last record has deleted the whole family, as the first step of a drop does
         self._prefix = bytes([family]) + prefix
         self._number, self._sequence = source.position()
         self._segment: tuple[LiveSegmentReader, int] | None = None
@@ -69,10 +74,16 @@ class Watcher:
         self.closed = False
 
     def poll(self, timeout_s: float | None = 0) -> Change | None:
-        """Return the next change, or None after `timeout_s` seconds or a `close`. Raises FellBehind, Closed."""
+        """Return the next change, or None after `timeout_s` seconds or a `close`.
+
+        Raises FellBehind, Closed, and NotFound if the family was dropped."""
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         while not self.closed:
-            if self._pending:
+            if self._is_over():
+                self._pending.clear()
+                self._source.close()
+                self._check_family()
+            elif self._pending:
                 if (change := self._change(*self._pending.popleft())) is not None:
                     return change
             elif (target := self._source.position()[1]) > self._sequence:
@@ -86,7 +97,16 @@ class Watcher:
         return None
 
     def _is_ready(self) -> bool:
-        return self.closed or self._source.position()[1] > self._sequence
+        return self.closed or self._is_over() or self._source.position()[1] > self._sequence
+
+    def _is_over(self) -> bool:
+        """Return True if the family is gone and the next record may be of another one that has got its id."""
+        if self.emptied:
+            try:
+                self._check_family()
+            except NotFound:
+                return True
+        return False
 
     def _read(self, target: int) -> None:
         if self._segment is not None and self._advance(*self._segment, target):
@@ -102,6 +122,7 @@ class Watcher:
             except (Corruption, FileNotFoundError):  # a segment was freed meanwhile
                 continue
         self._source.close()
+        self._check_family()
         raise FellBehind(
             f"the changes after sequence {self._sequence} are not in the log",
             hint="the watcher was too slow, or tables were ingested: watch again, then scan for the current state",
@@ -113,6 +134,7 @@ class Watcher:
         return self._sequence > before
 
     def _change(self, sequence: int, key: bytes, value: bytes | None, end: bytes | None) -> Change | None:
+        self.emptied = end is not None and key == self._prefix[:1] and end > key + b"\xff"
         if end is None:
             return Change("delete" if value is None else "put", key[1:], value, sequence)
         key, end = max(key, self._prefix), min(end, successor(self._prefix) or end)

@@ -299,10 +299,13 @@ class Writer(WritePort):
         if sync or (sync is None and store._durability == DURABILITY_SYNC):
             self._wal.sync()
 
-    def log_is_dirty(self, store: WritableStore) -> None:
+    def wake_watchers(self) -> None:
         for watcher in tuple(self.watchers):
             if (signal := watcher()) is not None:
                 signal.set()
+
+    def log_is_dirty(self, store: WritableStore) -> None:
+        self.wake_watchers()
         self.on_write()
         if store._durability != DURABILITY_INTERVAL:
             return

@@ -67,3 +67,33 @@ async def test_asyncio_loses_nothing_to_a_cancelled_wait(path):
             await asyncio.wait_for(anext(watcher), 0.01)
         await db.put_many([(b"a", b"1"), (b"b", b"2")])
         assert [(await anext(watcher)).key for _ in range(2)] == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("lags", [False, True])
+@pytest.mark.parametrize("named", [lambda family: family, lambda family: family.name, lambda family: family.id])
+def test_a_watcher_ends_with_its_family_and_sees_nothing_of_the_next_one(handles, named, lags):
+    writer, db = handles
+    writer._make_families(f"filler {number}" for number in range(239))  # so that the next family gets the same id
+    old = writer.family("old", create=True)
+    number = old.id
+    with db.watch(prefix=b"k", family=named(db.family("old"))) as watcher:
+        old.put(b"k", b"old")
+        writer.drop_family("old")
+        found = [] if lags else [next(watcher), next(watcher)]
+        new = writer.family("new", create=True)
+        new.put(b"k", b"new")
+        with pytest.raises(nokv.NotFound, match="'old' was dropped"):
+            found.extend(iter(watcher.poll, None))
+        assert new.id == number and [(c.kind, c.value) for c in found] == [("put", b"old"), ("delete_range", None)]
+        with pytest.raises(nokv.NotFound):
+            watcher.poll()
+
+
+def test_a_drop_wakes_a_waiting_watcher(handles):
+    writer, db = handles
+    writer.family("jobs", create=True)
+    with db.watch(family="jobs") as watcher, ThreadPoolExecutor() as pool:
+        waiting = pool.submit(list, watcher)
+        writer.drop_family("jobs")
+        with pytest.raises(nokv.NotFound):
+            waiting.result()
