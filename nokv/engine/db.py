@@ -141,7 +141,7 @@ class DB(Core, DirectoryMapping):
         read_only: bool,
     ) -> None:
         self.path = path
-        self._absolute_path = absolute(files, path) if read_only and not os.path.isabs(path) else path
+        self._absolute_path = path if os.path.isabs(path) else absolute(files, path)
         self._files = files
         self._clock = clock
         self._lock = lock

@@ -12,11 +12,12 @@ from nokv.engine.versions import VersionSet
 from nokv.env.files import OsFiles, hold
 from nokv.env.paths import local_path
 from nokv.env.ports import Files
-from nokv.errors import NotFound, ReadOnly, Unavailable, UsageError
+from nokv.errors import NotFound, PreconditionFailed, ReadOnly, Unavailable, UsageError
 
-__all__ = ["LOCK_FILE", "check_new", "directory_name", "held_files", "typed_os_errors"]
+__all__ = ["LOCK_FILE", "STAGE", "STAGE_MARK", "check_new", "directory_name", "held_files", "typed_os_errors"]
 
 LOCK_FILE = "LOCK"
+STAGE, STAGE_MARK = "PARTIAL", "UNFINISHED"  # the folder in which a restore builds the database, and a file in it
 
 
 def held_files(path: str, create: bool, read_only: bool, files: Files) -> Files:
@@ -87,6 +88,9 @@ def check_new(files: Files, path: str, create: bool, read_only: bool) -> None:
     `read_only` only selects the hint of the error.
     """
     refuse_other_store(files, path)  # before a lock file or a log is created among its files
+    if files.exists(f"{path}/{STAGE}/{STAGE_MARK}"):
+        hint = "wait for that command, or run it again if it was interrupted"
+        raise PreconditionFailed(f"{path} holds an unfinished restore or collapse", hint=hint)
     try:
         VersionSet(path, files, read_only=True).recover(create=False)  # Corruption if only CURRENT is gone
     except NotFound:
