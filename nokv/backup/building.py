@@ -1,4 +1,9 @@
-"""Fills a directory so that a program finds either a complete database there or none."""
+"""Fills a directory so that a program finds either a complete database there or none.
+
+The database is built in a staging folder, which is PARTIAL inside an existing directory and WORKDIR.partial beside a
+new one. The file UNFINISHED in it proves that the folder is ours, and lists the names that are being moved out of it.
+Nothing else is ever removed, and no other file's mode is changed.
+"""
 
 from __future__ import annotations
 
@@ -6,93 +11,149 @@ import contextlib
 import fcntl
 import os
 import shutil
+import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from shlex import quote
 
-from nokv.engine.contents import WAL_DIRECTORY
+from nokv.engine.directory import STAGE, STAGE_MARK, directory_name
 from nokv.engine.manifest.log import CURRENT
-from nokv.engine.mode import MODE_FILE
-from nokv.engine.tools.destroy import is_ours
 from nokv.env.ports import Files
+from nokv.env.whole import write_synced
 from nokv.errors import Locked, PreconditionFailed
 
 __all__ = ["building", "check_free"]
 
-MARK = "PARTIAL"
-"""The first file of an unfinished directory. The files of a database beside it may be removed."""
-_OTHER_NAMES = (MARK, WAL_DIRECTORY, MODE_FILE, f"{CURRENT}.tmp", "LOCK")
-
-
-def _names(directory: str, files: Files) -> list[str]:
-    return [name for name in files.listdir(directory) if name != "lost+found"]
+MAGIC = "NoKV is making a database here. After an interruption, run the same command again.\n"
+_WORK = "work"  # holds the database, and any scratch folders that the caller puts beside it
 
 
 def check_free(workdir: str, files: Files) -> None:
     """Raise PreconditionFailed unless `workdir` is missing, is empty, or holds only what a killed `building` left.
     A directory with CURRENT is refused, because it is a database that a program may have used since."""
-    names = _names(workdir, files) if files.exists(workdir) else []
-    if names and not (MARK in names and all(name in _OTHER_NAMES or is_ours(name) for name in names)):
+    workdir = directory_name(workdir)
+    names = set(files.listdir(workdir)) - {"lost+found"} if files.exists(workdir) else set()
+    if names and ((moved := _moved(f"{workdir}/{STAGE}")) is None or CURRENT in names or names - {STAGE, *moved}):
         raise PreconditionFailed(f"{workdir} is not empty", hint="name an empty directory, or a new one")
 
 
 @contextmanager
 def building(workdir: str, files: Files, *, private: bool = True) -> Iterator[str]:
-    """Yield the directory to fill; the caller writes CURRENT last. An existing directory is filled in place, and keeps
-    its owner and mode. A new one is built as WORKDIR.partial and renamed. An error or an interrupt leaves nothing."""
-    workdir = os.path.realpath(workdir)
+    """Yield an empty directory whose database becomes `workdir` at the end of the block. An existing `workdir` keeps
+    its owner and mode. An error or an interrupt leaves nothing."""
+    workdir = os.path.realpath(directory_name(workdir))
     check_free(workdir, files)
     in_place = files.exists(workdir)
-    target = workdir if in_place else f"{workdir}.partial"
-    if not in_place:
-        if files.exists(target) and files.listdir(target) and not files.exists(f"{target}/{MARK}"):
-            raise PreconditionFailed(f"{target} is in the way", hint=f"look at it, then: rm -r {quote(target)}")
-        files.makedirs(os.path.dirname(target))
-        with contextlib.suppress(FileExistsError):
+    stage = f"{workdir}/{STAGE}" if in_place else f"{workdir}.partial"
+    with ExitStack() as locks:
+        if in_place:
+            _lock(locks, workdir, workdir)  # the engine takes the same lock
+        else:
+            files.makedirs(os.path.dirname(workdir))
+        _claim(locks, stage, workdir, files)
+        target = f"{stage}/{_WORK}/database"
+        try:
+            check_free(workdir, files)
+            _clear(stage, workdir if in_place else None, files)
+            os.mkdir(f"{stage}/{_WORK}", 0o700)
             os.mkdir(target, 0o700 if private else 0o777)
-    descriptor = os.open(target, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)  # the engine takes the same lock
-        except BlockingIOError:
-            raise Locked(f"another command is making {workdir}", hint="wait for it, or name another one") from None
-        check_free(workdir, files)
-        try:
-            files.create(f"{target}/{MARK}").close()
-            _empty(target, files, but=MARK)
+            if in_place and not private:  # new files take their permissions from their directory
+                os.chmod(target, stat.S_IMODE(os.stat(workdir).st_mode))
             yield target
-            _settle(target, files, private=private)
-            files.remove(f"{target}/{MARK}")
-            files.sync_dir(target)
-            if not in_place:
+            _settle(target, os.stat(workdir if in_place else stage), private=private)
+            if in_place:
+                _move_up(stage, target, workdir, files)
+            else:
+                check_free(workdir, files)
                 files.rename(target, workdir)
                 files.sync_dir(os.path.dirname(workdir))
         except BaseException as error:
             try:
-                _empty(target, files)
-                if not in_place:
-                    files.rmdir(target)
+                _remove(stage, workdir if in_place else None, files)
             except OSError as left:  # the next command removes it
-                error.add_note(f"{target} could not be cleaned up: {left}")
+                error.add_note(f"{stage} could not be cleaned up: {left}")
             raise
-    finally:
-        os.close(descriptor)
+        _remove(stage, None, files)
 
 
-def _settle(target: str, files: Files, *, private: bool) -> None:
-    """Give the files to the directory's owner if root made them, and close private ones to other users."""
-    owner, log = os.stat(target), f"{target}/{WAL_DIRECTORY}"
-    for path in [f"{target}/{name}" for name in _names(target, files)] + [f"{log}/{n}" for n in files.listdir(log)]:
-        about = os.lstat(path)
-        if private and about.st_mode & 0o077:
-            os.chmod(path, about.st_mode & 0o700)
-        if os.geteuid() == 0 and about.st_uid != owner.st_uid:
-            os.lchown(path, owner.st_uid, owner.st_gid)
+def _lock(locks: ExitStack, folder: str, workdir: str) -> None:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+    locks.callback(os.close, descriptor)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise Locked(f"another command is making {workdir}", hint="wait for it, or name another one") from None
 
 
-def _empty(directory: str, files: Files, *, but: str = "") -> None:
-    for name in sorted(_names(directory, files), key=lambda name: (name != CURRENT, name == MARK)):
-        if name == WAL_DIRECTORY:
-            shutil.rmtree(f"{directory}/{name}")
-        elif name != but:
-            files.remove(f"{directory}/{name}")
+def _claim(locks: ExitStack, stage: str, workdir: str, files: Files) -> None:
+    """Create and lock the staging folder, or take over the one of a killed command."""
+    try:
+        os.mkdir(stage, 0o700)
+    except FileExistsError:
+        if _moved(stage) is None:
+            raise PreconditionFailed(f"{stage} is in the way", hint=f"look at it, then: rm -r {quote(stage)}") from None
+        _lock(locks, stage, workdir)
+        return
+    try:
+        _lock(locks, stage, workdir)
+        write_synced(f"{stage}/{STAGE_MARK}", MAGIC.encode(), files)
+        files.sync_dir(stage)
+    except BaseException:
+        with contextlib.suppress(OSError):  # the first error is the one to report
+            _remove(stage, None, files)
+        raise
+
+
+def _moved(stage: str) -> list[str] | None:
+    """Return the names that may have left the staging folder, or None if `stage` is not a staging folder."""
+    mark = f"{stage}/{STAGE_MARK}"
+    if os.path.islink(stage) or not os.path.isfile(mark) or set(os.listdir(stage)) - {STAGE_MARK, _WORK}:
+        return None
+    with open(mark, encoding="utf-8", errors="replace") as file:
+        if file.read(len(MAGIC)) != MAGIC:
+            return None
+        listed = file.read().split("\n")[:-1]
+    inside = f"{stage}/{_WORK}/database"
+    return [name for name in listed if name.strip(".") and "/" not in name and not os.path.lexists(f"{inside}/{name}")]
+
+
+def _move_up(stage: str, target: str, workdir: str, files: Files) -> None:
+    check_free(workdir, files)
+    names = [name for name in files.listdir(target) if name != CURRENT]
+    with open(f"{stage}/{STAGE_MARK}", "a", encoding="utf-8") as mark:
+        mark.writelines(f"{name}\n" for name in names)
+        mark.flush()
+        os.fsync(mark.fileno())
+    for step in (names, [CURRENT]):
+        for name in step:
+            files.rename(f"{target}/{name}", f"{workdir}/{name}")
+        files.sync_dir(workdir)
+
+
+def _settle(target: str, owner: os.stat_result, *, private: bool) -> None:
+    """Give the files to `owner` if root made them, and close private ones to other users."""
+    for folder, _, names in os.walk(target):
+        for path in [folder, *(f"{folder}/{name}" for name in names)]:
+            about = os.lstat(path)
+            if private and about.st_mode & 0o077:
+                os.chmod(path, about.st_mode & 0o700)
+            if os.geteuid() == 0 and about.st_uid != owner.st_uid:
+                os.lchown(path, owner.st_uid, owner.st_gid)
+
+
+def _clear(stage: str, moved_to: str | None, files: Files) -> None:
+    """Remove the unfinished database, including the part that has been moved to the directory `moved_to`."""
+    if moved_to is not None and not os.path.lexists(f"{moved_to}/{CURRENT}"):
+        for path in filter(os.path.lexists, (f"{moved_to}/{name}" for name in _moved(stage) or ())):
+            (shutil.rmtree if stat.S_ISDIR(os.lstat(path).st_mode) else files.remove)(path)
+        os.truncate(f"{stage}/{STAGE_MARK}", len(MAGIC))
+    if os.path.lexists(f"{stage}/{_WORK}"):
+        shutil.rmtree(f"{stage}/{_WORK}")
+
+
+def _remove(stage: str, moved_to: str | None, files: Files) -> None:
+    _clear(stage, moved_to, files)
+    with contextlib.suppress(FileNotFoundError):
+        files.remove(f"{stage}/{STAGE_MARK}")
+    files.rmdir(stage)
+    files.sync_dir(os.path.dirname(stage))

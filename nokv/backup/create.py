@@ -22,13 +22,15 @@ from nokv.backup.image import MappingRecorder, MemoryFiles, check_table, image_o
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.upload import Created, Progress, Say, Upload
 from nokv.engine.contents import require_directory
-from nokv.engine.mode import MODE_FILE, SEEDED, STANDALONE, read_mode
+from nokv.engine.directory import directory_name
+from nokv.engine.mode import MODE_FILE, PREPARING, SEEDED, STANDALONE, read_mode
 from nokv.engine.reader import Reader
 from nokv.engine.sst.table import open_table, table_name
+from nokv.engine.versions import FIRST_FREE_FAMILY
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import ModeError, NotSupported
-from nokv.transfer.directory import is_private
+from nokv.transfer.directory import DirectoryRows, is_private
 
 __all__ = ["Created", "create_from_cluster", "create_from_database", "create_from_open_directory"]
 
@@ -48,7 +50,7 @@ def create_from_database(
         raise NotSupported(f"{db.path} is {db.mode}: a store's data is not a database without its cluster")
     if _has_unlogged_writes(db):
         db.flush()
-    name, private = source or _name_of(db.path), is_private(db.path)
+    name, private = source or _name_of(db._absolute_path), is_private(db._absolute_path)
     with Upload(open_storage(place), name, private=private, full=full, say=say, progress=progress) as upload:
         return _upload_directory(upload, db.path, db._files, STANDALONE)
 
@@ -67,9 +69,12 @@ def create_from_open_directory(
 
     Only a directory of `nokv etcd` needs `scratch`, a local folder with room for two copies of it.
     """
-    storage, files, workdir = open_storage(place), OsFiles(), os.fspath(workdir)
+    storage, files, workdir = open_storage(place), OsFiles(), directory_name(workdir)
     require_directory(files, workdir)
     record = read_mode(workdir, files)
+    if record.mode == PREPARING:
+        hint = f"finish its promotion (nokv migrate init --db {shlex.quote(workdir)}), or undo it (migrate rollback)"
+        raise ModeError(f"{workdir} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
     if record.role != "etcd" and record.mode not in (STANDALONE, SEEDED):
         hint = f"back up its cluster: nokv backup create {shlex.quote(storage.name)} --db HOST:PORT"
         raise ModeError(f"{workdir} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
@@ -134,6 +139,13 @@ def _upload_directory(upload: Upload, path: str, files: Files, mode: str) -> Cre
     recorder = MappingRecorder(files)
     with nokv.open(path, read_only=True, mode=mode, files=recorder.port) as reader:
         created_ms = _now_ms()
+        if mode == SEEDED:  # the backup is the directory before its promotion, without the records of the store
+            families = reader._versions.families
+            own = {name: n for name, n in families.items() if n not in range(1, FIRST_FREE_FAMILY)}
+            store, ordered = DirectoryRows(reader), sorted(own.items(), key=lambda item: item[1])
+            _upload_rows(upload, own, ((n, *row) for name, n in ordered for row in store.family(name).rows()))
+            keys = sum(reader.family(name).count() for name in reader.families() if name in own)
+            return upload.commit("directory", created_ms, sequence=reader.sequence, keys=keys)
         image = image_of(reader, recorder.mapped)
         upload.expected_bytes = sum(memoryview(data).nbytes for data in image.values())
         for name, data in image.items():

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv.client.address import directory_of, parse_address
+from nokv.engine.directory import directory_name
 from nokv.errors import NotFound, UsageError
 from nokv.transfer.bulk import BulkRows
 from nokv.transfer.cluster import ClusterRows
@@ -23,6 +24,7 @@ class DirectoryEnd:
     """A directory as source or target. `name` is for messages, and the user types `short_name` to confirm a loss."""
 
     def __init__(self, path: str, family: str | None) -> None:
+        path = directory_name(path)
         self.name = os.path.realpath(path)
         self.short_name = os.path.basename(os.path.abspath(path))
         self._path = path
@@ -115,11 +117,12 @@ class Bookmark:
         self._stem = hashlib.sha256(repr((source.name, target.name, prefix)).encode()).hexdigest()[:32]
 
     def _files(self) -> list[Path]:
-        return list(self._folder.glob(f"{self._stem}.*")) if os.path.isdir(self._folder) else []
+        found = self._folder.glob(f"{self._stem}.*") if os.path.isdir(self._folder) else ()
+        return [file for file in found if file.suffix[1:].isdecimal() and not file.lstat().st_size]
 
     def read(self) -> int:
         """Return the timestamp, or 0 if there is none."""
-        return max((int(file.suffix[1:]) for file in self._files() if file.suffix[1:].isdecimal()), default=0)
+        return max((int(file.suffix[1:]) for file in self._files()), default=0)
 
     def write(self, timestamp: int) -> None:
         self.remove()

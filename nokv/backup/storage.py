@@ -53,10 +53,11 @@ class FolderStorage:
 
     def __init__(self, path: str) -> None:
         self.name = path
+        self._root = os.path.join(os.getcwd(), path) if not os.path.isabs(path) else path
 
     def list(self, folder: str = "") -> Iterator[Stored]:
         try:
-            with os.scandir(f"{self.name}/{folder}") as scan:
+            with os.scandir(f"{self._root}/{folder}") as scan:
                 entries = sorted(scan, key=lambda entry: entry.name)
         except FileNotFoundError:
             if not folder:
@@ -72,23 +73,23 @@ class FolderStorage:
                 yield from self.list(path)
 
     def read(self, path: str) -> Iterator[Buffer]:
-        with open(f"{self.name}/{path}", "rb", buffering=0) as file:
+        with open(f"{self._root}/{path}", "rb", buffering=0) as file:
             while piece := file.read(PIECE_BYTES):
                 yield piece
 
     def write(self, path: str, data: Buffer, *, private: bool) -> None:
-        target = f"{self.name}/{path}"
-        _make_folder(os.path.abspath(self.name), 0o777)
+        target = f"{self._root}/{path}"
+        _make_folder(os.path.abspath(self._root), 0o777)
         _make_folder(os.path.abspath(os.path.dirname(target)), 0o700 if private else 0o777)
         write_new(target, iter([data]), private=private)
 
     def delete(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):
-            os.remove(f"{self.name}/{path}")
-            _sync_folder(os.path.dirname(f"{self.name}/{path}"))
+            os.remove(f"{self._root}/{path}")
+            _sync_folder(os.path.dirname(f"{self._root}/{path}"))
         while path := os.path.dirname(path):
             try:
-                os.rmdir(f"{self.name}/{path}")
+                os.rmdir(f"{self._root}/{path}")
             except OSError:  # it holds other files
                 return
 
