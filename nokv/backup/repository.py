@@ -6,6 +6,7 @@ import os
 import re
 
 from nokv.backup.storage import FolderStorage, Storage
+from nokv.env.paths import local_path
 from nokv.errors import UsageError
 
 __all__ = ["Repository", "open_storage"]
@@ -24,7 +25,7 @@ def open_storage(place: Repository) -> Storage:
     if not text:
         raise UsageError("the path of the backup repository is empty")
     if not _URL.match(text):
-        return FolderStorage(text)
+        return FolderStorage(local_path(text))
     from nokv.backup.objects import ObjectStorage  # it needs an optional dependency
 
     return ObjectStorage(text)

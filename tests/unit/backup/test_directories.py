@@ -183,3 +183,14 @@ def test_no_copy_is_more_readable_than_the_umask_allows(shared_path, monkeypatch
     finally:
         os.umask(old)
     assert [path for path in set(shared_path.rglob("*")) - before if path.stat().st_mode & 0o077] == []
+
+
+def test_a_tilde_is_the_home_directory_and_an_address_is_no_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    create_from_open_directory(fill("data"), "~/place")
+    restore("~/place", "~/restored")
+    ok("copy", "~/restored", "~/copied")
+    for words in ("backup create localhost:9000 --workdir data", "backup restore ~/place --workdir nokv://host:2379"):
+        assert call(*words.split()).returncode == 2
+    assert sorted(os.listdir("home")) == ["copied", "place", "restored"] and sorted(os.listdir()) == ["data", "home"]
