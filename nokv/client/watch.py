@@ -48,7 +48,7 @@ class AsyncClusterWatcher:
         if point is None:
             return
         after, deadline = await point.hold(), backend.deadlines.deadline(None)
-        space = self._family = await resolve(backend, self._family, deadline)
+        space = self._family = await resolve(backend, self._family, deadline, after.timestamp)
         until = await backend.snapshot(deadline)
         try:
             found = await self._changes(space, after, until, deadline)

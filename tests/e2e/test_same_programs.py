@@ -163,6 +163,20 @@ def test_optimistic_locking(db: Any) -> None:
         db[b"no page"]
 
 
+def test_a_watcher_ends_with_its_family(db: Any) -> None:
+    jobs = db.family("jobs", create=True)
+    with db.watch(family=jobs) as by_handle, db.watch(family="jobs") as by_name:
+        jobs.put(b"job", b"old")
+        db.drop_family("jobs")
+        db.family("jobs", create=True).put(b"job", b"new")
+        for changes in (by_handle, by_name):
+            seen: list[Any] = []
+            with pytest.raises(nokv.NotFound):
+                seen.extend(change.value for change in changes)
+            assert b"new" not in seen
+    db.drop_family("jobs")
+
+
 def test_a_watcher_sees_every_change_in_order(db: Any) -> None:
     db.put(b"job:0", b"before")
     other = db.family("other", create=True)
