@@ -27,6 +27,7 @@ except ImportError:  # no command works without click
     raise SystemExit(2) from None
 
 from nokv.cli.examples import epilog_of
+from nokv.cli.paths import interpret_paths
 from nokv.env.collector import begin_startup
 from nokv.errors import NoKVError, NotFound, UsageError
 
@@ -71,6 +72,7 @@ class LazyGroup(click.Group):
         module, attribute = self.lazy[cmd_name][0].split(":")
         command = getattr(importlib.import_module(module), attribute)
         assert isinstance(command, click.Command)
+        interpret_paths(command)
         if command.epilog is None:
             command.epilog = epilog_of(self.lazy[cmd_name][0])
         return command

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
+from nokv.env.paths import expand_home
 from nokv.errors import UsageError
 from nokv.literal import parse_literal
 
@@ -185,6 +186,11 @@ def _classify(text: str, accepted: tuple[str, ...]) -> tuple[str, str]:
     """Return the kind of target that `text` names, and the value for that kind's parameter."""
     if "://" in text:
         return "coordinator", text.removeprefix("nokv://").rstrip("/")
+    if text.startswith("file:") and not os.path.lexists(text):
+        from nokv.client.address import directory_of
+
+        text = directory_of(text) or text
+    text = expand_home(text)
     if os.path.isfile(os.path.join(text, "cluster.json")):
         return "directory", text
     if re.fullmatch(r"[^/]+:\d+", text) and not os.path.exists(text):

@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import Future
 from typing import Any
 
+from nokv.env.paths import local_path
 from nokv.etcd.server import EtcdConfig, EtcdServer
 from nokv.metaroot.server import ServerPorts
 from nokv.rpc.tls import split_address
@@ -28,7 +29,7 @@ class EtcdThread:
     def __init__(
         self, workdir: str | os.PathLike[str], *, address: str = "127.0.0.1:0", node_id: int = 1, **options: Any
     ) -> None:
-        config = EtcdConfig(node_id, address, os.fspath(workdir), **options)
+        config = EtcdConfig(node_id, address, local_path(workdir), **options)
         for listen in (address, *config.peers.values()):
             check_listen(listen, insecure=False)
         self._started: Future[str] = Future()

@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from nokv.env.paths import expand_home
 from nokv.env.text import decode_text
 from nokv.errors import NotFound, NotSupported, UsageError
 from nokv.local.cluster import ProcessSpec
@@ -119,7 +120,7 @@ def parse_region_key(text: str) -> bytes:
 def load_topology(path: str) -> Topology:
     """Read and validate a topology file. Raise NotFound, or a UsageError that names the position and the mistake."""
     try:
-        data = Path(path).read_bytes()
+        data = Path(expand_home(os.fspath(path))).read_bytes()
     except FileNotFoundError:
         raise NotFound(f"no topology file {path}", hint="start from raft_config.example.json") from None
     text = decode_text(data, path)
@@ -235,17 +236,17 @@ def _check(found: Topology, path: str) -> None:
 def load_scoped(path: str, scope: str) -> Topology:
     """Load a topology file, with each `addr` and `work_dir` set to the value for `scope` ("host" or "docker")."""
     found = load_topology(path)
-    if scope == "host":
-        return found
     sections: list[tuple[str, RootPeer | CoordinatorSection | StoreSection]] = [
         *((f"meta_root.peers node {peer.node_id}", peer) for peer in found.meta_root.peers),
         ("coordinator", found.coordinator),
         *((f"store {store.store_id}", store) for store in found.stores),
     ]
     for what, section in sections:
-        if not section.docker_addr:
-            raise UsageError(f"{path}: {what} has no docker_addr", hint="give it one, or use --scope host")
-        section.addr, section.work_dir = section.docker_addr, section.docker_work_dir
+        if scope != "host":
+            if not section.docker_addr:
+                raise UsageError(f"{path}: {what} has no docker_addr", hint="give it one, or use --scope host")
+            section.addr, section.work_dir = section.docker_addr, section.docker_work_dir
+        section.work_dir = expand_home(section.work_dir)
     return found
 
 

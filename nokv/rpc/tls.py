@@ -23,6 +23,7 @@ import threading
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from nokv.env.paths import expand_home
 from nokv.errors import NotSupported, NotTrusted, UsageError
 
 __all__ = [
@@ -103,7 +104,7 @@ class Tls:
     def __init__(self, source: str | os.PathLike[str] | TlsFiles) -> None:
         self.directory: Path | None = None
         if not isinstance(source, TlsFiles):
-            directory = self.directory = Path(source)
+            directory = self.directory = _path(source)
             source = TlsFiles(directory / CERTIFICATE_FILE, directory / KEY_FILE, directory / CA_FILE)
         # The files are read again when they change, by which time the program may be in another directory.
         ca = source.ca and source.ca.absolute()
@@ -125,8 +126,8 @@ class Tls:
         """Use files that are issued and mounted externally. A world-readable key only causes a warning."""
         if client_certificates and ca_file is None:  # Otherwise any public authority could issue a client certificate.
             raise UsageError("client certificates need an authority to check them against", hint="add --ca-file FILE")
-        ca = None if ca_file is None else Path(ca_file)
-        return cls(TlsFiles(Path(cert_file), Path(key_file), ca, client_certificates))
+        ca = None if ca_file is None else _path(ca_file)
+        return cls(TlsFiles(_path(cert_file), _path(key_file), ca, client_certificates))
 
     def __repr__(self) -> str:
         return f"Tls({str(self.directory or self.files.certificate)!r})"
@@ -372,3 +373,7 @@ def _ask(connection: socket.socket, host: str, tls: Tls) -> tuple[str, str]:
 
 def _reason(error: ssl.SSLError) -> str:
     return (error.reason or str(error)).replace("_", " ").lower()
+
+
+def _path(path: str | os.PathLike[str]) -> Path:
+    return Path(expand_home(os.fspath(path)))

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 import click
 
+from nokv.env.paths import expand_home
 from nokv.errors import UsageError
 
 __all__ = ["configurable"]
@@ -100,7 +101,7 @@ def _value(path: Path, key: str, option: click.Option, value: Any) -> Any:
     if any(not isinstance(item, str | int | float) or isinstance(item, bool) != option.is_flag for item in items):
         wanted = "true or false" if option.is_flag else "a string or a number"
         raise UsageError(f"{path}: {key} must be {wanted}{', or a list of them' if option.multiple else ''}")
-    texts = [str(path.parent / text) if _is_path(key, option, text) else text for text in map(str, items)]
+    texts = [str(path.parent / expand_home(text)) if _is_path(key, option, text) else text for text in map(str, items)]
     try:
         checked = [option.type.convert(text, None, None) for text in texts]
     except click.BadParameter as error:

@@ -9,6 +9,8 @@ import pytest
 import nokv
 from nokv.compat import diskcache, plyvel
 from nokv.env.paths import local_path
+from nokv.local.cluster import LocalCluster
+from tests.e2e.commands import call, ok
 
 ADDRESSES = [
     "nokv://host:2379",
@@ -109,3 +111,17 @@ def test_a_database_that_an_earlier_release_made_under_such_a_name_opens(name, h
         with nokv.open(name, **options) as db:
             assert db[b"key"] == b"value"
     assert nokv.destroy(name) == () and not home.exists()
+
+
+def test_commands_expand_a_tilde_and_refuse_an_address(home, monkeypatch):
+    ok("put", "key", "value", "--db=~/data")
+    ok("export", "~/rows.jsonl", "--db", "file:~/data")
+    monkeypatch.setenv("NOKV_DB", "~/data")
+    ok("backup", "create", "~/backups")
+    ok("backup", "restore", "~/backups", "--workdir", "~/restored")
+    ok("cert", "init", "~/ca")
+    LocalCluster.create("~/cluster")
+    assert sorted(os.listdir(home)) == ["backups", "ca", "cluster", "data", "restored", "rows.jsonl"]
+    for words in (("etcd", "--workdir"), ("backup", "restore", "~/backups", "--workdir"), ("cluster", "up", "--dir")):
+        assert "is an address" in call(*words, "nokv://127.0.0.1:1").stderr
+    assert not os.listdir()
