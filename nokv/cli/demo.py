@@ -15,7 +15,7 @@ import click
 
 from nokv.cli.main import run_command
 from nokv.cli.output import note, quoted
-from nokv.cli.summary import summary_text, write_summary
+from nokv.cli.summary import check_artifacts, summary_text, write_summary
 from nokv.local.demo import clear, demo
 from nokv.local.demo_data import default_source
 from nokv.local.migration import MigrationRun
@@ -44,6 +44,7 @@ def main(data: str | None, directory: str, artifacts: str, keep: bool) -> int:
     """Fill a directory, promote it, replicate it, kill a store and verify every key."""
     sigterm_is_interrupt()
     base, folder = Path(directory).absolute(), Path(artifacts)
+    check_artifacts(folder)
     clear(base)
     summary = Summary("nokv demo", note)
     job = MigrationRun(base / "data", base / "cluster", summary, waiter=Waiter(60.0, 0.05))

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from nokv.cli.output import json_text, table
 from nokv.env.files import OsFiles
+from nokv.env.ownership import in_the_way, read_part
 from nokv.env.whole import replace_file
 from nokv.local.summary import Summary
 
-__all__ = ["KIND", "summary_text", "write_summary"]
+__all__ = ["KIND", "check_artifacts", "summary_text", "write_summary"]
 
 KIND = "migration-summary"
+
+
+def check_artifacts(artifacts: Path) -> None:
+    """Raise UsageError if `write_summary` would replace a file that is not an earlier summary."""
+    data, text = str(artifacts / "summary.json"), str(artifacts / "summary.txt")
+    if f'"kind": "{KIND}"'.encode() not in (read_part(OsFiles(), data, 0, 100) or b""):
+        for path in filter(os.path.lexists, (data, text)):
+            raise in_the_way(path)
 
 
 def write_summary(summary: Summary, artifacts: Path) -> None:

@@ -32,11 +32,11 @@ from typing import Any
 
 import nokv
 from nokv.env.files import OsFiles
+from nokv.env.paths import local_path
 from nokv.env.text import decode_text
 from nokv.env.whole import replace_file
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
-from nokv.server.directory import private_directory
 from nokv.server.partition import LOCAL_VARIABLE
 
 __all__ = ["LocalCluster", "ProcessRecord", "ProcessSpec", "free_ports"]
@@ -134,6 +134,10 @@ class ProcessRecord:
         return "dead" if self.pid else "stopped"
 
 
+def _whole(path: str | Path) -> Path:
+    return Path(local_path(path) if path else path).absolute()
+
+
 def _is_database(path: Path) -> bool:
     """Return True if `path` holds the files of a storage engine, as a standalone directory or a store does."""
     return (path / "CURRENT").is_file() or (path / "MODE.json").is_file()
@@ -186,7 +190,7 @@ class LocalCluster:
         options: Options | None = None,
     ) -> LocalCluster:
         """Describe a new cluster in `directory` without starting it. Store 1 serves `seed` if that is given."""
-        path = Path(directory).absolute()
+        path = _whole(directory)
         plan = cls.resized([], {"meta-root": meta_roots, "coordinator": coordinators, "store": stores})
         if seed is not None:
             plan = [replace(p, workdir=str(seed)) if (p.role, p.id) == ("store", 1) else p for p in plan]
@@ -235,16 +239,16 @@ class LocalCluster:
                 f"{path} is a database, and a cluster needs a directory of its own",
                 hint=f"nokv migrate run --db {shlex.quote(str(path))} --dir {beside} --keep --dry-run",
             )
-        private_directory(path)
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
         ports = iter(free_ports(2 * len(plan)))
-        ca = str(Path(tls_dir).absolute()) if tls_dir is not None else ""
+        ca = str(_whole(tls_dir)) if tls_dir is not None else ""
         cluster = cls(path, [], tls_dir=ca, options=options)
         for spec in plan:
             name = f"{spec.role}-{spec.id}"
             free, metrics = (f"127.0.0.1:{next(ports)}" for _ in range(2))
-            workdir = str(Path(spec.workdir).absolute() if spec.workdir else path / name)
+            workdir = str(_whole(spec.workdir) if spec.workdir else path / name)
             record = ProcessRecord(
-                name, spec.role, spec.id, spec.address or free, metrics, workdir, str(path / f"{name}.log")
+                name, spec.role, spec.id, spec.address or free, metrics, workdir, cluster.new_log(name)
             )
             cluster.records.append(record)
         cluster.issue_certificates()
@@ -252,6 +256,11 @@ class LocalCluster:
             record.arguments = cluster._arguments(record)
         cluster.save()
         return cluster
+
+    def new_log(self, name: str) -> str:
+        """Return the path for the log of a new process. It is NAME.log, or NAME.2.log and so on if that exists."""
+        paths = (self.directory / f"{name}{f'.{number}' * (number > 1)}.log" for number in itertools.count(1))
+        return str(next(path for path in paths if not os.path.lexists(path)))
 
     def _arguments(self, record: ProcessRecord) -> list[str]:
         roots = [f"{root.id}={root.address}" for root in self.role("meta-root")]
@@ -280,10 +289,8 @@ class LocalCluster:
             raise PreconditionFailed(f"store {number} is already part of {self.directory}")
         name = f"store-{number}"
         address, metrics = (f"127.0.0.1:{port}" for port in free_ports(2))
-        directory = Path(workdir).absolute() if workdir is not None else self.directory / name
-        record = ProcessRecord(
-            name, "store", number, address, metrics, str(directory), str(self.directory / f"{name}.log")
-        )
+        directory = _whole(workdir) if workdir is not None else self.directory / name
+        record = ProcessRecord(name, "store", number, address, metrics, str(directory), self.new_log(name))
         record.arguments = self._arguments(record)
         self.records.append(record)
         self.issue_certificates()
@@ -295,8 +302,9 @@ class LocalCluster:
         addresses = (f"127.0.0.1:{port}" for port in free_ports(2 * count, self._ports()))
         for number in range(1, count + 1):
             path = self.directory / f"etcd-{number}"
+            log = self.new_log(path.name)
             self.records.append(
-                ProcessRecord(path.name, "etcd", number, next(addresses), next(addresses), str(path), f"{path}.log")
+                ProcessRecord(path.name, "etcd", number, next(addresses), next(addresses), str(path), log)
             )
         for record in self.role("etcd"):
             record.arguments = self._arguments(record)
@@ -326,7 +334,7 @@ class LocalCluster:
 
     @classmethod
     def load(cls, directory: str | Path) -> LocalCluster:
-        path = Path(directory).absolute()
+        path = _whole(directory)
         file = path / "cluster.json"
         try:
             document = json.loads(decode_text(file.read_bytes(), str(file)))
@@ -368,7 +376,7 @@ class LocalCluster:
 
         If another process holds it, raise PreconditionFailed with a message that starts with `otherwise`.
         """
-        with open(self.directory / lock_file, "w", encoding="ascii") as file:
+        with open(self.directory / lock_file, "a", encoding="ascii") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -404,8 +412,9 @@ class LocalCluster:
         record = self.get(name)
         if record.state == "running":
             raise PreconditionFailed(f"{name} already runs with pid {record.pid}")
-        private_directory(record.workdir)
-        with processes.uninterrupted(), open(record.log, "ab") as log:
+        with contextlib.suppress(FileExistsError):  # the server reports a file of this name
+            Path(record.workdir).mkdir(mode=0o700, parents=True)
+        with processes.uninterrupted(), open(record.log, "ab", opener=partial(os.open, mode=0o660)) as log:
             child = subprocess.Popen(
                 [sys.executable, "-P", "-m", "nokv.cli", *record.arguments],
                 stdin=subprocess.DEVNULL,

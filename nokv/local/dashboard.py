@@ -24,7 +24,7 @@ def start_dashboard(cluster: LocalCluster, *, drills: bool) -> ProcessRecord:
     cluster.check_has_coordinator()
     if not cluster.role(DASHBOARD):
         address, metrics = (f"127.0.0.1:{port}" for port in free_ports(2))
-        log = str(cluster.directory / f"{DASHBOARD}.log")
+        log = cluster.new_log(DASHBOARD)
         cluster.records.append(ProcessRecord(DASHBOARD, DASHBOARD, 1, address, metrics, str(cluster.directory), log))
     record = cluster.get(DASHBOARD)
     arguments = ["dashboard", "--dir", str(cluster.directory), "--tokens", str(tokens_file(cluster))]

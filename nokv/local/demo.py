@@ -19,6 +19,8 @@ from pathlib import Path
 from typing import Any
 
 import nokv
+from nokv.env.files import OsFiles
+from nokv.env.ownership import read_part
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster
 from nokv.local.demo_data import Counts, read_entries
@@ -31,6 +33,7 @@ __all__ = ["Ledger", "Writer", "clear", "demo", "load", "verify_entries"]
 
 LOAD_BATCH = 200
 MISSING = b""  # the ledger's fingerprint of a deleted key
+MARK = ".nokv-demo"  # this file shows that a demo has made the folders beside it
 WRITER_TIMEOUT_S = 10.0
 
 
@@ -290,11 +293,13 @@ def clear(base: Path) -> None:
     ):
         hint = f"nokv cluster down --db {shlex.quote(str(directory))}"
         raise PreconditionFailed(f"the demo's cluster in {base} still runs", hint=hint)
-    others = {entry.name for entry in base.iterdir()} - {"data", "cluster"} if base.exists() else set()
+    names = {entry.name for entry in base.iterdir()} if base.exists() else set()
+    others = names - {"data", "cluster", MARK} if read_part(OsFiles(), str(base / MARK), 0, 1) == b"" else names
     if others:
         raise PreconditionFailed(
             f"{base} holds something else: {', '.join(sorted(others))}", hint="choose another --dir"
         )
-    if base.exists():
-        shutil.rmtree(base)
-    base.mkdir(parents=True)
+    for name in names - {MARK}:
+        shutil.rmtree(base / name)
+    base.mkdir(parents=True, exist_ok=True)
+    (base / MARK).touch()

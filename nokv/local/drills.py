@@ -19,6 +19,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from nokv.env.files import OsFiles
+from nokv.env.ownership import check_replaceable
 from nokv.errors import NoKVError, UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.local.expectations import Expectation, Observer
@@ -101,7 +103,9 @@ class Drill:
 
     def _log(self) -> None:
         now = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
-        with open(self._cluster.directory / LOG, "a", encoding="utf-8") as log:
+        path = self._cluster.directory / LOG
+        check_replaceable(OsFiles(), str(path), b'{"time": ')
+        with open(path, "a", encoding="utf-8") as log:
             log.write(json.dumps({"time": now, **self.report()}) + "\n")
 
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
+from nokv.env.files import file_mode
+from nokv.env.ownership import is_file
 from nokv.env.ports import Files
 from nokv.env.whole import replace_file
 from nokv.errors import Corruption
@@ -67,17 +69,29 @@ class CheckpointFiles:
         return None, damage
 
     def write(self, index: int, data: bytes, *, installed: bool = False) -> None:
-        """Durably write a checkpoint, and delete all but the two newest."""
+        """Durably write a checkpoint, and delete all but the two newest. Damaged files stay."""
         name = f"{'installed' if installed else 'checkpoint'}-{index:020}.ckpt"
         replace_file(f"{self._directory}/{name}", data, self._files)
         for _, old in self._names()[KEEP:]:
-            self._files.remove(f"{self._directory}/{old}")
+            if self._is_checkpoint(path := f"{self._directory}/{old}"):
+                self._files.remove(path)
+            else:
+                self._bad.add(old)
+
+    def _is_checkpoint(self, path: str) -> bool:
+        try:
+            return is_file(self._files, path) and bool(decode_checkpoint(self._files.read_file(path), path))
+        except Corruption:
+            return False
 
     def set_aside(self) -> None:
         """Rename every checkpoint to NAME.old, because its log is being discarded. The files remain for diagnosis."""
         self._bad.clear()
         for _, name in self._names():
-            self._files.rename(f"{self._directory}/{name}", f"{self._directory}/{name}.old")
+            target = f"{self._directory}/{name}.old"
+            while file_mode(self._files, target):
+                target += ".old"
+            self._files.rename(f"{self._directory}/{name}", target)
         self._files.sync_dir(self._directory)
 
     def compactable_index(self) -> int:

@@ -12,9 +12,12 @@ replaced atomically, so any process may read it, even while the store runs.
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any
 
+from nokv.env.files import file_mode
+from nokv.env.ownership import in_the_way, read_part
 from nokv.env.ports import Files
 from nokv.env.whole import json_checksum, replace_file
 from nokv.errors import Corruption
@@ -26,12 +29,14 @@ __all__ = [
     "STAGES",
     "Checkpoint",
     "Rollout",
+    "check_checkpoint_name",
     "load_checkpoint",
     "remove_checkpoint",
     "save_checkpoint",
 ]
 
 CHECKPOINT_NAME = "MIGRATION.json"
+_START = re.compile(rb'"format":\s*\d+,\s*"crc32c":')
 FORMAT = 1
 SIZE_MAX = 1 << 20
 
@@ -162,12 +167,26 @@ def load_checkpoint(workdir: str, files: Files) -> Checkpoint | None:
 
 def save_checkpoint(workdir: str, checkpoint: Checkpoint, files: Files) -> None:
     """Replace the checkpoint durably. After a power loss, either the old or the new one is found."""
+    check_checkpoint_name(workdir, files)
     replace_file(f"{workdir}/{CHECKPOINT_NAME}", encode_checkpoint(checkpoint), files)
+
+
+def check_checkpoint_name(workdir: str, files: Files) -> None:
+    """Raise UsageError if a user's file is where the checkpoint has to go."""
+    path = f"{workdir}/{CHECKPOINT_NAME}"
+    if file_mode(files, path) and not _is_checkpoint(path, files):
+        raise in_the_way(path)
+
+
+def _is_checkpoint(path: str, files: Files) -> bool:
+    """Return True for a checkpoint, even if it is damaged further on or an editor has changed its layout."""
+    head = read_part(files, path, 0, 100)
+    return head is not None and _START.search(head) is not None
 
 
 def remove_checkpoint(workdir: str, files: Files) -> None:
     """Remove the checkpoint durably, if there is one."""
     path = f"{workdir}/{CHECKPOINT_NAME}"
-    if files.exists(path):
+    if _is_checkpoint(path, files):
         files.remove(path)
         files.sync_dir(workdir)

@@ -24,10 +24,12 @@ from nokv.engine.holder import is_shared
 from nokv.engine.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
-from nokv.errors import Busy, Corruption, Locked, ModeError, NoKVError, NotFound
+from nokv.errors import Busy, Corruption, Locked, ModeError, NoKVError, NotFound, UsageError
 from nokv.keyspace import FIRST_PROMOTED_ID
+from nokv.migrate.checkpoint import check_checkpoint_name
 from nokv.migrate.inspect import open_for_reading
 from nokv.migrate.oversize import large_values, long_keys, oversized
+from nokv.migrate.seed import check_seed_names
 
 __all__ = ["Blocker", "Plan", "families_to_promote", "plan", "store_regions"]
 
@@ -91,6 +93,11 @@ def plan(workdir: str, *, files: Files | None = None, leave_behind: Sequence[str
         detail = "another process has the directory open"
         answer.blockers.append(Blocker("locked", detail, "stop the program that writes it; its writes must end first"))
         return _finish(answer)
+    try:
+        check_checkpoint_name(workdir, files)
+        check_seed_names(workdir, files)
+    except UsageError as error:
+        answer.blockers.append(Blocker("incompatible-state", str(error), error.hint))
     _look_inside(answer, files, leave_behind)
     _judge_families(answer, leave_behind)
     return _finish(answer)

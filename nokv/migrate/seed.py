@@ -8,9 +8,13 @@ preserves the state at the promotion, and so keeps the disk space of tables that
 from __future__ import annotations
 
 import json
+import stat
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from nokv.engine.contents import foreign_names, remove_copies
+from nokv.env.files import file_mode
+from nokv.env.ownership import in_the_way
 from nokv.env.ports import Files
 from nokv.env.whole import json_checksum, write_synced
 from nokv.errors import Corruption
@@ -20,6 +24,7 @@ __all__ = [
     "SEED_MANIFEST",
     "SeedFile",
     "SeedManifest",
+    "check_seed_names",
     "export_seed",
     "load_seed",
     "remove_seed",
@@ -28,6 +33,7 @@ __all__ = [
 
 SEED_DIRECTORY = "seed-snapshot"
 SEED_MANIFEST = "SEED.json"
+SEED_START = b'{\n  "format": 1,\n  "crc32c": '
 FORMAT = 1
 SIZE_MAX = 64 << 20
 
@@ -55,6 +61,7 @@ def export_seed(db: Any, workdir: str, region_id: int, peer_id: int, files: File
     """Link all tables into a staging directory, write the manifest, and rename the directory. Safe to repeat."""
     final = f"{workdir}/{SEED_DIRECTORY}"
     staging = f"{final}.tmp"
+    check_seed_names(workdir, files)
     remove_seed(workdir, files)
     files.makedirs(staging)
     exported = db.link_tables(staging)
@@ -74,11 +81,21 @@ def export_seed(db: Any, workdir: str, region_id: int, peer_id: int, files: File
 
 def remove_seed(workdir: str, files: Files) -> None:
     """Remove the snapshot and the remains of an interrupted export. The caller syncs the directory."""
-    for directory in (f"{workdir}/{SEED_DIRECTORY}.tmp", f"{workdir}/{SEED_DIRECTORY}"):
-        if files.exists(directory):
-            for name in files.listdir(directory):
-                files.remove(f"{directory}/{name}")
-            files.rmdir(directory)
+    for directory in _directories(workdir):
+        remove_copies(files, directory, SEED_MANIFEST, SEED_START)
+
+
+def check_seed_names(workdir: str, files: Files) -> None:
+    """Raise UsageError if a user's files are where the snapshot has to go."""
+    for directory in _directories(workdir):
+        if (mode := file_mode(files, directory)) and not stat.S_ISDIR(mode):
+            raise in_the_way(directory)
+        if mode and (foreign := foreign_names(files, directory, SEED_MANIFEST, SEED_START)):
+            raise in_the_way(directory, foreign[0])
+
+
+def _directories(workdir: str) -> tuple[str, str]:
+    return f"{workdir}/{SEED_DIRECTORY}.tmp", f"{workdir}/{SEED_DIRECTORY}"
 
 
 def encode_seed(manifest: SeedManifest) -> bytes:

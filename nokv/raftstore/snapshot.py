@@ -18,8 +18,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from nokv._ext.base.crc32c import crc32c
+from nokv.engine.contents import remove_copies
 from nokv.engine.sst.external import write_external
 from nokv.env import Files, WritableFile
+from nokv.env.ownership import PARTIAL
 from nokv.errors import Busy, Corruption, PreconditionFailed
 from nokv.multiraft.ports import SNAPSHOT_CHUNK_BYTES_MAX, SnapshotOffer, SnapshotPayload, SnapshotStaging
 from nokv.mvcc import MVCC_FAMILIES
@@ -51,6 +53,7 @@ __all__ = [
 ]
 
 MANIFEST_NAME = "manifest.json"
+MANIFEST_START = b'{\n "format": 1,\n "crc32c": '
 MANIFEST_BYTES_MAX = 4 << 20
 FILES_MAX = 10_000
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,60}\.sst")
@@ -561,12 +564,10 @@ class RegionSnapshots:
 
     def _next_directory(self, root: str, region_id: int, index: int) -> str:
         self._sequence += 1
-        return os.path.join(root, f"region-{region_id}-{index}-{self._sequence}")
+        return os.path.join(root, f"{PARTIAL}region-{region_id}-{index}-{self._sequence}")
 
     def _remove_directory(self, directory: str) -> None:
         try:
-            for name in self._files.listdir(directory):
-                self._files.remove(os.path.join(directory, name))
-            self._files.rmdir(directory)
+            remove_copies(self._files, directory, MANIFEST_NAME, MANIFEST_START)
         except FileNotFoundError:
             return

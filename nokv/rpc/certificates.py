@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import datetime
 import ipaddress
+import os
 import re
 import shlex
 from collections.abc import Sequence
@@ -59,7 +60,7 @@ def init_ca(directory: str | Path, *, name: str = "NoKV CA", days: int = CA_DAYS
     from cryptography.x509.oid import NameOID
 
     path = Path(directory)
-    if (path / CA_FILE).exists() or (path / CA_KEY_FILE).exists():
+    if os.path.lexists(path / CA_FILE) or os.path.lexists(path / CA_KEY_FILE):
         raise PreconditionFailed(
             f"{path} already holds a CA", hint=f"nokv cert issue {shlex.quote(str(path))} NAME --host HOST"
         )
@@ -109,7 +110,10 @@ def issue(
     if now >= ca_certificate.not_valid_after_utc:
         raise PreconditionFailed(f"the CA in {path} has expired", hint="make a new one: nokv cert init")
     target = path / name
-    if (target / CERTIFICATE_FILE).exists() and not renew:
+    # An interrupted call may have left a key, but only after a copy of the authority's certificate.
+    begun = (target / CA_FILE).is_file() and (target / CA_FILE).read_bytes() == (path / CA_FILE).read_bytes()
+    in_use = [CERTIFICATE_FILE] if begun else [CERTIFICATE_FILE, KEY_FILE, CA_FILE]
+    if any(os.path.lexists(target / file) for file in in_use) and not renew:
         raise PreconditionFailed(f"{target} already exists", hint="--renew replaces its certificate and key")
     hosts = hosts or _hosts_in(target / CERTIFICATE_FILE)
     if role is None:
@@ -273,7 +277,6 @@ def _describe(name: str, directory: Path, hosts: list[str], certificate: x509.Ce
 
 def _private_directory(path: Path) -> None:
     path.mkdir(parents=True, exist_ok=True, mode=0o700)
-    path.chmod(0o700)
 
 
 def _write(path: Path, data: bytes) -> None:

@@ -122,10 +122,9 @@ async def run_daemon(
                 more=lambda: on_loop(more_metrics),
                 pages={path: partial(page_of, page) for path, page in (pages or {}).items()},
             )
-        if options.workdir is not None:
-            private_directory(options.workdir)
         try:
-            await server.start()
+            with private_directory(options.workdir):
+                await server.start()
         except Locked as error:
             raise Locked(str(error), hint="that process serves it: stop it first") from None
         phase = ""

@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Iterator
 from pathlib import Path
+
+from nokv.env.paths import local_path
 
 __all__ = ["private_directory"]
 
 
-def private_directory(path: str | os.PathLike[str]) -> None:
-    """Create `path` with mode 0700 if it is missing. If it is empty, remove the permissions of other users.
+@contextlib.contextmanager
+def private_directory(path: str | os.PathLike[str] | None) -> Iterator[None]:
+    """Create `path` with mode 0700 if it is missing, and hide a database that the block creates there from other users.
 
-    An existing directory keeps its group permissions, which were presumably set on purpose. One that holds data is not
-    changed. If the mode cannot be changed, as on a mounted volume, the umask protects new files instead.
+    An existing directory keeps its mode, so the umask protects the first files. Later files take their permissions
+    from those. None stands for a server without a directory.
     """
-    directory = Path(path)
+    if path is None or os.path.exists(Path(local_path(path), "CURRENT")):
+        yield
+        return
+    with contextlib.suppress(FileExistsError):
+        Path(local_path(path)).mkdir(mode=0o700, parents=True)
+    mask = os.umask(0o077)
+    os.umask(mask | 0o007)
     try:
-        directory.mkdir(mode=0o700, parents=True)
-    except FileExistsError:
-        if not directory.is_dir() or any(entry.name != "lost+found" for entry in directory.iterdir()):
-            return
-        try:
-            directory.chmod(directory.stat().st_mode & 0o7770)
-        except PermissionError:
-            os.umask(os.umask(0o077) | 0o007)
+        yield
+    finally:
+        os.umask(mask)

@@ -18,6 +18,7 @@ from nokv.engine.mode import CLUSTER, MODE_FILE, STANDALONE, ModeRecord, read_mo
 from nokv.engine.options import Options
 from nokv.engine.sst.external import write_external
 from nokv.env.files import OsFiles
+from nokv.env.ownership import PARTIAL
 from nokv.env.ports import Executor, Files
 from nokv.errors import ModeError, NotFound, PreconditionFailed
 from nokv.etcd.core.commands import FORMAT, Op, Proposal, decode, encode
@@ -101,7 +102,7 @@ def _applied_of(row: bytes) -> Applied:
 def _write_rows(db: nokv.DB, rows: dict[bytes, bytes | None], files: Files) -> None:
     if sum(map(len, rows)) + sum(map(len, filter(None, rows.values()))) > BATCH_BYTES_MAX:
         # A few large entries can exceed the engine's batch limit. Ingesting a table is also atomic, and has no limit.
-        path = f"{db.path}/large-batch.tmp"
+        path = f"{db.path}/{PARTIAL}large-batch"
         write_external(files, path, [(0, *row) for row in sorted(rows.items())], families=db.families())
         db.ingest_sst([path])
         files.remove(path)

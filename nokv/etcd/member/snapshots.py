@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
+from nokv.engine.contents import remove_copies
+from nokv.env.ownership import PARTIAL
 from nokv.env.ports import Files, WritableFile
 from nokv.env.whole import write_all
 from nokv.errors import Corruption, Unavailable
@@ -51,13 +53,6 @@ def _paths(files: Files, folder: str) -> list[str]:
     return [f"{folder}/{name}" for name in files.listdir(folder)]
 
 
-def _remove(files: Files, folder: str) -> None:
-    if files.exists(folder):
-        for path in _paths(files, folder):
-            files.remove(path)
-        files.rmdir(folder)
-
-
 class _Staging:
     def __init__(self, files: Files, folder: str, finished: Callable[[], None]) -> None:
         self._files = files
@@ -85,7 +80,7 @@ class _Staging:
     def abort(self) -> None:
         if self._file is not None:
             self._file.close()
-        _remove(self._files, self._folder)
+        remove_copies(self._files, self._folder)
 
 
 class Snapshots:
@@ -105,10 +100,10 @@ class Snapshots:
         self._staged: dict[str, int] = {}  # the index of the snapshot in each complete folder
         files.makedirs(self._root)
         for folder in _paths(files, self._root):
-            _remove(files, folder)
+            remove_copies(files, folder)
 
     def _new_folder(self) -> str:
-        folder = f"{self._root}/{next(self._numbers)}"
+        folder = f"{self._root}/{PARTIAL}{next(self._numbers)}"
         self._files.makedirs(folder)
         return folder
 
@@ -119,7 +114,7 @@ class Snapshots:
         applied = directory.machine.applied
         for folder in [folder for folder, index in self._staged.items() if index <= applied.index]:
             del self._staged[folder]
-            _remove(self._files, folder)
+            remove_copies(self._files, folder)
         fill = max(entries.live_bytes / self._log_bytes_max, (applied.index - entries.first_index()) / LOG_ENTRIES_MAX)
         exported = None if self._export is None else self._export.metadata.index
         needed = needed_index(raft, entries.first_index(), exported) if fill < HELD_LOG_FACTOR else None
@@ -170,7 +165,7 @@ class Snapshots:
         except (Unavailable, OSError) as error:
             log.warning("cannot make a snapshot for another member: %s", error)
             await asyncio.sleep(RETRY_S)
-        _remove(files, folder)
+        remove_copies(files, folder)
         self._busy = False
 
     def payload(self, metadata: SnapshotMetadata) -> SnapshotPayload | None:
@@ -201,5 +196,5 @@ class Snapshots:
             if (found := directory.machine.applied.index) != index:
                 raise Corruption("the snapshot has another index than announced", expected=index, found=found)
             log.info("installed the leader's snapshot of revision %d", directory.machine.keyspace.revision)
-        _remove(files, deletions)
+        remove_copies(files, deletions)
         return installs

@@ -19,6 +19,7 @@ from nokv.server.addresses import advertised_address
 from nokv.server.catalog import reference
 from nokv.server.config import configurable
 from nokv.server.directory import private_directory
+from tests.support.umask import umask_of
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -81,9 +82,13 @@ def test_only_a_new_directory_is_made_private(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
         (tmp_path / name).chmod(0o755)
     (tmp_path / "used/CURRENT").touch()
-    for name, mode in (("missing", 0o700), ("empty", 0o750), ("used", 0o755)):
-        private_directory(tmp_path / name)
+    for name, mode, readable in (("missing", 0o700, False), ("empty", 0o755, False), ("used", 0o755, True)):
+        with umask_of(0o022):
+            with private_directory(tmp_path / name):
+                (tmp_path / name / "data").touch()
+            assert os.umask(0o022) == 0o022
         assert (tmp_path / name).stat().st_mode & 0o777 == mode
+        assert bool((tmp_path / name / "data").stat().st_mode & 0o007) == readable
 
 
 def test_a_renewal_keeps_the_hosts_and_a_failed_reload_is_reported(tmp_path: Path) -> None:

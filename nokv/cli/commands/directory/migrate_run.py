@@ -10,7 +10,7 @@ import click
 from nokv.cli.commands.cluster.local import wait_for_signal
 from nokv.cli.commands.directory.migrate import leave_option
 from nokv.cli.output import emit, note, output_option, quoted
-from nokv.cli.summary import KIND, summary_text, write_summary
+from nokv.cli.summary import KIND, check_artifacts, summary_text, write_summary
 from nokv.cli.target import workdir_option
 from nokv.literal import printable
 from nokv.local.migration import PEER, REGION, STORE, MigrationRun
@@ -69,6 +69,7 @@ def run(
     job = MigrationRun(path, cluster_dir, summary, waiter=Waiter(wait_s, 0.05), leave_behind=leave_behind)
     if dry_run:
         return _dry_run(job, replicas, meta_roots)
+    check_artifacts(folder)
     keep = keep or foreground
     try:
         with summary.recording_errors():

@@ -61,8 +61,8 @@ def import_(
             raise UsageError("--bump-revision is too large for this snapshot")
         if mark_compacted:
             dump.compacted = dump.revision
-        private_directory(workdir)
-        load_directory(workdir, dump)
+        with private_directory(workdir):
+            load_directory(workdir, dump)
     text = f"imported revision {dump.revision}\nnext: nokv etcd --workdir {shlex.quote(workdir)}"
     emit("etcd-import", {"workdir": workdir, "revision": dump.revision}, output, lambda _: text)
 

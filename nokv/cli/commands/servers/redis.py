@@ -170,9 +170,8 @@ def redis(
     settings.disk_bytes_max, settings.eviction_policy = disk_bytes_max, maxmemory_policy
 
     async def serve() -> None:
-        if target.workdir is not None:
-            private_directory(target.workdir)
-        database = open_database(target, tls_dir=cluster_tls_dir, cache_mib=cache_mib)
+        with private_directory(target.workdir):
+            database = open_database(target, tls_dir=cluster_tls_dir, cache_mib=cache_mib)
         server = RedisServer(database, addr, settings, tls)
         await run_daemon(server, lambda: f"redis addr={server.address}", options, refused=server.shutdown)
 
