@@ -114,6 +114,7 @@ def test_a_database_that_an_earlier_release_made_under_such_a_name_opens(name, h
 
 
 def test_commands_expand_a_tilde_and_refuse_an_address(home, monkeypatch):
+    nokv.open(home / "data").close()
     ok("put", "key", "value", "--db=~/data")
     ok("export", "~/rows.jsonl", "--db", "file:~/data")
     monkeypatch.setenv("NOKV_DB", "~/data")
