@@ -6,6 +6,7 @@ first or last bytes of the files decide. Nothing is changed, and no lock file is
 
 from __future__ import annotations
 
+import operator
 import re
 import shlex
 import stat
@@ -37,6 +38,7 @@ __all__ = [
     "remove_copies",
     "require_database",
     "require_directory",
+    "resembles_own",
 ]
 
 WAL_DIRECTORY = "wal"
@@ -100,6 +102,14 @@ def is_own(files: Files, path: str) -> bool:
         return read_part(files, path, -len(TABLE_MAGIC), len(TABLE_MAGIC)) in (TABLE_MAGIC, b"")
     magic = _magic(name)
     return magic is not None and begins_with(files, path, magic)
+
+
+def resembles_own(files: Files, path: str) -> bool:
+    """Like `is_own`, but tolerate damage to two bytes of the magic. That is enough to set a file aside."""
+    name = path.rpartition("/")[2]
+    start, magic = (-len(TABLE_MAGIC), TABLE_MAGIC) if table_number(name) is not None else (0, _magic(name) or b"")
+    found = read_part(files, path, start, len(magic)) or b""
+    return is_own(files, path) or sum(map(operator.eq, found, magic)) >= max(len(magic) - 2, 1)
 
 
 def _magic(name: str) -> bytes | None:

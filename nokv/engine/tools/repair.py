@@ -12,6 +12,7 @@ that a crash leaves a directory that either opens as repaired, or refuses to ope
 from __future__ import annotations
 
 import os
+import stat
 import time
 from dataclasses import dataclass
 
@@ -24,11 +25,11 @@ from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv._ext.sst.valuefile import ValueSink, decode_reference, resolve_reference
 from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.engine.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
-from nokv.engine.contents import WAL_DIRECTORY
+from nokv.engine.contents import WAL_DIRECTORY, resembles_own
 from nokv.engine.directory import directory_name, typed_os_errors
-from nokv.engine.keyversions import VERSIONS_FAMILY, origin_number, write_origin
+from nokv.engine.keyversions import VERSIONS_FAMILY, write_origin
 from nokv.engine.manifest.edit import FileMeta, ValueFileMeta
-from nokv.engine.manifest.log import CURRENT, manifest_name, manifest_number
+from nokv.engine.manifest.log import CURRENT, manifest_name, manifest_number, read_current
 from nokv.engine.mode import STANDALONE, check_open, read_mode
 from nokv.engine.opening import open_db
 from nokv.engine.sst.options import LsmOptions
@@ -40,7 +41,8 @@ from nokv.engine.versions import RESERVED_FAMILIES
 from nokv.engine.wal.recovery import (
     recover,
 )
-from nokv.env.files import OsFiles
+from nokv.env.files import OsFiles, file_mode
+from nokv.env.ownership import in_the_way
 from nokv.env.ports import Files
 from nokv.errors import Corruption
 
@@ -132,7 +134,11 @@ class _Repair:
         self.recovered = 0
 
     def run(self) -> RepairReport:
-        found = self.found
+        found, log = self.found, f"{self.path}/{WAL_DIRECTORY}"
+        if not found.log_ok and stat.S_ISDIR(file_mode(self.files, log)):  # the whole folder will move to lost/
+            for name in self.files.listdir(log):
+                if not name[:10].isdigit():
+                    raise in_the_way(log, name)
         if found.broken:
             self._inline_broken_values()
         if found.manifest is not None:
@@ -379,15 +385,22 @@ class _Repair:
         """Move unused files to lost/. Leftovers go first, because they would count as live once a table of the manifest
         is missing."""
         named = set(map(table_name, self.found.named))
+        ours = named | self._named_by_current() | set(map(value_name, self.found.broken))
         for turn in (False, True):
             for name in self.files.listdir(self.path):
                 if name in keep or name == self.found.manifest or (name in named) is not turn:
                     continue
-                if is_ours(name) and origin_number(name) is None:
+                if name in ours or (is_ours(name) and resembles_own(self.files, f"{self.path}/{name}")):
                     self._lose(name)
             if self.lost:
                 self.files.sync_dir(f"{self.path}/{LOST}")
                 self.files.sync_dir(self.path)
+
+    def _named_by_current(self) -> set[str]:
+        try:
+            return {read_current(self.files, f"{self.path}/{CURRENT}")}
+        except (FileNotFoundError, Corruption):
+            return set()
 
     def _lose(self, name: str) -> None:
         self.files.makedirs(f"{self.path}/{LOST}")
@@ -397,6 +410,6 @@ class _Repair:
 
     def _free_name(self, name: str) -> str:
         target, turn = f"{self.path}/{LOST}/{name}", 1
-        while self.files.exists(target):
+        while file_mode(self.files, target):
             target, turn = f"{self.path}/{LOST}/{name}.{turn}", turn + 1
         return target
