@@ -55,7 +55,7 @@ class Background:
         lsm_options: LsmOptions,
         on_flush: list[Callable[[], None]],
         log_type: type[Wal],
-        may_go_back: bool,
+        default_format: int,
     ) -> None:
         self.access = access
         self.threads = [] if executor is not None else _own_threads()
@@ -64,7 +64,7 @@ class Background:
         self.arena = ArenaPool(options.write_buffer_bytes * 5 // 4, options.write_buffer_bytes)
         self.prefaulter = Prefaulter(self.arena) if executor is None else None
         self.versions = VersionSet(
-            access.path, files, lsm_options, clock=clock, lock=access.manifest, may_go_back=may_go_back
+            access.path, files, lsm_options, clock=clock, lock=access.manifest, default_format=default_format
         )
         self.wal = recover(store, self.versions, files, options, self.arena, self.prefaulter, log_type)
         self.syncer = (

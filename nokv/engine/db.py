@@ -122,6 +122,7 @@ class DB(Core, DirectoryMapping):
 
     wal: Wal
     _log_type: type[Wal] = Wal
+    _table_format = 4
     _family_type = Family
     _version_marker: tuple[int, int] | None = None  # see keyversions.py
     _dropping: int | None = None  # the id of the family that is being dropped
@@ -173,7 +174,7 @@ class DB(Core, DirectoryMapping):
                 lsm_options=lsm_options,
                 on_flush=self._on_flush,
                 log_type=self._log_type,
-                may_go_back=mode != STANDALONE,
+                default_format=self._table_format if mode == STANDALONE else 2,
             )
             self._parts, self._port = background, background.writer
         self._family_id = self._parts.family_id
@@ -246,10 +247,10 @@ class DB(Core, DirectoryMapping):
         background.versions.remove_obsolete()
 
     def enable_table_format(self) -> None:
-        """Let a directory of a cluster write the newest table format, which releases up to 0.2.0 cannot read.
+        """Let a directory of a cluster write table format 3, which releases up to 0.2.0 cannot read.
 
-        Any other directory does so already. The option `table_format` takes precedence."""
-        self._versions.may_go_back = False
+        Any other directory writes format 3 or 4 already. The option `table_format` takes precedence."""
+        self._versions.default_format = max(self._versions.default_format, 3)
 
     def on_flush(self, callback: Callable[[], None]) -> None:
         """Register `callback()` to run on the thread that finishes a flush, after its manifest edit is durable."""

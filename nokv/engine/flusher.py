@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.db.apply import WritableStore
@@ -131,10 +132,10 @@ class Flusher:
             if self.training:  # its time says nothing about other flushes
                 self.began_ns, self.training = self._clock.monotonic_ns(), False
         helped, self._help_offered = self._help_offered, False
-        if not helped or encoding is None or self._versions.options.upper_compression == "none":
+        if not helped or encoding is None or not encoding.takes_packed_values(self._versions.options.upper_compression):
             return encoding
-        self._share(queue := PackQueue(source, encoding.dictionary))
-        return Encoding(encoding.dictionary, queue)
+        self._share(queue := PackQueue(source, encoding.dictionary, encoding.table_format))
+        return replace(encoding, queue=queue)
 
     def _begin_training(self) -> None:
         self.training = True

@@ -24,7 +24,7 @@ __all__ = [
 Durability = Literal["process", "interval", "sync"]
 DURABILITIES = ("process", "interval", "sync")
 DURABILITY_INTERVAL, DURABILITY_SYNC = 1, 2  # indexes into DURABILITIES, which the compiled store uses
-Compression = Literal["none", "lz4", "zstd"]
+Compression = Literal["auto", "none", "lz4", "zstd"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueFile, ValueSink, check_references
 from nokv.engine.compaction.picker import Compaction
 from nokv.engine.manifest.edit import ValueFileMeta, VersionEdit
-from nokv.engine.sst.options import LsmOptions
+from nokv.engine.sst.options import LsmOptions, codec_for
 from nokv.env.ports import Files, WritableFile
 from nokv.errors import Corruption
 
@@ -130,7 +130,13 @@ class ValueFiles:
         return [self._path(number) for number in edit.values_removed]
 
     # -- writing ------------------------------------------------------------------------------------------------------
-    def sink(self, new_number: Callable[[], int], *, rewrite: Iterable[int] = ()) -> ValueSink | None:
+    def _compression(self, table_format: int) -> str:
+        """Releases that cannot read table format 4 cannot read compressed values either."""
+        return codec_for(self.options.compression, table_format) if table_format >= 4 else "none"
+
+    def sink(
+        self, new_number: Callable[[], int], table_format: int, *, rewrite: Iterable[int] = ()
+    ) -> ValueSink | None:
         """Return the sink for the large values of a flush or compaction, or None if it needs none."""
         if not self.options.value_file_threshold and not self.metas:
             return None
@@ -142,6 +148,8 @@ class ValueFiles:
         return ValueSink(
             self.opened,
             threshold=self.options.value_file_threshold,
+            compression=self._compression(table_format),
+            level=self.options.zstd_level,
             rewrite=frozenset(rewrite),
             file_bytes_max=self.options.value_file_bytes,
             create=create,
@@ -173,6 +181,10 @@ class ValueFiles:
         """Return the files with enough garbage to be rewritten, or with any garbage if `all_of_it` is true."""
         percent = 0 if all_of_it else self.options.value_garbage_percent
         return [n for n, m in self.metas.items() if m.dead_bytes * 100 > m.value_bytes * percent]
+
+    def outdated(self, table_format: int) -> list[int]:
+        """Return the files whose compression is not that of new files."""
+        return [n for n, file in self.opened.items() if file.compression != self._compression(table_format)]
 
     def small(self) -> list[int]:
         bound = self.options.value_file_bytes // SMALL_PART

@@ -19,7 +19,7 @@ from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.base.ranges import Ranges
 from nokv._ext.read.version import Version
 from nokv._ext.sst.blockcache import BlockCache
-from nokv._ext.sst.table import Table
+from nokv._ext.sst.table import FORMAT_VERSION, Table
 from nokv._ext.sst.valuefile import ValueSink
 from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.engine.compaction.garbage import tables_garbage
@@ -76,14 +76,14 @@ class VersionSet:
         read_only: bool = False,
         cache: BlockCache | None = None,
         lock: threading.RLock | None = None,
-        may_go_back: bool = False,
+        default_format: int = FORMAT_VERSION,
     ) -> None:
         self.path = path
         self.files = files
         self.options = options or LsmOptions()
         self.read_only = read_only
         self.cache = cache if cache is not None else BlockCache(self.options.block_cache_bytes)
-        self.may_go_back = may_go_back  # an older release must still be able to read the directory
+        self.default_format = default_format  # of tables; lower while an older release must be able to read them
         self._flush_encodings = FlushEncodings(self.options)
         self.values = ValueFiles(path, files, self.options)
         self.runner = CompactionRunner(path, files, self.options, self.values)
@@ -282,14 +282,13 @@ class VersionSet:
         if table is not None and table.meta == meta:
             return table
         opened[meta.number] = open_table(self.files, join(self.path, table_name(meta.number)), self.cache, meta)
-        if opened[meta.number].version >= 3:
-            self.may_go_back = False
+        self.default_format = max(self.default_format, opened[meta.number].version)
         return opened[meta.number]
 
     @property
     def table_format(self) -> int:
         """The format of the tables that flushes and compactions write."""
-        return self.options.table_format or (2 if self.may_go_back else 3)
+        return self.options.table_format or self.default_format
 
     # -- changing -----------------------------------------------------------------------------------------------------
     def new_file(self) -> tuple[int, str]:
@@ -457,7 +456,8 @@ class VersionSet:
     # -- flush and compaction -----------------------------------------------------------------------------------------
     def flush_encoding(self, source: OwnedCursor, on_training: Callable[[], None] = lambda: None) -> Encoding | None:
         """Return the encoding for a flush of `source`, or None for format 2. This may train a dictionary first."""
-        return self._flush_encodings.choose(source, on_training) if self.table_format == 3 else None
+        table_format = self.table_format
+        return self._flush_encodings.choose(source, table_format, on_training) if table_format >= 3 else None
 
     def write_level0(
         self,
@@ -476,7 +476,7 @@ class VersionSet:
         encoding = encoding or self.flush_encoding(source)
         source.seek_first()
         merged = Ranges.merged(ranges, snapshots) if ranges else None
-        sink = None if edit is None else self.values.sink(self._new_number)
+        sink = None if edit is None else self.values.sink(self._new_number, self.table_format)
         versions = VersionFilter(snapshots, now_ms=expired_ms, ranges=merged)
         written = write_tables(
             self.files,
@@ -540,7 +540,7 @@ class VersionSet:
             self._compact_levels(b"", None, snapshots, expired_ms, after_step)
         else:
             self.run(compaction, snapshots, expired_ms)
-        while files := self.values.garbage(all_of_it=True):
+        while files := [*self.values.garbage(all_of_it=True), *self.values.outdated(self.table_format)]:
             self.collect_values(files, snapshots, expired_ms)
         return True
 
@@ -598,7 +598,9 @@ class VersionSet:
         """Run a compaction and return the edit that was applied. It is empty if a resumable compaction was stopped."""
         garbage = [*self.values.garbage(), *rewrite]
         in_place = compaction.inputs[0].level == compaction.output_level
-        sink = self.values.sink(self._new_number, rewrite=garbage if in_place else [*garbage, *self.values.small()])
+        sink = self.values.sink(
+            self._new_number, self.table_format, rewrite=garbage if in_place else [*garbage, *self.values.small()]
+        )
         edit, versions = self.runner.run(
             compaction,
             self.current,

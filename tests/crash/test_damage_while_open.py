@@ -15,17 +15,17 @@ import nokv
 WORDS = [random.Random(n).randbytes(4).hex().encode() for n in range(12)]
 KEYS = [b"%s%03d" % (stem, n) for stem in (b"a", b"b" * 50) for n in range(40)]
 SIZES = {"block_bytes": 300, "compressed_block_bytes": 1000, "block_cache_bytes": 2000, "value_file_threshold": 50_000}
-ENCODINGS = [(2, "none"), (2, "lz4"), (2, "zstd"), (3, "none"), (3, "lz4")]
+ENCODINGS = [(2, "none"), (2, "lz4"), (2, "zstd"), (3, "none"), (3, "lz4"), (4, "lz4"), (4, "zstd"), (4, "deltas")]
 
 
-def fill(db):
+def fill(db, *, small):
     """Hide old values behind a table of new values, deletes and a range delete. Return what a reader must see."""
     rng, model = random.Random(1), {}
     db.put_many((key, b"old") for key in KEYS)
     db.flush()
     for number, key in enumerate(KEYS):
-        model[key] = db[key] = b" ".join(rng.choices(WORDS, k=4 if number % 2 else 70))
-    for key, size in ((KEYS[7], 5000), (KEYS[21], 40_000), (KEYS[22], 60_000)):
+        model[key] = db[key] = b" ".join(rng.choices(WORDS, k=4 if number % 2 or small else 70))
+    for key, size in ((KEYS[7], 5000), (KEYS[21], 40_000), (KEYS[22], 60_000))[2 * small :]:
         model[key] = db[key] = rng.randbytes(size // 2) * 2
     for key in KEYS[::5]:
         db.delete(key)
@@ -59,9 +59,10 @@ def right_or_corruption(read, expected):
 
 @pytest.mark.parametrize(("table_format", "compression"), ENCODINGS)
 def test_no_damage_changes_an_answer(tmp_path, table_format, compression):
+    small, compression = compression == "deltas", compression.replace("deltas", "lz4")
     options = {"table_format": table_format, "compression": compression, "upper_compression": compression, **SIZES}
     with nokv.open(tmp_path, **options) as db:
-        model = fill(db)
+        model = fill(db, small=small)
     pairs, refused = sorted(model.items()), 0
     with nokv.open(tmp_path, read_only=True, **options) as db:
         assert [db.get(key) for key in KEYS] == [model.get(key) for key in KEYS] and list(db.scan()) == pairs

@@ -155,7 +155,7 @@ def test_a_long_value_of_a_block_in_the_cache(path: Path, name: str) -> None:
 
 
 def test_a_value_file_that_was_cut_short(tmp_path: Path) -> None:
-    with nokv.open(tmp_path / "db", value_file_threshold=1000) as db:
+    with nokv.open(tmp_path / "db", value_file_threshold=1000, **PLAIN) as db:
         for i in range(20):
             db.put(key(i), bytes([i]) * 20_000)
         db.flush()

@@ -310,7 +310,7 @@ def seal_table(data: bytearray) -> None:
 
 
 def record_tables() -> list[bytes]:
-    """Return tables of format 3: one with a dictionary, one with only copies, and one plain with range deletes."""
+    """Return tables of formats 3 and 4: with a dictionary, with only copies, plain with range deletes, and so on."""
     entries = [(key, at, kind, value * 4) for key, at, kind, value in ENTRIES[:30]]
     sample = Sample(1000)
     sample.take_evenly(Table(table("none", entries), "t.sst", KEEP).cursor(), 1, 1 << 20)
@@ -318,11 +318,15 @@ def record_tables() -> list[bytes]:
         table("lz4", entries, version=3, dictionary=sample.train()),
         table("lz4", entries, version=3, block_bytes=4096, bloom_bits=0),
         table("none", ranged=True, version=3),
+        table("lz4", entries, version=4, deltas=True, dictionary=sample.train()),
+        table("lz4", [(b"\0long", 1, 1, b"0123456789abcdefgh" * 300)], version=4),
+        table("zstd", entries, version=4, deltas=True, zstd_dictionary=b"value 1value 2" * 4),
+        table("zstd", entries, ranged=True, version=4, block_bytes=4096, bloom_bits=0),
     ]
 
 
 def seal_records(data: bytearray) -> None:
-    """Correct the checksums of the format 3 directories and groups that the footer and index point to."""
+    """Correct the checksums of the directories and groups that the footer and index point to."""
     if len(data) < 64:
         return
     footer = struct.unpack_from("<6Q", data, len(data) - 64)
@@ -338,7 +342,7 @@ def seal_records(data: bytearray) -> None:
             put32(data, end + 5, crc32c(data[directory : end + 5], at))
             while at + 5 < directory:
                 group = Pieces(data[at + 4 : directory])
-                size = group.varint() >> 1
+                size = group.varint() >> (3 if data[-16] >= 4 else 1)
                 after = min(directory - group.left() + size, directory)
                 put32(data, at, crc32c(data[at + 4 : after], at))
                 at = after
@@ -498,12 +502,14 @@ def parse_external(data: memoryview) -> None:
 
 
 # -- value files ------------------------------------------------------------------------------------------------------
-def value_files() -> list[bytes]:
+def value_files(compression: str = "none") -> list[bytes]:
     found = []
     for count in (1, 5):
         files = CrashFiles()
         files.makedirs("d")
-        sink = ValueSink({}, threshold=1, create=lambda files=files: (7, "d/v", files.create("d/v")))
+        sink = ValueSink(
+            {}, threshold=1, compression=compression, create=lambda files=files: (7, "d/v", files.create("d/v"))
+        )
         mem = MemTable(1)
         for n in range(count):
             mem.insert(n + 1, 1, b"\0key%d" % n, b"v" * (n * 40 + 1))
@@ -552,14 +558,24 @@ def value_references() -> list[bytes]:
     return found
 
 
+def compressed_references() -> list[bytes]:
+    """Like `value_references`, for the last value of files with each compression."""
+    found = []
+    for form, compression in ((2, "lz4"), (3, "zstd")):
+        whole = value_files(compression)[-1]
+        at, key, _, size, crc = list(ValueFile(whole, "v").records())[-1]
+        found.append(struct.pack("<BIIQQ", form, crc, size, 7, at + 24 + len(key)) + whole)
+    return found
+
+
 def parse_reference(data: memoryview) -> bytes:
     stored = bytes(data[:25])
     number, offset, size, crc = decode_reference(stored)
     file = ValueFile(data[25:], "v")
     value = resolve_reference({file.number: file}, stored)
-    assert (number, len(value), crc32c(value)) == (file.number, size, crc) and value == data[25:][
-        offset : offset + size
-    ]
+    found = data[25:][offset : offset + size]
+    assert (number, crc32c(found)) == (file.number, crc)
+    assert value == found if stored[0] == 1 else len(value) == struct.unpack_from("<I", found)[0]
     return value
 
 
@@ -695,8 +711,12 @@ ENGINE: dict[str, Callable[[], Target]] = {  # built lazily, because a process f
     "sst_ranges": lambda: Target(range_blocks(), parse_ranges, (3, 600, 19200), references.ranges),
     "sst_external": lambda: Target(external_tables(), parse_external, (3, 550, 17600), None, seal_table),
     "lz4": lambda: Target(lz4_blocks(), parse_lz4, (3, 350, 11200), reference_lz4),
-    "value_file": lambda: Target(value_files(), parse_values, (3, 550, 17600), references.value_records, seal_values),
-    "value_reference": lambda: Target(value_references(), parse_reference, (3, 750, 24000), None, seal_reference),
+    "value_file": lambda: Target(
+        value_files() + value_files("lz4"), parse_values, (3, 550, 17600), references.value_records, seal_values
+    ),
+    "value_reference": lambda: Target(
+        value_references() + compressed_references(), parse_reference, (3, 750, 24000), None, seal_reference
+    ),
     "manifest_edit": lambda: Target([encode_edit(edit) for edit in edits()], parse_edit, (3, 550, 17600)),
     "manifest": lambda: Target(manifests(), parse_manifest, (3, 400, 12800), None, seal_manifest),
     "compaction": lambda: Target(progress_files(), parse_progress, (1.5, 300, 9600), None, seal_tail),

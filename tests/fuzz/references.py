@@ -191,7 +191,7 @@ def value_records(data: bytes) -> list[tuple[int, bytes, int, int, int]]:
     if len(data) < 32 or data[:8] != b"NOKVVAL\x01" or struct.unpack_from("<I", data, 28)[0] != crc32c(data[:28]):
         raise Refused
     version, number = struct.unpack_from("<IQ", data, 8)
-    if version != 1:
+    if version != 1 and (version != 2 or data[20] not in (1, 2, 3)):
         raise Refused
     found = []
     pieces = Pieces(data)

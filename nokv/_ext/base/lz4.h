@@ -1,5 +1,5 @@
 /* NoKV's own implementation of the LZ4 block format (github.com/lz4/lz4, doc/lz4_Block_format.md), for the blocks of
- * tables. It compresses a few hundred MB/s and decompresses more than 1 GB/s, without the GIL or a library.
+ * tables and for long values. No Python package offers liblz4 to C code, and this needs neither the GIL nor a library.
  *
  * A block is a series of sequences: token (literals << 4 | match length - 4) | more length bytes, 255 each until a
  * smaller one | literals | distance (2, little-endian, 1..65535) | more match length bytes. The last sequence ends
@@ -11,23 +11,33 @@
 #include <stdint.h>
 #include <string.h>
 
-#define NOKV_LZ4_HASH_BITS 12
-#define NOKV_LZ4_INPUT_MAX (4u << 20)
+enum {
+    NOKV_LZ4_HASH_BITS = 14,
+    NOKV_LZ4_LONG_INPUT = 8 << 10,      /* from this size on, short matches are passed over, which speeds up decoding */
+    NOKV_LZ4_STRIDE = 64                /* the decoder copies this many bytes of a match at once */
+};
 
-static inline uint32_t nokv_lz4_load32(const uint8_t *p) {
-    uint32_t v;
-    memcpy(&v, p, 4);
-    return v;
+static inline uint64_t nokv_lz4_load(const uint8_t *p) {
+    uint64_t word;
+    memcpy(&word, p, 8);
+#if __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
+    word = __builtin_bswap64(word);
+#endif
+    return word;
 }
 
-static inline uint32_t nokv_lz4_hash(const uint8_t *p) {
-    return (nokv_lz4_load32(p) * 2654435761u) >> (32 - NOKV_LZ4_HASH_BITS);
+/* Return a hash of `bits` bits of the eight bytes at `p`, without their last `ignored` bits. */
+static inline size_t nokv_lz4_hash(const uint8_t *p, int ignored, int bits) {
+    return (size_t)((nokv_lz4_load(p) << ignored) * 0x9E3779B97F4A7C15u >> (64 - bits));
 }
 
 /* Return how many bytes from `at`, up to `end`, equal the bytes from `from`. */
 static inline size_t nokv_lz4_alike(const uint8_t *at, const uint8_t *from, const uint8_t *end) {
     const uint8_t *start = at;
-    while (end - at >= 8 && memcmp(at, from, 8) == 0) at += 8, from += 8;
+    for (; end - at >= 8; at += 8, from += 8) {
+        uint64_t difference = nokv_lz4_load(at) ^ nokv_lz4_load(from);
+        if (difference) return (size_t)(at - start) + (size_t)__builtin_ctzll(difference) / 8;
+    }
     while (at < end && *at == *from) at++, from++;
     return (size_t)(at - start);
 }
@@ -62,81 +72,111 @@ static inline uint8_t *nokv_lz4_put_sequence(uint8_t *out, const uint8_t *limit,
     return out;
 }
 
-/* Compress `source` into `target` and return the size. Return 0 if the result would exceed `room`, or if the input is
- * too large. */
+/* Compress `source` into `target` and return the size. Return 0 if the input is empty or the result exceeds `room`. */
 static size_t nokv_lz4_compress(const uint8_t *source, size_t size, uint8_t *target, size_t room) {
-    uint32_t table[1 << NOKV_LZ4_HASH_BITS];
+    uint16_t table[1 << NOKV_LZ4_HASH_BITS];        /* by hash: the low 16 bits of the position where it was last seen */
     const uint8_t *at = source, *done = source, *end = source + size;
     uint8_t *out = target;
     const uint8_t *limit = target + room;
-    if (size == 0 || size > NOKV_LZ4_INPUT_MAX) return 0;
-    memset(table, 0, sizeof table);
+    int ignored = size < NOKV_LZ4_LONG_INPUT ? 24 : 8, bits = 10;       /* a match has at least 5 or 7 bytes */
+    if (size == 0) return 0;
+    while (bits < NOKV_LZ4_HASH_BITS && (size_t)1 << bits < size) bits++;
+    memset(table, 0, sizeof *table << bits);
     if (size >= 13) {
         const uint8_t *last_start = end - 12, *match_end = end - 5;
-        unsigned misses = 0;
+        size_t misses = 0;
         at++;
         while (at <= last_start) {
-            uint32_t hash = nokv_lz4_hash(at);
-            const uint8_t *from = source + table[hash];
-            size_t length = 4;
-            table[hash] = (uint32_t)(at - source);
-            if (from >= at || at - from > 65535 || nokv_lz4_load32(from) != nokv_lz4_load32(at)) {
-                at += 1 + (misses++ >> 6);
+            uint16_t *seen = &table[nokv_lz4_hash(at, ignored, bits)];
+            size_t distance = (uint16_t)(at - source - *seen), length;
+            const uint8_t *from = at - distance;
+            *seen = (uint16_t)(at - source);
+            if (distance == 0 || (nokv_lz4_load(from) ^ nokv_lz4_load(at)) << ignored) {
+                size_t step = 1 + (misses++ >> 6);
+                if (step > (size_t)(last_start - at)) break;
+                at += step;
                 continue;
             }
             misses = 0;
-            while (at > done && from > source && at[-1] == from[-1]) at--, from--;
-            length += nokv_lz4_alike(at + length, from + length, match_end);
-            out = nokv_lz4_put_sequence(out, limit, done, (size_t)(at - done), length, (size_t)(at - from));
+            length = nokv_lz4_alike(at, from, match_end);
+            while (at > done && from > source && at[-1] == from[-1]) at--, from--, length++;
+            out = nokv_lz4_put_sequence(out, limit, done, (size_t)(at - done), length, distance);
             if (out == NULL) return 0;
-            at += length;
-            done = at;
-            if (at <= last_start) table[nokv_lz4_hash(at - 2)] = (uint32_t)(at - 2 - source);
+            done = at + length;
+            if (done <= last_start) {
+                table[nokv_lz4_hash(at + 1, ignored, bits)] = (uint16_t)(at + 1 - source);
+                table[nokv_lz4_hash(done - 4, ignored, bits)] = (uint16_t)(done - 4 - source);
+                table[nokv_lz4_hash(done - 2, ignored, bits)] = (uint16_t)(done - 2 - source);
+            }
+            at = done;
         }
     }
     out = nokv_lz4_put_sequence(out, limit, done, (size_t)(end - done), 0, 0);
     return out == NULL ? 0 : (size_t)(out - target);
 }
 
+/* Add the further bytes of a length to `length`. Return 0 if they are cut off or if the length exceeds `most`. */
+static inline int nokv_lz4_more_length(const uint8_t **at, const uint8_t *end, size_t most, size_t *length) {
+    unsigned more;
+    do {
+        if (*at >= end || *length > most) return 0;
+        *length += more = *(*at)++;
+    } while (more == 255);
+    return 1;
+}
+
+/* Copy NOKV_LZ4_STRIDE bytes of a match whose distance is at least 16. */
+static inline void nokv_lz4_stride(uint8_t *out, const uint8_t *from) {
+    memcpy(out, from, 16);
+    memcpy(out + 16, from + 16, 16);
+    memcpy(out + 32, from + 32, 16);
+    memcpy(out + 48, from + 48, 16);
+}
+
 /* Return 1 if the block decompresses to exactly `raw_size` bytes. Otherwise return 0; a part of `target` may have been
- * written then. */
+ * written then. Most sequences are copied with moves of fixed size, so that their lengths cause no branch. */
 static int nokv_lz4_decompress(const uint8_t *source, size_t size, uint8_t *target, size_t raw_size) {
     const uint8_t *at = source, *end = source + size;
     uint8_t *out = target, *limit = target + raw_size;
     while (at < end) {
-        unsigned token = *at++, more;
+        unsigned token = *at++;
         size_t count = token >> 4, length = token & 15, distance;
-        if (count == 15)
-            do {
-                if (at >= end || count > raw_size) return 0;
-                count += more = *at++;
-            } while (more == 255);
-        if (count > (size_t)(end - at) || count > (size_t)(limit - out)) return 0;
-        memcpy(out, at, count);
-        at += count;
-        out += count;
-        if (at == end) return out == limit;
-        if (end - at < 2) return 0;
-        distance = at[0] | (size_t)at[1] << 8;
+        if (__builtin_expect(count < 15 && end - at >= 18 && limit - out >= 16 + NOKV_LZ4_STRIDE, 1)) {
+            size_t goes_on = length == 15, more = at[count + 2] & -goes_on;
+            memcpy(out, at, 16);
+            at += count;
+            out += count;
+            distance = at[0] | (size_t)at[1] << 8;
+            if (__builtin_expect(more <= NOKV_LZ4_STRIDE - 19 && distance >= 16 && distance <= (size_t)(out - target), 1)) {
+                nokv_lz4_stride(out, out - distance);
+                at += 2 + goes_on;
+                out += 4 + length + more;
+                continue;
+            }
+        } else {
+            if (count == 15 && !nokv_lz4_more_length(&at, end, raw_size, &count)) return 0;
+            if (count > (size_t)(end - at) || count > (size_t)(limit - out)) return 0;
+            if (count <= 32 && end - at >= 32 && limit - out >= 32) memcpy(out, at, 32);
+            else memcpy(out, at, count);
+            at += count;
+            out += count;
+            if (at == end) return out == limit;
+            if (end - at < 2) return 0;
+            distance = at[0] | (size_t)at[1] << 8;
+        }
         at += 2;
         if (distance == 0 || distance > (size_t)(out - target)) return 0;
-        if (length == 15)
-            do {
-                if (at >= end || length > raw_size) return 0;
-                length += more = *at++;
-            } while (more == 255);
+        if (length == 15 && !nokv_lz4_more_length(&at, end, raw_size, &length)) return 0;
         length += 4;
         if (length > (size_t)(limit - out)) return 0;
-        if (distance == 1) {
-            memset(out, out[-1], length);
-            out += length;
-        } else if (distance >= length) {
-            memcpy(out, out - distance, length);
+        if (distance >= 16 && length + NOKV_LZ4_STRIDE <= (size_t)(limit - out)) {
+            for (size_t done = 0; done < length; done += NOKV_LZ4_STRIDE) nokv_lz4_stride(out + done, out + done - distance);
             out += length;
         } else {
-            while (length--) {
-                *out = *(out - distance);
-                out++;
+            const uint8_t *from = out - distance;   /* each copy doubles the part of a repetition that the next can take */
+            for (size_t part; length; out += part, length -= part) {
+                part = (size_t)(out - from) < length ? (size_t)(out - from) : length;
+                memcpy(out, from, part);
             }
         }
     }

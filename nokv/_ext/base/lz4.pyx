@@ -7,7 +7,7 @@ from nokv.errors import Corruption
 
 
 def compress(bytes data not None, Py_ssize_t room):
-    """Compress `data` into at most `room` bytes. Return None if it does not fit, is empty, or exceeds 4 MiB."""
+    """Compress `data` into at most `room` bytes. Return None if it does not fit or is empty."""
     cdef bytes target = PyBytes_FromStringAndSize(NULL, room)
     cdef size_t size = lz4_compress(<const uint8_t*>PyBytes_AS_STRING(data), <size_t>len(data),
                                     <uint8_t*>PyBytes_AS_STRING(target), <size_t>room)

@@ -50,6 +50,7 @@ cdef struct MergeCursor:
     int count
     int heap_size
     bint backward
+    bint sought                         # the last move was a seek, so every child is next to the current key
     size_t shared_size
     uint8_t[SHARED_MAX] shared
     uint64_t shared_head, shared_mask   # the shared prefix, if it has at most eight bytes
@@ -133,6 +134,7 @@ cdef void rebuild(MergeCursor* m) noexcept nogil:
     """Build the heap after all children have been positioned."""
     cdef int i
     m.heap_size = 0
+    m.sought = False
     for i in range(m.count):
         if m.children[i].status != CURSOR_OK:
             m.base.status = m.children[i].status
@@ -188,6 +190,7 @@ cdef void merge_seek(Cursor* self, Slice internal_key) noexcept nogil:
     for i in range(m.count):
         m.children[i].ops.seek(m.children[i], internal_key)
     rebuild(m)
+    m.sought = True
 
 
 cdef bint turn(MergeCursor* m, bint backward) noexcept nogil:
@@ -212,7 +215,8 @@ cdef bint turn(MergeCursor* m, bint backward) noexcept nogil:
         child = m.children[i]
         if child == current:
             continue
-        child.ops.seek(child, key)
+        if not m.sought:
+            child.ops.seek(child, key)
         if child.status != CURSOR_OK:
             continue                    # rebuild() reports it
         if backward:
@@ -220,6 +224,8 @@ cdef bint turn(MergeCursor* m, bint backward) noexcept nogil:
                 child.ops.prev(child)
             else:
                 child.ops.seek_last(child)
+            while m.sought and child.valid and compare_internal(child.key, key) >= 0:       # it was written since the seek
+                child.ops.prev(child)
         elif child.valid and compare_internal(child.key, key) == 0:
             child.ops.next(child)
     m.backward = backward
@@ -233,6 +239,7 @@ cdef inline void merge_step(MergeCursor* m, bint backward) noexcept nogil:
             step_child(current, backward)
             rebuild(m)
         return
+    m.sought = False
     step_child(current, backward)
     if current.status != CURSOR_OK:
         m.base.status = current.status

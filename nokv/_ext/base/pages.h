@@ -34,16 +34,6 @@ static inline void nokv_advise(const struct iovec* ranges, int count, int advice
 
 static inline void nokv_will_need(const struct iovec* ranges, int count) { nokv_advise(ranges, count, MADV_WILLNEED); }
 
-/* Return 1 if the pages of a short mapped range are in the page cache, or if the system does not say. Linux says it
- * only to a user who owns the file or may write it. */
-static inline int nokv_is_resident(const void* start, size_t size, size_t page_bytes) {
-    unsigned char pages[128];
-    if (size > sizeof pages * page_bytes || mincore((void*)start, size, (void*)pages) != 0) return 1;
-    for (size_t i = 0; i * page_bytes < size; i++)
-        if (!(pages[i] & 1)) return 0;
-    return 1;
-}
-
 static inline void nokv_map_pages(const struct iovec* ranges, int count) {
 #if defined(MADV_POPULATE_READ)
     nokv_advise(ranges, count, MADV_POPULATE_READ);

@@ -30,7 +30,7 @@ def may_hold(Table table not None, bytes prefix not None):
 def block_of(Table table not None, bytes prefix not None):
     """Return (block number, number of blocks, bytes that a get reads, whether they are in the block cache), or None.
 
-    For format 3 the bytes are the average size of a group. None means that the key is above the table's last block."""
+    For formats 3 and 4 the bytes are the average size of a group. None means that the key is above the table's last block."""
     cdef TableData* t = &table.t
     cdef int status
     with nogil:

@@ -14,7 +14,7 @@ from nokv._ext.read.version cimport Level, Version, find_table
 from nokv._ext.read.view cimport Store
 from nokv._ext.sst.block cimport TableData
 from nokv._ext.sst.pointread cimport bytes_to_read, prefetch_slots
-from nokv._ext.sst.tableparts cimport PART_FILTER, need
+from nokv._ext.sst.tableparts cimport PART_FILTER, need, preload
 
 import mmap
 
@@ -67,6 +67,7 @@ cdef int apply_filters(Search* searches, int count, const void** located) noexce
     cdef int i, kept = 0
     for i in range(count):
         one, t = &searches[i], searches[i].table
+        preload(t, PART_FILTER)
         if one.key.data == located[0] or need(t, PART_FILTER) != CURSOR_OK or not filter_may_hold(t.filter, t.filter_lines, one.hash):
             continue
         if t.filter_lines * LINE * 8 >= t.entries * SURE_BITS:

@@ -407,7 +407,7 @@ cdef class Version:
             return None
         return kind, PyBytes_FromStringAndSize(<const char*>value.data, <Py_ssize_t>value.size)
 
-    def cursor(self, bytes keep_packed=None, size_t size_max=0):
+    def cursor(self, bytes keep_packed=None, size_t size_max=0, int table_format=3):
         """Return a cursor over every version of every key, for reading them once. It does not use the block cache.
 
         `keep_packed` is the digest of a dictionary, or zeros for none: see table_cursor_keep_packed in sst/tablecursor.pxd."""
@@ -426,7 +426,7 @@ cdef class Version:
             raise MemoryError
         for i in range(0 if keep_packed is None else n):
             table_cursor_keep_packed((<LevelCursor*>children[i].impl).inner if children[i].ops == &LEVEL_OPS else children[i],
-                                     <const uint8_t*><const char*>keep_packed, size_max)
+                                     <const uint8_t*><const char*>keep_packed, size_max, table_format >= 4)
         merged = merge_cursors(children, n)
         if merged == NULL:
             for i in range(n):

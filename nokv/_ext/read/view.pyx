@@ -40,8 +40,8 @@ from nokv._ext.read.rangetombstones cimport range_tombstone_cursor
 from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.base.merge cimport OwnedCursor, merge_cursors
 from nokv._ext.sst.block cimport TableData
-from nokv._ext.sst.pointread cimport prefetch_records, request_records
-from nokv._ext.sst.residency cimport is_missing_pages
+from nokv._ext.sst.pointread cimport missing_extent, prefetch_records
+from nokv._ext.sst.residency cimport EXTENTS_MAX, Extent, is_missing_pages, wait_for_all
 from nokv._ext.base.ranges cimport RangeList, RangeSource, ranges_written
 from nokv._ext.sst.valuefile cimport read_value
 from nokv._ext.read.version cimport Hint, Version
@@ -52,6 +52,7 @@ cdef enum:
     KEY_ON_STACK = 264
     KEY_KEPT_MAX = 4096
     HINTED = 16                     # point reads whose cache misses overlap
+    FETCH_ROUNDS = 3                # a cold get needs filters, then slots of the hash index, and then a group
 
 SEQUENCE_MAX = (1 << 56) - 1
 
@@ -213,12 +214,33 @@ cdef void _ask_ahead(View view, uint8_t family, list items, Py_ssize_t first, in
             ask.table = version.prefetch_table(ask.hash, &ask.hint)
     for i in range(count):
         ask = &asks[i]
-        if ask.size == 0 or ask.table == NULL:
-            continue
-        if is_missing_pages(ask.table):
-            request_records(ask.table, ask.prefix, ask.size, ask.hash)
-        else:
+        if ask.size and ask.table != NULL:
             prefetch_records(ask.table, ask.hash)
+
+
+cdef int _fetch_together(Version version, uint8_t family, list keys) except -1:
+    """Wait for the pages that gets of up to EXTENTS_MAX keys will read. The disk receives all requests before the first wait."""
+    cdef Extent[EXTENTS_MAX] extents
+    cdef list prefixes = [bytes((family,)) + key for key in keys if type(key) is bytes]
+    cdef bytes prefix
+    cdef TableData* table
+    cdef Hint hint
+    cdef uint64_t hash
+    cdef int count, round
+    for round in range(FETCH_ROUNDS):
+        count = 0
+        for prefix in prefixes:
+            hash = filter_hash(prefix, len(prefix))
+            version.prefetch_filters(prefix, len(prefix), hash, &hint)
+            table = version.prefetch_table(hash, &hint)
+            if table != NULL:
+                extents[count] = missing_extent(table, prefix, len(prefix), hash)
+                count += extents[count].size != 0
+        if count:
+            wait_for_all(extents, count)
+        elif round:
+            break
+    return 0
 
 
 cdef inline bytes copy_value(const Slice* value):
@@ -361,7 +383,7 @@ cdef class Store:
         # Read first: it belongs to `sequence`, and a reader's refresh may replace both.
         cdef View view = self.view
         cdef list items, results
-        cdef Py_ssize_t count, i = 0
+        cdef Py_ssize_t count, i = 0, fetched = 0
         cdef Ask[HINTED] asks
         cdef Slice value
         cdef int hinted, j, kind = 0, found
@@ -380,6 +402,9 @@ cdef class Store:
                     if asks[j].size == 0:
                         results[i + j] = self.read_in(view, family, items[i + j], sequence, None, now_ms)
                         continue
+                    if asks[j].table != NULL and is_missing_pages(asks[j].table) and fetched <= i + j < count - 1:
+                        fetched = i + j + EXTENTS_MAX
+                        _fetch_together(view.version, family, items[i + j:fetched])
                     if self.state != STATE_OPEN:
                         self.check_open()
                     self.gets += 1

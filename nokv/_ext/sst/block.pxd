@@ -1,4 +1,4 @@
-"""The state of an open table, and the data blocks of table formats 1 and 2. records.pxd has those of format 3.
+"""The state of an open table, and the data blocks of table formats 1 and 2. records.pxd has those of formats 3 and 4.
 
 A block of format 1 or 2 is checked as a whole when it is read, and is then expanded in memory. An expanded block consists of a
 CachedBlock, the head of every sixteenth entry, groups of sixteen (the last one may be smaller), and the entries, each at a
@@ -28,12 +28,13 @@ cdef enum:
     CODEC_NONE = 0                      # codec values never change
     CODEC_ZSTD = 1
     CODEC_LZ4 = 2
-    CODEC_RECORDS = 3                   # every data block of format 3
+    CODEC_RECORDS = 3                   # every data block of formats 3 and 4
     BLOCK_TRAILER_SIZE = 9
     INTERNAL_KEY_SIZE_MAX = 1 << 17
     ZSTD_RAW_SIZE_MAX = 4 << 20         # larger blocks are stored plain, so a frame can never blow up memory
     PACKED_SIZE_MIN = 16                # the sizes of values that may be packed
     PACKED_SIZE_MAX = 4 << 20
+    LZ4_SIZE_MIN = 4096                 # format 4 packs a value of this size or more with LZ4
     HASHED_DATA_MAX = 1 << 30           # a table with this much data or more has no hash index
     DIGEST_BYTES = 16
     KIND_PACKED = 128                   # added to a kind by a cursor that leaves the value packed; never stored
@@ -48,7 +49,10 @@ cdef struct TableData:                  # the fields that every get reads come f
     uint64_t filter_lines
     RangeList* ranges                   # the range deletes, or NULL
     int parts                           # the parts that have been checked and may be used (tableparts.pxd)
-    bint has_records                    # it has format 3
+    bint has_records                    # it has format 3 or 4
+    bint has_format_4
+    uint64_t* known                     # a bit for each page that is believed to be in memory (residency.pyx); NULL if not `mapped`
+    uint64_t known_epoch
     const uint8_t* slots                # the hash index in the file, or NULL
     uint64_t slot_count
     int offset_bits                     # of a slot
@@ -57,6 +61,8 @@ cdef struct TableData:                  # the fields that every get reads come f
     uint64_t data_end
     size_t size
     const void* symbols                 # the Symbols of its dictionary once that is loaded; NULL if it has none
+    bint has_zstd                       # format 4: its groups may be compressed, and its dictionary is one of zstd
+    void* zstd_dictionary               # once that is loaded, or NULL
     CacheData* cache
     uint64_t global_sequence
     IndexEntry* index
@@ -69,7 +75,7 @@ cdef struct TableData:                  # the fields that every get reads come f
     Slice smallest                      # family || user key; the range deletes are within these two keys as well
     Slice largest
     Home* homes                         # formats 1 and 2: one for each block
-    uint64_t* pieces                    # the misses of the page cache in each piece of the file (residency.pyx), or NULL
+    uint64_t* pieces                    # the misses of the page cache in each piece of the file (residency.pyx)
     uint64_t entries
     uint64_t group_bytes                # the average size of a group
     uint8_t[DIGEST_BYTES] digest        # of its dictionary; zeros if it has none

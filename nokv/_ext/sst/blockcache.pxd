@@ -1,4 +1,4 @@
-"""The block cache: expanded blocks of table formats 1 and 2, bounded in bytes. Format 3 is read from the page cache.
+"""The block cache: expanded blocks of table formats 1 and 2, bounded in bytes. Later formats are read from the page cache.
 
 The GIL is the cache's lock, so every caller holds it. A cursor that runs without the GIL keeps a block of its own instead.
 """
@@ -34,9 +34,8 @@ cdef struct Home:                       # a table has one for each of its blocks
     uint8_t touched                     # the block was used since eviction last passed it
 
 cdef struct Residency:                  # what the reads of a directory have found out about the page cache (residency.pyx)
-    uint32_t checks_left                # the number of coming reads that ask whether their pages are in memory
-    uint32_t reads
-    uint64_t tick                       # of the clock at the last look
+    uint32_t cold_reads_left            # for this many more reads, the last miss counts as recent
+    uint32_t hits_needed                # after this many more waits without a miss, the directory counts as warm
     uint64_t misses
     uint64_t paused_until               # no piece of a table is read as a whole before `misses` reaches this
 

@@ -21,7 +21,7 @@ cdef extern from *:
     void nokv_keep_freed_memory() noexcept nogil
 
 cdef enum:
-    FIRST_CHECKS = 16                   # a directory may be cold, so its first reads ask whether their pages are in memory
+    FIRST_HITS = 8                      # a directory counts as warm if this many first reads find their pages in memory
 
 # Until a process has freed a large allocation, glibc returns all freed memory to the system at once, and each page
 # costs a fault when the next blocks need it. Afterwards glibc keeps up to twice that size.
@@ -115,7 +115,7 @@ cdef class BlockCache:
         self.data = <CacheData*>calloc(1, sizeof(CacheData))
         if self.data == NULL:
             raise MemoryError
-        self.data.residency.checks_left = FIRST_CHECKS
+        self.data.residency.hits_needed = FIRST_HITS
         self.data.capacity = capacity_bytes
 
     def __dealloc__(self):

@@ -14,6 +14,7 @@ from nokv._ext.base.cursor cimport (
     CURSOR_NO_MEMORY,
     CURSOR_OK,
     EXPIRY_SIZE,
+    KIND_DELETE,
     KIND_EXPIRING_PUT,
     KIND_PUT,
     TRAILER_SIZE,
@@ -131,19 +132,24 @@ cdef inline Slice packable(const Cursor* c, size_t size_max) noexcept nogil:
     return value
 
 
-def count_value_bytes(OwnedCursor source not None, size_t value_bytes_max):
-    """Return the total size of the values under the cursor that a table would try to pack."""
-    cdef uint64_t total = 0
+def count_values(OwnedCursor source not None, size_t sampled_bytes_max, size_t value_bytes_max):
+    """Return the number of values under the cursor, the size of those that a Sample of `sampled_bytes_max` takes from, and the
+    size of the others that have at most `value_bytes_max` bytes."""
+    cdef uint64_t count = 0, total = 0, others = 0
+    cdef size_t size
     source.check()
     with nogil:
         gil_away()
         source.c.ops.seek_first(source.c)
         while source.c.valid:
-            total += packable(source.c, value_bytes_max).size
+            count += read_trailer(source.c.key.data + source.c.key.size - TRAILER_SIZE) & 255 != KIND_DELETE
+            size = packable(source.c, sampled_bytes_max).size
+            total += size
+            others += source.c.value.size if size == 0 and source.c.value.size <= value_bytes_max else 0
             source.c.ops.next(source.c)
         gil_back()
     source.check()
-    return total
+    return count, total, others
 
 
 cdef struct Values:

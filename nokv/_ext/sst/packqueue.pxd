@@ -5,7 +5,7 @@ from nokv._ext.base.buffer cimport Buffer
 from nokv._ext.base.cursor cimport Slice
 from nokv._ext.base.merge cimport OwnedCursor
 from nokv._ext.sst.dictionary cimport Dictionary
-from nokv._ext.sst.recordwriter cimport ValuePacker
+from nokv._ext.sst.groupwriter cimport ValuePacker
 
 cdef struct Job:
     const uint8_t* value
@@ -18,6 +18,7 @@ cdef struct Job:
 cdef class PackQueue:
     cdef OwnedCursor source             # keeps the values alive
     cdef Dictionary dictionary
+    cdef int version                    # of the table
     cdef Buffer jobs
     cdef size_t count
     cdef size_t value_bytes

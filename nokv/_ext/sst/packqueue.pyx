@@ -13,7 +13,7 @@ from libc.string cimport memcpy
 
 from nokv._ext.base.buffer cimport append
 from nokv._ext.base.cursor cimport TRAILER_SIZE, Cursor, Slice, read_trailer
-from nokv._ext.sst.recordwriter cimport is_packable
+from nokv._ext.sst.groupwriter cimport expiry_size, is_packable
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back, writer_is_here
 from nokv._ext.threads.scheduling cimport nokv_pass
@@ -42,12 +42,13 @@ cdef enum:
 cdef class PackQueue:
     """The values under `source`, a cursor over a memtable that takes no more writes. Creating it moves the cursor.
 
-    The table must be built from the same cursor, from its first entry, and with the same `dictionary`."""
+    The table must be built from the same cursor, from its first entry, and with the same `dictionary` and `version`."""
 
-    def __cinit__(self, OwnedCursor source not None, Dictionary dictionary):
+    def __cinit__(self, OwnedCursor source not None, Dictionary dictionary, int version):
         cdef bint listed
         self.source = source
         self.dictionary = dictionary
+        self.version = version
         source.check()
         with nogil:
             gil_away()
@@ -88,7 +89,7 @@ cdef class PackQueue:
             return 0.0
         if self.packed == NULL:
             try:
-                self.packer = ValuePacker(self.dictionary)
+                self.packer = ValuePacker(self.dictionary, self.version >= 4)
             except MemoryError:         # the flush does the work instead
                 return 0.0
             self.packed = <uint8_t*>malloc(self.value_bytes)        # only the part that is used takes memory
@@ -109,7 +110,7 @@ cdef class PackQueue:
             job = <Job*>self.jobs.data + back - 1
             if back > AHEAD:            # the values are in key order, and so scattered over the memtable
                 prefetch_value((job - AHEAD).value, (job - AHEAD).size)
-            if not self.packer.pack(job.kind, Slice(job.value, job.size), &packed):
+            if not self.packer.pack(expiry_size(job.kind), Slice(job.value, job.size), &packed):
                 break
             if packed.size:             # it is smaller than the value, so `packed` has room
                 memcpy(self.packed + self.packed_bytes, packed.data, packed.size)

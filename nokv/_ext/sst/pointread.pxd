@@ -1,10 +1,11 @@
-"""Point reads of a table. The caller holds the GIL."""
+"""Point reads of a table. The caller holds the GIL, which a read releases while it waits for the disk."""
 
 from libc.stdint cimport uint8_t, uint64_t
 
 from nokv._ext.base.cursor cimport Slice
 from nokv._ext.sst.block cimport TableData
 from nokv._ext.sst.blockcache cimport CachedBlock
+from nokv._ext.sst.residency cimport Extent
 
 # Find the newest entry of `prefix` (family || user key) with a sequence <= `sequence`. `hash` is filter_hash(prefix).
 # Return 1 if there is one, 0 if there is none, or a negative CursorStatus.
@@ -17,8 +18,8 @@ cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t ha
 cdef void prefetch_slots(const TableData* t, uint64_t hash) noexcept nogil
 cdef void prefetch_records(const TableData* t, uint64_t hash) noexcept nogil
 
-# Ask the disk for what table_get will read, without waiting for it.
-cdef void request_records(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil
+# Return the next bytes for which table_get would wait. The extent is empty if there are none.
+cdef Extent missing_extent(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil
 
 # Estimate which bytes of the file table_get will read, without touching them. The result is empty if it will read none.
 cdef Slice bytes_to_read(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil

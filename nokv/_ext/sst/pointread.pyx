@@ -1,106 +1,142 @@
 """Point reads of a table.
 
-In format 3, the hash index leads from a key straight to its group. The index is only a hint: a hit counts if the group's
-checksum matches and the group holds the key. In every other case the read falls back to a seek, which gives the final
-answer or reports the damage. So the hash index needs no check of its own before it is used.
+In formats 3 and 4, the hash index leads from a key straight to its group. Without one, the index and the directory of a block
+do. Both ways are only hints: a hit counts if the group's checksum matches and the group holds the key. In every other case the
+read falls back to a seek, which gives the final answer or reports the damage. So neither the hash index nor the directory needs
+a check before it is used.
 
 In formats 1 and 2, a read searches the index and then a block from the block cache.
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport malloc
-from libc.string cimport memcmp, memset
+from libc.string cimport memcmp, memcpy, memset
 
-from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, read_varint, reader
+from nokv._ext.base.codec cimport get_fixed32, left
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, KIND_DELETE, TRAILER_SIZE, Slice, put_trailer, read_trailer
 from nokv._ext.base.filter cimport filter_may_hold
 from nokv._ext.base.guard cimport is_lost
 from nokv._ext.base.ranges cimport ranges_cover
-from nokv._ext.base.symbols cimport SLACK
-from nokv._ext.sst.block cimport (
-    BLOCK_TRAILER_SIZE,
-    TableData,
-    block_entry,
-    cached_block,
-    entry_key,
-    entry_value,
-    find_in_block,
-)
+from nokv._ext.sst.block cimport IndexEntry, TableData, block_entry, cached_block, entry_key, entry_value, find_in_block
 from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, nokv_ask_for, release_block
-from nokv._ext.sst.records cimport (
-    SLOT_WINDOW,
-    TAG_KIND,
+from nokv._ext.sst.groups cimport (
+    DELTA_VALUE_ROOM,
+    FIELD_SHARED,
+    FIELD_STORED,
+    FIELD_TAG,
+    FIELD_UNSHARED,
+    GROUP_CONTINUED,
+    GROUP_HEADER_MAX,
+    GROUP_SLACK,
+    GROUP_ZSTD,
+    SMALL_MAX,
     TAG_PACKED,
+    TAG_SEQUENCE_SHIFT,
+    Group,
     Record,
-    Walk,
-    home_slot,
-    read_group,
-    read_record,
-    record_sequence,
-    slot_tag,
+    checksum_matches,
+    decompress_group,
+    decompressed_size,
+    delta_value,
+    field,
+    fields_at,
+    has_more,
+    key_tail,
+    read_first,
+    read_header,
+    read_next,
+    record_version,
+    small_value,
     unpack_value,
     unpacked_size,
-    walk_free,
-    walk_seek,
 )
-from nokv._ext.sst.residency cimport check_is_due, fetch, fetch_blocks, is_resident, request
+from nokv._ext.sst.records cimport (
+    SLOT_WINDOW,
+    Walk,
+    common_prefix,
+    find_group,
+    home_slot,
+    slot_tag,
+    walk_key,
+    walk_seek,
+    walk_trim,
+    walk_value,
+)
+from nokv._ext.sst.residency cimport begin_read, block_extent, fetch, fetch_block, is_known, is_missing_pages, wait_for
 from nokv._ext.sst.tablecursor cimport find_block
-from nokv._ext.sst.tableparts cimport PART_FILTER, PART_INDEX, need
+from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_FILTER, PART_INDEX, need, preload
 
 cdef enum:
     SCRATCH_BYTES = 64 << 10            # a larger scratch buffer is kept only until the next read
-    GROUP_LINES = 5                     # cache lines to prefetch
+    GROUP_LINES_MIN = 5                 # cache lines to prefetch
+    GROUP_LINES_MAX = 12
     SMALL_GROUP_BYTES = 512             # with groups up to this size, the disk delivers a block about as fast as a group
     UNDECIDED = 2
+
+cdef struct Get:
+    Slice key
+    uint64_t sequence
+    Slice value                         # the result
+    uint64_t version
+    CachedBlock* pin
 
 
 cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence,
                    Slice* value, int* kind, CachedBlock** pin) noexcept nogil:
     cdef uint64_t deleted_at = 0 if t.ranges == NULL else ranges_cover(t.ranges, prefix, size, sequence)
-    cdef uint64_t version = 0
+    cdef Get get = Get(Slice(prefix, size), sequence, Slice(NULL, 0), 0, NULL)
+    preload(t, PART_FILTER)
     cdef int found = need(t, PART_FILTER)
     pin[0] = NULL
     if found != CURSOR_OK:
         return found
     if filter_may_hold(t.filter, t.filter_lines, hash) and not (t.has_global_sequence and t.global_sequence > sequence):
-        if t.has_records:
-            found = get_record(t, Slice(prefix, size), hash, sequence, value, &version, pin)
-        else:
-            found = get_from_block(t, Slice(prefix, size), sequence, value, &version, pin)
-    if found >= 0 and deleted_at > (version >> 8 if found else 0):
+        found = get_record(t, &get, hash) if t.has_records else get_from_block(t, &get)
+    if found >= 0 and deleted_at > (get.version >> 8 if found else 0):
         value[0] = Slice(NULL, 0)
         kind[0] = KIND_DELETE
         return 1
-    kind[0] = <int>(version & 255)
+    if found == 1:
+        value[0], kind[0], pin[0] = get.value, <int>(get.version & 255), get.pin
     return found
 
 
-# -- format 3 ---------------------------------------------------------------------------------------------------------
-cdef inline int get_record(TableData* t, Slice key, uint64_t hash, uint64_t sequence, Slice* value, uint64_t* version,
-                           CachedBlock** pin) noexcept nogil:
-    cdef Record record = Record(0, Slice(NULL, 0), 0, Slice(NULL, 0), 0)
-    cdef size_t size = 0
+cdef inline uint32_t block_for(const TableData* t, Slice key, uint64_t sequence, uint8_t* trailer) noexcept nogil:
+    """Return the block in which a read at `sequence` begins, and fill in the trailer that it seeks."""
+    put_trailer(trailer, sequence, 255)
+    return find_block(t, key.data, key.size, trailer)
+
+
+# -- formats 3 and 4 --------------------------------------------------------------------------------------------------
+cdef inline int get_record(TableData* t, Get* get, uint64_t hash) noexcept nogil:
+    cdef uint8_t[TRAILER_SIZE] trailer
+    cdef uint32_t number, probes = 0
+    cdef uint64_t place
     cdef int status = UNDECIDED
-    cdef bint may_be_cold = check_is_due(t)
-    if not may_be_cold or hash_is_worthwhile(t, hash):
-        status = find_by_hash(t, key, hash, sequence, &record, may_be_cold)
-    if status == UNDECIDED:
-        status = find_by_seek(t, key, sequence, &record, may_be_cold)
-    if status != 1:
-        return status
-    version[0] = record_sequence(&record) << 8 | (record.tag & TAG_KIND)
-    if not record.tag & TAG_PACKED:
-        value[0] = record.stored
-        return 1
-    status = unpacked_size(t, &record, &size)
+    preload(t, PART_DICTIONARY)
+    begin_read(t)
+    cdef bint hashed = uses_hash(t, hash)
+    if hashed:
+        fetch(t, slots_offset(t, hash), 4 * SLOT_WINDOW)
+        place = next_candidate(t, hash, &probes)
+        while place:
+            status = get_from_group(t, get, place - 1)
+            if status != UNDECIDED:
+                return status
+            place = next_candidate(t, hash, &probes)
+    preload(t, PART_INDEX)
+    status = need(t, PART_INDEX)
     if status != CURSOR_OK:
         return status
-    pin[0] = scratch_for(t.cache, size + SLACK)
-    if pin[0] == NULL:
-        return CURSOR_NO_MEMORY
-    value[0] = Slice(<uint8_t*>(pin[0] + 1), size)
-    status = unpack_value(t, &record, <uint8_t*>(pin[0] + 1), size)
-    return 1 if status == CURSOR_OK else status
+    number = block_for(t, get.key, get.sequence, trailer)
+    if number == t.blocks:
+        return 0
+    if t.has_format_4 and not hashed:
+        fetch_block(t, number, 0)
+        status = get_from_group(t, get, guess_group(t, &t.index[number], get.key))
+        if status != UNDECIDED:
+            return status
+    return get_by_seek(t, get, number, trailer)
 
 
 cdef inline CachedBlock* scratch_for(CacheData* cache, size_t size) noexcept nogil:
@@ -135,125 +171,192 @@ cdef inline uint64_t next_candidate(const TableData* t, uint64_t hash, uint32_t*
 
 
 cdef inline void prefetch_at(const TableData* t, uint64_t offset) noexcept nogil:
-    cdef int line
-    for line in range(GROUP_LINES):
+    cdef uint64_t line
+    for line in range(max(<uint64_t>GROUP_LINES_MIN, min(t.group_bytes // 64 + 1, <uint64_t>GROUP_LINES_MAX))):
         nokv_ask_for(t.base + offset + 64 * line)
 
 
-cdef bint hash_is_worthwhile(const TableData* t, uint64_t hash) noexcept nogil:
-    """Return False if the key's slots are not in memory, so that reading its whole block saves a read from the disk.
+cdef inline uint64_t slots_offset(const TableData* t, uint64_t hash) noexcept nogil:
+    return <uint64_t>(t.slots - t.base) + 4 * home_slot(hash, t.slot_count)
+
+
+cdef inline bint uses_hash(const TableData* t, uint64_t hash) noexcept nogil:
+    """Return False if the key's slots are likely not in memory, so that reading its whole block saves a read from the disk.
 
     With large groups the hash index is a small part of the table, and is worth its room in memory."""
-    if t.slots == NULL:
-        return False
-    return t.group_bytes > SMALL_GROUP_BYTES \
-        or is_resident(t, <uint64_t>(t.slots - t.base) + 4 * home_slot(hash, t.slot_count), 4 * SLOT_WINDOW)
+    return t.slots != NULL and (not is_missing_pages(t) or t.group_bytes > SMALL_GROUP_BYTES
+                                or is_known(t, slots_offset(t, hash), 4 * SLOT_WINDOW))
+
+
+cdef inline uint64_t guess_group(const TableData* t, const IndexEntry* block, Slice key) noexcept nogil:
+    """Return the offset of the group that a directory of format 4 names for `key`, or of any other bytes of the data."""
+    cdef const uint8_t* end = t.base + block.offset + block.stored_size
+    cdef uint32_t line
+    for line in range(1, min(<uint32_t>4, block.stored_size // 64)):
+        nokv_ask_for(end - 64 * line)
+    cdef size_t size = get_fixed32(end + 1)
+    if size == 0 or size > block.stored_size:
+        return block.offset
+    cdef uint32_t count = (end - 1)[0]
+    if count == 0 or size <= 2 * count:
+        return block.offset
+    cdef const uint8_t* at = end - 1 - 2 * count + 2 * find_group(Slice(end - size, size - 1 - 2 * count), count, key)
+    return block.offset + min(at[0] | <uint32_t>at[1] << 8, block.stored_size)
 
 
 cdef inline uint64_t likely_group_bytes(const TableData* t, uint64_t offset) noexcept nogil:
     """Only the group itself states its size, so return a little more than the average."""
-    return min(t.group_bytes + t.group_bytes // 4, t.data_end - offset)
+    return min(t.group_bytes + t.group_bytes // 4, t.data_end - offset) + GROUP_HEADER_MAX
 
 
-cdef void fetch_group(TableData* t, uint64_t offset) noexcept nogil:
-    cdef uint64_t word = 0, likely = likely_group_bytes(t, offset)
-    cdef Reader header = reader(t.base + offset + 4, 10)        # the footer follows all data
-    fetch(t, offset, likely)
-    if read_varint(&header, &word) and <uint64_t>(header.pos - t.base) - offset + (word >> 1) > likely:
-        fetch(t, <uint64_t>(header.pos - t.base), word >> 1)
+cdef inline int get_from_group(TableData* t, Get* get, uint64_t offset) noexcept nogil:
+    """Return 1 if there is a group at `offset` that holds the record, a negative CursorStatus, or UNDECIDED."""
+    cdef Group group
+    cdef Record record
+    cdef size_t size, decompressed = 0
+    cdef int status
+    prefetch_at(t, offset)
+    if not is_known(t, offset, GROUP_HEADER_MAX):
+        wait_for(t, offset, likely_group_bytes(t, offset), 0)
+    size = read_header(t, t.base + offset, t.data_end - offset, offset, &group)
+    if size == 0:
+        return UNDECIDED
+    fetch(t, offset, size + GROUP_SLACK)
+    if not checksum_matches(t.base + offset, &group):
+        return UNDECIDED
+    if group.flags & GROUP_ZSTD:
+        status = decompressed_size(t, &group, &decompressed)
+        if status != CURSOR_OK:
+            return status
+        get.pin = scratch_for(t.cache, decompressed + GROUP_SLACK + DELTA_VALUE_ROOM)
+        status = CURSOR_NO_MEMORY if get.pin == NULL else decompress_group(t, &group, <uint8_t*>(get.pin + 1), decompressed)
+        if status != CURSOR_OK:
+            return status
+    if not read_first(&group) or not find_in_group(&group, get, &record):
+        return UNDECIDED
+    get.version = record_version(&record)
+    get.value = record.stored
+    status = CURSOR_OK
+    if record.is_delta:
+        status = get_delta(t, get, &group, &record, decompressed)
+    elif record.tag & TAG_PACKED:
+        status = UNDECIDED if decompressed else get_packed(t, get, &group, &record)
+    if is_lost(t.base + offset, size):
+        return UNDECIDED
+    return 1 if status == CURSOR_OK else status
 
 
-cdef inline int find_by_hash(TableData* t, Slice key, uint64_t hash, uint64_t sequence, Record* record,
-                             bint may_be_cold) noexcept nogil:
-    """Return 1 if the hash index leads to the record, otherwise UNDECIDED."""
-    cdef uint32_t probes = 0
-    cdef uint64_t place
-    cdef bint continued = False
-    cdef Reader records
-    cdef const uint8_t* start
-    while True:
-        place = next_candidate(t, hash, &probes)
-        if place == 0:
-            return UNDECIDED
-        if may_be_cold:
-            fetch_group(t, place - 1)
-        prefetch_at(t, place - 1)
-        if read_group(t.base + place - 1, t.data_end - (place - 1), place - 1, &records, &continued):
-            start = records.pos
-            record.offset = place - 1
-            if find_in_group(&records, continued, key, sequence, record) and not is_lost(start, <size_t>(records.pos - start)):
-                return 1
-
-
-cdef inline bint find_in_group(Reader* records, bint continued, Slice key, uint64_t sequence, Record* record) noexcept nogil:
-    """Return True if the group holds the key's newest version that a reader at `sequence` sees. No key is assembled."""
-    cdef size_t matched = 0             # the length of the prefix that `key` has in common with the current record's key
-    while left(records) and read_record(records, record):
-        if record.shared <= matched:
-            matched = record.shared + common_prefix(record.suffix, key.data + record.shared, key.size - record.shared)
-            if matched == key.size and matched == record.shared + record.suffix.size:
-                if continued:           # newer versions of the group's first key are in the group before it
-                    return False
-                if record_sequence(record) <= sequence:
+cdef inline bint find_in_group(Group* g, const Get* get, Record* record) noexcept nogil:
+    """Return True if the group holds the key's newest version that the reader sees. No key is assembled."""
+    cdef Slice key = get.key
+    cdef size_t whole, matched = 0      # the length of the prefix that `key` has in common with the current record's key
+    record[0] = g.first
+    while record.shared >= matched:     # otherwise the key has been passed
+        if record.shared == matched:
+            whole = matched + record.suffix.size
+            matched += common_prefix(record.suffix, key.data + matched, key.size - matched)
+            if matched == whole and record.key_tail:
+                matched += common_prefix(key_tail(g, record), key.data + matched, key.size - matched)
+            if matched == key.size and matched == whole + record.key_tail:
+                if g.flags & GROUP_CONTINUED and record.suffix.data == g.first.suffix.data:
+                    return False        # newer versions of the group's first key are in the group before it
+                if record_version(record) >> 8 <= get.sequence:
                     return True
-        continued = False
+        if not skip_deltas(g, matched) or not has_more(g) or not read_next(g, record):
+            return False
     return False
 
 
-cdef inline size_t common_prefix(Slice a, const uint8_t* b, size_t b_size) noexcept nogil:
-    cdef size_t n = 0, most = min(a.size, b_size)
-    while n + 8 <= most and get_fixed64(a.data + n) == get_fixed64(b + n):
-        n += 8
-    while n < most and a.data[n] == b[n]:
-        n += 1
-    return n
+cdef inline bint skip_deltas(Group* g, size_t matched) noexcept nogil:
+    """Pass the deltas that share more than `matched` bytes with the key before them. Return False if they exceed the group."""
+    cdef uint32_t bit, size = 0, count = g.deltas_left
+    cdef uint64_t fields
+    if count == 0:
+        return True
+    bit = g.bit
+    while count:
+        fields = fields_at(g, bit)
+        if field(g, fields, FIELD_SHARED) <= matched:
+            break
+        size += field(g, fields, FIELD_UNSHARED) + field(g, fields, FIELD_STORED) + (field(g, fields, FIELD_TAG) >> TAG_SEQUENCE_SHIFT)
+        bit += g.width
+        count -= 1
+    if size > left(&g.rest):
+        return False
+    g.rest.pos += size
+    g.bit, g.deltas_left = bit, count
+    return True
 
 
-cdef int find_by_seek(TableData* t, Slice key, uint64_t sequence, Record* record, bint may_be_cold) noexcept nogil:
-    cdef uint8_t[TRAILER_SIZE] trailer
-    cdef uint32_t number
-    cdef Walk walk
-    cdef int status = need(t, PART_INDEX)
+cdef inline int get_packed(TableData* t, Get* get, const Group* g, const Record* record) noexcept nogil:
+    cdef int status = unpacked_size(t, g, record, &get.value.size)
     if status != CURSOR_OK:
         return status
+    get.pin = scratch_for(t.cache, get.value.size + GROUP_SLACK)
+    if get.pin == NULL:
+        return CURSOR_NO_MEMORY
+    get.value.data = <uint8_t*>(get.pin + 1)
+    return unpack_value(t, g, record, <uint8_t*>(get.pin + 1), get.value.size)
+
+
+cdef inline int get_delta(TableData* t, Get* get, const Group* g, const Record* record, size_t decompressed) noexcept nogil:
+    """Put the value together in the scratch buffer, after the group if that has been decompressed there."""
+    cdef uint8_t[SMALL_MAX + GROUP_SLACK] room
+    cdef Slice first
+    cdef int status = small_value(t, g, &g.first, room, &first)
+    if status != CURSOR_OK:
+        return status
+    if not decompressed:
+        get.pin = scratch_for(t.cache, DELTA_VALUE_ROOM)
+        if get.pin == NULL:
+            return CURSOR_NO_MEMORY
+    cdef uint8_t* out = <uint8_t*>(get.pin + 1) + (decompressed + GROUP_SLACK if decompressed else 0)
+    get.value.data = out
+    return delta_value(t, g, record, first, out, &get.value.size)
+
+
+cdef int get_by_seek(TableData* t, Get* get, uint32_t block, const uint8_t* trailer) noexcept nogil:
+    cdef Walk walk
     memset(&walk, 0, sizeof(walk))
     walk.table = t
-    put_trailer(trailer, sequence, 255)
-    number = find_block(t, key.data, key.size, trailer)
-    if may_be_cold:
-        fetch_blocks(t, number, 1)
-    status = walk_seek(&walk, number, key, trailer)
-    if walk.valid and walk.key.size == key.size + TRAILER_SIZE and memcmp(walk.key.data, key.data, key.size) == 0:
-        record[0] = walk.record             # its slices move from the walk's copy of the group to the file
-        record.suffix.data = t.base + record.offset + (record.suffix.data - walk.copy.data)
-        record.stored.data = t.base + record.offset + (record.stored.data - walk.copy.data)
-        status = 1
-    walk_free(&walk)
+    walk.holds_gil = True
+    cdef int status = walk_seek(&walk, block, get.key, trailer)
+    if walk.valid and walk.item.key_size == get.key.size and memcmp(walk_key(&walk), get.key.data, get.key.size) == 0:
+        get.version = walk.item.version
+        status = walk_value(&walk, &get.value)
+        if status == CURSOR_OK:
+            get.pin = scratch_for(t.cache, get.value.size)
+            status = CURSOR_NO_MEMORY if get.pin == NULL else 1
+        if status == 1:
+            get.value.data = <uint8_t*>memcpy(get.pin + 1, get.value.data, get.value.size)
+    walk_trim(&walk, 0)
     return status
 
 
 # -- formats 1 and 2 --------------------------------------------------------------------------------------------------
-cdef int get_from_block(TableData* t, Slice key, uint64_t sequence, Slice* value, uint64_t* version, CachedBlock** pin) noexcept nogil:
+cdef int get_from_block(TableData* t, Get* get) noexcept nogil:
     cdef uint8_t[TRAILER_SIZE] trailer
     cdef const uint8_t* entry
     cdef uint32_t number, ordinal
+    cdef Slice key = get.key
+    preload(t, PART_INDEX)
     cdef int status = need(t, PART_INDEX)
     if status != CURSOR_OK:
         return status
-    put_trailer(trailer, sequence, 255)
-    for number in range(find_block(t, key.data, key.size, trailer), t.blocks):
-        if t.homes[number].block == NULL and check_is_due(t):
-            fetch_blocks(t, number, 1)
-        status = cached_block(t, number, pin)
+    for number in range(block_for(t, key, get.sequence, trailer), t.blocks):
+        if t.homes[number].block == NULL:
+            begin_read(t)
+            fetch_block(t, number, 0)
+        status = cached_block(t, number, &get.pin)
         if status != CURSOR_OK:
             return status
-        ordinal = find_in_block(pin[0], key.data, key.size, trailer)
-        if ordinal < pin[0].count:
-            entry = block_entry(pin[0], ordinal)
+        ordinal = find_in_block(get.pin, key.data, key.size, trailer)
+        if ordinal < get.pin.count:
+            entry = block_entry(get.pin, ordinal)
             if entry_key(entry).size != key.size + TRAILER_SIZE or memcmp(entry_key(entry).data, key.data, key.size) != 0:
                 return 0
-            value[0] = entry_value(entry)
-            version[0] = read_trailer(entry_key(entry).data + key.size)
+            get.value = entry_value(entry)
+            get.version = read_trailer(entry_key(entry).data + key.size)
             return 1
     return 0
 
@@ -266,30 +369,46 @@ cdef void prefetch_slots(const TableData* t, uint64_t hash) noexcept nogil:
 
 cdef void prefetch_records(const TableData* t, uint64_t hash) noexcept nogil:
     cdef uint32_t probes = 0
-    cdef uint64_t place = next_candidate(t, hash, &probes)
-    if place:
-        prefetch_at(t, place - 1)
+    cdef uint64_t place
+    if t.slots != NULL and is_known(t, slots_offset(t, hash), 4 * SLOT_WINDOW):
+        place = next_candidate(t, hash, &probes)
+        if place:
+            prefetch_at(t, place - 1)
 
 
-cdef void request_records(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil:
-    cdef Slice wanted = bytes_to_read(t, prefix, size, hash) if hash_is_worthwhile(t, hash) else block_to_read(t, prefix, size)
-    if wanted.size:
-        request(t, <uint64_t>(wanted.data - t.base), wanted.size)
+cdef Extent missing_extent(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil:
+    cdef Extent extent = Extent(t, 0, 0)
+    preload(t, PART_FILTER)
+    if need(t, PART_FILTER) != CURSOR_OK or not filter_may_hold(t.filter, t.filter_lines, hash):
+        return extent
+    if not uses_hash(t, hash):
+        extent = block_to_read(t, Slice(prefix, size))
+    elif is_known(t, slots_offset(t, hash), 4 * SLOT_WINDOW):
+        extent = group_to_read(t, Slice(prefix, size), hash)
+    else:
+        extent = Extent(t, slots_offset(t, hash), 4 * SLOT_WINDOW)
+    return extent if extent.size and not is_known(t, extent.offset, extent.size) else Extent(t, 0, 0)
 
 
 cdef Slice bytes_to_read(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil:
+    if t.slots != NULL:
+        fetch(t, slots_offset(t, hash), 4 * SLOT_WINDOW)
+    cdef Extent extent = group_to_read(t, Slice(prefix, size), hash)
+    return Slice(t.base + extent.offset, extent.size)
+
+
+cdef Extent group_to_read(TableData* t, Slice key, uint64_t hash) noexcept nogil:
     cdef uint32_t probes = 0
     cdef uint64_t place = next_candidate(t, hash, &probes)
-    return Slice(t.base + place - 1, likely_group_bytes(t, place - 1)) if place else block_to_read(t, prefix, size)
+    return Extent(t, place - 1, likely_group_bytes(t, place - 1)) if place else block_to_read(t, key)
 
 
-cdef Slice block_to_read(TableData* t, const uint8_t* prefix, size_t size) noexcept nogil:
+cdef Extent block_to_read(TableData* t, Slice key) noexcept nogil:
     cdef uint8_t[TRAILER_SIZE] trailer
-    cdef uint32_t number
+    preload(t, PART_INDEX)
     if need(t, PART_INDEX) != CURSOR_OK:
-        return Slice(NULL, 0)
-    put_trailer(trailer, (<uint64_t>1 << 56) - 2, 255)      # one below the sequence of the keys in the index
-    number = find_block(t, prefix, size, trailer)
+        return Extent(t, 0, 0)
+    cdef uint32_t number = block_for(t, key, (<uint64_t>1 << 56) - 2, trailer)       # one below the sequence of the keys in the index
     if number == t.blocks or (t.homes != NULL and t.homes[number].block != NULL):
-        return Slice(NULL, 0)
-    return Slice(t.base + t.index[number].offset, t.index[number].stored_size + BLOCK_TRAILER_SIZE)
+        return Extent(t, 0, 0)
+    return block_extent(t, number)

@@ -1,101 +1,136 @@
-"""Reads the data blocks of table format 3 straight from the mapped file (docs/formats/sst.md).
+"""Walks the data blocks of table formats 3 and 4 (docs/formats/sst.md). groups.pxd reads a single group.
 
     block     = group ... | directory | codec 3 (1) | size of the directory (4) | CRC of the directory and these 5 bytes (4)
-    group     = CRC (4) | varint (size << 1 | continued) | record ...
-    record    = varint shared | varint unshared | varint stored size | tag | unshared key bytes | sequence | stored value
-    directory = common prefix of the groups' first keys | head of each group (4) | offset of each group (2) | count (1)
+    directory = keys of the groups | offset of each group (2) | count (1)
+    keys      = format 3: common prefix of the groups' first keys | head of each group (4)
+                format 4: for each group but the first: varint shared | varint unshared | unshared bytes of a separator
 
-A group has about 256 bytes, or one large record. Its checksum is verified every time it is read, so nothing is cached or
-remembered. A walk can rest for any time, so it checks and reads copies of its directory and its group.
-No function here needs the GIL. The footer follows all data, so reading a few bytes past a group is safe.
+A checksum is verified every time its bytes are read, so nothing is cached or remembered. A walk can rest for any time, so it
+checks and reads copies of its directory and its group. It keeps the records of that group that it has parsed, with their whole
+keys, so a step back costs no more than a step forward.
 """
 
-from libc.stdint cimport uint8_t, uint16_t, uint32_t, uint64_t
-from libc.stdlib cimport free
-from libc.string cimport memcpy
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
-from nokv._ext.base.buffer cimport Buffer
-from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, read_varint, reader, take
-from nokv._ext.base.crc32c cimport crc32c
-from nokv._ext.base.cursor cimport CURSOR_OK, EXPIRY_SIZE, KIND_EXPIRING_PUT, KIND_PUT, Slice
-from nokv._ext.base.guard cimport is_lost
-from nokv._ext.base.symbols cimport Symbols, unpack
-from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, PACKED_SIZE_MAX, TableData, damage
-from nokv._ext.sst.tableparts cimport PART_DICTIONARY, need
+from nokv._ext.base.buffer cimport Buffer, reserve
+from nokv._ext.base.codec cimport Reader, get_fixed64, left, read_varint, reader, take
+from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, Slice
+from nokv._ext.sst.block cimport TableData
+from nokv._ext.sst.groups cimport (
+    DELTA_VALUE_ROOM,
+    GROUP_SLACK,
+    SMALL_MAX,
+    TAG_PACKED,
+    Group,
+    Record,
+    delta_value,
+    unpack_value,
+    unpacked_size,
+)
 
 cdef enum:
     GROUPS_MAX = 32                     # in one block
-    PREFIX_MAX = 255                    # bytes of the common prefix that a directory holds
-    DIRECTORY_MAX = PREFIX_MAX + 6 * GROUPS_MAX + 1
-    TAG_KIND = 7                        # the bits of a record's tag
-    TAG_PACKED = 8
-    TAG_SEQUENCE_SHIFT = 4              # three bits: the number of bytes of the sequence
+    PREFIX_MAX = 255                    # bytes of the common prefix that a directory of format 3 holds
     SLOT_WINDOW = 32                    # a key is in one of this many slots of the hash index, or it is not in the index
 
-cdef struct Record:
-    size_t shared                       # bytes in common with the key before it in the group
-    Slice suffix                        # the rest of family || user key
-    uint8_t tag
-    Slice stored
-    uint64_t offset                     # of its group in the file
-
-cdef struct Walk:                       # a position in a table; it starts as zeros, and its owner calls walk_free
-    TableData* table
-    bint valid                          # it stands on `record`
-    bint in_block                       # the fields from `block` to `offsets` describe a block of `table`
-    Reader rest                         # the records of the group after the current one
-    uint32_t ordinal                    # of the current record in its group
-    uint32_t group
+cdef struct Item:                       # a record that a walk has parsed
     Record record
     uint64_t version                    # sequence << 8 | kind, as stored
-    Buffer key                          # the internal key
+    uint32_t key_at                     # of its internal key in Walk.keys
+    uint32_t key_size                   # without the trailer
+
+cdef struct Walk:                       # a position in a table; it starts as zeros, and its owner calls walk_trim with 0
+    TableData* table
+    bint holds_gil                      # it releases the GIL while it waits for the disk
+    bint valid                          # it stands on `item`
+    bint in_block                       # the fields from `block` on describe a block of `table`
+    Item* item                          # one of `items`
+    Buffer items
+    Buffer keys
     Buffer copy                         # of the current group
+    Buffer decompressed
+    Buffer unpacked                     # the value that walk_value has put together
+    Group group
+    Slice first_value                   # of a group with deltas
+    uint32_t group_number
+    int64_t run                         # blocks passed since the last seek; negative going backward
     uint32_t block
     uint32_t groups
-    Slice prefix
-    const uint8_t* heads
+    Buffer directory                    # a copy
+    Slice group_keys                    # in `directory`
     uint64_t[GROUPS_MAX + 1] offsets    # in the file; the last one is where the directory begins
-    uint8_t[DIRECTORY_MAX + BLOCK_TRAILER_SIZE] directory
+    uint8_t[SMALL_MAX + GROUP_SLACK] first_value_room
 
-cdef inline void walk_free(Walk* w) noexcept nogil:
-    free(w.key.data)
-    free(w.copy.data)
+# These return a CursorStatus, and leave `valid` false at either end of the table. The caller has checked the table's index.
+cdef int walk_first(Walk* w) noexcept nogil
+cdef int walk_last(Walk* w) noexcept nogil
+cdef int walk_next(Walk* w) noexcept nogil
+cdef int walk_prev(Walk* w) noexcept nogil
+# Go to the first record that is not below key || trailer. `block` is the result of find_block.
+cdef int walk_seek(Walk* w, uint32_t block, Slice key, const uint8_t* trailer) noexcept nogil
+# Go to the first record of the group at these bytes of the file, without an index. walk_next ends after that group.
+cdef int walk_one_group(Walk* w, uint64_t offset, uint64_t size) noexcept nogil
+# Leave the position, and free the buffers that are larger than `room_max`.
+cdef void walk_trim(Walk* w, size_t room_max) noexcept nogil
 
-cdef inline bint read_group(const uint8_t* group, uint64_t room, uint64_t offset, Reader* records, bint* continued) noexcept nogil:
-    """Return True if the `room` bytes at `group` begin with a group whose checksum matches. `offset` is its place in the file.
+# Prefetch what walk_seek will read: first the directory of the block, and then the group.
+cdef void prefetch_directory(const TableData* t, uint32_t block) noexcept nogil
+cdef void prefetch_group(Walk* w, uint32_t block, Slice key) noexcept nogil
 
-    The offset seeds the checksum, so a value that contains a copy of a group cannot be mistaken for one."""
-    cdef uint64_t word = 0
-    if room < 5:
-        return False
-    cdef const uint8_t* start = group + 4
-    records[0] = reader(start, room - 4)
-    if not read_varint(records, &word) or word >> 1 > left(records) or word < 2:
-        return False
-    records.end = records.pos + (word >> 1)
-    continued[0] = word & 1
-    return crc32c(<uint32_t>offset, start, <size_t>(records.end - start)) == get_fixed32(start - 4)
+cdef inline uint8_t* walk_key(const Walk* w) noexcept nogil:
+    return w.keys.data + w.item.key_at
 
-cdef inline bint read_record(Reader* r, Record* record) noexcept nogil:
-    """Parse the next record. Return False if it does not fit into the group."""
-    cdef uint64_t shared = r.pos[0], unshared = r.pos[1], stored = r.pos[2]
-    cdef size_t sequence_size
-    if left(r) >= 3 and (shared | unshared | stored) < 128:
-        r.pos += 3
-    elif not (read_varint(r, &shared) and read_varint(r, &unshared) and read_varint(r, &stored)) or (shared | unshared | stored) >> 32:
-        return False
-    record.tag = r.pos[0]
-    sequence_size = record.tag >> TAG_SEQUENCE_SHIFT
-    if sequence_size > 7 or 1 + unshared + sequence_size + stored > left(r):
-        return False
-    record.shared = shared
-    record.suffix = Slice(r.pos + 1, unshared)
-    record.stored = Slice(r.pos + 1 + unshared + sequence_size, stored)
-    r.pos = record.stored.data + stored
-    return True
+cdef inline int walk_value(Walk* w, Slice* value) noexcept nogil:
+    """Find the value of the current record, which is valid until the next move. Return a CursorStatus."""
+    cdef const Record* record = &w.item.record
+    cdef size_t size = DELTA_VALUE_ROOM
+    cdef int status
+    if not record.is_delta:
+        if not record.tag & TAG_PACKED:
+            value[0] = record.stored
+            return CURSOR_OK
+        status = unpacked_size(w.table, &w.group, record, &size)
+        if status != CURSOR_OK:
+            return status
+    if not reserve(&w.unpacked, size + GROUP_SLACK):
+        return CURSOR_NO_MEMORY
+    value[0] = Slice(w.unpacked.data, size)
+    if record.is_delta:
+        return delta_value(w.table, &w.group, record, w.first_value, w.unpacked.data, &value.size)
+    return unpack_value(w.table, &w.group, record, w.unpacked.data, size)
 
-cdef inline uint64_t record_sequence(const Record* record) noexcept nogil:
-    return get_fixed64(record.suffix.data + record.suffix.size) & ((<uint64_t>1 << (8 * (record.tag >> TAG_SEQUENCE_SHIFT))) - 1)
+# -- directories ------------------------------------------------------------------------------------------------------
+cdef inline size_t common_prefix(Slice a, const uint8_t* b, size_t b_size) noexcept nogil:
+    cdef size_t n = 0, most = min(a.size, b_size)
+    while n + 8 <= most and get_fixed64(a.data + n) == get_fixed64(b + n):
+        n += 8
+    while n < most and a.data[n] == b[n]:
+        n += 1
+    return n
+
+cdef inline uint32_t find_group(Slice separators, uint32_t groups, Slice key) noexcept nogil:
+    """Return the last group of a block of format 4 whose separator is not above `key`. Any bytes are safe."""
+    cdef Reader r = reader(separators.data, separators.size)
+    cdef uint64_t shared, unshared
+    cdef size_t more, matched = 0       # the length of the prefix that `key` has in common with the last separator
+    cdef const uint8_t* suffix
+    cdef uint32_t group = 0
+    while group + 1 < groups:
+        shared, unshared = r.pos[0], r.pos[1]
+        if left(&r) >= 2 and (shared | unshared) < 128:
+            r.pos += 2
+        elif not (read_varint(&r, &shared) and read_varint(&r, &unshared)):
+            break
+        suffix = take(&r, unshared)
+        if suffix == NULL or shared < matched:
+            break
+        if shared == matched:
+            more = common_prefix(Slice(suffix, unshared), key.data + matched, key.size - matched)
+            matched += more
+            if more < unshared and (matched == key.size or suffix[more] > key.data[matched]):
+                break
+        group += 1
+    return group
 
 cdef inline uint32_t group_head(const uint8_t* key, size_t size) noexcept nogil:
     """Return the first four bytes of a key, padded with zeros, as a number that sorts like them."""
@@ -105,6 +140,7 @@ cdef inline uint32_t group_head(const uint8_t* key, size_t size) noexcept nogil:
         head = head << 8 | (key[i] if i < size else 0)
     return head
 
+# -- the hash index ---------------------------------------------------------------------------------------------------
 cdef inline int offset_bits_for(uint64_t data_size) noexcept nogil:
     """Return how many low bits of a slot hold 1 + the offset of a group. The other bits hold a part of the key's hash."""
     cdef int bits = 1
@@ -117,45 +153,3 @@ cdef inline uint64_t home_slot(uint64_t hash, uint64_t slot_count) noexcept nogi
 
 cdef inline uint32_t slot_tag(uint64_t hash, int offset_bits) noexcept nogil:
     return <uint32_t>(hash >> 32 << offset_bits)
-
-# These return a CursorStatus, and leave `valid` false at either end of the table. The caller has checked the table's index.
-cdef int walk_first(Walk* w) noexcept nogil
-cdef int walk_last(Walk* w) noexcept nogil
-cdef int walk_next(Walk* w) noexcept nogil
-cdef int walk_prev(Walk* w) noexcept nogil
-# Go to the first record that is not below key || trailer. `block` is the result of find_block.
-cdef int walk_seek(Walk* w, uint32_t block, Slice key, const uint8_t* trailer) noexcept nogil
-
-# Prefetch what walk_seek will read: first the directory of the block, and then the group.
-cdef void prefetch_directory(const TableData* t, uint32_t block) noexcept nogil
-cdef void prefetch_group(Walk* w, uint32_t block, Slice key) noexcept nogil
-
-cdef inline size_t plain_part(const Record* record) noexcept nogil:
-    """Return the number of bytes at the start of a packed value that are not packed: its expiry."""
-    return EXPIRY_SIZE if record.tag & TAG_KIND == KIND_EXPIRING_PUT else 0
-
-cdef inline int unpacked_size(TableData* t, const Record* record, size_t* size) noexcept nogil:
-    """Find the size of a packed value. Return a CursorStatus."""
-    cdef Reader r = reader(record.stored.data, record.stored.size)
-    cdef int kind = record.tag & TAG_KIND
-    cdef uint64_t stated = 0
-    if (kind != KIND_PUT and kind != KIND_EXPIRING_PUT) or take(&r, plain_part(record)) == NULL \
-            or not read_varint(&r, &stated) or stated > PACKED_SIZE_MAX:
-        return damage(t, record.offset, "a packed value has an impossible kind or size")
-    size[0] = plain_part(record) + stated
-    return CURSOR_OK
-
-cdef inline int unpack_value(TableData* t, const Record* record, uint8_t* out, size_t size) noexcept nogil:
-    """Unpack a value into `out`, which has room for the size that `unpacked_size` found, plus SLACK. Return a CursorStatus."""
-    cdef size_t plain = plain_part(record)
-    cdef Reader r = reader(record.stored.data + plain, record.stored.size - plain)
-    cdef uint64_t stated = 0
-    cdef int status = need(t, PART_DICTIONARY)
-    if status != CURSOR_OK:
-        return status
-    memcpy(out, record.stored.data, EXPIRY_SIZE)            # without an expiry, the value overwrites this
-    if not read_varint(&r, &stated) \
-            or not unpack(<const Symbols*>t.symbols, r.pos, left(&r), out + plain, size - plain) \
-            or is_lost(record.stored.data, record.stored.size):
-        return damage(t, record.offset, "a packed value cannot be unpacked to its stated size")
-    return CURSOR_OK

@@ -1,23 +1,68 @@
-"""Moves through the blocks and groups of a table of format 3. records.pxd shows the layout."""
+"""Moves through the blocks and groups of a table of format 3 or 4. records.pxd shows the layout."""
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdlib cimport free
 from libc.string cimport memcmp, memcpy
 
-from nokv._ext.base.buffer cimport reserve
-from nokv._ext.base.codec cimport get_fixed32, left
+from nokv._ext.base.buffer cimport Buffer, reserve
+from nokv._ext.base.codec cimport get_fixed32
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, TRAILER_SIZE, Slice, compare_bytes, put_trailer
-from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, CODEC_RECORDS, INTERNAL_KEY_SIZE_MAX, IndexEntry, TableData, damage
+from nokv._ext.sst.block cimport (
+    BLOCK_TRAILER_SIZE,
+    CODEC_RECORDS,
+    EXPANDED_KEYS_MAX,
+    INTERNAL_KEY_SIZE_MAX,
+    IndexEntry,
+    TableData,
+    damage,
+)
 from nokv._ext.sst.blockcache cimport nokv_ask_for
+from nokv._ext.sst.groups cimport (
+    GROUP_DELTAS,
+    GROUP_ZSTD,
+    checksum_matches,
+    copy_short,
+    decompress_group,
+    decompressed_size,
+    has_more,
+    key_tail,
+    read_first,
+    read_header,
+    read_next,
+    record_version,
+    small_value,
+)
+from nokv._ext.sst.residency cimport begin_read, fetch_block, is_known
 
 cdef enum:
-    SHORT_SUFFIX = 32                   # a suffix up to this size is copied with a move of fixed size
     GROUP_LINES = 6                     # cache lines between a walk and what it prefetches
     SEEK_LINES = 10                     # cache lines to prefetch for a seek
     AHEAD_BYTES = 2048                  # a walk prefetches no more for one group
 
 
-# -- blocks and groups ------------------------------------------------------------------------------------------------
+cdef inline void trim(Buffer* buffer, size_t room_max) noexcept nogil:
+    if buffer.room > room_max:
+        free(buffer.data)
+        buffer[0] = Buffer(NULL, 0, 0)
+
+
+cdef void walk_trim(Walk* w, size_t room_max) noexcept nogil:
+    w.valid = w.in_block = False
+    trim(&w.items, room_max)
+    trim(&w.keys, room_max)
+    trim(&w.copy, room_max)
+    trim(&w.decompressed, room_max)
+    trim(&w.unpacked, room_max)
+    trim(&w.directory, room_max)
+
+
+cdef inline int stop(Walk* w, int status) noexcept nogil:
+    w.valid = False
+    return status
+
+
+# -- blocks -----------------------------------------------------------------------------------------------------------
 cdef void prefetch_directory(const TableData* t, uint32_t block) noexcept nogil:
     cdef const uint8_t* end = t.base + t.index[block].offset + t.index[block].stored_size + 8
     cdef size_t line
@@ -27,7 +72,15 @@ cdef void prefetch_directory(const TableData* t, uint32_t block) noexcept nogil:
     nokv_ask_for(end - t.index[block].stored_size // 2)
 
 
-cdef int enter_block(Walk* w, uint32_t block) noexcept nogil:
+cdef inline int enter_block(Walk* w, uint32_t block) noexcept nogil:
+    if w.holds_gil:
+        begin_read(w.table)
+        fetch_block(w.table, block, w.run)
+    cdef int status = read_directory(w, block)
+    return status if status == CURSOR_OK else stop(w, status)
+
+
+cdef int read_directory(Walk* w, uint32_t block) noexcept nogil:
     """Copy and verify the directory of a block."""
     cdef TableData* t = w.table
     cdef const IndexEntry* entry = &t.index[block]
@@ -39,17 +92,18 @@ cdef int enter_block(Walk* w, uint32_t block) noexcept nogil:
         return CURSOR_OK
     w.in_block = False
     size = get_fixed32(end + 1)
-    if size == 0 or size > entry.stored_size or size > DIRECTORY_MAX:
+    if size == 0 or size > entry.stored_size:
         return damage(t, entry.offset, "the directory of a data block is malformed")
-    end = <const uint8_t*>memcpy(w.directory, end - size, size + BLOCK_TRAILER_SIZE) + size
+    if not reserve(&w.directory, size + BLOCK_TRAILER_SIZE):
+        return CURSOR_NO_MEMORY
+    end = <const uint8_t*>memcpy(w.directory.data, end - size, size + BLOCK_TRAILER_SIZE) + size
     if crc32c(<uint32_t>entry.offset, end - size, size + 5) != get_fixed32(end + 5):
         return damage(t, entry.offset, "the checksum of a data block's directory does not match")
     count = (end - 1)[0]
-    if end[0] != CODEC_RECORDS or count == 0 or count > GROUPS_MAX or size < 1 + 6 * count:
+    if end[0] != CODEC_RECORDS or count == 0 or count > GROUPS_MAX or size <= (2 if t.has_format_4 else 6) * count:
         return damage(t, entry.offset, "the directory of a data block is malformed")
     offsets = end - 1 - 2 * count
-    w.heads = offsets - 4 * count
-    w.prefix = Slice(end - size, size - 1 - 6 * count)
+    w.group_keys = Slice(end - size, size - 1 - 2 * count)
     for i in range(count):
         w.offsets[i] = entry.offset + (offsets[2 * i] | <uint64_t>offsets[2 * i + 1] << 8)
     w.offsets[count] = entry.offset + entry.stored_size - size
@@ -63,184 +117,238 @@ cdef int enter_block(Walk* w, uint32_t block) noexcept nogil:
     return CURSOR_OK
 
 
-cdef inline int enter_group(Walk* w, uint32_t group) noexcept nogil:
-    """Stand on the first record of a group of the current block."""
-    cdef bint continued = False
-    cdef uint64_t offset = w.offsets[group]
-    cdef size_t size = w.offsets[group + 1] - offset
-    w.group = group
-    w.record.offset = offset
-    if not reserve(&w.copy, size + SHORT_SUFFIX):
-        w.valid = False
-        return CURSOR_NO_MEMORY
-    memcpy(w.copy.data, w.table.base + offset, size)
-    if not read_group(w.copy.data, size, offset, &w.rest, &continued) or w.rest.end != w.copy.data + size:
-        return bad_group(w, "the checksum of a group of records does not match")
-    w.ordinal = 0
-    return read_current(w)
-
-
+# -- groups -----------------------------------------------------------------------------------------------------------
 cdef int bad_group(Walk* w, const char* reason) noexcept nogil:
-    w.valid = False
-    return damage(w.table, w.offsets[w.group], reason)
+    return stop(w, damage(w.table, w.offsets[w.group_number], reason))
 
 
-cdef inline int read_current(Walk* w) noexcept nogil:
-    """Parse the group's next record and build its key. If the walk is valid, it must follow the one before."""
-    cdef Record* record = &w.record
-    cdef size_t size, before = w.key.size - TRAILER_SIZE if w.valid else 0
-    cdef uint64_t version
-    cdef int order
-    if not read_record(&w.rest, record):
+cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
+    """Stand on the first record of a group of the current block. If the walk is valid, that must follow its record."""
+    cdef TableData* t = w.table
+    cdef Group* g = &w.group
+    cdef size_t size = w.offsets[number + 1] - w.offsets[number]
+    cdef int status = CURSOR_OK
+    cdef Item before
+    before.key_at = before.key_size = before.version = 0
+    if w.valid:
+        before.key_size, before.version = w.item.key_size, w.item.version
+        copy_short(w.keys.data, walk_key(w), before.key_size)
+    w.keys.size = before.key_size
+    w.items.size = 0
+    w.group_number = number
+    if not reserve(&w.copy, size + GROUP_SLACK) or not reserve(&w.items, sizeof(Item)):
+        return stop(w, CURSOR_NO_MEMORY)
+    memcpy(w.copy.data, t.base + w.offsets[number], size)
+    if read_header(t, w.copy.data, size, w.offsets[number], g) != size or not checksum_matches(w.copy.data, g):
+        return bad_group(w, "the checksum of a group of records does not match")
+    if g.flags & GROUP_ZSTD:
+        status = decompressed_size(t, g, &size)
+        if status == CURSOR_OK:
+            status = decompress_group(t, g, w.decompressed.data, size) if reserve(&w.decompressed, size + GROUP_SLACK) \
+                else CURSOR_NO_MEMORY
+        if status != CURSOR_OK:
+            return stop(w, status)
+    if not read_first(g):
+        return bad_group(w, "the start of a group of records is malformed")
+    if g.flags & GROUP_DELTAS:
+        status = small_value(t, g, &g.first, w.first_value_room, &w.first_value)
+        if status != CURSOR_OK:
+            return stop(w, status)
+    w.item = <Item*>w.items.data
+    w.item.record = g.first
+    return add_key(w, &before)
+
+
+cdef inline int parse_next(Walk* w) noexcept nogil:
+    """Stand on the group's next record. The walk stands on the last one that has been parsed."""
+    if not reserve(&w.items, sizeof(Item)):
+        return stop(w, CURSOR_NO_MEMORY)
+    w.item = <Item*>(w.items.data + w.items.size)
+    if not read_next(&w.group, &w.item.record):
         return bad_group(w, "a record runs past its group")
-    size = record.shared + record.suffix.size
-    if record.shared > (before if w.ordinal else 0) or size == 0 or size > INTERNAL_KEY_SIZE_MAX - TRAILER_SIZE:
+    return add_key(w, w.item - 1)
+
+
+cdef inline int add_key(Walk* w, const Item* before) noexcept nogil:
+    """Complete the current item, whose record has been parsed, and check that it follows `before`."""
+    cdef Item* item = w.item
+    cdef const Record* record = &item.record
+    cdef size_t shared = record.shared, size = shared + record.suffix.size + record.key_tail
+    cdef uint64_t version = record_version(record)
+    cdef int order
+    if shared > before.key_size or size == 0 or size > INTERNAL_KEY_SIZE_MAX - TRAILER_SIZE \
+            or w.keys.size + w.items.size > EXPANDED_KEYS_MAX:
         return bad_group(w, "a record's key has an impossible length")
-    version = record_sequence(record) << 8 | (record.tag & TAG_KIND)
-    if w.valid and not (record.suffix.size and record.shared < before
-                        and record.suffix.data[0] > w.key.data[record.shared]):
-        order = compare_bytes(record.suffix.data, record.suffix.size,
-                              w.key.data + record.shared, before - record.shared)
-        if order < 0 or (order == 0 and version >= w.version):
+    if not reserve(&w.keys, size + GROUP_SLACK):
+        return stop(w, CURSOR_NO_MEMORY)
+    cdef const uint8_t* last = w.keys.data + before.key_at
+    cdef uint8_t* key = w.keys.data + w.keys.size
+    if shared:
+        copy_short(key, last, shared)
+    copy_short(key + shared, record.suffix.data, record.suffix.size)
+    if record.key_tail:
+        copy_short(key + size - record.key_tail, key_tail(&w.group, record).data, record.key_tail)
+    if not (record.suffix.size and shared < before.key_size and record.suffix.data[0] > last[shared]):
+        order = compare_bytes(key + shared, size - shared, last + shared, before.key_size - shared)
+        if order < 0 or (order == 0 and version >= before.version):
             return bad_group(w, "the keys of a data block are not in order")
-    if w.key.room < size + SHORT_SUFFIX and not reserve(&w.key, size + SHORT_SUFFIX):
-        w.valid = False
-        return CURSOR_NO_MEMORY
-    if record.suffix.size <= SHORT_SUFFIX:
-        memcpy(w.key.data + record.shared, record.suffix.data, SHORT_SUFFIX)
-    else:
-        memcpy(w.key.data + record.shared, record.suffix.data, record.suffix.size)
-    put_trailer(w.key.data + size, w.table.global_sequence if w.table.has_global_sequence else version >> 8,
-                record.tag & TAG_KIND)
-    w.key.size = size + TRAILER_SIZE
-    w.version = version
+    put_trailer(key + size, w.table.global_sequence if w.table.has_global_sequence else version >> 8, <int>(version & 255))
+    item.version = version
+    item.key_at = <uint32_t>w.keys.size
+    item.key_size = <uint32_t>size
+    w.keys.size += size + TRAILER_SIZE
+    w.items.size += sizeof(Item)
     w.valid = True
     return CURSOR_OK
 
 
+cdef int last_of_group(Walk* w, uint32_t number) noexcept nogil:
+    w.valid = False
+    cdef int status = enter_group(w, number)
+    while status == CURSOR_OK and has_more(&w.group):
+        status = parse_next(w)
+    return status
+
+
+cdef int walk_one_group(Walk* w, uint64_t offset, uint64_t size) noexcept nogil:
+    w.valid = w.in_block = False
+    w.block = w.table.blocks
+    w.groups = 1
+    w.offsets[0], w.offsets[1] = offset, offset + size
+    return enter_group(w, 0)
+
+
+# -- stepping ---------------------------------------------------------------------------------------------------------
 cdef int first_of_block(Walk* w, uint32_t block) noexcept nogil:
     cdef int status = enter_block(w, block)
     if status != CURSOR_OK:
-        w.valid = False
         return status
     if block + 1 < w.table.blocks:
         prefetch_directory(w.table, block + 1)
     return enter_group(w, 0)
 
 
-cdef int stand_on(Walk* w, uint32_t group, uint32_t ordinal) noexcept nogil:
-    """Go to a record of a group, or to its last one. Keys share prefixes, so the group is read from its start."""
-    w.valid = False
-    cdef int status = enter_group(w, group)
-    while status == CURSOR_OK and w.ordinal < ordinal and left(&w.rest):
-        w.ordinal += 1
-        status = read_current(w)
-    return status
-
-
 cdef int last_of_block(Walk* w, uint32_t block) noexcept nogil:
-    w.valid = False
     cdef int status = enter_block(w, block)
-    return stand_on(w, w.groups - 1, <uint32_t>-1) if status == CURSOR_OK else status
+    if status != CURSOR_OK:
+        return status
+    if block:
+        prefetch_directory(w.table, block - 1)
+    return last_of_group(w, w.groups - 1)
 
 
 cdef int walk_first(Walk* w) noexcept nogil:
-    w.valid = False
+    w.valid = w.run = 0
     return first_of_block(w, 0)
 
 
 cdef int walk_last(Walk* w) noexcept nogil:
+    w.run = 0
     return last_of_block(w, w.table.blocks - 1)
 
 
-cdef inline void prefetch_beyond(const uint8_t* group, size_t size) noexcept nogil:
-    """Prefetch as many bytes as a group has, far enough behind it that they arrive while it is read."""
-    cdef const uint8_t* start = group + max(size, <size_t>(64 * GROUP_LINES))
-    cdef size_t line
+cdef inline void prefetch_beyond(const Walk* w, uint32_t group, bint backward) noexcept nogil:
+    """Prefetch as many bytes as a group has, so far beyond it that they arrive while it is read."""
+    cdef size_t line, size = w.offsets[group + 1] - w.offsets[group], distance = max(size, <size_t>(64 * GROUP_LINES))
+    cdef uint64_t start = w.offsets[group] - min(distance, w.offsets[group]) if backward else w.offsets[group] + distance
     for line in range(min(size, <size_t>AHEAD_BYTES) // 64 + 1):
-        nokv_ask_for(start + 64 * line)
+        nokv_ask_for(w.table.base + start + 64 * line)
 
 
 cdef int walk_next(Walk* w) noexcept nogil:
-    if left(&w.rest):
-        w.ordinal += 1
-        return read_current(w)
-    if w.group + 1 < w.groups:
-        prefetch_beyond(w.table.base + w.offsets[w.group + 1], w.offsets[w.group + 2] - w.offsets[w.group + 1])
-        return enter_group(w, w.group + 1)
+    if <uint8_t*>(w.item + 1) < w.items.data + w.items.size:
+        w.item += 1
+        return CURSOR_OK
+    if has_more(&w.group):
+        return parse_next(w)
+    if w.group_number + 1 < w.groups:
+        prefetch_beyond(w, w.group_number + 1, False)
+        return enter_group(w, w.group_number + 1)
     if w.block + 1 < w.table.blocks:
+        w.run = max(w.run, 0) + 1
         return first_of_block(w, w.block + 1)
-    w.valid = False
-    return CURSOR_OK
+    return stop(w, CURSOR_OK)
 
 
 cdef int walk_prev(Walk* w) noexcept nogil:
-    if w.ordinal:
-        return stand_on(w, w.group, w.ordinal - 1)
-    if w.group:
-        return stand_on(w, w.group - 1, <uint32_t>-1)
+    if <uint8_t*>w.item > w.items.data:
+        w.item -= 1
+        return CURSOR_OK
+    if w.group_number:
+        prefetch_beyond(w, w.group_number - 1, True)
+        return last_of_group(w, w.group_number - 1)
     if w.block:
+        w.run = min(w.run, 0) - 1
         return last_of_block(w, w.block - 1)
-    w.valid = False
-    return CURSOR_OK
+    return stop(w, CURSOR_OK)
 
 
 # -- seeking ----------------------------------------------------------------------------------------------------------
-cdef inline void prefetch_lines(const uint8_t* start) noexcept nogil:
-    cdef int line
-    for line in range(SEEK_LINES):
-        nokv_ask_for(start + 64 * line)
-
-
-cdef inline void compare_heads(const Walk* w, Slice key, uint32_t* below, uint32_t* not_above) noexcept nogil:
+cdef inline void find_groups(const Walk* w, Slice key, uint32_t* below, uint32_t* not_above) noexcept nogil:
     """Count the groups that are known to begin below `key`, and the groups that are not known to begin above it."""
-    cdef int order = memcmp(key.data, w.prefix.data, min(key.size, w.prefix.size))
+    if w.table.has_format_4:
+        below[0] = not_above[0] = find_group(w.group_keys, w.groups, key) + 1
+        return
+    cdef size_t common = w.group_keys.size - 4 * w.groups
+    cdef const uint8_t* heads = w.group_keys.data + common
+    cdef int order = memcmp(key.data, w.group_keys.data, min(key.size, common))
     cdef uint32_t head, i, low = 0
-    if order != 0 or key.size < w.prefix.size:
+    if order != 0 or key.size < common:
         below[0] = not_above[0] = w.groups if order > 0 else 0
         return
-    head = group_head(key.data + w.prefix.size, key.size - w.prefix.size)
+    head = group_head(key.data + common, key.size - common)
     for i in range(w.groups):
-        low += get_fixed32(w.heads + 4 * i) < head
+        low += get_fixed32(heads + 4 * i) < head
     below[0] = low
-    while low < w.groups and get_fixed32(w.heads + 4 * low) == head:
+    while low < w.groups and get_fixed32(heads + 4 * low) == head:
         low += 1
     not_above[0] = low
 
 
 cdef void prefetch_group(Walk* w, uint32_t block, Slice key) noexcept nogil:
+    cdef const IndexEntry* entry = &w.table.index[block]
     cdef uint32_t low = 0, high = 0
+    cdef int line
     w.valid = False
-    if enter_block(w, block) == CURSOR_OK:      # otherwise the seek reports the damage
-        compare_heads(w, key, &low, &high)
-        prefetch_lines(w.table.base + w.offsets[low - 1 if low else 0])
+    if w.holds_gil and not is_known(w.table, entry.offset, entry.stored_size + BLOCK_TRAILER_SIZE):
+        return
+    if read_directory(w, block) == CURSOR_OK:   # otherwise the seek reports the damage
+        find_groups(w, key, &low, &high)
+        for line in range(SEEK_LINES):
+            nokv_ask_for(w.table.base + w.offsets[low - 1 if low else 0] + 64 * line)
 
 
 cdef inline bint is_below(const Walk* w, Slice key, const uint8_t* trailer) noexcept nogil:
-    cdef size_t size = w.key.size - TRAILER_SIZE
-    cdef int order = compare_bytes(w.key.data, size, key.data, key.size)
-    return order < 0 or (order == 0 and memcmp(w.key.data + size, trailer, TRAILER_SIZE) < 0)
+    cdef int order = compare_bytes(walk_key(w), w.item.key_size, key.data, key.size)
+    return order < 0 or (order == 0 and memcmp(walk_key(w) + key.size, trailer, TRAILER_SIZE) < 0)
 
 
 cdef int walk_seek(Walk* w, uint32_t block, Slice key, const uint8_t* trailer) noexcept nogil:
     cdef uint32_t low = 0, high = 0, middle
-    w.valid = False
+    cdef size_t matched = 0
+    w.valid = w.run = 0
     if block >= w.table.blocks:
         return CURSOR_OK
     cdef int status = enter_block(w, block)
     if status != CURSOR_OK:
         return status
-    compare_heads(w, key, &low, &high)
+    find_groups(w, key, &low, &high)
     while low < high:                           # these groups have the same head as the key
         middle = low + (high - low) // 2
-        status = stand_on(w, middle, 0)
+        status = enter_group(w, middle)
         if status != CURSOR_OK:
             return status
         if is_below(w, key, trailer):
             low = middle + 1
         else:
             high = middle
-    status = stand_on(w, low - 1 if low else 0, 0)
-    while w.valid and is_below(w, key, trailer):
+        w.valid = False
+    status = enter_group(w, low - 1 if low else 0)
+    while w.valid:
+        # A key that shares more with the one before it than `key` does is below `key` as well.
+        if w.item.record.shared <= matched:
+            if not is_below(w, key, trailer):
+                break
+            matched = common_prefix(Slice(walk_key(w), w.item.key_size), key.data, key.size)
         status = walk_next(w)
     return status

@@ -1,101 +1,210 @@
-"""Keeps a get that misses the page cache from reading the device's whole read-ahead window.
+"""Keeps a read that misses the page cache from holding the GIL, and from reading the device's whole read-ahead window.
 
-The kernel answers a fault in a mapped file by reading everything around it, which takes several times as long as one page and
-evicts useful pages. It does not do so for a page that has already been requested. So while reads miss, each one asks whether its
-pages are in memory, and requests exactly those that are not. Otherwise only one read for each tick of the clock pays for asking.
+Releasing the GIL for every read would cost a fifth of a warm get, and milliseconds beside a busy thread. Asking the kernel with
+mincore costs more, and systemd's system call filters forbid it. So each table has a bit for each page that a read has touched.
+A read whose bits are set just goes on. Any other read releases the GIL, requests exactly its pages, and touches them.
 
-A cold store should still warm up quickly. So a piece of a table is read as a whole once its misses have taken about as long as
-that will. A later miss in such a piece shows that memory is short, and then no more pieces are read for a while.
+The bits become wrong when the kernel evicts a page. The next read of that page then waits with the GIL, as a major fault. Each
+thread compares its count of such faults once per tick of the clock, and a new one makes all tables forget their bits. So after
+an eviction, reads hold the GIL for one wait, or for one tick on a fast disk.
 
-MADV_RANDOM would be simpler. But it takes read-ahead from scans, needs two reads for a record that crosses a page boundary, and
-makes Linux ignore which pages were used recently when it evicts some.
+Two rules handle whole pieces of a table. If many waits in a row did not need the disk, the store is warm, and a wait touches its
+whole piece, so that few reads release the GIL. In a cold store, a piece is requested once its misses have taken about as long as
+that will. A later miss in such a piece shows that memory is short, and then no more pieces are requested for a while.
+
+MADV_RANDOM would also prevent read-ahead. But it needs two reads for a record that crosses a page boundary, and makes Linux
+ignore which pages were used recently when it evicts some.
 """
 
-from libc.stdint cimport uint32_t, uint64_t
+from cpython.pystate cimport PyThreadState
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc
+from libc.string cimport memset
 from posix.uio cimport iovec
+
+from nokv._ext.sst.blockcache cimport Residency, nokv_assert_gil
 
 import mmap
 
+cdef extern from "Python.h" nogil:
+    PyThreadState* PyEval_SaveThread() noexcept
+    void PyEval_RestoreThread(PyThreadState* state) noexcept
+
 cdef extern from "pages.h" nogil:
-    bint nokv_is_resident(const void* start, size_t size, size_t page_bytes) noexcept
     void nokv_will_need(const iovec* ranges, int count) noexcept
 
 cdef extern from *:
     """
     #include <stdint.h>
+    #include <sys/resource.h>
     #include <time.h>
-    /* Return a number that changes about every 4 ms. */
-    static inline uint64_t nokv_tick(void) {
+
+    typedef struct nokv_usage { uint64_t faults, waits; } nokv_usage;
+    static __thread struct { uint64_t tick, faults; } nokv_seen;
+
+    /* Return 1 about every 4 ms on each thread. */
+    static inline int nokv_has_ticked(void) {
         struct timespec now;
+        uint64_t before = nokv_seen.tick;
     #if defined(CLOCK_MONOTONIC_COARSE)
         clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
     #else
         clock_gettime(CLOCK_MONOTONIC, &now);
     #endif
-        return (uint64_t)now.tv_sec << 8 | (uint64_t)now.tv_nsec >> 22;
+        return (nokv_seen.tick = (uint64_t)now.tv_sec << 8 | (uint64_t)now.tv_nsec >> 22) != before;
     }
+
+    /* Return the thread's major faults since its last call, and a number that grows whenever it reads from a disk or sleeps. */
+    static inline nokv_usage nokv_look(void) {
+        struct rusage usage;
+        nokv_usage found = {0, 0};
+    #if defined(RUSAGE_THREAD)
+        if (getrusage(RUSAGE_THREAD, &usage) != 0) return found;
+    #else
+        if (getrusage(RUSAGE_SELF, &usage) != 0) return found;
+    #endif
+        found.faults = (uint64_t)usage.ru_majflt - nokv_seen.faults;
+        found.waits = (uint64_t)(usage.ru_majflt + usage.ru_inblock + usage.ru_nvcsw);
+        nokv_seen.faults = (uint64_t)usage.ru_majflt;
+        return found;
+    }
+
+    static inline void nokv_touch(const uint8_t* p) { (void)*(const volatile uint8_t*)p; }
     """
-    uint64_t nokv_tick() noexcept nogil
+    ctypedef struct Usage "nokv_usage":
+        uint64_t faults
+        uint64_t waits
+    bint nokv_has_ticked() noexcept nogil
+    Usage nokv_look() noexcept nogil
+    void nokv_touch(const uint8_t* p) noexcept nogil
 
 cdef enum:
-    CHECKS_AFTER_MISS = 512             # together they take about as long as one read-ahead window
+    COLD_READS = 512                    # reads for which a miss counts as recent
+    WARM_HITS = 64                      # waits without a miss after which the store counts as warm again
     STRIDE_BYTES = 128 << 10            # Linux reads at least this much for one request
+    REQUESTS_MAX = 64                   # in one system call
     PIECE_BYTES = 512 << 10
-    STRIDES_MAX = PIECE_BYTES // STRIDE_BYTES
     PIECE_MISSES = 6                    # a piece is read at this miss
     ARRIVAL_MISSES = 64                 # for this many misses of the directory, the piece may still be on its way
     PAUSE_MISSES = 4096                 # after a piece was evicted, none is read for this many misses
 
 cdef uint64_t PAGE_BYTES = mmap.PAGESIZE
+cdef uint64_t epoch = 0                 # rises when an eviction is noticed; the GIL guards it
 
 
-cdef bint clock_has_ticked(Residency* state) noexcept nogil:
-    cdef uint64_t before = state.tick
-    state.tick = nokv_tick()
-    return state.tick != before
+cdef inline size_t known_words(const TableData* t) noexcept nogil:
+    return (t.size >> PAGE_BITS >> 6) + 1
 
 
-cdef inline iovec pages_of(const TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
-    """Return a range from the start of its first page. The end of a long one is left to the kernel's read-ahead."""
-    cdef uint64_t start = offset & ~(PAGE_BYTES - 1)
-    cdef iovec pages
-    pages.iov_base = <void*>(t.base + start)
-    pages.iov_len = min(offset + min(size, t.size - offset) - start, <uint64_t>PIECE_BYTES)
-    return pages
+cdef int track_pages(TableData* t) except -1:
+    t.pieces = <uint64_t*>calloc(t.size // PIECE_BYTES + 1, sizeof(uint64_t))
+    t.known = <uint64_t*>calloc(known_words(t), sizeof(uint64_t))
+    if t.pieces == NULL or t.known == NULL:
+        raise MemoryError
+    t.known_epoch = epoch
+    return 0
 
 
-cdef bint is_resident(const TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
-    cdef iovec pages = pages_of(t, offset, size)
-    return nokv_is_resident(pages.iov_base, pages.iov_len, PAGE_BYTES)
-
-
-cdef void request(const TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
-    cdef iovec[STRIDES_MAX] strides
-    cdef iovec pages = pages_of(t, offset, size)
-    cdef size_t done = 0
-    cdef int count = 0
-    while done < pages.iov_len:         # Linux cuts a request at a limit of the device, so repeat it from each stride on
-        strides[count].iov_base = <char*>pages.iov_base + done
-        strides[count].iov_len = pages.iov_len - done
-        done += STRIDE_BYTES
-        count += 1
-    nokv_will_need(strides, count)
-
-
-cdef void fetch(TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
+cdef void begin_read(TableData* t) noexcept nogil:
+    global epoch
     cdef Residency* state = &t.cache.residency
-    if is_resident(t, offset, size):
+    if t.known == NULL:
         return
-    request(t, offset, size)
-    state.checks_left = CHECKS_AFTER_MISS
-    state.misses += 1
-    if t.pieces == NULL:
-        t.pieces = <uint64_t*>calloc(t.size // PIECE_BYTES + 1, sizeof(uint64_t))
-    if t.pieces == NULL or offset % PIECE_BYTES + size > PIECE_BYTES:       # it is not known which of two pieces has missed
+    state.cold_reads_left -= state.cold_reads_left != 0
+    if nokv_has_ticked() and nokv_look().faults:
+        epoch += 1
+    if t.known_epoch != epoch:
+        memset(t.known, 0, known_words(t) * sizeof(uint64_t))
+        t.known_epoch = epoch
+        state.hits_needed = WARM_HITS
+
+
+cdef inline Extent widened(Extent extent, int64_t more) noexcept nogil:
+    """Add bytes after an extent, or before it if `more` is negative, as far as the file has them."""
+    cdef uint64_t before = min(<uint64_t>-more, extent.offset) if more < 0 else 0
+    cdef uint64_t size = extent.size + (before if more < 0 else <uint64_t>more)
+    return Extent(extent.table, extent.offset - before, min(size, extent.table.size - (extent.offset - before)))
+
+
+cdef void wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) noexcept nogil:
+    cdef Extent extent = Extent(t, offset, size), requested
+    if t.cache.residency.hits_needed == 0:
+        extent = widened(extent, -<int64_t>(offset % PIECE_BYTES))
+        extent = widened(extent, PIECE_BYTES - 1 - <int64_t>((offset + size - 1) % PIECE_BYTES))
+    requested = widened(extent, 2 * ahead)      # the disk reads the second half while the scan works on the first
+    extent = widened(extent, ahead)
+    if bring_in(&requested, &extent, 1) and ahead == 0:
+        count_miss(extent)
+
+
+cdef void wait_for_all(const Extent* extents, int count) noexcept nogil:
+    cdef int i
+    if bring_in(extents, extents, count):
+        for i in range(count):
+            count_miss(extents[i])
+
+
+cdef bint bring_in(const Extent* requested, const Extent* needed, int count) noexcept nogil:
+    """Without the GIL, request extents from the disk and touch those that are needed. Return True if that took a wait."""
+    global epoch
+    cdef Residency* state = &needed[0].table.cache.residency
+    cdef uint64_t page
+    cdef int i
+    nokv_assert_gil()
+    cdef PyThreadState* thread = PyEval_SaveThread()
+    cdef Usage before = nokv_look()
+    request(requested, count)
+    for i in range(count):
+        for page in range(needed[i].offset >> PAGE_BITS, end_page(needed[i])):
+            nokv_touch(needed[i].table.base + (page << PAGE_BITS))
+    cdef bint missed = nokv_look().waits != before.waits
+    PyEval_RestoreThread(thread)
+    epoch += before.faults != 0
+    for i in range(count):
+        for page in range(needed[i].offset >> PAGE_BITS, end_page(needed[i])):
+            needed[i].table.known[page >> 6] |= <uint64_t>1 << (page & 63)
+    if missed:
+        state.cold_reads_left = COLD_READS
+        state.hits_needed = WARM_HITS
+    else:
+        state.hits_needed -= state.hits_needed != 0
+    return missed
+
+
+cdef inline uint64_t end_page(Extent extent) noexcept nogil:
+    return ((extent.offset + extent.size - 1) >> PAGE_BITS) + 1
+
+
+cdef void request(const Extent* extents, int count) noexcept nogil:
+    """Ask the disk for extents, without waiting for them. Linux cuts a request at a limit of the device, so use strides."""
+    cdef iovec[REQUESTS_MAX] strides
+    cdef uint64_t at, end
+    cdef int i, used = 0
+    for i in range(count):
+        at = extents[i].offset & ~(PAGE_BYTES - 1)
+        end = extents[i].offset + extents[i].size
+        while at < end:
+            if used == REQUESTS_MAX:
+                nokv_will_need(strides, used)
+                used = 0
+            strides[used].iov_base = <void*>(extents[i].table.base + at)
+            strides[used].iov_len = min(end - at, <uint64_t>STRIDE_BYTES)
+            at += STRIDE_BYTES
+            used += 1
+    nokv_will_need(strides, used)
+
+
+cdef void count_miss(Extent extent) noexcept nogil:
+    cdef TableData* t = extent.table
+    cdef PyThreadState* thread
+    t.cache.residency.misses += 1
+    if extent.offset % PIECE_BYTES + extent.size > PIECE_BYTES:         # it is not known which of two pieces has missed
         return
-    if piece_is_due(state, &t.pieces[offset // PIECE_BYTES]):
-        request(t, offset - offset % PIECE_BYTES, PIECE_BYTES)
+    if piece_is_due(&t.cache.residency, &t.pieces[extent.offset // PIECE_BYTES]):
+        extent = widened(Extent(t, extent.offset - extent.offset % PIECE_BYTES, 0), PIECE_BYTES)
+        thread = PyEval_SaveThread()
+        request(&extent, 1)
+        PyEval_RestoreThread(thread)
 
 
 cdef inline bint piece_is_due(Residency* state, uint64_t* piece) noexcept nogil:

@@ -11,6 +11,7 @@ MAGIC: bytes
 FORMAT_VERSION: int
 FORMAT_VERSION_PLAIN: int
 FORMAT_VERSION_BLOCKS: int
+FORMAT_VERSION_RECORDS: int
 
 class Table:
     path: str

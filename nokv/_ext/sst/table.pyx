@@ -44,9 +44,11 @@ from nokv._ext.base.merge cimport OwnedCursor
 from nokv._ext.sst.dictionary cimport Dictionary
 from nokv._ext.sst.pointread cimport table_get
 from nokv._ext.sst.records cimport SLOT_WINDOW, offset_bits_for
+from nokv._ext.sst.residency cimport track_pages
 from nokv._ext.base.ranges cimport Ranges, ranges_decode, ranges_release, ranges_retain
 from nokv._ext.sst.tablecursor cimport bad_entry, current_block, table_cursor
-from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_FILTER, PART_INDEX, need, nokv_parts, parts_free, parts_init
+from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_FILTER, PART_INDEX, need, parts_free, parts_init, preload
+from nokv._ext.sst.zstd cimport load_zstd
 
 import weakref
 
@@ -58,7 +60,8 @@ from nokv.errors import Corruption, NotSupported
 MAGIC = b"NOKVSST\x01"
 FORMAT_VERSION_PLAIN = 1                # deletes and puts
 FORMAT_VERSION_BLOCKS = 2               # adds the other kinds, range deletes and the codec lz4
-FORMAT_VERSION = 3                      # groups of records, packed values and a hash index
+FORMAT_VERSION_RECORDS = 3              # groups of records, packed values and a hash index
+FORMAT_VERSION = 4                      # adds deltas, LZ4 for long values, groups of zstd and separators
 
 cdef dict CODEC_NAMES = {CODEC_NONE: "none", CODEC_ZSTD: "zstd", CODEC_LZ4: "lz4", CODEC_RECORDS: "symbols"}
 
@@ -86,6 +89,15 @@ cdef tuple rising_numbers(bytes data):
         before = number
         found.append(number)
     return tuple(found)
+
+
+cdef uint32_t read_end(const TableData* t) noexcept nogil:
+    """Bring the footer and the properties into memory."""
+    if t.size < FOOTER_SIZE:
+        return 0
+    cdef const uint8_t* footer = t.base + t.size - FOOTER_SIZE
+    cdef uint64_t offset = min(get_fixed64(footer + 16), <uint64_t>t.size)
+    return crc32c(0, t.base + offset, min(get_fixed64(footer + 24), t.size - offset))
 
 
 cdef bytes bytes_of(const uint8_t* p, size_t n):
@@ -116,6 +128,10 @@ cdef class Table:
         whole = getattr(buffer, "obj", None)
         self.t.mapped = type(whole) is FileMap and memoryview(whole).nbytes == self.view.len
         self.t.cache = cache.data
+        if self.t.mapped and self.t.size:
+            track_pages(&self.t)
+            with nogil:                 # the disk may have to read the footer and the properties
+                read_end(&self.t)
         if global_sequence is not None:
             self.t.global_sequence = global_sequence
             self.t.has_global_sequence = True
@@ -129,6 +145,7 @@ cdef class Table:
             cache_forget(self.t.cache, self.t.homes, self.t.blocks)
         parts_free(&self.t)
         free(self.t.pieces)
+        free(self.t.known)
         if self.view != NULL:
             PyBuffer_Release(self.view)     # does nothing if the buffer was never acquired
             free(self.view)
@@ -148,7 +165,13 @@ cdef class Table:
         """Check an uncompressed block that must end at `end`, and return its payload."""
         self._place(offset, size, end, name)
         cdef const uint8_t* payload = self.t.base + offset
-        if not checksum_holds(payload, size):
+        cdef bint holds
+        if self.t.mapped and name != "properties":
+            with nogil:
+                holds = checksum_holds(payload, size)
+        else:
+            holds = checksum_holds(payload, size)
+        if not holds:
             raise self._damaged(offset, f"the checksum of the {name} block does not match")
         if payload[size] != CODEC_NONE or get_fixed32(payload + size + 1) != size:
             raise self._damaged(offset, f"the {name} block states a wrong codec or size")
@@ -193,7 +216,7 @@ cdef class Table:
             self.t.filter = self.t.base + filter_offset + padding
             self.t.filter_lines = (filter_size - padding) // LINE
         self.t.data_end = self._read_ranges(filter_offset)
-        if self.version == FORMAT_VERSION:
+        if self.version >= FORMAT_VERSION_RECORDS:
             self.t.data_end = self._open_records(self.t.data_end)
         if self.properties["codec"] == "zstd":
             import zstandard  # noqa: F401   here, so that decode_zstd need not import anything new
@@ -205,10 +228,14 @@ cdef class Table:
         return end - BLOCK_TRAILER_SIZE - size
 
     cdef uint64_t _open_records(self, uint64_t end) except? 0:
-        """Locate the dictionary and the hash index of format 3, which end at `end`. Return where the data ends."""
+        """Locate the dictionary and the hash index of format 3 or 4, which end at `end`. Return where the data ends."""
         cdef uint64_t size = self.properties["hash_block_bytes"]
         cdef bytes digest = self.properties["dictionary"]
         self.t.has_records = True
+        self.t.has_format_4 = self.version >= 4
+        self.t.has_zstd = self.t.has_format_4 and self.properties["codec"] == "zstd"
+        if self.t.has_zstd:
+            load_zstd()
         if size:
             end = self._place_before(end, size, "hash")
             if size % 4 or size < 4 * SLOT_WINDOW or size >> 34:
@@ -220,6 +247,7 @@ cdef class Table:
             raise self._damaged(end, "the digest of the dictionary has a wrong size")
         if digest:
             end = self.t.dictionary_offset = self._place_before(end, self.t.dictionary_size, "dictionary")
+        if digest and not self.t.has_zstd:
             memcpy(self.t.digest, <const char*>digest, DIGEST_BYTES)
             self.shared_dictionary = share_dictionary(self.cache, digest)
             self.t.shared_symbols = &(<Dictionary>self.shared_dictionary).symbols
@@ -346,6 +374,7 @@ cdef class Table:
 
     def dictionary(self):
         """Load and return the dictionary of the table's packed values. Return None if it has none."""
+        preload(&self.t, PART_DICTIONARY)
         self.raise_status(need(&self.t, PART_DICTIONARY))
         return self.shared_dictionary
 
@@ -358,11 +387,8 @@ cdef class Table:
         cdef uint32_t i, step, begin, end
         cdef uint64_t size = 0
         cdef list found = []
-        cdef int status = CURSOR_OK
-        if not nokv_parts(&t.parts) & PART_INDEX:
-            with nogil:
-                status = need(t, PART_INDEX)
-        self.raise_status(status)
+        preload(t, PART_INDEX)
+        self.raise_status(need(t, PART_INDEX))
         begin = first_block(t, low)
         end = first_block(t, high) if high else t.blocks
         step = max(1, (end - begin) // max(1, most)) if end > begin else 1
@@ -392,7 +418,7 @@ cdef class Table:
         if self.t.slots != NULL:
             self._meta_block(self.t.slots - self.t.base, 4 * self.t.slot_count,
                              self.t.slots - self.t.base + 4 * self.t.slot_count + BLOCK_TRAILER_SIZE, "hash")
-        if self.shared_dictionary is not None:
+        if self.t.dictionary_size:
             encoded = bytes_of(self._meta_block(self.t.dictionary_offset, self.t.dictionary_size,
                                                 self.t.dictionary_offset + self.t.dictionary_size + BLOCK_TRAILER_SIZE, "dictionary"),
                                self.t.dictionary_size)

@@ -28,6 +28,8 @@ class TableBuilder:
         version: int = 2,
         dictionary: Dictionary | None = None,
         queue: PackQueue | None = None,
+        deltas: bool = False,
+        zstd_dictionary: bytes = b"",
     ) -> None: ...
     def fill(
         self, source: OwnedCursor, versions: VersionFilter, table_bytes: int, end: bytes | None = None

@@ -1,8 +1,8 @@
 """Builds sorted string tables (docs/formats/sst.md) in one C loop per table, without the GIL.
 
-recordwriter.pyx lays out the data of format 3. For formats 1 and 2, finished blocks are collected here and then
-compressed and written together. The loop makes a Python call, about once per megabyte, only for zstd and for a file
-without a descriptor.
+recordwriter.pyx lays out the data of formats 3 and 4. For formats 1 and 2, finished blocks are collected here and then
+compressed and written together. The loop makes a Python call, about once per megabyte, only for zstd in these formats and for
+a file without a descriptor.
 
 A table ends when it is large enough, but never between two versions of one key, so the tables of a level are disjoint
 by user key. versionfilter.pyx decides which versions are left out.
@@ -55,18 +55,21 @@ from nokv._ext.base.lz4 cimport lz4_compress
 from nokv._ext.base.merge cimport OwnedCursor
 from nokv._ext.base.ranges cimport Ranges
 from nokv._ext.sst.dictionary cimport Dictionary
+from nokv._ext.sst.groupwriter cimport GROUP_IS_FULL, GroupWriter, ValuePacker
 from nokv._ext.sst.packqueue cimport PackQueue
 from nokv._ext.sst.recordwriter cimport RecordWriter
 from nokv._ext.sst.tablefile cimport TableFile
 from nokv._ext.sst.tableproperties cimport varint
 from nokv._ext.sst.valuefile cimport Reference, Tallies, ValueSink, read_reference, tally
 from nokv._ext.sst.versionfilter cimport KEEP_AS_DELETE, LEAVE_OUT, VersionFilter
+from nokv._ext.sst.zstd cimport ZstdCompressor
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 import struct
 
-from nokv._ext.sst.table import FORMAT_VERSION, FORMAT_VERSION_BLOCKS, FORMAT_VERSION_PLAIN, MAGIC
+from nokv._ext.sst.dictionary import digest_of
+from nokv._ext.sst.table import FORMAT_VERSION, FORMAT_VERSION_BLOCKS, FORMAT_VERSION_PLAIN, FORMAT_VERSION_RECORDS, MAGIC
 from nokv._ext.sst.tableproperties import encode_properties
 from nokv.errors import Corruption, InvariantError, UsageError
 
@@ -104,10 +107,14 @@ cdef bytes as_bytes(Buffer* b):
 cdef class TableBuilder:
     """Writes one table to `file`, a WritableFile. It is not thread-safe. After an error, close and remove the file.
 
-    `version` 2 writes format 1 or 2, whichever suffices. `version` 3 packs values with `dictionary`, which may be
-    None, unless `compression` is "none". It takes the values that `queue` has packed already."""
+    `version` 2 writes format 1 or 2, whichever suffices. Versions 3 and 4 pack values with `dictionary`, which may be
+    None, unless `compression` is "none". They take the values that `queue` has packed already. Version 4 stores small
+    records as `deltas` if asked to. With "zstd" it compresses whole groups with `zstd_dictionary` instead of packing."""
     cdef TableFile file
     cdef RecordWriter records           # None for formats 1 and 2
+    cdef int version
+    cdef Dictionary dictionary
+    cdef bytes zstd_dictionary
     cdef PackQueue queue                # may be None
     cdef object compressor
     cdef readonly str compression
@@ -151,27 +158,35 @@ cdef class TableBuilder:
 
     def __init__(self, file, *, str compression="none", int level=1, size_t block_bytes=4096, int restart_interval=16,
                  int bloom_bits=10, uint64_t created_ms=0, bint external=False, bytes families=b"", ValueSink sink=None,
-                 int version=2, Dictionary dictionary=None, PackQueue queue=None):
-        if version not in (FORMAT_VERSION_BLOCKS, FORMAT_VERSION):
+                 int version=2, Dictionary dictionary=None, PackQueue queue=None, bint deltas=False,
+                 bytes zstd_dictionary not None=b""):
+        if not FORMAT_VERSION_BLOCKS <= version <= FORMAT_VERSION:
             raise UsageError(f"unknown table format {version}")
         if compression not in ("none", "lz4", "zstd"):
             raise UsageError(f"unknown compression {compression!r}", hint="use 'none', 'lz4' or 'zstd'")
-        if version == FORMAT_VERSION and compression != "none":
+        if version >= FORMAT_VERSION_RECORDS and compression != "none" and (compression, version) != ("zstd", FORMAT_VERSION):
             compression = "symbols"
-        if compression == "zstd":
+        self.lz4 = compression == "lz4"
+        self.zstd = compression == "zstd" and version == FORMAT_VERSION_BLOCKS
+        if self.zstd:
             import zstandard
 
             self.compressor = zstandard.ZstdCompressor(level=level, write_content_size=True)
-        self.lz4 = compression == "lz4"
-        self.zstd = compression == "zstd"
         if not (64 <= block_bytes <= ZSTD_RAW_SIZE_MAX and 1 <= restart_interval <= 1024 and 0 <= bloom_bits <= 64):
             raise UsageError("block_bytes, restart_interval or bloom_bits is out of range")
-        if queue is not None and (compression != "symbols" or queue.dictionary is not dictionary):
+        if queue is not None and (compression != "symbols" or queue.dictionary is not dictionary or queue.version != version):
             raise InvariantError("the queue packs values in another way than the table")
         self.queue = queue
         self.file = TableFile(file)
-        if version == FORMAT_VERSION:
-            self.records = RecordWriter(self.file, block_bytes, restart_interval, compression != "none", dictionary)
+        if version >= FORMAT_VERSION_RECORDS:
+            has_format_4 = version >= 4
+            packer = ValuePacker(dictionary, has_format_4) if compression == "symbols" else None
+            compressor = ZstdCompressor(level, zstd_dictionary) if compression == "zstd" else None
+            group = GroupWriter(packer, block_bytes, restart_interval, deltas and has_format_4, compressor is not None)
+            self.records = RecordWriter(self.file, group, compressor, block_bytes, has_format_4)
+        self.version = version
+        self.dictionary = dictionary
+        self.zstd_dictionary = zstd_dictionary
         self.compression = compression
         self.block_bytes = block_bytes
         self.restart_interval = restart_interval
@@ -280,17 +295,14 @@ cdef class TableBuilder:
 
     cdef int add_record(self, Slice key, size_t shared, bint is_new_key, uint64_t version, Slice value,
                         bint is_packed) noexcept nogil:
-        """Append an entry to a table of format 3."""
-        cdef int status = CURSOR_OK
-        if not self.records.prepare(<int>(version & 255), value, is_packed):
-            return CURSOR_NO_MEMORY
-        if self.records.group_is_full(key.size - shared):
+        """Append an entry to a table of format 3 or 4."""
+        cdef int status = self.records.offer(key, shared, is_new_key, version, value, is_packed)
+        if status == GROUP_IS_FULL:
             if not self.records.close_group():
                 return CURSOR_NO_MEMORY
-            if self.records.block_is_full():
-                status = self.close_record_block(key.data, key.size)
-        if status == CURSOR_OK and not self.records.add(key, shared, is_new_key, version):
-            return CURSOR_NO_MEMORY
+            status = self.close_record_block(key.data, key.size) if self.records.block_is_full() else CURSOR_OK
+            if status == CURSOR_OK:
+                status = self.records.offer(key, shared, is_new_key, version, value, is_packed)
         self.raw_bytes += key.size + TRAILER_SIZE
         return status
 
@@ -440,7 +452,7 @@ cdef class TableBuilder:
                 codec = CODEC_ZSTD
                 stored = frames[i].data
                 stored_size = frames[i].size
-            elif self.lz4 and (self.plain_run < PLAIN_RUN_MAX or self.blocks % SAMPLE_BLOCKS == 0):
+            elif self.lz4 and raw_size <= ZSTD_RAW_SIZE_MAX and (self.plain_run < PLAIN_RUN_MAX or self.blocks % SAMPLE_BLOCKS == 0):
                 stored_size = lz4_compress(stored, raw_size, self.file.gathered.data + self.file.gathered.size, worth)
                 if stored_size:
                     codec = CODEC_LZ4
@@ -643,7 +655,7 @@ cdef class TableBuilder:
     @cython.final
     cdef inline uint64_t data_bytes(self) noexcept nogil:
         if self.records is not None:
-            return self.file.written + self.file.gathered.size + self.records.group.size
+            return self.file.written + self.file.gathered.size + self.records.group.payload.size + self.records.group.delta_data.size
         return self.file.written + self.raw.size + self.block.size
 
     def add(self, bytes prefix not None, value, uint64_t sequence=0, int kind=KIND_PUT):
@@ -690,23 +702,25 @@ cdef class TableBuilder:
             self.add(ranges.smallest, None, ranges.list.sequences[0])
 
     cdef dict _finish_records(self):
-        """Write the dictionary and the hash index of format 3, and return the properties that only this format has."""
-        cdef RecordWriter records = self.records
-        cdef bytes slots = records.hash_index(<const uint64_t*>self.hashes.data)
-        cdef bytes symbols = b""
-        if records.dictionary is not None and records.packed_values:
-            symbols = records.dictionary.encode()
-        for payload in (symbols, slots):
+        """Write the dictionary and the hash index, and return the properties that only formats 3 and 4 have."""
+        cdef GroupWriter group = self.records.group
+        cdef bytes slots = self.records.hash_index(<const uint64_t*>self.hashes.data)
+        cdef bytes dictionary = b""
+        if self.records.compressor is not None:
+            dictionary = self.zstd_dictionary
+        elif self.dictionary is not None and group.packed_values:
+            dictionary = self.dictionary.encode()
+        for payload in (dictionary, slots):
             if payload:
                 self.file.write_block(payload)
-        self.raw_bytes += records.value_bytes
+        self.raw_bytes += group.value_bytes
         return {
             "hash_block_bytes": len(slots),
-            "dictionary_bytes": len(symbols),
-            "dictionary": records.dictionary.digest if symbols else b"",
-            "groups": records.groups,
-            "value_bytes": records.value_bytes,
-            "stored_value_bytes": records.stored_value_bytes,
+            "dictionary_bytes": len(dictionary),
+            "dictionary": digest_of(dictionary) if dictionary else b"",
+            "groups": self.records.groups,
+            "value_bytes": group.value_bytes,
+            "stored_value_bytes": group.stored_value_bytes,
         }
 
     def finish(self):
@@ -758,7 +772,7 @@ cdef class TableBuilder:
             **of_records,
         }
         plain = self.last_kind <= KIND_PUT and self.ranges is None and not self.lz4
-        version = FORMAT_VERSION if of_records else FORMAT_VERSION_PLAIN if plain else FORMAT_VERSION_BLOCKS
+        version = self.version if of_records else FORMAT_VERSION_PLAIN if plain else FORMAT_VERSION_BLOCKS
         footer = []
         for payload in (None, encode_properties(properties), as_bytes(&self.index)):
             offset = self.file.written

@@ -5,14 +5,16 @@ from libc.stdint cimport uint8_t, uint32_t
 from nokv._ext.base.cursor cimport Cursor
 from nokv._ext.sst.block cimport TableData
 
-# Return NULL if there is no memory. A `cached` cursor uses the block cache, and its user must hold the GIL. Any other cursor is
-# meant for reading everything once: it works without the GIL, reads ahead, and unmaps the pages behind it.
+# Return NULL if there is no memory. A `cached` cursor uses the block cache, and its user must hold the GIL, which it releases
+# while it waits for the disk. Any other cursor is meant for reading everything once: it works without the GIL, reads ahead,
+# and unmaps the pages behind it.
 cdef Cursor* table_cursor(TableData* t, bint cached) noexcept nogil
 cdef void table_cursor_reset(Cursor* c, TableData* t) noexcept nogil    # reuse the cursor for another table
 
-# Make the cursor return values as they are stored if they are packed with the dictionary that has this digest, and have at most
-# `size_max` bytes when unpacked. It adds KIND_PACKED to their kind. Only a TableBuilder with that dictionary may consume them.
-cdef void table_cursor_keep_packed(Cursor* c, const uint8_t* digest, size_t size_max) noexcept nogil
+# Make the cursor return values as they are stored if a table of this format and with this dictionary packs them in the same way,
+# and if they have at most `size_max` bytes when unpacked. It adds KIND_PACKED to their kind. Only the builder of such a table may
+# consume them.
+cdef void table_cursor_keep_packed(Cursor* c, const uint8_t* digest, size_t size_max, bint has_format_4) noexcept nogil
 
 # Record damage at the cursor's entry and invalidate the cursor.
 cdef void bad_entry(Cursor* c, const char* reason) noexcept nogil

@@ -1,10 +1,10 @@
-"""Cursors over tables. Format 3 is walked in the mapped file, and formats 1 and 2 in expanded blocks.
+"""Cursors over tables. Formats 3 and 4 are walked group by group, and formats 1 and 2 in expanded blocks.
 
 A function that finds damage records its offset in TableData and returns CURSOR_CORRUPT. `Table.raise_status` turns that into
 a Corruption error.
 """
 
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memcpy, memset
 from posix.uio cimport iovec
@@ -28,25 +28,23 @@ from nokv._ext.sst.block cimport (
     read_block,
 )
 from nokv._ext.sst.blockcache cimport CachedBlock, Home, hold_block, nokv_ask_for, release_block
-from nokv._ext.base.buffer cimport Buffer, reserve
-from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, Cursor, CursorOps, Slice, TRAILER_SIZE, compare_bytes
-from nokv._ext.base.symbols cimport SLACK
+from nokv._ext.base.cursor cimport CURSOR_OK, Cursor, CursorOps, Slice, TRAILER_SIZE, compare_bytes
+from nokv._ext.sst.groups cimport TAG_PACKED, is_lz4, plain_part, unpacked_size
 from nokv._ext.sst.records cimport (
-    TAG_PACKED,
     Walk,
     prefetch_directory,
     prefetch_group,
-    unpack_value,
-    unpacked_size,
     walk_first,
-    walk_free,
+    walk_key,
     walk_last,
     walk_next,
     walk_prev,
     walk_seek,
+    walk_trim,
+    walk_value,
 )
-from nokv._ext.sst.residency cimport check_is_due, fetch_blocks
-from nokv._ext.sst.tableparts cimport PART_INDEX, head_of, need, nokv_parts
+from nokv._ext.sst.residency cimport begin_read, fetch_block
+from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_INDEX, head_of, need, nokv_parts, preload
 
 cdef extern from "pages.h":
     void nokv_unmap_pages(void* p, size_t size) noexcept nogil
@@ -69,14 +67,15 @@ cdef struct TableCursor:
     uint32_t number                     # of the current block
     uint64_t passed                     # if not cached: the pages before this offset have been unmapped
     uint64_t fetched                    # if not cached: the pages before this offset have been requested from the disk
-    # format 3
-    Buffer unpacked
+    # formats 3 and 4
     size_t kept_size_max                # see table_cursor_keep_packed
     uint8_t[DIGEST_BYTES] kept_digest
+    bint kept_for_format_4
     Walk walk
     # formats 1 and 2
     CachedBlock* block                  # the current block, or NULL
     uint32_t ordinal                    # of the current entry in it
+    int64_t run                         # blocks passed since the last seek; negative going backward
     const uint8_t* entry
     const uint8_t* end
     BlockRoom room                      # if not cached: the memory of `block`
@@ -143,6 +142,9 @@ cdef bint enter_block(TableCursor* tc, uint32_t number) noexcept nogil:
     tc.number = number
     if tc.cached:
         ask_for_block(&t.homes[number])
+        if t.homes[number].block == NULL:
+            begin_read(t)
+            fetch_block(t, number, tc.run)
         status = cached_block(t, number, &block)
         if status == CURSOR_OK:
             hold_block(block)
@@ -242,6 +244,9 @@ cdef uint32_t find_block(const TableData* t, const uint8_t* prefix, size_t size,
 
 # -- formats 1 and 2 --------------------------------------------------------------------------------------------------
 cdef inline bint ready(TableCursor* tc) noexcept nogil:
+    tc.run = 0
+    if tc.cached:
+        preload(tc.table, PART_INDEX | PART_DICTIONARY)
     cdef int status = need(tc.table, PART_INDEX)
     if status != CURSOR_OK:
         fail(tc, status)
@@ -301,7 +306,7 @@ cdef void table_ask(Cursor* self, Slice internal_key, int step) noexcept nogil:
     if step == 1:
         ask_for_block(&t.homes[tc.asked_number])
     elif step == 2:
-        if enter_block(tc, tc.asked_number):
+        if enter_block(tc, tc.asked_number):        # it is in the cache, so this does not release the GIL
             ask_for_group(tc.block, internal_key.data, size)
     elif tc.block != NULL and tc.number == tc.asked_number:
         ask_for_entry(tc.block, internal_key.data, size)
@@ -315,6 +320,7 @@ cdef void table_next(Cursor* self) noexcept nogil:
     elif tc.number + 1 < tc.table.blocks:
         if not tc.cached and tc.table.mapped:
             ask_ahead(tc, tc.table.index[tc.number + 1].offset)
+        tc.run = max(tc.run, 0) + 1
         first_of_block(tc, tc.number + 1)
     else:
         self.valid = False
@@ -325,42 +331,42 @@ cdef void table_prev(Cursor* self) noexcept nogil:
     if tc.ordinal:
         show(tc, tc.ordinal - 1, block_entry(tc.block, tc.ordinal - 1))
     elif tc.number:
+        tc.run = min(tc.run, 0) - 1
         last_of_block(tc, tc.number - 1)
     else:
         self.valid = False
 
 
-# -- format 3 ---------------------------------------------------------------------------------------------------------
+# -- formats 3 and 4 --------------------------------------------------------------------------------------------------
 cdef inline void show_record(TableCursor* tc, int status) noexcept nogil:
     """Show the record on which the walk stands after a move that returned `status`."""
     cdef Walk* w = &tc.walk
     if w.valid:
-        tc.base.key = Slice(w.key.data, w.key.size)
-        tc.base.value = w.record.stored
+        tc.base.key = Slice(walk_key(w), w.item.key_size + TRAILER_SIZE)
         if w.block != tc.number:
             tc.number = w.block
             if not tc.cached and tc.table.mapped:
                 let_go_behind(tc, w.offsets[0])
-        if w.record.tag & TAG_PACKED:
-            status = show_packed(tc)
+        if tc.kept_size_max and stays_packed(tc):
+            tc.base.value = w.item.record.stored
+            walk_key(w)[tc.base.key.size - 1] &= <uint8_t>(255 - KIND_PACKED)       # a trailer has the complement of the kind
+        else:
+            status = walk_value(w, &tc.base.value)
     tc.base.valid = w.valid
     if status != CURSOR_OK:
         fail(tc, status)
 
 
-cdef inline int show_packed(TableCursor* tc) noexcept nogil:
+cdef inline bint stays_packed(TableCursor* tc) noexcept nogil:
     cdef Walk* w = &tc.walk
     cdef size_t size = 0
-    cdef int status = unpacked_size(tc.table, &w.record, &size)
-    if status != CURSOR_OK:
-        return status
-    if tc.kept_size_max and size <= tc.kept_size_max and memcmp(tc.kept_digest, tc.table.digest, DIGEST_BYTES) == 0:
-        w.key.data[w.key.size - 1] ^= KIND_PACKED
-        return CURSOR_OK
-    if not reserve(&tc.unpacked, size + SLACK):
-        return CURSOR_NO_MEMORY
-    tc.base.value = Slice(tc.unpacked.data, size)
-    return unpack_value(tc.table, &w.record, tc.unpacked.data, size)
+    if w.item.record.is_delta or not w.item.record.tag & TAG_PACKED \
+            or unpacked_size(tc.table, &w.group, &w.item.record, &size) != CURSOR_OK or size > tc.kept_size_max:
+        return False
+    size -= plain_part(&w.item.record)
+    if is_lz4(tc.table.has_format_4, size) or is_lz4(tc.kept_for_format_4, size):
+        return tc.table.has_format_4 and tc.kept_for_format_4
+    return memcmp(tc.kept_digest, tc.table.digest, DIGEST_BYTES) == 0
 
 
 cdef void records_seek_first(Cursor* self) noexcept nogil:
@@ -375,19 +381,11 @@ cdef void records_seek_last(Cursor* self) noexcept nogil:
         show_record(tc, walk_last(&tc.walk))
 
 
-cdef inline void fetch_for_seek(TableCursor* tc, uint32_t number) noexcept nogil:
-    if tc.cached and check_is_due(tc.table):
-        fetch_blocks(tc.table, number, 2)       # a short scan often ends in the next block
-
-
 cdef void records_seek(Cursor* self, Slice internal_key) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>self.impl
     cdef size_t size = internal_key.size - TRAILER_SIZE
     cdef uint32_t number = 0
-    cdef bint asked = tc.asked
     if begin_seek(tc, internal_key, &number):
-        if not asked:
-            fetch_for_seek(tc, number)
         show_record(tc, walk_seek(&tc.walk, number, Slice(internal_key.data, size), internal_key.data + size))
 
 
@@ -402,7 +400,6 @@ cdef void records_ask(Cursor* self, Slice internal_key, int step) noexcept nogil
             nokv_ask_for(&t.index[tc.asked_number])
     elif tc.asked and tc.asked_number < t.blocks:
         if step == 1:
-            fetch_for_seek(tc, tc.asked_number)
             prefetch_directory(t, tc.asked_number)
         elif step == 2:
             prefetch_group(&tc.walk, tc.asked_number, Slice(internal_key.data, size))
@@ -424,22 +421,16 @@ cdef void records_prev(Cursor* self) noexcept nogil:
 # -- all formats ------------------------------------------------------------------------------------------------------
 cdef void table_rest(Cursor* self) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>self.impl
-    self.valid = tc.walk.in_block = False
+    self.valid = False
     unload(tc)
-    if tc.unpacked.room > VALUE_ROOM_KEPT:
-        free(tc.unpacked.data)
-        tc.unpacked = Buffer(NULL, 0, 0)
-    if tc.walk.copy.room > VALUE_ROOM_KEPT:
-        free(tc.walk.copy.data)
-        tc.walk.copy = Buffer(NULL, 0, 0)
+    walk_trim(&tc.walk, VALUE_ROOM_KEPT)
 
 
 cdef void table_destroy(Cursor* self) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>self.impl
     unload(tc)
     free_room(&tc.room)
-    free(tc.unpacked.data)
-    walk_free(&tc.walk)
+    walk_trim(&tc.walk, 0)
     free(tc)
 
 
@@ -472,7 +463,7 @@ cdef Cursor* table_cursor(TableData* t, bint cached) noexcept nogil:
     if tc == NULL:
         return NULL
     tc.base.impl = tc
-    tc.cached = cached
+    tc.cached = tc.walk.holds_gil = cached
     tc.room.spare = 2
     table_cursor_reset(&tc.base, t)
     return &tc.base
@@ -490,7 +481,8 @@ cdef void table_cursor_reset(Cursor* c, TableData* t) noexcept nogil:
         tc.passed = tc.fetched = tc.number = 0
 
 
-cdef void table_cursor_keep_packed(Cursor* c, const uint8_t* digest, size_t size_max) noexcept nogil:
+cdef void table_cursor_keep_packed(Cursor* c, const uint8_t* digest, size_t size_max, bint has_format_4) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>c.impl
     memcpy(tc.kept_digest, digest, DIGEST_BYTES)
     tc.kept_size_max = size_max
+    tc.kept_for_format_4 = has_format_4

@@ -1,6 +1,6 @@
 """The filter, the index and the dictionary of an open table, which are checked when they are first needed.
 
-Any thread may call these functions, with or without the GIL. They never wait for anything that needs the GIL.
+Any thread may call these functions, and only `preload` needs the GIL. The others never wait for anything that needs the GIL.
 """
 
 from libc.stdint cimport uint8_t, uint64_t
@@ -22,6 +22,13 @@ cdef int check_part(TableData* t, int part) noexcept nogil
 # Return CURSOR_OK if the part may be used, otherwise CURSOR_CORRUPT (recorded in `t`) or CURSOR_NO_MEMORY.
 cdef inline int need(TableData* t, int part) noexcept nogil:
     return CURSOR_OK if nokv_parts(&t.parts) & part else check_part(t, part)
+
+cdef void load_without_gil(TableData* t, int parts) noexcept nogil
+
+# Load these parts, and release the GIL meanwhile, because that may wait for the disk. `need` reports any damage.
+cdef inline void preload(TableData* t, int parts) noexcept nogil:
+    if ~nokv_parts(&t.parts) & parts:
+        load_without_gil(t, parts)
 
 cdef void parts_init(TableData* t) noexcept nogil       # once, before any other thread sees the table
 cdef void parts_free(TableData* t) noexcept nogil

@@ -8,6 +8,7 @@ Each part is copied, and the copy is checked and used. The kernel reads a mapped
 so a check of the mapping would say nothing about later reads.
 """
 
+from cpython.pystate cimport PyThreadState
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memcpy
@@ -28,6 +29,11 @@ from nokv._ext.base.cursor cimport CURSOR_CORRUPT, CURSOR_NO_MEMORY, CURSOR_OK, 
 from nokv._ext.base.filter cimport LINE
 from nokv._ext.base.symbols cimport Symbols
 from nokv._ext.sst.dictionary cimport load_symbols, loaded_symbols
+from nokv._ext.sst.zstd cimport zstd_dictionary_free, zstd_dictionary_new
+
+cdef extern from "Python.h" nogil:
+    PyThreadState* PyEval_SaveThread() noexcept
+    void PyEval_RestoreThread(PyThreadState* state) noexcept
 
 cdef extern from *:
     """static inline void nokv_set_parts(int* parts, int value) { __atomic_store_n(parts, value, __ATOMIC_RELEASE); }"""
@@ -47,6 +53,7 @@ cdef void parts_init(TableData* t) noexcept nogil:
 cdef void parts_free(TableData* t) noexcept nogil:
     free_index(t)
     free(t.filter_copy)
+    zstd_dictionary_free(t.zstd_dictionary)
     pthread_mutex_destroy(&t.checking)
 
 
@@ -65,6 +72,17 @@ cdef int check_part(TableData* t, int part) noexcept nogil:
             t.bad_parts |= part
     pthread_mutex_unlock(&t.checking)
     return status
+
+
+cdef void load_without_gil(TableData* t, int parts) noexcept nogil:
+    cdef PyThreadState* thread = PyEval_SaveThread() if t.mapped else NULL
+    cdef int part = PART_FILTER
+    while part <= parts:
+        if parts & part:
+            need(t, part)
+        part <<= 1
+    if thread != NULL:
+        PyEval_RestoreThread(thread)
 
 
 cdef int copy_block(TableData* t, uint64_t offset, uint64_t size, void** copy, const uint8_t** payload,
@@ -96,18 +114,22 @@ cdef int check_dictionary(TableData* t) noexcept nogil:
     cdef void* copy = NULL
     cdef const uint8_t* payload = NULL
     cdef int status = CURSOR_OK
-    if shared == NULL:
+    if t.dictionary_size == 0:
         return CURSOR_OK
-    if loaded_symbols(shared) == NULL:
+    if t.has_zstd or loaded_symbols(shared) == NULL:
         status = copy_block(t, t.dictionary_offset, t.dictionary_size, &copy, &payload,
                             "the checksum, codec or size of the dictionary block does not match")
         if status != CURSOR_OK:
             return status
-        status = load_symbols(shared, payload, t.dictionary_size)
+        if t.has_zstd:
+            t.zstd_dictionary = zstd_dictionary_new(payload, t.dictionary_size)
+            status = CURSOR_CORRUPT if t.zstd_dictionary == NULL else CURSOR_OK
+        else:
+            status = load_symbols(shared, payload, t.dictionary_size)
         free(copy)
         if status == CURSOR_CORRUPT:
             return damage(t, t.dictionary_offset, "the dictionary block is malformed")
-    t.symbols = loaded_symbols(shared)
+    t.symbols = NULL if t.has_zstd else loaded_symbols(shared)
     return status
 
 

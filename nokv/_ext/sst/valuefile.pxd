@@ -1,14 +1,18 @@
 """Reads and writes large values that are stored outside the tables (docs/formats/value_file.md).
 
-A reference has 25 bytes: version (1) | CRC-32C of the value (4) | its size (4) | file number (8) | value offset (8).
+A reference has 25 bytes: form (1) | CRC-32C of the stored value (4) | its size (4) | file number (8) | value offset (8).
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
+from nokv._ext.base.buffer cimport Buffer
 from nokv._ext.base.cursor cimport Slice
+from nokv._ext.sst.zstd cimport ZstdCompressor
 
 cdef enum:
-    REFERENCE_VERSION = 1
+    FORM_PLAIN = 1                      # the forms of a stored value never change
+    FORM_LZ4 = 2                        # its size (4) | an LZ4 block
+    FORM_ZSTD = 3                       # its size (4) | a zstd frame
     REFERENCE_SIZE = 25
     REFERENCE_ROOM = 40                 # room for an expiry and a reference
 
@@ -17,6 +21,7 @@ cdef struct Reference:
     uint64_t offset
     uint32_t size
     uint32_t crc
+    uint8_t form
 
 cdef struct Tally:
     uint64_t number
@@ -41,6 +46,7 @@ cdef class ValueFile:
     cdef readonly uint64_t size
     cdef readonly uint64_t number
     cdef readonly str path
+    cdef uint8_t form                   # of the values in it that are not plain
     cdef object __weakref__
     cdef _damaged(self, uint64_t offset, str reason, expected=*, found=*)
 
@@ -48,6 +54,7 @@ cdef struct Source:
     uint64_t number
     const uint8_t* base
     uint64_t size
+    uint8_t form
     bint rewrite
 
 cdef class ValueSink:
@@ -66,7 +73,10 @@ cdef class ValueSink:
     cdef uint64_t records, value_bytes
     cdef uint8_t* pending
     cdef size_t pending_size, pending_room
-    cdef uint8_t* joined                # an expiry and a value, for `inlines`
+    cdef uint8_t form                   # of the values that shrink
+    cdef ZstdCompressor compressor      # for FORM_ZSTD
+    cdef Buffer expanded                # an expiry, if there is one, and a value
+    cdef Buffer compressed
     cdef uint8_t room[REFERENCE_ROOM]
     cdef list finished
     cdef Tallies dead                   # what the old tables referred to and the new ones do not
@@ -81,6 +91,8 @@ cdef class ValueSink:
     cdef int drop(self, int kind, Slice value) noexcept nogil
     cdef Source* source(self, uint64_t number) noexcept nogil
     cdef int resolve(self, Reference* ref, Slice* out) noexcept nogil
+    cdef int expand(self, const Reference* ref, Slice expiry, Slice* value) noexcept nogil
+    cdef int compress(self, Slice* value) noexcept nogil
     cdef int store(self, const uint8_t* prefix, size_t prefix_size, uint64_t sequence, const Slice* value,
                    Reference* out) noexcept nogil
     cdef int begin_file(self) noexcept with gil

@@ -5,6 +5,7 @@ from nokv.env.ports import Buffer, WritableFile
 
 MAGIC: bytes
 FORMAT_VERSION: int
+FORMAT_VERSION_PLAIN: int
 HEADER_SIZE: int
 RECORD_HEADER_SIZE: int
 
@@ -12,6 +13,8 @@ class ValueFile:
     path: str
     number: int
     size: int
+    @property
+    def compression(self) -> str: ...
     def __init__(self, buffer: Buffer, path: str, number: int | None = None, size: int | None = None) -> None: ...
     def records(self, *, check: bool = False, start: int = 32) -> Iterator[tuple[int, bytes, int, int, int]]: ...
     def verify(self) -> int: ...
@@ -24,6 +27,8 @@ class ValueSink:
         values: dict[int, ValueFile] | None,
         *,
         threshold: int = 0,
+        compression: str = "none",
+        level: int = 1,
         rewrite: Collection[int] = (),
         inlines: bool = False,
         file_bytes_max: int = ...,

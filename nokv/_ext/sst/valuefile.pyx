@@ -1,11 +1,12 @@
 """Value files, which store the values of `value_file_threshold` bytes or more (docs/formats/value_file.md).
 
     file   = header (32) | record ...
-    record = value crc (4) | value size (4) | key size (4) | sequence (8) | header crc (4) | key | value
+    record = value crc (4) | value size (4) | key size (4) | sequence (8) | header crc (4) | key | stored value
 
 A file is written once, from front to back, by the flush or compaction that makes the tables which refer to it, and is synced
 before the manifest names either. Afterwards it never changes. A reader checks the CRC in the reference, so only
-the tools that walk the file need a record's own header: `verify`, `nokv blob show` and repair.
+the tools that walk the file need a record's own header: `verify`, `nokv blob show` and repair. In version 2 a stored value may
+be compressed, which its reference states. All sizes and checksums are those of stored values.
 
 Threads: a ValueFile is immutable. A ValueSink belongs to one step; its C methods run without the GIL and take it to write.
 """
@@ -19,6 +20,7 @@ from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy
 
 from nokv._ext.base.batch cimport VALUE_BYTES_MAX
+from nokv._ext.base.buffer cimport reserve
 from nokv._ext.base.codec cimport get_fixed32, get_fixed64, put_fixed32, put_fixed64
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport (
@@ -40,7 +42,9 @@ from nokv._ext.base.cursor cimport (
     read_trailer,
 )
 from nokv._ext.base.guard cimport check_read, is_lost
+from nokv._ext.base.lz4 cimport lz4_compress, lz4_decompress
 from nokv._ext.base.merge cimport OwnedCursor
+from nokv._ext.sst.zstd cimport load_zstd, zstd_decompress, zstd_raw_size
 
 from nokv.errors import Corruption, NotSupported, UsageError
 
@@ -50,15 +54,17 @@ cdef enum:
     PREFIX_MAX = 65537
     # Bytes that are buffered before a write; a larger value is written without a copy.
     CHUNK = 1 << 20
-    CHECK_WITHOUT_GIL = 32768
     # Values of the transaction layer's families and of local state stay in the tables.
     FAMILY_LOCK = 2
     FAMILY_LOCAL = 4
 
 MAGIC = b"NOKVVAL\x01"
-FORMAT_VERSION = 1
+FORMAT_VERSION_PLAIN = 1
+FORMAT_VERSION = 2                      # adds compressed values
 HEADER_SIZE = FILE_HEADER
 RECORD_HEADER_SIZE = RECORD_HEADER
+
+cdef dict FORMS = {"none": FORM_PLAIN, "lz4": FORM_LZ4, "zstd": FORM_ZSTD}
 
 
 cdef int tally(Tallies* t, uint64_t number, uint64_t bytes) noexcept nogil:
@@ -87,8 +93,9 @@ cdef int tally(Tallies* t, uint64_t number, uint64_t bytes) noexcept nogil:
 
 # -- references -------------------------------------------------------------------------------------------------------
 cdef bint read_reference(const Slice* stored, Reference* out) noexcept nogil:
-    if stored.size != REFERENCE_SIZE or stored.data[0] != REFERENCE_VERSION:
+    if stored.size != REFERENCE_SIZE or not FORM_PLAIN <= stored.data[0] <= FORM_ZSTD:
         return False
+    out.form = stored.data[0]
     out.crc = get_fixed32(stored.data + 1)
     out.size = get_fixed32(stored.data + 5)
     out.number = get_fixed64(stored.data + 9)
@@ -97,7 +104,7 @@ cdef bint read_reference(const Slice* stored, Reference* out) noexcept nogil:
 
 
 cdef inline void put_reference(uint8_t* out, const Reference* ref) noexcept nogil:
-    out[0] = REFERENCE_VERSION
+    out[0] = ref.form
     put_fixed32(out + 1, ref.crc)
     put_fixed32(out + 5, ref.size)
     put_fixed64(out + 9, ref.number)
@@ -118,31 +125,67 @@ cdef ValueFile file_of(dict values, const Reference* ref):
     return file
 
 
+cdef inline size_t expanded_size(const Reference* ref, const uint8_t* stored, uint8_t form_of_file) noexcept nogil:
+    """Return the size that a compressed value states, or 0 if it is impossible."""
+    cdef size_t size = get_fixed32(stored) if ref.size > 4 and ref.form == form_of_file else 0
+    if size == 0 or size > VALUE_BYTES_MAX:
+        return 0
+    if ref.form == FORM_LZ4:
+        return size if size // 255 <= ref.size else 0
+    return size if zstd_raw_size(stored + 4, ref.size - 4) == size else 0
+
+
+cdef inline int decompress(const Reference* ref, const uint8_t* stored, uint8_t* out, size_t size) noexcept nogil:
+    """Decompress a value whose checksum has matched. Return a CursorStatus."""
+    cdef int status
+    if ref.form == FORM_LZ4:
+        status = CURSOR_OK if lz4_decompress(stored + 4, ref.size - 4, out, size) else CURSOR_CORRUPT
+    else:
+        status = zstd_decompress(NULL, stored + 4, ref.size - 4, out, size)
+    return CURSOR_CORRUPT if is_lost(stored, ref.size) else status
+
+
 cdef bytes read_value(dict values, const Slice* stored):
+    """This releases the GIL, because the value may be on the disk."""
     cdef Reference ref
-    cdef ValueFile file
     cdef bytes value
     cdef uint8_t* out
     cdef uint32_t found
+    cdef size_t size = 0
+    cdef int status = CURSOR_CORRUPT
     if not read_reference(stored, &ref):
         raise Corruption("a reference to a value file is malformed")
-    file = file_of(values, &ref)
-    value = PyBytes_FromStringAndSize(NULL, ref.size)
-    out = <uint8_t*>PyBytes_AS_STRING(value)
-    if ref.size < CHECK_WITHOUT_GIL:
-        memcpy(out, file.base + ref.offset, ref.size)
-        found = crc32c(0, out, ref.size)
+    cdef ValueFile file = file_of(values, &ref)
+    cdef const uint8_t* data = file.base + ref.offset
+    if ref.form == FORM_PLAIN:
+        value = PyBytes_FromStringAndSize(NULL, ref.size)
+        out = <uint8_t*>PyBytes_AS_STRING(value)
+        with nogil:
+            found = crc32c(0, <uint8_t*>memcpy(out, data, ref.size), ref.size)
     else:
         with nogil:
-            memcpy(out, file.base + ref.offset, ref.size)
-            found = crc32c(0, out, ref.size)
+            found = crc32c(0, data, ref.size)
+            size = expanded_size(&ref, data, file.form)
     if found != ref.crc:
         raise file._damaged(ref.offset, "the checksum of a value does not match", ref.crc, found)
+    if ref.form == FORM_PLAIN:
+        return value
+    value = PyBytes_FromStringAndSize(NULL, size)
+    out = <uint8_t*>PyBytes_AS_STRING(value)
+    if size >= CHUNK:
+        with nogil:
+            status = decompress(&ref, data, out, size)
+    elif size:                          # too short to be worth a second wait for the GIL
+        status = decompress(&ref, data, out, size)
+    if status == CURSOR_NO_MEMORY:
+        raise MemoryError
+    if status != CURSOR_OK:
+        raise file._damaged(ref.offset, "a compressed value cannot be decoded to its stated size")
     return value
 
 
 def decode_reference(bytes stored not None):
-    """Return (file number, offset, size, crc) of a reference. Raise Corruption if it is malformed."""
+    """Return (file number, offset, stored size, crc) of a reference. Raise Corruption if it is malformed."""
     cdef Slice s
     cdef Reference ref
     s.data = <const uint8_t*>PyBytes_AS_STRING(stored)
@@ -183,16 +226,27 @@ cdef class ValueFile:
         self.size = total
         if bytes(self.data[:8]) != MAGIC or crc32c(0, self.base, 28) != get_fixed32(self.base + 28):
             raise self._damaged(0, "the header of the value file is damaged")
-        if get_fixed32(self.base + 8) != FORMAT_VERSION:
+        version = get_fixed32(self.base + 8)
+        if version not in (FORMAT_VERSION_PLAIN, FORMAT_VERSION):
             raise NotSupported(
-                f"{path}: value file format version {get_fixed32(self.base + 8)}, this program reads {FORMAT_VERSION}",
+                f"{path}: value file format version {version}, this program reads up to {FORMAT_VERSION}",
                 hint="open the directory with the release that wrote it, or a newer one",
             )
+        self.form = FORM_PLAIN if version == FORMAT_VERSION_PLAIN else self.base[20]
+        if self.form not in FORMS.values():
+            raise self._damaged(20, "the value file states an unknown compression", None, self.form)
+        if self.form == FORM_ZSTD:
+            load_zstd()
         self.number = get_fixed64(self.base + 12)
         if number is not None and self.number != number:
             raise self._damaged(12, "the value file has another number", number, self.number)
         if size is not None and total != size:
             raise self._damaged(min(total, size), "the value file has another size", size, total)
+
+    @property
+    def compression(self):
+        """The compression of the values in it that have shrunk: "none", "lz4" or "zstd"."""
+        return {form: name for name, form in FORMS.items()}[self.form]
 
     cdef _damaged(self, uint64_t offset, str reason, expected=None, found=None):
         if offset < self.size:
@@ -287,6 +341,7 @@ cdef class ValueSink:
     """Receives the large values of a flush, a compaction or an export.
 
     threshold   values of this size or more go to a file; 0 disables that
+    compression "none", "lz4" or "zstd", with `level`; only "none" writes files of version 1
     values      the files that the step's input may refer to
     rewrite     numbers of those whose values move to a new file
     inlines     references become the values themselves (external tables)
@@ -296,15 +351,17 @@ cdef class ValueSink:
 
     def __cinit__(self, *args, **kwargs):
         self.sources = NULL
-        self.pending = self.joined = NULL
+        self.pending = NULL
         self.dead.items = NULL
 
-    def __init__(self, dict values, *, uint64_t threshold=0, rewrite=(), bint inlines=False,
-                 uint64_t file_bytes_max=1 << 28, create=None, remove=None):
+    def __init__(self, dict values, *, uint64_t threshold=0, str compression="none", int level=1, rewrite=(),
+                 bint inlines=False, uint64_t file_bytes_max=1 << 28, create=None, remove=None):
         cdef ValueFile file
         cdef size_t i = 0
         self.values = {} if values is None else values
         self.threshold = threshold
+        self.form = FORMS[compression]
+        self.compressor = ZstdCompressor(level) if self.form == FORM_ZSTD else None
         self.inlines = inlines
         self.file_bytes_max = file_bytes_max
         self.create = create
@@ -318,6 +375,7 @@ cdef class ValueSink:
             self.sources[i].number = number
             self.sources[i].base = file.base
             self.sources[i].size = file.size
+            self.sources[i].form = file.form
             self.sources[i].rewrite = number in rewrite
             i += 1
         self.source_count = i
@@ -325,7 +383,8 @@ cdef class ValueSink:
     def __dealloc__(self):
         free(self.sources)
         free(self.pending)
-        free(self.joined)
+        free(self.expanded.data)
+        free(self.compressed.data)
         free(self.dead.items)
 
     cdef Source* source(self, uint64_t number) noexcept nogil:
@@ -370,7 +429,7 @@ cdef class ValueSink:
         cdef Source* from_file
         cdef size_t head = EXPIRY_SIZE if kind_expires(kind[0]) else 0
         cdef int status
-        cdef uint8_t* fresh
+        cdef int form = FORM_PLAIN
         if body.size < head:
             return CURSOR_CORRUPT
         body.data += head
@@ -386,21 +445,25 @@ cdef class ValueSink:
                 return status
             if self.inlines:
                 kind[0] = KIND_EXPIRING_PUT if head else KIND_PUT
-                if head:
-                    fresh = <uint8_t*>realloc(self.joined, head + body.size)
-                    if fresh == NULL:
-                        return CURSOR_NO_MEMORY
-                    self.joined = fresh
-                    memcpy(fresh, value.data, head)
-                    memcpy(fresh + head, body.data, body.size)
-                    body.data = fresh
-                    body.size += head
+                if head or ref.form != FORM_PLAIN:
+                    status = self.expand(&ref, Slice(value.data, head), &body)
                 value[0] = body
-                return CURSOR_OK
+                return status
             status = tally(&self.dead, ref.number, ref.size)
             if status != CURSOR_OK:
                 return status
             self.rewritten_bytes += ref.size
+            if ref.form == self.form:
+                form = ref.form
+            elif ref.form != FORM_PLAIN:
+                status = self.expand(&ref, Slice(value.data, 0), &body)
+                if status != CURSOR_OK:
+                    return status
+        if form != self.form:
+            form = self.compress(&body)
+            if form < 0:
+                return form
+        ref.form = <uint8_t>form
         status = self.store(prefix, prefix_size, sequence, &body, &ref)
         if status != CURSOR_OK:
             return status
@@ -427,6 +490,40 @@ cdef class ValueSink:
         out.data = file.base + ref.offset
         out.size = ref.size
         return CURSOR_OK
+
+    cdef int expand(self, const Reference* ref, Slice expiry, Slice* value) noexcept nogil:
+        """Replace a stored value by `expiry` and the user's bytes."""
+        cdef size_t size = ref.size if ref.form == FORM_PLAIN else expanded_size(ref, value.data, self.source(ref.number).form)
+        cdef int status
+        if not reserve(&self.expanded, EXPIRY_SIZE + size):
+            return CURSOR_NO_MEMORY
+        memcpy(self.expanded.data, expiry.data, expiry.size)
+        if ref.form == FORM_PLAIN:
+            memcpy(self.expanded.data + expiry.size, value.data, size)
+            status = CURSOR_CORRUPT if is_lost(value.data, size) else CURSOR_OK
+        else:
+            status = decompress(ref, value.data, self.expanded.data + expiry.size, size) if size else CURSOR_CORRUPT
+        if status == CURSOR_CORRUPT:
+            self.bad_number = ref.number
+        value[0] = Slice(self.expanded.data, expiry.size + size)
+        return status
+
+    cdef int compress(self, Slice* value) noexcept nogil:
+        """Replace a value by its compressed form if that saves an eighth. Return its form, or a negative CursorStatus."""
+        cdef size_t size, room = value.size - value.size // 8
+        if room <= 4:
+            return FORM_PLAIN
+        if not reserve(&self.compressed, room):
+            return CURSOR_NO_MEMORY
+        if self.form == FORM_LZ4:
+            size = lz4_compress(value.data, value.size, self.compressed.data + 4, room - 4)
+        else:
+            size = self.compressor.compress(value.data, value.size, self.compressed.data + 4, room - 4)
+        if size == 0 or is_lost(value.data, value.size):        # `store` reports the loss
+            return FORM_PLAIN
+        put_fixed32(self.compressed.data, <uint32_t>value.size)
+        value[0] = Slice(self.compressed.data, 4 + size)
+        return self.form
 
     cdef int store(self, const uint8_t* prefix, size_t prefix_size, uint64_t sequence, const Slice* value,
                    Reference* out) noexcept nogil:
@@ -478,9 +575,9 @@ cdef class ValueSink:
             self.number, self.path, self.file = self.create()
             self.written = self.records = self.value_bytes = 0
             memcpy(head, <const uint8_t*><const char*>(<bytes>MAGIC), 8)
-            put_fixed32(head + 8, FORMAT_VERSION)
+            put_fixed32(head + 8, FORMAT_VERSION_PLAIN if self.form == FORM_PLAIN else FORMAT_VERSION)
             put_fixed64(head + 12, self.number)
-            put_fixed64(head + 20, 0)
+            put_fixed64(head + 20, 0 if self.form == FORM_PLAIN else self.form)
             put_fixed32(head + 28, crc32c(0, head, 28))
             self._write(head, FILE_HEADER)
             return CURSOR_OK
@@ -529,7 +626,8 @@ cdef class ValueSink:
                 check_read(self.lost.data, self.lost.size)
             file = self.values.get(self.bad_number) if self.bad_number else None
             if file is not None:
-                raise file._damaged(self.bad_offset, "the checksum of a value does not match", self.bad_expected, self.bad_found)
+                raise file._damaged(self.bad_offset, "a value cannot be decoded" if self.bad_expected == self.bad_found
+                                    else "the checksum of a value does not match", self.bad_expected, self.bad_found)
             if self.bad_number:
                 raise Corruption(f"a table refers to value file {self.bad_number}, which the manifest does not name")
 

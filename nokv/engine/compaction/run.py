@@ -10,7 +10,6 @@ import contextlib
 from collections.abc import Callable, Container, Iterable
 from dataclasses import replace
 
-from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.base.ranges import Ranges
 from nokv._ext.read.version import Version
 from nokv._ext.read.view import SEQUENCE_MAX
@@ -21,7 +20,7 @@ from nokv.engine.compaction.progress import Progress, ProgressFile
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.manifest.leftovers import PROGRESS
-from nokv.engine.sst.encoding import Encoding, merge_encoding, packed_bytes_max
+from nokv.engine.sst.encoding import merge_encoding
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import WrittenTable, join, write_tables
 from nokv.engine.values import ValueFiles
@@ -84,8 +83,12 @@ class CompactionRunner:
         wanted = set(start.edit.removed)
         inputs = Version([[t for t in tables if t.meta.number in wanted] for tables in version.levels])
         compression = self._options.compression if compaction.compress else self._options.upper_compression
-        encoding = merge_encoding(inputs, self._options, compression) if table_format == 3 else None
-        source = self._open_inputs(inputs, start.lower, None if compression == "none" else encoding)
+        encoding = merge_encoding(inputs, self._options, compression, table_format) if table_format >= 3 else None
+        source = inputs.cursor() if encoding is None else encoding.cursor(inputs, self._options, compression)
+        if start.lower is None:
+            source.seek_first()
+        else:
+            source.seek(start.lower + bytes(8))  # no trailer is smaller
         parts = inputs.ranges()
         keeps_sequences = VERSIONS_FAMILY in (version.families or ())
         versions = VersionFilter(
@@ -145,15 +148,6 @@ class CompactionRunner:
                 return left
             self._discard(left)
         return Progress(compaction, None, VersionEdit(removed=[meta.number for meta in compaction.inputs]))
-
-    def _open_inputs(self, inputs: Version, lower: bytes | None, packing: Encoding | None) -> OwnedCursor:
-        """Return a cursor at the first entry to merge. It does not unpack values that the output can copy."""
-        source = inputs.cursor(None if packing is None else packing.digest, packed_bytes_max(self._options))
-        if lower is None:
-            source.seek_first()
-        else:
-            source.seek(lower + bytes(8))  # no trailer is smaller
-        return source
 
     def _begin(self, versions: VersionFilter) -> None:
         self._file.begin()

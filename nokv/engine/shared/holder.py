@@ -64,6 +64,7 @@ class Setup:
 
 class _Engine(DB):
     _log_type = LentWal
+    _table_format = 3  # processes of release 0.3.0 may join at any time
     wal: LentWal
 
 

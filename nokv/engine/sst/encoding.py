@@ -1,8 +1,11 @@
-"""Chooses the dictionary with which a new table of format 3 packs its values.
+"""Chooses how a new table of format 3 or 4 stores its records: with which dictionary, and whether as deltas.
 
 Training takes tens of milliseconds, and a compaction copies a packed value unchanged if its output has the same
 dictionary. Both favour keeping a dictionary, so a new one replaces it only if it is clearly better. A directory with
 uniform values ends up with a single dictionary, and each value is compressed once.
+
+If values are small after packing, headers, keys and the hash index would take most of the table, so format 4 stores the
+records as deltas. With "zstd" it compresses whole groups, and each compaction trains a dictionary for its output.
 """
 
 from __future__ import annotations
@@ -14,12 +17,13 @@ from typing import Any
 
 from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.read.version import Version
-from nokv._ext.sst.dictionary import DIGEST_SIZE, Dictionary, Sample, count_value_bytes
+from nokv._ext.sst.dictionary import DIGEST_SIZE, Dictionary, Sample, count_values
+from nokv._ext.sst.groupwriter import sample_groups
 from nokv._ext.sst.packqueue import PackQueue
 from nokv._ext.sst.table import Table
 from nokv.engine.sst.options import LsmOptions
 
-__all__ = ["Encoding", "FlushEncodings", "merge_encoding", "packed_bytes_max"]
+__all__ = ["Encoding", "FlushEncodings", "merge_encoding"]
 
 SAMPLE_BYTES_MIN = 2 << 10
 SAMPLE_BYTES_MAX = 896 << 10
@@ -31,59 +35,92 @@ CANDIDATES_MAX = 3  # dictionaries of its inputs that a compaction compares
 RETRAIN_GROWTH = 8  # flushes train again when their total has grown by this factor since a small sample,
 RETRAIN_BYTES = 1 << 30  # or after this many bytes of values,
 DRIFT = 0.15  # or when the values' mean size or their compression has changed by this share
+SYMBOLS_BYTES_MAX = 4095  # format 4 packs longer values without a dictionary
+DELTAS_STORED_BYTES_MAX = 32  # records become deltas if the mean packed value has at most this size,
+DELTAS_ZSTD_BYTES_MAX = 128  # or, with zstd, the mean value
+ZSTD_DICTIONARY_DIVISOR = 128  # a dictionary of zstd has one in this many bytes of a table's input,
+ZSTD_DICTIONARY_BYTES = (2 << 10, 110 << 10)  # within these bounds
+ZSTD_BYTES_PER_SAMPLE = 80  # a group is sampled for this many bytes of the dictionary
 
 
 @dataclass(frozen=True, slots=True)
 class Encoding:
-    """Selects table format 3. Without a dictionary, packing only removes repetition within each value."""
+    """Selects table format 3 or 4. Without a dictionary, packing only removes repetition within each value."""
 
+    table_format: int = 4
     dictionary: Dictionary | None = None
+    deltas: bool = False
+    zstd_dictionary: bytes = b""
     queue: PackQueue | None = None  # values that another thread packs for the table
 
-    @property
-    def digest(self) -> bytes:
-        return bytes(DIGEST_SIZE) if self.dictionary is None else self.dictionary.digest
+    def takes_packed_values(self, compression: str) -> bool:
+        """Return True if a table with this compression can take values that are packed already."""
+        return compression != "none" and not self.deltas and not _is_zstd(compression, self.table_format)
+
+    def cursor(self, inputs: Version, options: LsmOptions, compression: str) -> OwnedCursor:
+        """Return a cursor over `inputs` that does not unpack the values which the output can copy."""
+        if not self.takes_packed_values(compression):
+            return inputs.cursor()
+        digest = bytes(DIGEST_SIZE) if self.dictionary is None else self.dictionary.digest
+        return inputs.cursor(digest, _table_value_bytes_max(options), self.table_format)
 
 
-def packed_bytes_max(options: LsmOptions) -> int:
+def _is_zstd(compression: str, table_format: int) -> bool:
+    return compression == "zstd" and table_format >= 4
+
+
+def _table_value_bytes_max(options: LsmOptions) -> int:
     """Return the size of the largest value that stays in a table."""
     return (options.value_file_threshold or 1 << 31) - 1
 
 
+def _symbols_bytes_max(options: LsmOptions, table_format: int) -> int:
+    """Return the size of the largest value that is packed with a dictionary."""
+    return min(_table_value_bytes_max(options), SYMBOLS_BYTES_MAX if table_format >= 4 else 1 << 31)
+
+
+def _with_deltas(table_format: int, stored_bytes: float, values: int) -> bool:
+    return table_format >= 4 and stored_bytes <= DELTAS_STORED_BYTES_MAX * values
+
+
 class FlushEncodings:
-    """Remembers the dictionary of a directory's flushes. Only one flush runs at a time."""
+    """Remembers the encoding of a directory's flushes. Only one flush runs at a time."""
 
     def __init__(self, options: LsmOptions) -> None:
         self._options = options
-        self._dictionary: Dictionary | None = None
+        self._encoding = Encoding()
         self._flushed_bytes = 0  # of values
         self._train_at_bytes = 0
         self._expected: tuple[float, float] | None = None  # the statistics of the first table after the last training
 
-    def choose(self, source: OwnedCursor, on_training: Callable[[], None]) -> Encoding:
+    def choose(self, source: OwnedCursor, table_format: int, on_training: Callable[[], None]) -> Encoding:
         """Return the encoding for the entries of `source`. This may move the cursor.
 
         `on_training` is called before a dictionary is trained.
         """
-        if self._options.upper_compression == "none":
-            return Encoding()
-        if self._flushed_bytes < self._train_at_bytes:
-            return Encoding(self._dictionary)
-        total = count_value_bytes(source, packed_bytes_max(self._options))
+        compression = self._options.upper_compression
+        if compression == "none" or _is_zstd(compression, table_format):
+            return Encoding(table_format)
+        if self._flushed_bytes < self._train_at_bytes and self._encoding.table_format == table_format:
+            return self._encoding
+        bytes_max = _symbols_bytes_max(self._options, table_format)
+        values, total, others = count_values(source, bytes_max, _table_value_bytes_max(self._options))
         size = _sample_bytes(total)
         if not size:
-            return Encoding()
+            return Encoding(table_format, deltas=_with_deltas(table_format, total + others, values))
         on_training()
-        sample = Sample(packed_bytes_max(self._options))
+        sample = Sample(bytes_max)
         sample.take_evenly(source, total // size, size)
-        kept = [] if self._dictionary is None else [self._dictionary]
-        self._dictionary = _best(sample, kept, total, tables=1, train=True)
+        kept = [] if self._encoding.dictionary is None else [self._encoding.dictionary]
+        dictionary = _best(sample, kept, total, tables=1, train=True)
+        stored = total * sample.packed_share(dictionary) + others
+        self._encoding = Encoding(table_format, dictionary, _with_deltas(table_format, stored, values))
         done = self._flushed_bytes + total
         self._train_at_bytes = done + RETRAIN_BYTES
         if size < SAMPLE_BYTES_MAX:
             self._train_at_bytes = min(done * RETRAIN_GROWTH, self._train_at_bytes)
         self._expected = None
-        return Encoding(self._dictionary)
+        return self._encoding
 
     def observe(self, properties: Mapping[str, Any]) -> None:
         """Take note of the table that a flush has written. If its values have changed, the next flush trains."""
@@ -98,29 +135,54 @@ class FlushEncodings:
             self._train_at_bytes = 0
 
 
-def merge_encoding(inputs: Version, options: LsmOptions, compression: str) -> Encoding:
+def merge_encoding(inputs: Version, options: LsmOptions, compression: str, table_format: int) -> Encoding:
     """Return the encoding for the output of a compaction of `inputs`."""
+    if compression == "none":
+        return Encoding(table_format)
     tables = [table for level in inputs.levels for table in level]
     total = sum(map(_value_bytes, tables))
+    values = sum(table.properties["entries"] - table.properties["deletes"] for table in tables)
+    outputs = 1 + sum(table.meta.size for table in tables) // options.table_bytes
+    if _is_zstd(compression, table_format):
+        deltas = total <= DELTAS_ZSTD_BYTES_MAX * values
+        return Encoding(table_format, None, deltas, _train_zstd(inputs, tables, outputs, options, deltas=deltas))
     size = _sample_bytes(total)
-    if compression == "none" or not size:
-        return Encoding()
+    if not size:
+        return Encoding(table_format, deltas=_with_deltas(table_format, total, values))
+    packed = [table for table in tables if table.properties["codec"] == "symbols"]
     weights: Counter[bytes] = Counter()
-    for table in tables:
+    for table in packed:
         weights[table.properties["dictionary"]] += _value_bytes(table)
-    owners = {table.properties["dictionary"]: table for table in tables}
+    owners = {table.properties["dictionary"]: table for table in packed}
     found = (owners[digest].dictionary() for digest, _ in weights.most_common(CANDIDATES_MAX))
     kept = [dictionary for dictionary in found if dictionary is not None]
     # Train if no input had a comparable sample, or if the compaction is so large that the time does not matter.
-    packed = [_value_bytes(table) for table in tables if table.properties["codec"] == "symbols"]
-    train = size >= 2 * _sample_bytes(max(packed, default=0)) or total >= RETRAIN_BYTES // 2
-    if len(weights) == 1 and not train:
-        return Encoding(kept[0] if kept else None)
-    sample = Sample(packed_bytes_max(options))
-    starts = _sample_starts(tables, total, max(size // SAMPLE_RUN_BYTES, 1))
+    train = size >= 2 * _sample_bytes(max(map(_value_bytes, packed), default=0)) or total >= RETRAIN_BYTES // 2
+    stored: float = sum(table.properties["stored_value_bytes"] for table in packed)
+    if len(weights) == 1 and len(packed) == len(tables) and not train:
+        return Encoding(table_format, kept[0] if kept else None, _with_deltas(table_format, stored, values))
+    sample = Sample(_symbols_bytes_max(options, table_format))
+    starts = _sample_starts(tables, _value_bytes, max(size // SAMPLE_RUN_BYTES, 1))
     sample.take_at(inputs.cursor(), starts, size // len(starts))
-    outputs = 1 + sum(table.meta.size for table in tables) // options.table_bytes
-    return Encoding(_best(sample, kept, total, tables=outputs, train=train or len(weights) > CANDIDATES_MAX))
+    dictionary = _best(sample, kept, total, tables=outputs, train=train or len(weights) > CANDIDATES_MAX)
+    stored += (total - sum(weights.values())) * sample.packed_share(dictionary)
+    return Encoding(table_format, dictionary, _with_deltas(table_format, stored, values))
+
+
+def _train_zstd(inputs: Version, tables: Sequence[Table], outputs: int, options: LsmOptions, *, deltas: bool) -> bytes:
+    """Return a dictionary for the groups of a compaction's output. It is empty if there is too little data."""
+    import zstandard
+
+    least, most = ZSTD_DICTIONARY_BYTES
+    size = min(sum(table.meta.size for table in tables) // outputs // ZSTD_DICTIONARY_DIVISOR, most)
+    if size < least:
+        return b""
+    starts = _sample_starts(tables, lambda table: table.properties["raw_bytes"], size // ZSTD_BYTES_PER_SAMPLE)
+    groups = sample_groups(inputs.cursor(), starts, deltas=deltas)
+    try:
+        return zstandard.train_dictionary(size, list(groups), k=200, d=8, level=options.zstd_level).as_bytes()
+    except zstandard.ZstdError:  # the sample has too few groups, or nothing that repeats
+        return b""
 
 
 def _value_bytes(table: Table) -> int:
@@ -134,11 +196,11 @@ def _sample_bytes(value_bytes: int) -> int:
     return size if size >= SAMPLE_BYTES_MIN else 0
 
 
-def _sample_starts(tables: Sequence[Table], total: int, count: int) -> list[bytes]:
-    """Return about `count` sorted keys that are spread over the values of the tables."""
-    starts, passed = [], 0
+def _sample_starts(tables: Sequence[Table], weight: Callable[[Table], int], count: int) -> list[bytes]:
+    """Return about `count` sorted keys that are spread over the tables by their weights, whose sum is not 0."""
+    starts, passed, total = [], 0, sum(map(weight, tables))
     for table in tables:
-        before, passed = passed, passed + _value_bytes(table)
+        before, passed = passed, passed + weight(table)
         if share := passed * count // total - before * count // total:
             ends = table.outline(b"", b"", share) if share > 1 else []
             starts += [table.meta.smallest, *(key for key, _ in ends[:-1])]

@@ -8,11 +8,11 @@ from typing import Any
 
 from nokv.errors import UsageError
 
-__all__ = ["LsmOptions"]
+__all__ = ["LsmOptions", "codec_for"]
 
-COMPRESSIONS = ("none", "lz4", "zstd")
+COMPRESSIONS = ("auto", "none", "lz4", "zstd")
 BOUNDS = {
-    "table_format": (0, 3),
+    "table_format": (0, 4),
     "block_bytes": (64, 4 << 20),
     "compressed_block_bytes": (64, 4 << 20),
     "restart_interval": (1, 1024),
@@ -36,18 +36,19 @@ BOUNDS = {
 class LsmOptions:
     """The options of tables and compactions.
 
-    `compression` applies to level 2 and below, to `compact()` and to exported tables. `upper_compression` applies to
-    flushes and level 1. In table format 3, "lz4" and "zstd" both mean that each value is packed with a dictionary."""
+    `compression` applies to level 2 and below, to `compact()` and to exported tables and value files.
+    `upper_compression` applies to flushes and level 1. "lz4" selects the fast encodings of a table format, and "zstd"
+    the small ones, which format 3 does not have. "auto" means "lz4", except in format 2."""
 
-    table_format: int = 0  # 2 or 3; 0 means 3, except in a cluster that may still go back to an older release
+    table_format: int = 0  # 2 to 4; 0 means 4, except where an older release may still have to read the directory
     block_bytes: int = 4096  # format 2: the size of a block that is stored plain or as lz4
-    compressed_block_bytes: int = 49152  # the size of a zstd block in format 2, and of any block in format 3
+    compressed_block_bytes: int = 49152  # the size of a zstd block in format 2, and of any block in later ones
     restart_interval: int = 16  # the maximum number of consecutive keys that share prefixes
     bloom_bits: int = 10  # per key; 0 means no filter
-    compression: str = "zstd"
+    compression: str = "auto"
     upper_compression: str = "lz4"
     zstd_level: int = 1
-    block_cache_bytes: int = 128 << 20  # for decoded blocks of formats 1 and 2; format 3 needs none
+    block_cache_bytes: int = 128 << 20  # for decoded blocks of formats 1 and 2; later ones need none
     table_bytes: int = 32 << 20  # the approximate size of the tables that a compaction writes
     l0_files_trigger: int = 16  # each table costs a get one filter; a lower number causes more rewriting
     level_base_bytes: int = 128 << 20  # the capacity of level 1
@@ -62,15 +63,20 @@ class LsmOptions:
     def __post_init__(self) -> None:
         for name in ("compression", "upper_compression"):
             if getattr(self, name) not in COMPRESSIONS:
-                raise UsageError(f"unknown {name} {getattr(self, name)!r}", hint="use 'none', 'lz4' or 'zstd'")
+                raise UsageError(f"unknown {name} {getattr(self, name)!r}", hint="use 'auto', 'none', 'lz4' or 'zstd'")
         for field in fields(self):
             value, (low, high) = getattr(self, field.name), BOUNDS.get(field.name, (0, 0))
             if not field.name.endswith("compression") and (type(value) is not int or not low <= value <= high):
                 raise UsageError(f"option {field.name}={value!r} must be an int from {low} to {high}")
         if self.table_format == 1:
-            raise UsageError("option table_format must be 2 or 3, or 0 for the default")
+            raise UsageError("option table_format must be 2, 3 or 4, or 0 for the default")
 
     @classmethod
     def take(cls, options: MutableMapping[str, Any]) -> LsmOptions:
         """Remove the options of this class from `options`, and return them."""
         return cls(**{f.name: options.pop(f.name) for f in fields(cls) if f.name in options})
+
+
+def codec_for(compression: str, table_format: int) -> str:
+    """Return "none", "lz4" or "zstd" for the value of a compression option."""
+    return compression if compression != "auto" else "zstd" if table_format <= 2 else "lz4"

@@ -3,7 +3,7 @@
 A table is written from front to back under its final name and is then synced. It is part of the database once the
 manifest names it. Until then it is a leftover, which the next open removes.
 
-A table has format 3 if the caller gives an `Encoding`. Otherwise it has format 1 or 2, which every release can read.
+A table has format 3 or 4 if the caller gives an `Encoding`. Otherwise it has format 1 or 2, which all releases read.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from nokv._ext.sst.valuefile import ValueSink
 from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.encoding import Encoding
-from nokv.engine.sst.options import LsmOptions
+from nokv.engine.sst.options import LsmOptions, codec_for
 from nokv.env.ownership import partial_path
 from nokv.env.ports import Files
 from nokv.errors import Corruption
@@ -90,20 +90,25 @@ def new_builder(
     sink: ValueSink | None = None,
     encoding: Encoding | None = None,
 ) -> TableBuilder:
+    encoding = encoding or Encoding(2)
+    compression = codec_for(compression, encoding.table_format)
+    small_blocks = encoding.table_format == 2 and compression != "zstd"
     return TableBuilder(
         file,
         compression=compression,
         level=options.zstd_level,
-        block_bytes=options.compressed_block_bytes if encoding or compression == "zstd" else options.block_bytes,
+        block_bytes=options.block_bytes if small_blocks else options.compressed_block_bytes,
         restart_interval=options.restart_interval,
         bloom_bits=options.bloom_bits,
         created_ms=created_ms,
         external=external,
         families=families,
         sink=sink,
-        version=2 if encoding is None else 3,
-        dictionary=None if encoding is None else encoding.dictionary,
-        queue=None if encoding is None else encoding.queue,
+        version=encoding.table_format,
+        dictionary=encoding.dictionary,
+        queue=encoding.queue,
+        deltas=encoding.deltas,
+        zstd_dictionary=encoding.zstd_dictionary,
     )
 
 

@@ -22,7 +22,7 @@ NASTY = b"\x1b[31m\x00\xff"
 @pytest.fixture
 def workdir(tmp_path: Path) -> Path:
     path = tmp_path / "db"
-    with nokv.open(path, value_file_threshold=100, families=["f"]) as db:
+    with nokv.open(path, value_file_threshold=100, compression="none", families=["f"]) as db:
         db.put(b"small", b"1")
         db.put(NASTY, b"x" * 300)
         db.put(b"expires", b"y" * 200, ttl=10**9)

@@ -261,7 +261,7 @@ def newer_current(path: Path) -> Path:
 def newer_manifest(path: Path) -> Path:
     (file,) = path.glob("MANIFEST-*")
     data = file.read_bytes()
-    head = data[:8] + struct.pack("<I", 2) + data[12:28]
+    head = data[:8] + struct.pack("<I", 99) + data[12:28]
     file.write_bytes(head + struct.pack("<I", crc32c(head)) + data[32:])
     return file
 
@@ -277,7 +277,7 @@ def newer_table(path: Path) -> Path:
 def newer_values(path: Path) -> Path:
     (file,) = path.glob("*.val")
     data = file.read_bytes()
-    head = data[:8] + struct.pack("<I", 2) + data[12:28]
+    head = data[:8] + struct.pack("<I", 99) + data[12:28]
     file.write_bytes(head + struct.pack("<I", crc32c(head)) + data[32:])
     return file
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+import platform
 import resource
+import subprocess
 import sys
+import time
 from collections.abc import Iterable
 from pathlib import Path
 from random import Random
-from threading import Thread
+from threading import Event, Thread
 
 import pytest
 
@@ -137,7 +140,8 @@ def bytes_read_by(reads: Iterable[object]) -> int:
 @pytest.fixture
 def cold(tmp_path, request):
     """A store of one table, whose first six pieces are not in memory. They hold more than 6,000 keys."""
-    options = {"compression": "none", "table_format": getattr(request, "param", 3), "compressed_block_bytes": 8192}
+    options = {"compression": "none", "table_format": getattr(request, "param", 4), "compressed_block_bytes": 8192}
+    options["block_cache_bytes"] = 0
     with nokv.open(tmp_path, **options) as db:
         db.put_many(DATA)
         db.compact()
@@ -151,11 +155,12 @@ READS = {
     "get": lambda db, key: db.get(key) == DATA[key],
     "get_many": lambda db, key: db.get_many([key]) == [DATA[key]],
     "scan": lambda db, key: next(db.scan(key, limit=3)) == (key, DATA[key]),
+    "reverse scan": lambda db, key: next(db.scan(end=key + b"\0", limit=3, reverse=True)) == (key, DATA[key]),
 }
 
 
 @linux
-@pytest.mark.parametrize(("cold", "read"), [*((3, read) for read in READS), (2, "get")], indirect=["cold"])
+@pytest.mark.parametrize(("cold", "read"), [*((4, read) for read in READS), (3, "get"), (2, "get")], indirect=["cold"])
 def test_a_read_that_misses_the_page_cache_takes_only_its_own_pages_from_the_disk(cold, read):
     keys = KEYS[100:6000:400]
     assert bytes_read_by(READS[read](cold, key) for key in keys) <= len(keys) * (32 << 10)
@@ -174,3 +179,73 @@ def test_no_more_pieces_are_read_once_one_has_been_evicted(cold, tmp_path):
         evict(tmp_path, 4 * PIECE_BYTES)
     keys = KEYS[2200:6000:100]
     assert bytes_read_by(map(cold.get, keys)) <= len(keys) * (16 << 10)
+
+
+def turns_during(reads: Iterable[object]) -> int:
+    """Return the number of reads from the disk during which another thread ran, although Python forces no switch."""
+    turns, shared, done, interval = 0, 0, Event(), sys.getswitchinterval()
+
+    def other() -> None:
+        nonlocal turns
+        while not done.is_set():
+            turns += 1
+            time.sleep(0)  # releases the GIL
+
+    thread = Thread(target=other)
+    sys.setswitchinterval(1000)
+    thread.start()
+    try:
+        before = turns, resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
+        for right in reads:
+            assert right
+            after = turns, resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
+            shared += after[0] > before[0] and after[1] > before[1]
+            before = after
+    finally:
+        done.set()
+        thread.join()
+        sys.setswitchinterval(interval)
+    return shared
+
+
+@linux
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize("cold", [2, 3, 4], indirect=True)
+def test_other_threads_run_while_a_read_waits_for_the_disk(cold, tmp_path, read):
+    """That also holds for pages which were read before and have been evicted since."""
+    keys = Random(1).sample(KEYS[:6000], 400)
+    assert turns_during(READS[read](cold, key) for key in keys)
+    for turn in range(20):  # an eviction is noticed at the next tick of the clock, so this can take several rounds
+        evict(tmp_path, 6 * PIECE_BYTES)
+        if turns_during(READS[read](cold, key) for key in KEYS[turn:6000:20]):
+            return
+    pytest.fail("the reads hold the GIL after an eviction")
+
+
+@linux
+def test_get_many_waits_for_its_pages_together(cold):
+    """The disk gets the requests for all keys before the read reaches one that is no key."""
+    keys = KEYS[100:6000:400]
+    with pytest.raises(TypeError):
+        cold.get_many([keys[0], keys[1], 5, *keys[2:]])
+    assert bytes_read_by(map(cold.get, keys)) == 0
+
+
+FILTERED = """
+import ctypes, struct, sys
+steps = [(0x20, 0, 0, 0), (0x15, 0, 1, int(sys.argv[2])), (0x06, 0, 0, 0x80000000), (0x06, 0, 0, 0x7FFF0000)]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
+prctl, word = ctypes.CDLL(None).prctl, ctypes.c_ulong
+assert prctl(38, word(1), word(0), word(0), word(0)) == 0
+assert prctl(22, word(2), struct.pack("HP", len(steps), ctypes.addressof(code)), word(0), word(0)) == 0
+import nokv
+with nokv.open(sys.argv[1], read_only=True) as db:
+    assert all(map(db.get, (b"%05d" % n for n in range(0, 8000, 99)))) and len(list(db.scan())) == 8000
+"""
+
+
+@linux
+def test_reads_work_where_mincore_kills_the_process(cold, tmp_path):
+    """The usual system call filter of systemd does that."""
+    number = {"x86_64": 27, "aarch64": 232}[platform.machine()]
+    subprocess.run([sys.executable, "-c", FILTERED, tmp_path, str(number)], check=True)

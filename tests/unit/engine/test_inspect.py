@@ -14,7 +14,7 @@ from nokv.errors import NotFound
 
 def test_every_file_of_a_directory_as_plain_values(tmp_path: Path) -> None:
     path, files = str(tmp_path / "db"), OsFiles()
-    with nokv.open(path, value_file_threshold=100) as db:
+    with nokv.open(path, value_file_threshold=100, compression="none") as db:
         db.put(b"large", b"x" * 300)
         db.put(b"small", b"1")
         db.flush()

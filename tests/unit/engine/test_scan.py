@@ -79,7 +79,7 @@ def test_a_scan_class_alone_makes_no_scan(tmp_path: Path) -> None:
 
 
 def test_what_fails_in_a_scan_is_not_kept_for_the_next(tmp_path: Path) -> None:
-    with nokv.open(tmp_path / "db", compression="none") as db:
+    with nokv.open(tmp_path / "db", upper_compression="none") as db:
         db.put_many([(b"%04d" % i, b"v" * 100) for i in range(1000)])
         db.flush()
     table = next((tmp_path / "db").rglob("*.sst"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import re
 from collections.abc import Iterator
 
@@ -64,7 +65,7 @@ def test_what_compaction_drops_is_counted(db: nokv.DB) -> None:
 
 
 def test_the_point_index_is_counted(db: nokv.DB) -> None:
-    db.put_many([(b"%05d" % n, b"v") for n in range(3000)])
+    db.put_many([(b"%05d" % n, random.Random(n).randbytes(50)) for n in range(3000)])
     db.compact()
     assert 3000 * 4 <= db.stats()["cache"]["point_index_bytes"] <= 3000 * 6
 

@@ -657,9 +657,9 @@ def test_a_newer_format_is_not_called_damaged() -> None:
 
     data = bytearray(build(SAMPLE))
     start = len(data) - 64
-    data[start + 48] = 4
+    data[start + 48] = 99
     data[start + 52 : start + 56] = struct.pack("<I", crc32c(bytes(data[start : start + 52])))
-    with pytest.raises(NotSupported, match="version 4"):
+    with pytest.raises(NotSupported, match="version 99"):
         opened(bytes(data))
 
 

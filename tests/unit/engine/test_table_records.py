@@ -230,7 +230,7 @@ def flushed(dictionary, meanwhile=None):
         expiry = rng.choice([1, 1 << 40]).to_bytes(8, "little") if kind == 2 else b""
         mem.insert(sequence, kind, b"\0%04d" % rng.randrange(1500), expiry + value if kind else b"", sequence - 1)
     source, file = Store._memtable_cursor(Store.__new__(Store), mem), MemoryFile()
-    queue = None if meanwhile is None else PackQueue(source, dictionary)
+    queue = None if meanwhile is None else PackQueue(source, dictionary, 3)
     builder = TableBuilder(file, compression="lz4", version=3, dictionary=dictionary, queue=queue)
     source.seek_first()
     helper = None if meanwhile is None else meanwhile(queue)
@@ -291,7 +291,7 @@ def test_uniform_values_keep_one_dictionary_and_other_values_get_another(tmp_pat
         db.compact()
         assert dict(db) == model and db.get_many(list(model)) == list(model.values())
         assert db.stats()["cache"]["used_bytes"] == 0 and not db.verify().damaged
-    assert table_properties(OsFiles(), str(next(tmp_path.glob("*.sst"))), check=True)["format_version"] == 3
+    assert table_properties(OsFiles(), str(next(tmp_path.glob("*.sst"))), check=True)["format_version"] == 4
 
 
 def test_training_keeps_few_symbols_that_run_into_the_next_word():
@@ -335,7 +335,7 @@ def test_compaction_converts_between_formats_and_options(tmp_path):
             db.compact()
             (table,) = tables_of(db)
             p = table.properties
-            assert (table.version == 3) == ("table_format" not in options)
+            assert (table.version == 4) == ("table_format" not in options)
             assert "compression" not in options or p["stored_value_bytes"] == p["value_bytes"]
             assert "value_file_threshold" not in options or db.verify().values == len(model)
             assert dict(db) == model

@@ -28,6 +28,7 @@ from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 
 SMALL: dict[str, Any] = {"value_file_threshold": 100, "value_file_bytes": 4096, "durability": "process"}
+SMALL["compression"] = "none"  # these tests count stored bytes; test_table_encodings.py has compressed values
 
 
 @pytest.fixture
@@ -408,7 +409,7 @@ def test_the_layout_is_what_the_page_says() -> None:
     assert [record[3] for record in records] == [41, 81, 121, 161]
     with pytest.raises(nokv.Corruption):
         ValueFile(WHOLE, "f", 8)
-    newer = WHOLE[:8] + (2).to_bytes(4, "little") + WHOLE[12:28]
+    newer = WHOLE[:8] + (99).to_bytes(4, "little") + WHOLE[12:28]
     with pytest.raises(nokv.NotSupported):
         ValueFile(newer + crc32c(newer).to_bytes(4, "little") + WHOLE[32:], "f")
 

@@ -218,7 +218,7 @@ def test_at_the_bottom_entries_settle_unless_a_snapshot_is_open() -> None:
 
 def test_tables_split_between_user_keys() -> None:
     versions = fresh()
-    entries = [(key(i), 100 * i + s, b"x" * 100) for i in range(30) for s in range(1, 20)]
+    entries = [(key(i), 100 * i + s, random.Random(s).randbytes(100)) for i in range(30) for s in range(1, 20)]
     meta = versions.write_level0(source(entries), snapshots=range(3000))
     assert meta is not None
     assert meta.entries == 30 * 19

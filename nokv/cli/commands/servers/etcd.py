@@ -112,8 +112,8 @@ class _EtcdGroup(LazyGroup):
 )
 @click.option(
     "--table-format",
-    type=click.IntRange(2, 3),
-    help="Format of new tables: 3 is faster, and release 0.2.0 reads only 2. By default a directory keeps its format.",
+    type=click.IntRange(2, 4),
+    help="Format of new tables: 3 is faster than 2, and 4 is smaller. By default a directory keeps its format.",
 )
 @click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz on this address.")
 @click.option(

@@ -1,0 +1,3 @@
+from nokv._ext.base.merge import OwnedCursor
+
+def sample_groups(source: OwnedCursor, starts: list[bytes], *, deltas: bool) -> list[bytes]: ...

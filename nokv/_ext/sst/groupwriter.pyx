@@ -1,0 +1,305 @@
+"""Packs values, and lays out the records of one group of table format 3 or 4. groups.pxd shows the layout."""
+
+cimport cython
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdlib cimport free, malloc
+from libc.string cimport memcpy
+
+from nokv._ext.base.buffer cimport append, reserve
+from nokv._ext.base.codec cimport Reader, put_fixed32, put_fixed64, put_varint, read_varint, reader
+from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, TRAILER_SIZE, Cursor, compare_internal, read_trailer
+from nokv._ext.base.lz4 cimport lz4_compress
+from nokv._ext.base.merge cimport OwnedCursor
+from nokv._ext.base.symbols cimport SLACK, pack, pack_bound, packer_start
+from nokv._ext.sst.dictionary cimport loaded_symbols
+from nokv._ext.sst.groups cimport (
+    DELTAS_HEADER,
+    FIELD_KEY_TAIL,
+    FIELD_SHARED,
+    FIELD_STORED,
+    FIELD_TAG,
+    FIELD_UNSHARED,
+    FIELD_VALUE_HEAD,
+    FIELD_VALUE_TAIL,
+    GROUP_DELTAS,
+    TAG_PACKED,
+    TAG_SEQUENCE_SHIFT,
+    is_lz4,
+)
+from nokv._ext.sst.records cimport common_prefix
+from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
+
+cdef enum:
+    GROUP_BYTES = 256                   # a get checks a whole group,
+    DELTA_GROUP_BYTES = 768             # but a group with deltas needs more records to pay for its first one
+    FIRST_RECORD_SHARE = 8              # it grows until its deltas are this many times as large as that record
+    ZSTD_GROUP_BYTES = 2048
+    KEY_TAIL_MIN = 3                    # a shorter tail does not pay for the bits of its size
+    PACKED_MIDDLE_MIN = 6
+    RECORD_HEADER_MAX = 40
+    MISSES_MAX = 32                     # after this many consecutive values that did not shrink,
+    RETRY_EVERY = 31                    # only one value in this many is tried, until one shrinks
+    SAMPLED_VALUE_MAX = 4096
+
+
+@cython.final
+cdef class ValuePacker:
+    """Packs the values of one table with `dictionary`, which may be None. Only one thread may use it at a time."""
+
+    def __cinit__(self, Dictionary dictionary, bint has_format_4):
+        self.dictionary = dictionary
+        self.has_format_4 = has_format_4
+        self.packer = <Packer*>malloc(sizeof(Packer))
+        if self.packer == NULL:
+            raise MemoryError
+        packer_start(self.packer, NULL if dictionary is None else loaded_symbols(&dictionary.symbols))
+
+    def __dealloc__(self):
+        free(self.packer)
+        free(self.padded.data)
+        free(self.packed.data)
+
+    cdef bint pack(self, size_t plain, Slice value, Slice* result) noexcept nogil:
+        cdef size_t size = value.size - plain, at, made
+        result[0] = Slice(NULL, 0)
+        self.misses += 1
+        if self.misses > MISSES_MAX and self.misses % RETRY_EVERY:
+            return True
+        if not reserve(&self.packed, plain + 10 + pack_bound(size)):
+            return False
+        if plain:
+            memcpy(self.packed.data, value.data, EXPIRY_SIZE)
+        at = plain + put_varint(self.packed.data + plain, size)
+        if is_lz4(self.has_format_4, size):
+            made = lz4_compress(value.data + plain, size, self.packed.data + at, size)
+        elif reserve(&self.padded, size + SLACK):
+            made = pack(self.packer, <uint8_t*>memcpy(self.padded.data, value.data + plain, size), size, self.packed.data + at)
+        else:
+            return False
+        if made and at + made <= value.size - max(size // 8, <size_t>1):    # a smaller gain is not worth the time to unpack
+            result[0] = Slice(self.packed.data, at + made)
+            self.misses = 0
+        return True
+
+
+cdef inline size_t sequence_size(uint64_t version) noexcept nogil:
+    cdef size_t size = 0
+    while (version >> 8) >> (8 * size):
+        size += 1
+    return size
+
+
+cdef inline uint8_t make_tag(uint64_t version, bint is_packed) noexcept nogil:
+    return <uint8_t>((version & 255) | (TAG_PACKED if is_packed else 0) | sequence_size(version) << TAG_SEQUENCE_SHIFT)
+
+
+cdef inline void put_data(Buffer* target, Slice suffix, uint64_t version, Slice stored) noexcept nogil:
+    """Append the bytes that records and deltas have alike. The caller has reserved room."""
+    cdef uint8_t* out = target.data + target.size
+    memcpy(out, suffix.data, suffix.size)
+    out += suffix.size
+    put_fixed64(out, version >> 8)
+    out += sequence_size(version)
+    if stored.size:
+        memcpy(out, stored.data, stored.size)
+    target.size = <size_t>(out - target.data) + stored.size
+
+
+cdef inline size_t common_tail(Slice a, Slice b) noexcept nogil:
+    cdef size_t n = 0, most = min(a.size, b.size)
+    while n < most and a.data[a.size - 1 - n] == b.data[b.size - 1 - n]:
+        n += 1
+    return n
+
+
+@cython.final
+cdef class GroupWriter:
+    """With `deltas`, small records become deltas. With `for_zstd`, groups are large enough to be compressed."""
+
+    def __cinit__(self, ValuePacker packer, size_t block_bytes, int records_max, bint deltas, bint for_zstd):
+        self.packer = packer
+        self.writes_deltas = deltas
+        self.for_zstd = for_zstd
+        self.group_bytes = min(block_bytes, <size_t>(ZSTD_GROUP_BYTES if for_zstd else DELTA_GROUP_BYTES if deltas else GROUP_BYTES))
+        self.records_max = min(16 * records_max, DELTAS_MAX) if for_zstd else records_max
+
+    def __dealloc__(self):
+        free(self.payload.data)
+        free(self.delta_data.data)
+
+    cdef int offer(self, Slice key, size_t shared, uint64_t version, Slice value, bint is_packed) noexcept nogil:
+        cdef bint is_small = self.writes_deltas and not is_packed and key.size <= SMALL_MAX and value.size <= SMALL_MAX
+        cdef uint8_t* out
+        if self.records and self.has_deltas:
+            if not is_small or not self.has_room_for_delta():
+                return GROUP_IS_FULL
+            return CURSOR_OK if self.add_delta(key, shared, version, value) else CURSOR_NO_MEMORY
+        if not self.stored_is_ready and not self.prepare(<int>(version & 255), value, is_packed):
+            return CURSOR_NO_MEMORY
+        if self.records == 0:
+            shared = self.payload.size = 0
+            self.payload_max = key.size + self.group_bytes
+            self.has_deltas = is_small
+            if is_small:
+                self.first_key = Slice(<uint8_t*>memcpy(self.first_bytes, key.data, key.size), key.size)
+                self.first_value = Slice(&self.first_bytes[SMALL_MAX], value.size)
+                if value.size:
+                    memcpy(&self.first_bytes[SMALL_MAX], value.data, value.size)
+        elif self.records >= self.records_max or self.payload.size + key.size - shared + self.stored.size > self.payload_max:
+            return GROUP_IS_FULL
+        if not reserve(&self.payload, RECORD_HEADER_MAX + key.size + self.stored.size):
+            return CURSOR_NO_MEMORY
+        out = self.payload.data + self.payload.size
+        out += put_varint(out, shared)
+        out += put_varint(out, key.size - shared)
+        out += put_varint(out, self.stored.size)
+        out[0] = make_tag(version, self.stored_is_packed)
+        self.payload.size = <size_t>(out + 1 - self.payload.data)
+        put_data(&self.payload, Slice(key.data + shared, key.size - shared), version, self.stored)
+        self.records += 1
+        self.stored_value_bytes += self.stored.size
+        self.packed_values += self.stored_is_packed
+        self.stored_is_ready = False
+        return CURSOR_OK
+
+    cdef bint prepare(self, int kind, Slice value, bint is_packed) noexcept nogil:
+        """Decide how the value of a record is stored. Return False if there is no memory."""
+        cdef size_t plain = expiry_size(kind)
+        cdef uint64_t stated = 0
+        cdef Slice packed = Slice(NULL, 0)
+        cdef Reader r
+        self.stored = value
+        self.stored_is_packed = is_packed
+        self.stored_is_ready = True
+        if is_packed:
+            r = reader(value.data + plain, value.size - plain)
+            read_varint(&r, &stated)
+            self.value_bytes += plain + stated
+            return True
+        self.value_bytes += value.size
+        if self.packer is not None and is_packable(kind, value.size) and not self.packer.pack(plain, value, &packed):
+            return False
+        if packed.size:
+            self.stored = packed
+            self.stored_is_packed = True
+        return True
+
+    cdef bint has_room_for_delta(self) noexcept nogil:
+        if self.records >= min(2 * self.records_max, DELTAS_MAX) or self.delta_data.size >= self.group_bytes:
+            return False
+        return self.for_zstd or self.records < self.records_max or self.delta_data.size < FIRST_RECORD_SHARE * self.payload.size
+
+    cdef bint add_delta(self, Slice key, size_t shared, uint64_t version, Slice value) noexcept nogil:
+        cdef uint8_t* fields = self.fields[self.records - 1]
+        cdef int kind = <int>(version & 255)
+        cdef Slice suffix = Slice(key.data + shared, key.size - shared), packed = Slice(NULL, 0)
+        cdef size_t key_tail = common_tail(suffix, self.first_key), tail = common_tail(value, self.first_value)
+        cdef size_t head = common_prefix(self.first_value, value.data, value.size - tail)
+        cdef Slice middle = Slice(value.data + head, value.size - head - tail)
+        if key_tail < KEY_TAIL_MIN or self.for_zstd:
+            key_tail = 0
+        suffix.size -= key_tail
+        if self.packer is not None and middle.size >= PACKED_MIDDLE_MIN and (kind == KIND_PUT or kind == KIND_EXPIRING_PUT) \
+                and not self.packer.pack(0, middle, &packed):
+            return False
+        if packed.size:
+            middle = packed
+        if not reserve(&self.delta_data, suffix.size + 8 + middle.size):
+            return False
+        put_data(&self.delta_data, suffix, version, middle)
+        fields[<int>FIELD_SHARED] = <uint8_t>shared
+        fields[<int>FIELD_UNSHARED] = <uint8_t>suffix.size
+        fields[<int>FIELD_STORED] = <uint8_t>middle.size
+        fields[<int>FIELD_TAG] = make_tag(version, packed.size != 0)
+        fields[<int>FIELD_KEY_TAIL] = <uint8_t>key_tail
+        fields[<int>FIELD_VALUE_HEAD] = <uint8_t>head
+        fields[<int>FIELD_VALUE_TAIL] = <uint8_t>tail
+        self.records += 1
+        self.value_bytes += value.size
+        self.stored_value_bytes += middle.size
+        self.packed_values += packed.size != 0
+        return True
+
+    cdef int finish(self) noexcept nogil:
+        cdef int i, which, count = self.records - 1
+        cdef uint32_t width, widths = 0, pending_bits = 0
+        cdef uint64_t pending = 0
+        cdef uint8_t least, most
+        self.records = 0
+        if not self.has_deltas or count == 0:
+            return 0
+        if not reserve(&self.payload, DELTAS_HEADER + FIELDS * count + 8 + self.delta_data.size):
+            return CURSOR_NO_MEMORY
+        cdef uint8_t* header = self.payload.data + self.payload.size
+        cdef uint8_t* out = header + DELTAS_HEADER
+        header[0] = <uint8_t>count
+        for which in range(<int>FIELDS):
+            least, most, width = 255, 0, 0
+            for i in range(count):
+                least = min(least, self.fields[i][which])
+                most = max(most, self.fields[i][which])
+            while (most - least) >> width:
+                width += 1
+            header[1 + which] = least
+            widths |= width << (4 * which)
+        put_fixed32(header + 1 + FIELDS, widths)
+        for i in range(count):
+            for which in range(<int>FIELDS):
+                pending |= <uint64_t>(self.fields[i][which] - header[1 + which]) << pending_bits
+                pending_bits += widths >> (4 * which) & 15
+            put_fixed64(out, pending)
+            out += pending_bits >> 3
+            pending >>= pending_bits & 56
+            pending_bits &= 7
+        self.payload.size = <size_t>(out - self.payload.data) + (pending_bits != 0)
+        append(&self.payload, self.delta_data.data, self.delta_data.size)
+        self.delta_data.size = 0
+        return GROUP_DELTAS
+
+
+def sample_groups(OwnedCursor source not None, list starts not None, *, bint deltas):
+    """Return the payload of a group for zstd after each of `starts`, which are sorted keys (family || user key)."""
+    cdef GroupWriter writer = GroupWriter(None, ZSTD_GROUP_BYTES, DELTAS_MAX, deltas, True)
+    cdef Buffer last = Buffer(NULL, 0, 0)
+    cdef Slice target
+    cdef bint is_first
+    cdef int status
+    cdef list found = []
+    source.check()
+    try:
+        for start in starts:
+            start = <bytes?>start + bytes(<int>TRAILER_SIZE)
+            target = Slice(<const uint8_t*><const char*>(<bytes>start), len(start))
+            is_first = not found
+            with nogil:
+                gil_away()
+                if is_first or compare_internal(source.c.key, target) < 0:      # never go back: no record is taken twice
+                    source.c.ops.seek(source.c, target)
+                status = fill_group(writer, source.c, &last)
+                gil_back()
+            source.check()
+            if status == CURSOR_NO_MEMORY or (writer.records and writer.finish() < 0):
+                raise MemoryError
+            if not source.c.valid:
+                break
+            found.append(writer.payload.data[:writer.payload.size])
+    finally:
+        free(last.data)
+    return found
+
+
+cdef int fill_group(GroupWriter writer, Cursor* c, Buffer* last) noexcept nogil:
+    """Offer entries until the group is full, with only the start of each long value. `last` keeps the key before."""
+    cdef Slice key
+    cdef int status = CURSOR_OK
+    writer.stored_is_ready = False
+    while c.valid and status == CURSOR_OK:
+        key = Slice(c.key.data, c.key.size - TRAILER_SIZE)
+        status = writer.offer(key, common_prefix(key, last.data, last.size), read_trailer(key.data + key.size) & 255,
+                              Slice(c.value.data, min(c.value.size, <size_t>SAMPLED_VALUE_MAX)), False)
+        if status == CURSOR_OK:
+            last.size = 0
+            if not append(last, key.data, key.size):
+                return CURSOR_NO_MEMORY
+            c.ops.next(c)
+    return status
