@@ -24,6 +24,13 @@ __all__ = ["dry_run_repair"]
 OTHERS = frozenset({CURRENT, LOST, WAL_DIRECTORY, "LOCK", "MODE.json"})
 
 
+class _ViewFiles(OsFiles):
+    """Takes each link of the view for the file that it stands for. A repair leaves other links alone."""
+
+    def mode(self, path: str) -> int:
+        return super().mode(os.readlink(path) if os.path.islink(path) else path)
+
+
 def dry_run_repair(path: str) -> RepairReport:
     """Return the report that `repair` would give now, or raise its error. Nothing in `path` is changed."""
     path, files = directory_name(path), OsFiles()
@@ -36,7 +43,7 @@ def dry_run_repair(path: str) -> RepairReport:
         with tempfile.TemporaryDirectory(prefix="nokv-repair-") as scratch:
             view = os.path.join(scratch, "view")
             shutil.copytree(path, view, ignore=foreign, copy_function=_link_or_copy)
-            report = repair(view)
+            report = repair(view, files=_ViewFiles())
     return replace(report, path=path, problems=tuple(problem.replace(view, path) for problem in report.problems))
 
 
