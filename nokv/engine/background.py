@@ -66,6 +66,7 @@ class Background:
         self.versions = VersionSet(
             access.path, files, lsm_options, clock=clock, lock=access.manifest, default_format=default_format
         )
+        self.versions.avoids_damage = not options.wal_retainers  # a replica must stop, so that it is replaced
         self.wal = recover(store, self.versions, files, options, self.arena, self.prefaulter, log_type)
         self.syncer = (
             IntervalSyncer(store, self.wal, self.arena, options.sync_interval_ms / 1000) if executor is None else None

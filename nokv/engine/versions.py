@@ -26,6 +26,7 @@ from nokv.engine.compaction.garbage import tables_garbage
 from nokv.engine.compaction.picker import (
     Compaction,
     deepen,
+    pick_around,
     pick_compaction,
     pick_everything,
     pick_garbage,
@@ -109,6 +110,8 @@ class VersionSet:
         self._removing = 0  # the files that `remove_inputs` has taken from that list
         self._leftovers: list[str] = []  # files that an earlier process has left
         self.remove_error = ""
+        self.avoids_damage = False  # background compactions go around a damaged table, instead of failing
+        self._damaged: dict[int, str] = {}  # such tables by number, each with its error
         self.lock = lock if lock is not None else threading.RLock()
         self.failure = ""  # a failed manifest write, or "closed"; no edit is applied afterwards
 
@@ -511,7 +514,11 @@ class VersionSet:
             garbage = tables_garbage(self.current, expired_ms)
             compaction = pick_garbage(levels, self.options, garbage, min(snapshots, default=None)) if garbage else None
         compaction = compaction or self.values.pick(self.current) or (pick_idle(levels) if idle else None)
-        return compaction if compaction is None or loaded is None else deepen(levels, compaction, self.options)
+        if compaction is not None and loaded is not None:
+            compaction = deepen(levels, compaction, self.options)
+        if compaction is not None and any(meta.number in self._damaged for meta in compaction.inputs):
+            return pick_around(levels, self.options, self._damaged)
+        return compaction
 
     def maybe_compact(
         self, snapshots: Iterable[int] = (), expired_ms: int = 0, *, idle: bool = False, loaded: float | None = None
@@ -526,8 +533,19 @@ class VersionSet:
         if compaction is None:
             self.remove_obsolete()
             return False
-        self.run(compaction, snapshots, expired_ms, resumable=True)
+        try:
+            self.run(compaction, snapshots, expired_ms, resumable=compaction.output_level > 0)
+        except Corruption as error:
+            if not self.avoids_damage or not (damaged := self._damaged_inputs(compaction, error)):
+                raise
+            self._damaged = self._damaged | dict.fromkeys(damaged, str(error))
         return True
+
+    def _damaged_inputs(self, compaction: Compaction, error: Corruption) -> list[int]:
+        """Return the input that `error` names, or those that refer to the value file that it names."""
+        values = {number for number, file in self.current.values.items() if file.path == error.path}
+        inputs = (table for tables in self.current.levels for table in tables if table.meta in compaction.inputs)
+        return [t.meta.number for t in inputs if t.path == error.path or values & t.properties["value_files"].keys()]
 
     def compact_all(
         self, snapshots: Iterable[int] = (), expired_ms: int = 0, after_step: Callable[[], None] = lambda: None
@@ -643,6 +661,7 @@ class VersionSet:
             "l0_files": len(levels[0]),
             "obsolete_files": len(self._obsolete) + len(self._unwanted) + self._removing,
             "remove_error": self.remove_error,
+            "damage": "; ".join(sorted(set(self._damaged.values()))),
             "next_file_number": self._next_file_number,
             "log_number": self.log_number,
             "last_sequence": self.last_sequence,

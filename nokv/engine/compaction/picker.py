@@ -26,6 +26,7 @@ __all__ = [
     "deepen",
     "due_bytes",
     "level_bytes_max",
+    "pick_around",
     "pick_compaction",
     "pick_everything",
     "pick_garbage",
@@ -123,6 +124,24 @@ def pick_compaction(levels: Levels, options: LsmOptions, l0_tables: float | None
     below = levels[best + 1] if best + 1 < len(levels) else ()
     chosen = min(levels[best], key=lambda f: (_overlap_ratio(f, below), f.max_sequence))
     return _merge(levels, [chosen], best + 1, f"level {best} is at {best_score:.2f} of its bound")
+
+
+def pick_around(levels: Levels, options: LsmOptions, damaged: Container[int]) -> Compaction | None:
+    """Return a step that relieves level 0 without reading a damaged table, so that writers can go on.
+
+    If level 0 cannot be merged into level 1, its newest tables become one. A larger table joins only when as much has
+    collected above it, so each byte is rewritten a logarithmic number of times."""
+    if len(levels[0]) < max(options.l0_files_trigger, 2):
+        return None
+    step = _merge(levels, levels[0], 1, f"level 0 holds {len(levels[0])} tables")
+    if not any(f.number in damaged for f in step.inputs):
+        return step
+    inputs: list[FileMeta] = []
+    for table in levels[0]:
+        if table.number in damaged or (len(inputs) >= 2 and table.size > sum(f.size for f in inputs)):
+            break
+        inputs.append(table)
+    return Compaction(tuple(inputs), 0, False, False, False, "a damaged table is in the way") if inputs[1:] else None
 
 
 def pick_idle(levels: Levels) -> Compaction | None:

@@ -22,7 +22,7 @@ from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.manifest.leftovers import PROGRESS
 from nokv.engine.sst.encoding import merge_encoding
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.sst.table import WrittenTable, join, write_tables
+from nokv.engine.sst.table import EVERYTHING, WrittenTable, join, write_tables
 from nokv.engine.values import ValueFiles
 from nokv.env.ports import Files
 
@@ -121,7 +121,7 @@ class CompactionRunner:
                 compression=compression,
                 encoding=encoding,
                 created_ms=created_ms,
-                table_bytes=self._options.table_bytes,
+                table_bytes=self._options.table_bytes if compaction.output_level else EVERYTHING,
                 sink=sink,
                 ranges=Ranges.merged(parts, snapshots, bottom=compaction.bottom) if parts else None,
                 lower=start.lower,

@@ -28,6 +28,7 @@ from nokv.env.ports import Files
 from nokv.errors import Corruption
 
 __all__ = [
+    "EVERYTHING",
     "WrittenTable",
     "join",
     "new_builder",

@@ -56,6 +56,7 @@ class Findings:
     healthy: list[tuple[FileMeta, Table]] = field(default_factory=list)
     external: list[str] = field(default_factory=list)  # intact ingested tables of unknown sequence
     damaged: list[str] = field(default_factory=list)
+    remains: list[FileMeta] = field(default_factory=list)  # the damaged tables whose keys and age are known
     families: dict[str, int] = field(default_factory=dict)
     last_sequence: int = 0
     log_number: int = 0
@@ -71,7 +72,6 @@ def find_damage(files: Files, path: str) -> Findings:
     if found.manifest is not None:
         _inspect_unnamed(files, path, found)
     _inspect_references(found)
-    found.broken &= {number for _, table in found.healthy for number in table.properties["value_files"]}
     return found
 
 
@@ -167,6 +167,7 @@ def _number(name: str) -> int:
 
 def _inspect_table(files: Files, path: str, cache: BlockCache, meta: FileMeta | None, found: Findings) -> None:
     name = path.rpartition("/")[2]
+    table = None
     try:
         table = open_table(files, path, cache, meta)
         table.verify()
@@ -175,26 +176,32 @@ def _inspect_table(files: Files, path: str, cache: BlockCache, meta: FileMeta | 
     except (Corruption, OSError) as error:
         found.problems.append(str(error))
         found.damaged.append(name)
+        if meta is None and table is not None and not table.properties["external"]:
+            meta = _describe(files, table, found)
+        if meta is not None:
+            found.remains.append(meta)
         return
-    if meta is None:
-        if table.properties["external"]:
-            found.external.append(name)
-            return
-        size = files.size(path)
-        p = table.properties
-        meta = FileMeta(
-            number=table_number(name) or 0,
-            level=1,
-            size=size,
-            crc32c=crc32c(files.map_file(path)),
-            entries=p["entries"],
-            smallest=p["smallest"],
-            largest=p["largest"],
-            min_sequence=p["min_sequence"],
-            max_sequence=p["max_sequence"],
-        )
-        found.last_sequence = max(found.last_sequence, p["max_sequence"])
-    found.healthy.append((meta, table))
+    if meta is None and table.properties["external"]:
+        found.external.append(name)
+    else:
+        found.healthy.append((meta or _describe(files, table, found), table))
+
+
+def _describe(files: Files, table: Table, found: Findings) -> FileMeta:
+    """Return what a manifest would say about a table that none names."""
+    p = table.properties
+    found.last_sequence = max(found.last_sequence, p["max_sequence"])
+    return FileMeta(
+        number=table_number(table.path.rpartition("/")[2]) or 0,
+        level=1,
+        size=files.size(table.path),
+        crc32c=crc32c(files.map_file(table.path)),
+        entries=p["entries"],
+        smallest=p["smallest"],
+        largest=p["largest"],
+        min_sequence=p["min_sequence"],
+        max_sequence=p["max_sequence"],
+    )
 
 
 def _place_settled(files: Files, found: Findings) -> None:

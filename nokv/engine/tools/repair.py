@@ -13,16 +13,26 @@ from __future__ import annotations
 
 import os
 import stat
+import struct
 import time
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from nokv._ext.base.batch import decode_batch
+from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.merge import merge
 from nokv._ext.base.ranges import Ranges
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
-from nokv._ext.sst.tablebuilder import TableBuilder
-from nokv._ext.sst.valuefile import ValueSink, decode_reference, resolve_reference
+from nokv._ext.sst.valuefile import (
+    FORMAT_VERSION,
+    HEADER_SIZE,
+    MAGIC,
+    ValueFile,
+    ValueSink,
+    decode_reference,
+    resolve_reference,
+)
 from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.engine.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.contents import WAL_DIRECTORY, resembles_own
@@ -32,10 +42,12 @@ from nokv.engine.manifest.edit import FileMeta, ValueFileMeta
 from nokv.engine.manifest.log import CURRENT, manifest_name, manifest_number, read_current
 from nokv.engine.mode import STANDALONE, check_open, read_mode
 from nokv.engine.opening import open_db
+from nokv.engine.sst.encoding import Encoding
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import WrittenTable, open_table, table_name, table_number, write_table, write_tables
 from nokv.engine.tools.damage import Findings, find_damage, read_batches, readable_segments
 from nokv.engine.tools.destroy import destroy, is_ours, locked
+from nokv.engine.tools.salvage import Entry, Gap, Salvage
 from nokv.engine.values import value_name, value_number
 from nokv.engine.versions import RESERVED_FAMILIES
 from nokv.engine.wal.recovery import (
@@ -45,10 +57,12 @@ from nokv.env.files import OsFiles, file_mode
 from nokv.env.ownership import in_the_way
 from nokv.env.ports import Files
 from nokv.errors import Corruption
+from nokv.literal import format_literal
 
-__all__ = ["CheckReport", "RepairReport", "check", "destroy", "repair"]
+__all__ = ["CheckReport", "LostRange", "RepairReport", "check", "destroy", "repair"]
 
 LOST = "lost"
+NOTED_RANGES_MAX = 20  # the notes name no more; `lost_ranges` has all
 # kinds (docs/formats/sst.md)
 DELETE, PUT, EXPIRING_PUT, RANGE_DELETE, REFERENCE, EXPIRING_REFERENCE = range(6)
 
@@ -69,9 +83,26 @@ class CheckReport:
 
 
 @dataclass(frozen=True, slots=True)
+class LostRange:
+    """The keys start <= key < end of a family, some of which may have lost their last write. `end` may be None.
+
+    If `stale` is true, such a key may show an older value, even if it was deleted. Otherwise it is missing."""
+
+    family: str
+    start: bytes
+    end: bytes | None
+    stale: bool
+
+    def __str__(self) -> str:
+        end = "the end" if self.end is None else f"before {format_literal(self.end, limit=80)}"
+        effect = "may be missing, show an older value, or be back after a delete" if self.stale else "may be missing"
+        return f"keys of {self.family} from {format_literal(self.start, limit=80)} to {end} {effect}"
+
+
+@dataclass(frozen=True, slots=True)
 class RepairReport:
     """The result of `repair`. `lost` names the files that were moved to `lost/`, and `notes` explain the
-    consequences."""
+    consequences. Damage of tables and value files has changed no key outside `lost_ranges`."""
 
     path: str
     changed: bool
@@ -80,6 +111,7 @@ class RepairReport:
     lost: tuple[str, ...]
     batches_recovered: int
     notes: tuple[str, ...]
+    lost_ranges: tuple[LostRange, ...] = ()
 
 
 def check(path: str | os.PathLike[str], *, files: Files | None = None) -> CheckReport:
@@ -101,10 +133,10 @@ def check(path: str | os.PathLike[str], *, files: Files | None = None) -> CheckR
 def repair(path: str | os.PathLike[str], *, files: Files | None = None) -> RepairReport:
     """Make a damaged standalone directory open again, with all data that can still be read.
 
-    Damaged files are moved to `lost/` inside it, and nothing is deleted. A healthy directory is left unchanged. A key
-    of a damaged table may be missing afterwards, or show an older value. Deleted keys may come back if the manifest is
-    unreadable, because all readable tables are then used, or if it has lost its last edits, because the newer tables
-    are then added. The report says so.
+    Damaged files are moved to `lost/` inside it, and nothing is deleted. A healthy directory is left unchanged. The
+    readable records of a damaged table are copied to a new one, and the report lists the ranges of keys that may have
+    lost a write. Deleted keys may also come back if the manifest is unreadable, because all readable tables are then
+    used, or if it has lost its last edits, because the newer tables are then added. The report says so.
 
     Raises NotFound, Locked, ModeError (a cluster's store is replaced, not repaired), and NotSupported (a newer
     format)."""
@@ -128,10 +160,13 @@ class _Repair:
         self.options = LsmOptions()
         names = files.listdir(path)
         numbers = [table_number(n) or value_number(n) or manifest_number(n) or 0 for n in names]
-        self.next_number = 1 + max([0, *numbers, *(meta.number for meta, _ in found.healthy)])
+        self.next_number = 1 + max([0, *numbers, *found.named])
         self.lost: list[str] = []
         self.notes: list[str] = []
         self.recovered = 0
+        self.gaps: list[Gap] = []
+        self._followed: set[int] = set()  # the damaged value files that damaged tables refer to
+        self._headless: dict[tuple[int, int], ValueFile] = {}  # value files with a new header, by number and form
 
     def run(self) -> RepairReport:
         found, log = self.found, f"{self.path}/{WAL_DIRECTORY}"
@@ -139,12 +174,10 @@ class _Repair:
             for name in self.files.listdir(log):
                 if not name[:10].isdigit():
                     raise in_the_way(log, name)
-        if found.broken:
-            self._inline_broken_values()
+        self._salvage_tables()
+        self._inline_broken_values()
         if found.manifest is not None:
             metas = [meta for meta, _ in found.healthy]
-            if found.damaged:
-                self.notes.append("keys of the damaged tables may be missing, or show an older value")
             if found.incomplete:
                 self.notes.append(
                     "the manifest had lost its last edits: tables that it did not name are used again, so deleted "
@@ -162,6 +195,7 @@ class _Repair:
             metas += self._salvage_log()
         if found.log_gap and not 0 < found.log_sequence <= found.last_sequence + 1:
             self.notes.append("writes that only the missing part of the log held are lost")
+        lost_ranges = self._note_lost_ranges()
         number = self._take_number()
         values = self._used_values(metas)
         keep = {table_name(meta.number) for meta in metas} | {manifest_name(number)}
@@ -195,6 +229,7 @@ class _Repair:
             tuple(self.lost),
             self.recovered,
             tuple(self.notes),
+            lost_ranges,
         )
 
     def _take_number(self) -> int:
@@ -206,49 +241,135 @@ class _Repair:
         number = self._take_number()
         return number, f"{self.path}/{table_name(number)}"
 
+    def _salvage_tables(self) -> None:
+        """Copy what can be read of each damaged table to a new one, which takes its place."""
+        found = self.found
+        if len(found.remains) < len(found.damaged):
+            self.notes.append("the keys of some damaged tables are unknown: any key may be missing, or be older")
+        if not found.remains:
+            return
+        packed = (table.dictionary() for _, table in found.healthy)
+        dictionaries = {dictionary.digest: dictionary for dictionary in packed if dictionary is not None}
+        gaps: list[tuple[FileMeta, Gap]] = []
+        others = list(found.healthy)
+        for meta in found.remains:
+            salvage = Salvage(self._readable_bytes(table_name(meta.number)), meta, dictionaries)
+            whole = Gap(meta.smallest, meta.largest + b"\0")
+            if salvage.is_another_table:
+                gaps.append((meta, whole))
+                continue
+            found.healthy += self._copy(meta, salvage.entries(), salvage.ranges, salvage.encoding)
+            gaps += [(meta, gap) for gap in salvage.gaps]
+            if salvage.may_have_lost_ranges and (salvage.has_sequences or self._has_older(meta, whole, others)):
+                gaps.append((meta, Gap(whole.start, whole.end, stale=True)))
+        self.gaps += [Gap(gap.start, gap.end, gap.stale or self._has_older(meta, gap, others)) for meta, gap in gaps]
+
+    def _readable_bytes(self, name: str) -> bytes:
+        """Return a file with zeros for the pages that the disk cannot read, or no bytes if it cannot be opened."""
+        try:
+            return bytes(self.files.map_file(f"{self.path}/{name}"))
+        except OSError:  # this is among the problems already
+            return b""
+
+    def _has_older(self, meta: FileMeta, gap: Gap, healthy: list[tuple[FileMeta, Table]]) -> bool:
+        """Return True if another table may have an older entry for a key in a gap of this one."""
+
+        def may_be_older(other: FileMeta) -> bool:
+            if other is meta or other.largest < gap.start or other.smallest >= gap.end:
+                return False
+            if self.found.manifest is None or self.found.incomplete:  # the levels are unknown
+                return True
+            return (other.level, -other.max_sequence) > (meta.level, -meta.max_sequence)
+
+        for other, table in healthy:
+            if may_be_older(other):
+                cursor = table.cursor()
+                cursor.seek(gap.start + bytes(8))
+                if cursor.valid and cursor.entry[0] < gap.end:
+                    return True
+        return any(map(may_be_older, self.found.remains))
+
     def _inline_broken_values(self) -> None:
         """Rewrite the tables that refer to damaged value files, and move the readable values into the tables."""
         found = self.found
+        found.broken &= self._followed.union(*(table.properties["value_files"] for _, table in found.healthy))
         healthy: list[tuple[FileMeta, Table]] = []
-        lost = 0
         for meta, table in found.healthy:
-            if not found.broken & table.properties["value_files"].keys():
+            if found.broken & table.properties["value_files"].keys():
+                healthy += self._copy(meta, _entries(table), table.ranges(), None)
+            else:
                 healthy.append((meta, table))
-                continue
-            number, path = self._next_file()
-            with write_table(self.files, number, path, self.options, compression="none", created_ms=0) as (
-                builder,
-                written,
-            ):
-                lost += self._copy_readable(table, builder)
-                if (ranges := table.ranges()) is not None:
-                    builder.set_ranges(ranges)
-            if written.properties:
-                rewritten = written.meta(meta.level)
-                healthy.append((rewritten, open_table(self.files, path, BlockCache(0), rewritten)))
-        self.files.sync_dir(self.path)
         found.healthy = healthy
-        self.notes.append(f"{lost} large values are lost: their keys are missing, or show an older value")
 
-    def _copy_readable(self, table: Table, builder: TableBuilder) -> int:
-        """Copy a table's entries, and return the number that were skipped because their values cannot be read."""
-        cursor = table.cursor()
-        cursor.seek_first()
-        lost = 0
-        while cursor.valid:
-            prefix, sequence, kind, value = cursor.entry
-            cursor.next()
-            if kind in (REFERENCE, EXPIRING_REFERENCE):
-                head = value[:8] if kind == EXPIRING_REFERENCE else b""
-                reference = value[len(head) :]
-                if decode_reference(reference)[0] in self.found.broken:
-                    try:
-                        value = head + resolve_reference(self.found.values, reference)
-                    except Corruption:
-                        lost += 1
-                        continue
-                    kind = PUT if kind == REFERENCE else EXPIRING_PUT
-            builder.add(prefix, None if kind == DELETE else value, sequence, PUT if kind == DELETE else kind)
+    def _copy(
+        self, meta: FileMeta, entries: Iterable[Entry], ranges: Ranges | None, encoding: Encoding | None
+    ) -> list[tuple[FileMeta, Table]]:
+        """Write a table in place of `meta`, and return it unless it is empty.
+
+        An entry whose value is lost becomes a delete, so that no older value shows."""
+        number, path = self._next_file()
+        lost_from: bytes | None = None  # the first key of the current run of lost values
+        with write_table(
+            self.files, number, path, self.options, compression="lz4", created_ms=0, encoding=encoding
+        ) as (builder, written):
+            for key, sequence, kind, value in entries:
+                if kind in (REFERENCE, EXPIRING_REFERENCE) and value is not None:
+                    kind, value = self._follow(kind, value)
+                if value is None and lost_from is not None:
+                    self.gaps.pop()
+                lost_from = None if value is not None else lost_from or key
+                if lost_from is not None:
+                    self.gaps.append(Gap(lost_from, key + b"\0"))
+                if kind == DELETE or value is None:
+                    builder.add(key, None, sequence)
+                else:
+                    builder.add(key, value, sequence, kind)
+            if ranges is not None:
+                builder.set_ranges(ranges)
+        if not written.properties:
+            return []
+        self.files.sync_dir(self.path)
+        made = written.meta(meta.level)
+        return [(made, open_table(self.files, path, BlockCache(0), made))]
+
+    def _follow(self, kind: int, stored: bytes) -> tuple[int, bytes | None]:
+        """Return the kind and the value for a reference. One into a damaged file becomes its value, or None."""
+        head = stored[:8] if kind == EXPIRING_REFERENCE else b""
+        reference = stored[len(head) :]
+        try:
+            number = decode_reference(reference)[0]
+            if number in self.found.values and number not in self.found.broken:
+                return kind, stored
+            self._followed.add(number)
+            value = resolve_reference({number: self._value_file(number, reference[0])}, reference)
+        except Corruption:
+            return kind, None
+        return PUT if kind == REFERENCE else EXPIRING_PUT, head + value
+
+    def _value_file(self, number: int, form: int) -> ValueFile:
+        """Return a damaged value file. If its header is damaged, a copy gets a new one for values of this form."""
+        if number in self.found.values:
+            return self.found.values[number]
+        if (number, form) not in self._headless:
+            header = MAGIC + struct.pack("<IQQ", FORMAT_VERSION, number, form)
+            data = header + struct.pack("<I", crc32c(header)) + self._readable_bytes(value_name(number))[HEADER_SIZE:]
+            self._headless[number, form] = ValueFile(data, value_name(number))
+        return self._headless[number, form]
+
+    def _note_lost_ranges(self) -> tuple[LostRange, ...]:
+        """Split the gaps by family, add them to the notes, and return them in order."""
+        lost = tuple(
+            LostRange(name, max(gap.start, head)[1:], gap.end[1:] if gap.end[0] == number else None, gap.stale)
+            for name, number in sorted(self.found.families.items(), key=lambda item: item[1])
+            for head in [bytes((number,))]
+            for gap in sorted(set(self.gaps), key=lambda gap: (gap.start, gap.end, gap.stale))
+            if gap.start[0] <= number and head < gap.end
+        )
+        self.notes += map(str, lost[:NOTED_RANGES_MAX])
+        if len(lost) > NOTED_RANGES_MAX:
+            more = lost[NOTED_RANGES_MAX:]
+            stale = sum(part.stale for part in more)
+            self.notes.append(f"{len(more)} more ranges have lost keys, and {stale} of them may show older values")
         return lost
 
     def _used_values(self, metas: list[FileMeta]) -> list[ValueFileMeta]:
@@ -413,3 +534,11 @@ class _Repair:
         while file_mode(self.files, target):
             target, turn = f"{self.path}/{LOST}/{name}.{turn}", turn + 1
         return target
+
+
+def _entries(table: Table) -> Iterator[Entry]:
+    cursor = table.cursor()
+    cursor.seek_first()
+    while cursor.valid:
+        yield cursor.entry
+        cursor.next()

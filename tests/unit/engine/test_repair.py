@@ -151,10 +151,11 @@ def test_damaged_table(tmp_path: Path) -> None:
     damaged = tables[0].read_bytes()
     assert any(tables[0].name in line for line in nokv.check(path).problems)
     report = nokv.repair(path)
-    assert report.changed and f"lost/{tables[0].name}" in report.lost and report.tables_kept == 1
+    assert report.changed and f"lost/{tables[0].name}" in report.lost and report.tables_kept == 2
     assert (path / "lost" / tables[0].name).read_bytes() == damaged != before
     found = content(path)
-    assert found == {k: v for k, v in want.items() if not k.startswith(b"deep")}
+    (lost,) = report.lost_ranges
+    assert found == {k: v for k, v in want.items() if not lost.start <= k < lost.end} and len(want) - len(found) <= 32
     assert nokv.check(path).healthy
     with nokv.open(path) as db:
         assert db.family("other").get(b"x") == b"3"

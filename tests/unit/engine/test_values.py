@@ -322,7 +322,7 @@ def test_repair_keeps_what_can_be_read(path: str, harm: str, manifest: bool) -> 
         found = dict(db)
         assert found.items() <= expected.items()
         lost = expected.keys() - found.keys()
-        assert lost <= in_victim and len(lost) == (1 if harm in ("flip", "cut") else len(in_victim))
+        assert lost <= in_victim and len(lost) == {"flip": 1, "cut": 1, "header": 0, "missing": len(in_victim)}[harm]
         check(db, found)
         db.compact()
         check(db, found)
