@@ -10,7 +10,7 @@ from time import sleep
 from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.errors import Locked
 
-__all__ = ["DYING_S", "is_shared", "refusal", "wait_for_helper"]
+__all__ = ["DYING_S", "has_shared_lock", "is_shared", "refusal", "wait_for_helper"]
 
 
 HELPER_END_S = 30.0
@@ -47,10 +47,10 @@ def is_shared(path: str) -> bool:
     if not os.path.isdir(f"{path}/{SHARED_DIRECTORY}"):
         return False
     wait_for_helper(path)
-    return _has_shared_lock(path)
+    return has_shared_lock(path)
 
 
-def _has_shared_lock(path: str) -> bool:
+def has_shared_lock(path: str) -> bool:
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
         stack.callback(os.close, fd := os.open(path, os.O_RDONLY))
         stack.callback(fcntl.flock, fd, fcntl.LOCK_UN)  # the child of another thread may have a copy of `fd`
@@ -81,7 +81,7 @@ def wait_for_helper(path: str, members_s: float = 0.0) -> None:
                     return
                 members_s -= PAUSE_S
             elif not descriptor.sees_helper():
-                if dying_s <= 0 or not (_has_shared_lock(path) or _has_shared_lock(f"{path}/LOCK")):
+                if dying_s <= 0 or not (has_shared_lock(path) or has_shared_lock(f"{path}/LOCK")):
                     return
                 dying_s -= PAUSE_S
             sleep(PAUSE_S)

@@ -72,7 +72,7 @@ def test_idle_processes_sleep_and_the_helper_ends_with_the_last_member(start, pa
         return time.monotonic() - since > 0.3  # three of the intervals at which a busy process wakes up
 
     until(asleep, retry_on=(FileNotFoundError, ProcessLookupError))  # a thread has ended while it was counted
-    until(lambda: len(os.listdir(f"/proc/{member.pid}/task")) == 2)
+    until(lambda: len(os.listdir(f"/proc/{member.pid}/task")) == 1)
     member.kill()
     with nokv.open(path) as alone:
         assert dict(alone) == {b"a": b"1"}
@@ -219,7 +219,8 @@ def test_old_snapshots_keep_their_data_in_files(join, monkeypatch):
 
 
 AS_USER = """
-import os, sys, nokv, nokv.engine.shared.opening
+import os, sys, nokv
+from nokv.engine.shared import asking, helper, holder, opening  # these users may not be able to read Python's files
 os.setgroups([4000]); os.setgid(int(sys.argv[1])); os.setuid(int(sys.argv[1]))
 with nokv.open("data", shared=True) as db:
     db.put(sys.argv[1].encode(), bytes(1 << 20))

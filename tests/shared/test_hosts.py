@@ -178,7 +178,7 @@ def test_celery_workers_that_are_replaced(tmp_path):
     subprocess.run([sys.executable, "-c", send], cwd=tmp_path, env=ENVIRONMENT, check=True)
     flags = ["-c", "4", "--max-tasks-per-child", "4", "--prefetch-multiplier", "20"]
     with running(tmp_path, "celery", "-A", "tasks", "worker", *flags) as worker:
-        until((tmp_path / "data" / "shared" / "socket").exists)
+        until((tmp_path / "data" / "CURRENT").exists)
         with nokv.open(tmp_path / "data", shared=True) as db:
             until(lambda: db.get(b"total") == b"40", limit_s=90)
             worker.terminate()

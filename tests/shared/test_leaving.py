@@ -162,7 +162,7 @@ def test_a_fork_waits_while_a_helper_is_spawned(join, monkeypatch):
         return popen(*arguments, **options)
 
     monkeypatch.setattr(subprocess, "Popen", spawn)
-    join(helper=True)
+    join(helper=True).flush()
     assert free == [False]
 
 

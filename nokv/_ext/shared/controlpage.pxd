@@ -19,8 +19,8 @@ cdef struct Words:                       # docs/formats/shared.md says what each
     uint64_t lock, sequence, end, pending, epoch, open, manifest, sync_wanted
     uint64_t segment, capacity, settled, failed, names, term, holder, beat, slots
     uint64_t events, helper, starting
-    uint64_t[4] unused                  # the next two have a cache line of their own
-    uint64_t pace, due
+    uint64_t reserved, retired, terminated, closed
+    uint64_t pace, due                  # these two have a cache line of their own
 
 cdef struct Listed:
     int fd
@@ -33,7 +33,8 @@ cdef class ControlPage:
     cdef Words* words
     cdef object map
     cdef readonly Descriptor descriptor
-    cdef uint64_t slot
+    cdef readonly uint64_t slot
+    cdef unsigned long reserver         # the thread for which this slot has reserved the log
     cdef unsigned long thread           # the thread that is inside `with page`, or 0
     cdef uint64_t owed_ns               # the delay that writes have accumulated since `keep_pace` last read the clock
     cdef readonly uint64_t pauses
@@ -42,6 +43,7 @@ cdef class ControlPage:
     cdef public double timeout_s
     cdef int acquire(self) except -1
     cdef void release(self) noexcept
+    cdef bint excludes_me(self) noexcept
     cdef int keep_pace(self, uint64_t size) except -1
     cpdef void wake(self) noexcept
     cpdef recover_end(self, SegmentWriter writer)

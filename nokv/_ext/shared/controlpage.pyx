@@ -254,6 +254,37 @@ cdef class ControlPage:
     def has_holder(self):
         return checked(nokv_bytes_are_taken(self.descriptor.entry.fd, HOLDER_BYTE, 1)) == 1
 
+    def is_taken(self, uint64_t slot):
+        """Return True if the process with this slot is still a member."""
+        return slot == self.slot or checked(nokv_bytes_are_taken(self.descriptor.entry.fd, slot, 1)) == 1
+
+    def reserve(self):
+        """Keep all other threads and members from appending until `unreserve`. Return False if the log is reserved already."""
+        cdef bint free
+        self.acquire()
+        free = self.words.reserved == 0
+        if free:
+            self.reserver = <unsigned long>PyThread_get_thread_ident()
+            store(&self.words.reserved, self.slot)
+        self.release()
+        return free
+
+    def unreserve(self):
+        """End this thread's reservation, if it has one."""
+        if self.descriptor.entry.fd >= 0 and not self.excludes_me():
+            nokv_swap(&self.words.reserved, self.slot, 0)
+
+    def is_reserved(self):
+        """Return True if another thread or member has reserved the log. The reservation of a process that has died ends here."""
+        cdef uint64_t owner = load(&self.words.reserved)
+        if owner and not self.is_taken(owner):
+            nokv_swap(&self.words.reserved, owner, 0)
+        return self.excludes_me()
+
+    cdef bint excludes_me(self) noexcept:
+        cdef uint64_t owner = load(&self.words.reserved)
+        return owner != 0 and (owner != self.slot or self.reserver != <unsigned long>PyThread_get_thread_ident())
+
     def claim(self):
         """Become the holder until the descriptor is closed. Return False if there already is a holder."""
         return checked(nokv_take_byte(self.descriptor.entry.fd, HOLDER_BYTE)) == 1

@@ -5,7 +5,7 @@
     read    compare the page's sequence with the tail's -> insert the records in between -> read from the tail
 
 Neither needs a system call or another process. The slow cases go to methods of the Python subclass (nokv/engine/shared/db.py):
-`_make_room`, `_catch_up`, `_read_families` and `_sync_log`.
+`_make_room`, `_catch_up`, `_read_families`, `_sync_log` and `_after_write`.
 
 Any thread may call the methods. An append keeps the GIL while it has the lock, and so does the insertion of a record.
 """
@@ -39,6 +39,7 @@ from nokv._ext.memtable.skiplist cimport Node
 from nokv._ext.read.scan cimport new_scan
 from nokv._ext.read.view cimport STATE_OPEN
 from nokv._ext.wal.segment cimport RECORD_ALIGN, RECORD_BATCH, RECORD_HEADER_SIZE, LiveSegmentReader, SegmentWriter
+from nokv._ext.threads.clock cimport nokv_monotonic_ns
 from nokv._ext.threads.gilhandoff cimport gil_give_way, gil_needed
 
 from nokv._ext.read.iterator import changed
@@ -241,6 +242,7 @@ cdef class SharedCore(Core):
     cdef readonly SegmentWriter _writer
     cdef readonly uint64_t _epoch       # the page's epoch when it named the segment that `_writer` maps
     cdef public uint64_t _names         # the page's `names` counter when the families were last read
+    cdef public uint64_t _check_at_ns   # the first write after this monotonic time calls `_after_write`
     cdef public object _transaction_type    # a subclass of PointTransaction
     cdef public object _snapshot_type
 
@@ -315,6 +317,8 @@ cdef class SharedCore(Core):
         cdef Words* words = self._page.words
         cdef SegmentWriter writer = self._writer
         if not self.is_joined() or writer is None or words.epoch != self._epoch or not words.open or words.failed:
+            return 0
+        if words.retired or (words.reserved and self._page.excludes_me()):
             return 0
         self._page.recover_end(writer)                # after a writer has died, this may let other threads run
         return writer is self._writer and not words.failed and writer.has_room(size)
@@ -398,11 +402,31 @@ cdef class SharedCore(Core):
             page.wake()
         if self.durability == DURABILITY_SYNC if sync is None else sync:
             self._sync_log()
+        elif self.durability and <uint64_t>nokv_monotonic_ns() > self._check_at_ns:
+            self._after_write()
         if page is not None and load(&page.words.pace):
             page.keep_pace(size)
         if gil_needed[0] > 0:
             gil_give_way()
         return 0
+
+    def _mark(self, uint64_t epoch, int kind, bytes payload not None):
+        """Append a record that is not a batch, unless the epoch is over or the log has no room for it now."""
+        cdef ControlPage page = self._page
+        cdef uint64_t size = len(payload)
+        if page is None:
+            return
+        page.acquire()
+        try:
+            if self._epoch == epoch and self.fits(size):
+                store(&page.words.pending, (self._writer.end + RECORD_HEADER_SIZE + size + RECORD_ALIGN - 1) & ~<uint64_t>(RECORD_ALIGN - 1))
+                memcpy(self._writer.reserve(), PyBytes_AS_STRING(payload), size)
+                if self._writer.commit(kind, size) < 0:
+                    store(&page.words.pending, page.words.end)
+                else:
+                    store(&page.words.end, self._writer.end)
+        finally:
+            page.release()
 
     # -- writes -------------------------------------------------------------------------------------------------------
     cdef int write_one(self, int kind, uint8_t family, object key, object value, object sync, FamilyRef handle=None) except -1:

@@ -4,6 +4,8 @@
     get, scan, snapshot   this process follows the log to its end, and then reads its own tail (tail.py)
     flush, compact, ...   requests to the holder (member.py, holder.py), as is the next segment of the log
 
+There is no holder until one is needed. Until then a process that writes rarely syncs each write itself.
+
 No write passes through another process. No write is therefore in flight when the holder dies, and none is ever sent
 twice.
 """
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import struct
 import sys
 import threading
 import time
@@ -30,7 +33,7 @@ from nokv._ext.read.view import View
 from nokv._ext.shared.controlpage import ControlPage
 from nokv._ext.shared.db import SharedCore
 from nokv._ext.threads.process import collector_paused
-from nokv._ext.wal.segment import SegmentWriter
+from nokv._ext.wal.segment import TYPE_SYNCED, SegmentWriter
 from nokv.api.arguments import check_isolation
 from nokv.api.types import Isolation
 from nokv.engine.access import Access
@@ -40,10 +43,10 @@ from nokv.engine.db import DB
 from nokv.engine.directory import directory_name, typed_os_errors
 from nokv.engine.mapping import Family, Snapshot, mark_dropped
 from nokv.engine.reader import LiveManifest
+from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.files import PinnedFiles, staged
-from nokv.engine.shared.folder import WATCHING_BYTE, Word
+from nokv.engine.shared.folder import TIMEOUT_S, WATCHING_BYTE, Word, retire
 from nokv.engine.shared.handles import SharedFamily, SharedTransaction
-from nokv.engine.shared.holder import Setup
 from nokv.engine.shared.member import Member, sleep_on
 from nokv.engine.shared.tail import Tail, Tails
 from nokv.engine.sst.external import ExportedFile
@@ -57,6 +60,13 @@ from nokv.errors import Busy, Closed, Indeterminate, NoKVError, NotSupported, Re
 __all__ = ["SharedDB"]
 
 UNMAP_S = 5.0  # a member that does not read unmaps removed tables after this time
+WATCHED_BYTES = 32 << 20  # a member that has mapped this much gets the thread that does so
+CHECK_NS = 50_000_000  # a process that writes checks this often that a holder exists, which syncs for it
+# Without a holder, a process may spend this much time on its own syncs at once, and this share of its time in the long
+# run. Beyond that, starting a helper is cheaper. A sync counts as at least SYNC_S_MIN.
+OWN_SYNCS_S, OWN_SYNCS_SHARE, SYNC_S_MIN = 0.05, 0.01, 0.001
+START_RETRY_S = 2.0
+RESERVED_PAUSE_S = 0.001
 LEGACY_POLL_S = 0.02  # writers of release 0.2.0 do not wake watchers
 
 _shared_databases: weakref.WeakSet[SharedDB] = weakref.WeakSet()
@@ -91,6 +101,9 @@ class SharedDB(SharedCore, DB):
         self._caught_up = 0.0
         self._member: Member | None = None
         self._closed_synced = False
+        self._own_syncs_paid_at = 0.0  # the time at which this process's share has paid for its syncs
+        self._start_at = 0.0  # no helper is started for syncs before this time
+        self.reserved_timeout_s = TIMEOUT_S  # how long a write waits while the log is reserved
         self.state = 0
         _shared_databases.add(self)
 
@@ -122,7 +135,7 @@ class SharedDB(SharedCore, DB):
         if self._tail is not None:
             self._tail.manifest = 0
         self._append_to(None, 0)
-        self._names = 0
+        self._names = self._check_at_ns = 0
 
     def _ask(self, operation: str, *arguments: object) -> Any:
         self._check_open()
@@ -134,10 +147,13 @@ class SharedDB(SharedCore, DB):
     def _catch_up(self) -> Tail:
         """Return an up-to-date tail. The compiled code calls this when the log has moved to another segment or the
         manifest has changed."""
-        _, page = self._membership()
+        member, page = self._membership()
         with self._mutex, typed_os_errors(self.path, "read"):
             self._check_open()
+            member.folder.check_page()
             tail = self._tails.newest(self._tail, page, self._flush_for_reading)
+            if not member.has_thread and tail.file_bytes() >= WATCHED_BYTES:
+                member.watch()
             self._set_tail(tail)
             self._tails.spill(tail)
             self._caught_up = time.monotonic()
@@ -191,6 +207,8 @@ class SharedDB(SharedCore, DB):
         """Remove one obstacle to appending a record of `size` bytes. The compiled code calls this until the append
         succeeds."""
         member, page = self._membership()
+        member.folder.check_page()
+        self._await_turn(page)
         usable, epoch, number, capacity = page.position()
         writer, mapped = self._writer, self._epoch
         if not usable:
@@ -198,7 +216,7 @@ class SharedDB(SharedCore, DB):
         elif writer is None or mapped != epoch:
             with typed_os_errors(self.path, "written"):
                 try:
-                    file = self._files.reopen_log(f"{self.path}/{WAL_DIRECTORY}/{segment_name(number)}", capacity)
+                    file = self._files.reopen_log(self._segment_path(number), capacity)
                     self._append_to(SegmentWriter(file, number), epoch)
                 except OSError:
                     if page[Word.EPOCH] == epoch:  # else the segment has been filled and freed meanwhile
@@ -206,26 +224,103 @@ class SharedDB(SharedCore, DB):
         elif not writer.fits(size):
             member.ask("room", epoch, size)
 
+    def _await_turn(self, page: ControlPage, *, reserve: bool = False) -> None:
+        """Wait while another thread or process has reserved the log, and with `reserve` reserve it. Raises Busy."""
+        waited_s = 0.0
+        while True:
+            try:
+                if not page.is_reserved() and (not reserve or page.reserve()):
+                    return
+            except OSError:
+                self._check_open()  # another thread has closed the descriptor
+                raise
+            if waited_s >= self.reserved_timeout_s:
+                raise Busy(f"{self.path} is locked by a transaction of another thread or process", hint="try again")
+            time.sleep(RESERVED_PAUSE_S)
+            waited_s += RESERVED_PAUSE_S
+
+    @contextlib.contextmanager
+    def reserved(self) -> Iterator[None]:
+        """Let only this thread write during the block, so that its transactions cannot conflict. Reads and background
+        work continue. Other writers raise Busy after `reserved_timeout_s`, and those of release 0.3.0 do not wait."""
+        _, page = self._membership()
+        nested = page[Word.RESERVED] == page.slot and not page.is_reserved()  # a greenlet of this thread has it
+        try:
+            self._await_turn(page, reserve=True)
+            nested = False
+            yield
+        finally:
+            if not nested:
+                page.unreserve()
+
+    def _after_write(self) -> None:
+        """See to it that the last write is synced in time. The compiled code calls this when `_check_at_ns` has passed.
+
+        The write has happened, so no error is raised. After a failed sync, the next write raises one."""
+        member, page, now = self._member, self._page, time.monotonic()
+        if member is None or page is None:
+            return
+        with contextlib.suppress(NoKVError, OSError):
+            if not (page[Word.HOLDER] and page.has_holder()):
+                affordable = self._own_syncs_paid_at - now < OWN_SYNCS_S / OWN_SYNCS_SHARE
+                alone = not page[Word.HOLDER] and not member.in_process  # a holder that has ended may have left work
+                if not (alone and affordable and self._may_sync_alone()) and now >= self._start_at:
+                    self._start_at = now + START_RETRY_S
+                    with contextlib.suppress(NoKVError):
+                        member.provide_holder()
+                        self._start_at = 0.0
+                if not (member.in_process or (page[Word.HOLDER] and page.has_holder())):
+                    self._sync_alone(page)
+                    cost_s = max(time.monotonic() - now, SYNC_S_MIN)
+                    self._own_syncs_paid_at = max(self._own_syncs_paid_at, now) + cost_s / OWN_SYNCS_SHARE
+                    return
+            self._check_at_ns = time.monotonic_ns() + CHECK_NS
+
+    def _may_sync_alone(self) -> bool:
+        """Return False if the segment has been hard-linked, which makes it part of a backup. A holder moves on."""
+        writer = self._writer
+        return writer is not None and self._files.identity(self._segment_path(writer.number))[2] == 1
+
+    def _segment_path(self, number: int) -> str:
+        return f"{self.path}/{WAL_DIRECTORY}/{segment_name(number)}"
+
     def sync(self) -> None:
         """Write to disk everything that any process has written so far."""
         if not self._closed_synced:
             self._check_open()
             self._sync_log()
 
+    def _sync_alone(self, page: ControlPage) -> bool:
+        """Sync the log without the holder. Return False if that is not possible."""
+        settled = page[Word.SETTLED]
+        if settled != page[Word.EPOCH]:
+            return False
+        epoch, writer, end = self._epoch, self._writer, page[Word.END]
+        if writer is None or epoch != settled:
+            return False
+        if page[Word.EPOCH] != epoch:  # `end` may be that of the next segment
+            return False
+        try:
+            writer.file.sync()
+        except OSError as error:
+            if isinstance(error, FileNotFoundError) and page[Word.EPOCH] != epoch:  # flushed and freed
+                return False
+            page[Word.FAILED] = 1
+            message = f"{self.path} is read-only: sync failed: {error}"
+            raise ReadOnly(message, cause=str(error), hint="close it in all processes and reopen") from error
+        if not page[Word.HOLDER]:  # without this mark, the next open would have to copy the segment
+            with contextlib.suppress(Busy):
+                self._mark(epoch, TYPE_SYNCED, struct.pack("<QQ", writer.number, end))
+        return not page[Word.FAILED]
+
     def _sync_log(self) -> None:
         _, page = self._membership()
-        epoch, writer = self._epoch, self._writer
-        if writer is not None and page[Word.SETTLED] == page[Word.EPOCH] == epoch:
-            try:
-                writer.file.sync()
-            except OSError as error:
-                if not isinstance(error, FileNotFoundError) or page[Word.EPOCH] == epoch:  # else flushed and freed
-                    page[Word.FAILED] = 1
-                    message = f"{self.path} is read-only: sync failed: {error}"
-                    raise ReadOnly(message, cause=str(error), hint="close it in all processes and reopen") from error
-            else:
-                if not page[Word.FAILED]:
-                    return
+        if page[Word.CLOSED] == page[Word.EPOCH] and not page[Word.FAILED]:
+            return  # a holder has synced everything and closed, and nothing can be appended before the next one
+        if self._writer is None and not page[Word.HOLDER]:
+            self._make_room(0)
+        if self._sync_alone(page):
+            return
         try:
             self._ask("sync")
         except Busy as error:
@@ -354,6 +449,17 @@ class SharedDB(SharedCore, DB):
             "takeovers": page[Word.TERM] - 1,
         }
         return found
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether the directory's control page has been removed, so that no other process can join this one."""
+        return self._member is not None and hasattr(self._member, "folder") and self._member.folder.is_removed
+
+    def retire(self) -> bool:
+        """Make all reads and writes of all members fail from now on, and end the helper without a close. This is for a
+        cache that replaces its database. Return True if no process is changing the files any more."""
+        member, page = self._member, self._page
+        return member is not None and page is not None and member.pid == os.getpid() and retire(page)
 
     def __reduce__(self) -> Any:
         """Pickle the handle so that the receiver opens the directory again, with the same options."""

@@ -25,9 +25,11 @@ from nokv._ext.threads.process import collector_paused
 from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES, SHARED_MAGIC, SHARED_MODES, own_shared_files
 from nokv.engine.directory import LOCK_FILE
 from nokv.engine.holder import refusal
+from nokv.engine.shared.orphans import reap_helpers
 from nokv.env.files import OsFiles, is_linked_lock
 from nokv.env.ownership import in_the_way
-from nokv.errors import Busy, Closed, Corruption, Locked, NotSupported, UsageError
+from nokv.env.signals import finish_first
+from nokv.errors import Busy, Closed, Corruption, Locked, NoKVError, NotSupported, ReadOnly, UsageError
 
 __all__ = [
     "CLOSING_BYTE",
@@ -39,6 +41,7 @@ __all__ = [
     "Folder",
     "Word",
     "check_header",
+    "retire",
 ]
 
 PAGE_FILE, SOCKET = SHARED_FILES
@@ -84,6 +87,10 @@ class Word(enum.IntEnum):
     BEAT = 23
     HELPER = 26
     STARTING = 27
+    RESERVED = 28
+    RETIRED = 29
+    TERMINATED = 30
+    CLOSED = 31
     PACE = 32
     DUE = 33
 
@@ -95,6 +102,21 @@ def check_header(data: bytes, path: str) -> None:
         raise Corruption("the control page of the shared directory is damaged", path=path, hint=hint)
     if not data.startswith((HEADER, LEGACY_HEADER)):
         raise NotSupported(f"{path} is shared by processes of a newer version of NoKV", hint=hint)
+
+
+def retire(page: ControlPage) -> bool:
+    """Make all reads and writes fail from now on. Return True once no append is under way and the holder has ended."""
+    page[Word.RETIRED] = page[Word.FAILED] = 1
+    page.count(Word.MANIFEST)
+    page.wake()
+    page.timeout_s = DYING_S
+    with contextlib.suppress(OSError, NoKVError):  # a process is stopped, or another thread has closed the page
+        page.position()  # this waits for the lock
+        for _ in range(int(DYING_S / PAUSE_S)):
+            if not page.has_holder():
+                return True
+            time.sleep(PAUSE_S)
+    return False
 
 
 def try_lock(descriptor: Descriptor, kind: int) -> bool:
@@ -185,6 +207,14 @@ class Folder:
         with contextlib.suppress(OSError):  # this member has left
             return not os.fstat(self.page.descriptor.fileno()).st_nlink
         return False
+
+    def check_page(self) -> None:
+        """Raise ReadOnly if the database has been retired, and Corruption if the control page has been damaged. A page
+        whose file was cut short reads as zeros."""
+        if self._map[: len(HEADER)] != HEADER:
+            check_header(bytes(self._map), self.path)
+        if self.page[Word.RETIRED]:
+            raise ReadOnly(f"{self.path} has been replaced", hint="close it, and open it again")
 
     def upgrade(self) -> bool:
         """Refuse processes of release 0.2.0 from now on, unless one is a member. Return True if they are refused."""
@@ -293,10 +323,12 @@ class Folder:
                 with contextlib.suppress(OSError):
                     closing = stack.enter_context(contextlib.closing(self.open_page()))
                     closing.mark(CLOSING_BYTE)
-            self._release()
+            finish_first(self._release)
             with contextlib.suppress(OSError):
-                if closing and _outlive_helper(closing, continue_helper) and os.fstat(closing.fileno()).st_nlink:
-                    self._release()  # the helper has died
+                gone = closing is not None and _outlive_helper(closing, continue_helper)
+                if closing and gone and os.fstat(closing.fileno()).st_nlink:
+                    finish_first(self._release)  # the helper has died
+                reap_helpers(self.page[Word.HOLDER] if gone and self.page[Word.HELPER] else 0)
 
     def _release(self) -> None:
         """Give up the directory, and remove the folder if no other process has it. The slot goes last, so a process

@@ -3,6 +3,8 @@
 It inherits a descriptor of the directory, and reports its start on standard output, which is a socket. It
 ends with the last member. If that member closes, the helper closes the engine while the member waits. If it was killed,
 the helper exits at once, which leaves the directory as the death of all processes does.
+
+On SIGTERM it closes the engine and ends, and the next member that needs a helper starts another one.
 """
 
 from __future__ import annotations
@@ -13,49 +15,84 @@ import os
 import resource
 import signal
 import threading
+import time
 from typing import NoReturn
 
 from nokv._ext.shared.controlpage import Descriptor
 from nokv.engine.options import make_options
-from nokv.engine.shared.folder import CLOSING_BYTE, Folder
-from nokv.engine.shared.holder import HolderKind, Setup
+from nokv.engine.shared.arguments import HolderKind, Setup
+from nokv.engine.shared.folder import CLOSING_BYTE, Folder, Word
 from nokv.engine.shared.launch import LIMITS, is_limited
 from nokv.engine.shared.member import Member
+from nokv.engine.shared.orphans import name_helper
 from nokv.engine.shared.requests import encode, encode_error
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 
 __all__ = ["main"]
 
+STOPPING_S = 120.0  # a service manager waits about this long between its SIGTERM and its SIGKILL
+STARTER_POLL_S = 0.5
+
 
 def main(directory: int, settings: str) -> NoReturn:
-    # A service manager signals all processes of a service at once, and the members still need us for their close.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    name_helper()
+    for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # for all threads; one of them waits for it
     _lift_limits()
     _report(encode("begun"))
+    arguments = json.loads(settings)
     try:
-        member = _join(directory, **json.loads(settings))
+        member = _join(directory, arguments["path"], arguments["options"])
     except Exception as error:  # the member that started us raises it
         _report(encode_error(error))
         os._exit(1)
     if member.holder is not None:
-        threading.Thread(target=_end_with_members, args=(member,), name="nokv-members", daemon=True).start()
+        for wait in (_end_with_members, _end_on_sigterm):
+            threading.Thread(target=wait, args=(member,), name="nokv-end", daemon=True).start()
     else:
         member.leave()  # another helper was faster
     _report(encode("ok", None))
-    member.wait_until_left()
+    _end_with_starter(member, arguments.get("slot", 0))
+    while not member.has_left(threading.TIMEOUT_MAX):
+        pass
     os._exit(0)
 
 
 def _join(directory: int, path: str, options: dict[str, object]) -> Member:
+    def exit_if_retired() -> bool:
+        if member.folder.page[Word.RETIRED]:  # a close would write into a directory that is being removed
+            os._exit(0)
+        return False
+
     os.fchdir(directory)
     files = OsFiles().hold(path, found_at=".")
     os.chdir("/")
     kind = HolderKind.LIMITED_HELPER if is_limited() else HolderKind.HELPER
-    member = Member(Setup(path, files, SystemClock(), *make_options(options), in_process=True), bool, kind)
+    member = Member(Setup(path, files, SystemClock(), *make_options(options), in_process=True), exit_if_retired, kind)
     member.join()
     return member
+
+
+def _end_on_sigterm(member: Member) -> None:
+    signal.sigwait([signal.SIGTERM])
+    member.folder.page[Word.TERMINATED] = time.monotonic_ns() // 1_000_000
+    member.leave(wait=False)
+
+
+def _end_with_starter(member: Member, slot: int) -> None:
+    """Shortly after a SIGTERM, leave when the member that started this helper does. That member may belong to the
+    service that is being stopped, whose manager would wait for this helper without signalling it."""
+    page = member.folder.page
+    while slot and page[Word.TERMINATED] and abs(time.monotonic() - page[Word.TERMINATED] / 1000) < STOPPING_S:
+        if member.has_left(STARTER_POLL_S):
+            return
+        with contextlib.suppress(OSError):  # this helper is leaving
+            if not page.is_taken(slot):
+                member.leave(wait=False)
+                return
 
 
 def _end_with_members(member: Member) -> None:

@@ -10,11 +10,9 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import enum
 import os
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -24,42 +22,19 @@ from nokv.engine.contents import SHARED_DIRECTORY
 from nokv.engine.db import DB, _open_databases
 from nokv.engine.directory import check_new, typed_os_errors
 from nokv.engine.mode import STANDALONE, check_open, read_mode
-from nokv.engine.options import EngineOptions
+from nokv.engine.shared.arguments import HolderKind, Setup
 from nokv.engine.shared.folder import WATCHING_BYTE, Folder, Word
 from nokv.engine.shared.log import LentWal
 from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.shared.requests import Server
-from nokv.engine.sst.options import LsmOptions
 from nokv.engine.steps import Step, StepQueue
 from nokv.env.executor import ThreadExecutor
-from nokv.env.files import OsFiles
-from nokv.env.ports import Clock
 from nokv.errors import Corruption, NoKVError, NotSupported, ReadOnly
 
-__all__ = ["Holder", "HolderKind", "Setup"]
+__all__ = ["Holder"]
 
 READ_BYTES = 256 << 10  # how much of the log is replayed before other threads may run
 LEAVING_S = 2.0  # how long a close waits for a member that is stopped with the control page's lock
-
-
-class HolderKind(enum.IntEnum):
-    """The values of the control page's word HELPER."""
-
-    MEMBER = 0
-    HELPER = 1
-    LIMITED_HELPER = 2  # it has inherited hard resource limits
-
-
-@dataclass(frozen=True, slots=True)
-class Setup:
-    """The arguments with which a member opens the directory. `files` has the directory open."""
-
-    path: str
-    files: OsFiles
-    clock: Clock
-    options: EngineOptions
-    lsm_options: LsmOptions
-    in_process: bool = False  # this member runs the holder on threads of its own, and starts no helper
 
 
 class _Engine(DB):
@@ -85,7 +60,7 @@ class Holder:
         self._setup = setup
         self._page = page
         self._member = folder.page  # the slot that this process has as a member
-        self.retiring = False  # a helper with fewer resource limits wants to take over
+        self.retiring = False  # another helper should take over
         self._synced = -1  # the control page's SYNC_WANTED at the last sync
         self._rotating = threading.Lock()
         self._compacting = threading.Lock()  # held during a requested compaction
@@ -133,6 +108,8 @@ class Holder:
         page, paced = self._page, self._heartbeat()
         if self._engine._access.refusal:
             page[Word.FAILED] = 1
+        if page[Word.HELPER] and self._server.is_unreachable():
+            self.retiring = True
         if page[Word.SEQUENCE] != self._engine.sequence:
             self._soon(self._reading, self._keep_up)
         if (wanted := page[Word.SYNC_WANTED]) != self._synced:
@@ -327,6 +304,8 @@ class Holder:
                 self._read_log()
                 self._wal.all_read()
             engine.close()
+            if engine._closed_synced:  # a member that closes now needs no other holder for its sync
+                self._page[Word.CLOSED] = self._page[Word.EPOCH]
         finally:
             self._page.descriptor.close()
 

@@ -18,8 +18,9 @@ from collections.abc import Callable
 from functools import partial
 
 import nokv
+from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.folder import TIMEOUT_S
-from nokv.engine.shared.holder import Setup
+from nokv.engine.shared.orphans import reap_helpers
 from nokv.engine.shared.requests import BEAT_S, outcome, read_message
 
 __all__ = ["LIMITS", "is_limited", "start_helper"]
@@ -46,16 +47,17 @@ def is_limited() -> bool:
     return 0 <= resource.getrlimit(resource.RLIMIT_NOFILE)[1] < FILES_MIN
 
 
-def start_helper(setup: Setup, waiting: Callable[[], object] = bool) -> bool:
+def start_helper(setup: Setup, waiting: Callable[[], object] = bool, slot: int = 0) -> bool:
     """Start a helper, and wait until it or another process is the holder. Raises what the helper's open raised.
-    `waiting` is called ten times a second meanwhile.
+    `waiting` is called ten times a second meanwhile. `slot` is that of the calling member.
 
     Return False, with a warning, if no helper can be started here."""
+    reap_helpers()
     reason: object = "no Python interpreter was found"
     if (python := _interpreter()) is not None:
         for _ in range(ATTEMPTS):
             try:
-                answer = _run(python, setup, waiting)
+                answer = _run(python, setup, waiting, slot)
             except (OSError, EOFError, RuntimeError) as error:
                 reason = repr(error)
             else:
@@ -66,9 +68,9 @@ def start_helper(setup: Setup, waiting: Callable[[], object] = bool) -> bool:
     return False
 
 
-def _run(python: str, setup: Setup, waiting: Callable[[], object]) -> list[object]:
+def _run(python: str, setup: Setup, waiting: Callable[[], object], slot: int) -> list[object]:
     options = dataclasses.asdict(setup.options) | dataclasses.asdict(setup.lsm_options)
-    settings = json.dumps({"path": setup.path, "options": options})
+    settings = json.dumps({"path": setup.path, "options": options, "slot": slot})
     paths = [os.path.dirname(nokv.__path__[0]), *(path for path in sys.path if os.path.isabs(path))]
     with contextlib.ExitStack() as stack:
         # In a daemon that has closed its standard streams, the directory may have one of their numbers.

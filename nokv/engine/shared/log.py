@@ -60,18 +60,18 @@ class LentWal(Wal):
         """Open the log without passing its records to the engine's `walk`. They count as unread, so members need not
         wait for the replay, and they are flushed one memtable at a time. Even a holder that dies soon leaves less work
         for the next one."""
-        self._found_sequence = 0
+        self.found_sequence = 0
         super().__init__(*arguments, walk=self._pass_over, first_needed=first_needed, **options)
         self._read_to = max(first_needed, self._segments[0].number), DATA_START
 
     def _pass_over(self, reader: SegmentReader, stop: int, path: str) -> None:
-        self._found_sequence = max(self._found_sequence, skip_batches(reader, stop, path))
+        self.found_sequence = max(self.found_sequence, skip_batches(reader, stop, path))
 
     def attach(self, page: ControlPage, flushed: int) -> None:
         """Lend the log for the first time. `flushed` is the newest sequence in the tables."""
         self._page = page
         self._lock = cast(QuietLock, _EndLock(self, self._lock))
-        self._lend_at(max(flushed, self._found_sequence))
+        self._lend_at(max(flushed, self.found_sequence))
 
     @property
     def page(self) -> ControlPage:

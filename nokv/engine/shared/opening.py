@@ -8,8 +8,8 @@ from nokv.engine.contents import refuse_other_store
 from nokv.engine.directory import check_new, held_files, typed_os_errors
 from nokv.engine.mode import STANDALONE, check_open, read_mode
 from nokv.engine.options import EngineOptions
+from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.db import SharedDB
-from nokv.engine.shared.holder import Setup
 from nokv.engine.sst.options import LsmOptions
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles

@@ -127,6 +127,10 @@ class Server:
             self.listener.close()
             raise
 
+    def is_unreachable(self) -> bool:
+        """Return True if the socket has been removed, for example by a cleaner of old files."""
+        return not os.access(SOCKET, os.F_OK, dir_fd=self._folder.inside.fd)
+
     def _listen(self) -> None:
         while not self._stopping:
             try:

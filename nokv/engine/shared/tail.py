@@ -21,9 +21,9 @@ from nokv._ext.sst.versionfilter import VersionFilter
 from nokv._ext.wal.segment import LiveSegmentReader
 from nokv.engine.contents import WAL_DIRECTORY
 from nokv.engine.reader import ATTEMPTS_MAX, ATTEMPTS_SURE, LiveManifest
+from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.files import scratch_path
 from nokv.engine.shared.folder import Word
-from nokv.engine.shared.holder import Setup
 from nokv.engine.sst.encoding import Encoding
 from nokv.engine.sst.table import open_table, write_tables
 from nokv.engine.versions import VersionSet
@@ -79,6 +79,11 @@ class Tail(TailCore):
             if self._follow(segment, end, target) or self.broken or self.oversized:
                 break
         return self.sequence >= target
+
+    def file_bytes(self) -> int:
+        """Return the size of the tables and value files that this tail keeps mapped."""
+        tables = sum(table.meta.size for level in self.versions.current.levels for table in level)
+        return int(tables) + sum(meta.size for meta in self.versions.values.metas.values())
 
     def adopt(self, versions: VersionSet) -> bool:
         """Switch to the tables of a compaction, which hold the same data, so that the log need not be read again.

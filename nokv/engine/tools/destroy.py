@@ -29,7 +29,7 @@ from nokv.env.ownership import read_part
 from nokv.env.ports import Files
 from nokv.errors import Corruption, Locked, NotSupported
 
-__all__ = ["destroy", "is_ours", "locked"]
+__all__ = ["destroy", "is_ours", "locked", "remove_database"]
 
 # The errors of removing a folder that has to stay: a mount point, a symbolic link, or one in another user's folder.
 STAYS = (errno.EBUSY, errno.ENOTDIR, errno.EACCES, errno.EPERM, errno.ENOTEMPTY, errno.EEXIST, errno.EROFS)
@@ -45,22 +45,28 @@ def destroy(path: str | os.PathLike[str], *, files: Files | None = None) -> tupl
     path, files = directory_name(path), files or OsFiles()
     with typed_os_errors(path, "removed"), locked(files, path, shared=False):
         check_open(path, STANDALONE, read_mode(path, files))
-        log, shared = f"{path}/{WAL_DIRECTORY}", f"{path}/{SHARED_DIRECTORY}"
-        _remove(files, log, [name for name in _list(files, log) if is_log_file(files, f"{log}/{name}")])
-        _remove_folder(files, log)
-        if stat.S_ISDIR(mode := file_mode(files, shared)):
-            _remove(files, shared, own_shared_files(files, shared))
-            if mode & 0o777 in SHARED_MODES:
-                _remove_folder(files, shared)
-        named = _named_files(files, path)
-        own = [name for name in files.listdir(path) if name in named or _is_own(files, path, name)]
-        # These two go last, so that a repeated call still finds a database.
-        _remove(files, path, sorted(own, key=lambda name: name in (CURRENT, LOCK_FILE)))
+        remove_database(files, path)
         files.sync_dir(path)
         left = files.listdir(path)
         if not left:
             _remove_folder(files, path)
     return tuple(left)
+
+
+def remove_database(files: Files, path: str, *, by_name: bool = False) -> None:
+    """Remove the files of a database that no process writes any more. With `by_name`, the caller knows that NoKV has
+    made the whole directory, so the content of a file need not prove it."""
+    log, shared = f"{path}/{WAL_DIRECTORY}", f"{path}/{SHARED_DIRECTORY}"
+    _remove(files, log, [name for name in _list(files, log) if by_name or is_log_file(files, f"{log}/{name}")])
+    _remove_folder(files, log)
+    if stat.S_ISDIR(mode := file_mode(files, shared)):
+        _remove(files, shared, _list(files, shared) if by_name else own_shared_files(files, shared))
+        if mode & 0o777 in SHARED_MODES:
+            _remove_folder(files, shared)
+    named = {CURRENT, *filter(is_ours, files.listdir(path))} if by_name else _named_files(files, path)
+    own = [name for name in files.listdir(path) if name in named or _is_own(files, path, name)]
+    # These two go last, so that a repeated call still finds a database.
+    _remove(files, path, sorted(own, key=lambda name: name in (CURRENT, LOCK_FILE)))
 
 
 def is_ours(name: str) -> bool:

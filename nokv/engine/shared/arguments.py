@@ -1,0 +1,32 @@
+"""What a member knows about how the directory was opened, and what it is."""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+from nokv.engine.options import EngineOptions
+from nokv.engine.sst.options import LsmOptions
+from nokv.env.files import OsFiles
+from nokv.env.ports import Clock
+
+__all__ = ["HolderKind", "Setup"]
+
+
+class HolderKind(enum.IntEnum):
+    """The values of the control page's word HELPER."""
+
+    MEMBER = 0
+    HELPER = 1
+    LIMITED_HELPER = 2  # it has inherited hard resource limits
+
+
+class Setup(NamedTuple):
+    """The arguments with which a member opens the directory. `files` has the directory open."""
+
+    path: str
+    files: OsFiles
+    clock: Clock
+    options: EngineOptions
+    lsm_options: LsmOptions
+    in_process: bool = False  # this member runs the holder on threads of its own, and starts no helper

@@ -1,0 +1,105 @@
+"""A member's side of a request to the holder. A process that only reads and writes never imports this."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import struct
+import sys
+from typing import Any
+
+from nokv._ext.shared.controlpage import ControlPage
+from nokv.engine.shared.folder import STOPPED_S, Folder, Word
+from nokv.engine.shared.requests import BEAT_S, connect, read_message
+from nokv.errors import Busy, Indeterminate
+
+__all__ = ["StallTimer", "continue_helper", "send"]
+
+ONCE = frozenset({"drop_family", "ingest"})  # requests that must not be repeated
+
+
+def send(folder: Folder, request: bytes, operation: str, timer: StallTimer) -> list[Any] | None:
+    """Send a request to the holder and return the answer. Return None if it should be sent again."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        term = folder.page[Word.TERM]
+        return _exchange(connection, request, operation, term, timer) if connect(connection, folder) else None
+
+
+def continue_helper(folder: Folder) -> None:
+    with socket.socket(socket.AF_UNIX) as connection:
+        if connect(connection, folder):
+            _continue_peer(connection)
+
+
+def _exchange(
+    connection: socket.socket, request: bytes, operation: str, term: int, timer: StallTimer
+) -> list[Any] | None:
+    """Send a request and return the answer, or None if it should be sent again. The holder replies "begun" before it
+    starts to work."""
+    page = timer.page
+
+    def receive(size: int) -> bytes:
+        while True:
+            replaced = page[Word.TERM] != term  # a child of the dead holder may keep the connection open
+            try:
+                return connection.recv(size)
+            except TimeoutError:
+                if replaced:
+                    return b""
+                timer.spend(BEAT_S, connected=True)
+                if timer.silent_s >= STOPPED_S and page[Word.HELPER]:
+                    _continue_peer(connection)
+
+    begun = False
+    try:
+        connection.sendall(request, getattr(socket, "MSG_NOSIGNAL", 0))
+        answer = read_message(receive)
+        begun = answer == ["begun"]
+        return read_message(receive) if begun else answer
+    except (OSError, EOFError, Busy) as error:
+        if begun and operation in ONCE:
+            raise Indeterminate(
+                f"{page.path}: a process died or stopped in the middle of {operation}",
+                hint="check whether it was done, and repeat it if not",
+            ) from error
+        if isinstance(error, Busy):
+            raise
+        return None
+
+
+def _continue_peer(connection: socket.socket) -> None:
+    """Send SIGCONT to the helper. The kernel names it as our PID namespace does, or as 0."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):  # it has ended, or belongs to another user
+            pid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+            if pid > 0:
+                os.kill(pid, signal.SIGCONT)
+
+
+class StallTimer:
+    """Raises Busy if the holder or a writer makes no progress. It adds up pauses instead of reading the clock, because
+    this process may have been stopped itself."""
+
+    def __init__(self, page: ControlPage) -> None:
+        self.page = page
+        self._beat = page[Word.BEAT]
+        self.silent_s = 0.0
+        self._writing = page[Word.LOCK], page[Word.SEQUENCE]  # the slot that had the lock at the last check
+        self._stuck_s = 0.0
+
+    def spend(self, pause_s: float, *, connected: bool) -> None:
+        page = self.page
+        # A holder that waits for a stopped member still sends heartbeats.
+        writing, self._writing = self._writing, (page[Word.LOCK], page[Word.SEQUENCE])
+        self._stuck_s = self._stuck_s + pause_s if writing[0] and writing == self._writing else 0.0
+        if self._stuck_s >= page.timeout_s:
+            raise page.stopped(writing[0])
+        beat, self._beat = self._beat, page[Word.BEAT]
+        self.silent_s = 0.0 if connected and beat != self._beat else self.silent_s + pause_s
+        if self.silent_s >= page.timeout_s:
+            raise Busy(
+                f"{page.path}: process {page[Word.HOLDER]} holds it and has not answered for {page.timeout_s:g} s",
+                hint="let that process continue (Ctrl-Z and debuggers stop one), or end it: another one takes over",
+            )

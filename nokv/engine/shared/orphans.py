@@ -1,0 +1,39 @@
+"""Collects helpers that have ended. A helper is an orphan, so process 1 of a container becomes its parent. If that is
+an ordinary program, it does not expect such children, and each of them would stay as a zombie."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import time
+
+__all__ = ["name_helper", "reap_helpers"]
+
+NAME = b"nokv-helper"
+ENDING_S, PAUSE_S = 1.0, 0.001
+
+
+def name_helper() -> None:
+    """Give this process the name by which its parent tells it from the program's own children."""
+    with contextlib.suppress(OSError), open("/proc/self/comm", "wb", buffering=0) as file:
+        file.write(NAME)
+
+
+def reap_helpers(ending: int = 0) -> None:
+    """Collect the helpers among this process's children that have ended. The one with the id `ending` is about to."""
+    with contextlib.suppress(OSError):  # it is gone, or another process is its parent
+        for _ in range(int(ENDING_S / PAUSE_S) if ending else 0):
+            if not _is_helper(ending) or os.waitpid(ending, os.WNOHANG)[0]:
+                break
+            time.sleep(PAUSE_S)
+    with contextlib.suppress(OSError):  # there are no children
+        while sys.platform == "linux" and (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)):
+            if not _is_helper(ended.si_pid):
+                break
+            os.waitpid(ended.si_pid, os.WNOHANG)
+
+
+def _is_helper(pid: int) -> bool:
+    with open(f"/proc/{pid}/comm", "rb") as file:
+        return file.read().rstrip() == NAME

@@ -1,0 +1,143 @@
+"""A member that only reads and writes a little has no thread and starts no process. A helper comes and goes cleanly."""
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+import nokv
+from nokv.engine.shared import db as shared_db
+from nokv.engine.shared.folder import Word
+from nokv.env.files import MappedLogFile
+from tests.shared.processes import ENVIRONMENT, SMALL
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.e2e
+
+SHORT_PROGRAM = """
+import os, sys
+def refuse(event, _):
+    if event in ("subprocess.Popen", "os.fork", "os.posix_spawn", "socket.__new__", "_thread.start_new_thread"):
+        os._exit(3)
+sys.addaudithook(refuse)
+before = set(sys.modules)
+from nokv.compat.diskcache import Cache
+with Cache(sys.argv[1]) as cache:
+    cache["runs"] = cache.get("runs", 0) + 1
+    print(cache["runs"], len(os.listdir("/proc/self/task")), *set(sys.modules) - before)
+"""
+UNNEEDED = {"socket", "subprocess", "hashlib", "pickle", "logging", "random", "nokv.engine.shared.holder"}
+
+
+def has_ended(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("Z")
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
+def test_a_short_program_needs_no_process_no_thread_and_few_modules(path):
+    for run in (1, 2):
+        words = subprocess.check_output([sys.executable, "-c", SHORT_PROGRAM, path], env=ENVIRONMENT, text=True).split()
+        assert words[:2] == [str(run), "1"] and not UNNEEDED & set(words)
+
+
+def test_without_a_holder_each_write_is_synced_and_marked(join, path, monkeypatch):
+    monkeypatch.setattr(shared_db, "OWN_SYNCS_S", 3600)
+    db, other, synced, real = join(helper=True), join(helper=True, durability="process"), [], MappedLogFile.sync
+    monkeypatch.setattr(MappedLogFile, "sync", lambda file, *part: (real(file, *part), synced.append(file.path)))
+    for number in range(3):
+        db.put(b"%d" % number, b"")
+        other.put(b"other", b"")
+    assert len(synced) == 3 and not db._page.has_holder()
+    db.close(), other.close()
+    segment = next(path.glob("wal/*.wal")).stat()
+    assert len(join(helper=True)) == 4
+    assert os.path.samestat(segment, next(path.glob("wal/*.wal")).stat())  # a segment without the mark is copied
+
+
+def test_a_failed_sync_without_a_holder_ends_the_writes(join, monkeypatch):
+    db = join(helper=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(MappedLogFile, "sync", lambda *_: os.fsync(1 << 20))
+        db.put(b"a", b"1")
+    with pytest.raises(nokv.ReadOnly):
+        db.put(b"b", b"1")
+
+
+def test_many_writes_start_a_helper_and_replace_one_that_was_killed(join):
+    threads, db = threading.active_count(), join(helper=True)
+    for term in (1, 2):
+        until(lambda term=term: db.put(b"a", b"1") or (db._page[Word.TERM] == term and db._page.has_holder()))
+        with db._page:
+            os.kill(db._page[Word.HOLDER], signal.SIGKILL)
+    assert threading.active_count() <= threads
+
+
+def test_the_first_member_recovers_what_killed_processes_left(start, join):
+    for number in range(2):
+        other = start(helper=True, durability="process")
+        other.run(f"db[b'{number}'] = b''")
+        other.kill()
+    db = join(helper=True)
+    assert list(db) == [b"0", b"1"] and not db._page[Word.HOLDER]
+
+
+def test_a_member_that_maps_much_lets_go_of_removed_files(start, join, path, monkeypatch):
+    monkeypatch.setattr(shared_db, "UNMAP_S", 0)
+    monkeypatch.setattr(shared_db, "WATCHED_BYTES", 1)
+    holder, db = start(**SMALL), join(helper=True)
+    holder.run("db.put(b'a', b'1'); db.flush()")
+    assert db[b"a"] == b"1"
+    holder.run("db.put(b'a', b'2'); db.compact()")
+    until(
+        lambda: (
+            not any(
+                str(path) in line and "(deleted)" in line for line in Path("/proc/self/maps").read_text().split("\n")
+            )
+        )
+    )
+
+
+def test_a_helper_ends_on_sigterm_and_so_does_one_that_the_stopping_service_starts(start, join):
+    stopping, db = start(helper=True), join(helper=True)
+    ask = "db[b'a'] = b'1'; answer = db.stats()['shared']['holder_pid']"
+    os.kill(first := stopping.run(ask), signal.SIGTERM)
+    until(lambda: has_ended(first))
+    db.sync()
+    assert not db._page.has_holder()
+    second = stopping.run(ask)
+    stopping.kill()
+    until(lambda: has_ended(second))
+    db.put(b"b", b"2", sync=True)
+    assert list(db) == [b"a", b"b"]
+
+
+def test_a_helper_whose_socket_is_removed_is_replaced(join, path):
+    db = join(helper=True)
+    db.flush()
+    (path / "shared" / "socket").unlink()
+    assert db.stats()["shared"]["takeovers"] == 1
+
+
+AS_PROCESS_1 = """
+import ctypes, os, subprocess, sys, nokv
+ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: orphans come to us, as they do to process 1
+own = subprocess.Popen(["false"])
+for _ in range(2):
+    with nokv.open(sys.argv[1], shared=True) as db:
+        db.flush()
+assert own.wait() == 1
+try:
+    sys.exit(f"a child is left: {os.waitpid(-1, os.WNOHANG)}")
+except ChildProcessError:
+    pass
+"""
+
+
+def test_process_1_collects_its_helpers_and_no_other_child(path):
+    subprocess.run([sys.executable, "-c", AS_PROCESS_1, path], env=ENVIRONMENT, check=True)
