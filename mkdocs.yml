@@ -31,6 +31,7 @@ nav:
           - docs/engine.md
           - docs/shared.md
           - docs/cache.md
+          - docs/diskcache.md
           - docs/plyvel.md
           - docs/testing.md
           - examples/README.md

@@ -6,96 +6,121 @@ import contextlib
 import functools
 import math
 import os
-import re
+import sys
 import time
-import weakref
 from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
-from datetime import timedelta
+from importlib import import_module
 from itertools import islice
 from time import monotonic
-from typing import Any, Literal, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar, cast
 
-import nokv
-from nokv.cache.codec import BYTES, decode_key, decode_value, encode_entry, encode_key, entry_details
-from nokv.cache.memoize import MISSING, Leases, memoized
-from nokv.cache.sweeper import ENTRY_OVERHEAD, Sweeper, engine_options
+from nokv.cache.codec import (
+    BYTES,
+    Malformed,
+    decode_key,
+    decode_value,
+    encode_entry,
+    encode_key,
+    entry_details,
+    long_key,
+    make_serializer,
+    renewed,
+)
+from nokv.cache.directory import DirectoryStore
+from nokv.cache.memoize import MISSING, Leases, Memo, memoized
+from nokv.cache.objects import UnknownClass
+from nokv.cache.store import SIZE_LIMIT_MIN, Batch, Settings, Store, scan
+from nokv.cache.sweeper import ENTRY_OVERHEAD
 from nokv.env.paths import local_path
 from nokv.errors import NoKVError, NotFound, UsageError
+
+if TYPE_CHECKING:
+    from datetime import timedelta
 
 __all__ = ["Cache"]
 
 F = TypeVar("F", bound=Callable[..., Any])
-Expire = float | timedelta | None
+T = TypeVar("T")
+Expire: TypeAlias = "float | timedelta | None"
 
-SIZE_LIMIT_MIN = 1 << 20
-NOTE_S = 0.02  # a process collects the keys that it reads for this long, and then records them in one batch
-STAMP_S = 0.25  # a process that only writes fetches the current stamp this rarely, because that makes it read the log
+STORED: Any = ...  # the default of a setting: what the cache has stored
 EXPIRE_S_MAX = 1e10  # a longer time means that the entry never expires
-ADDRESS = re.compile(r"[a-z]+://.+|[^/]+:\d+")
-
-_caches: weakref.WeakValueDictionary[int, Cache] = weakref.WeakValueDictionary()
+SHORT_TEXT = 8192  # a text of this many characters certainly fits into a name
+HASHED = ord("h")  # the first byte of a key that stands for a long one
 
 
 class Cache(MutableMapping[Any, Any]):
     """A cache that any number of threads and processes use at once.
 
     `location` is a directory, or the "host:port" of a cluster's coordinators. Beyond `size_limit` bytes, the least
-    recently used entries are evicted. Values are bytes, text, numbers, None and collections of these; other objects
-    need `serializer="pickle"`. `options` go to `nokv.open` or `nokv.connect`."""
+    recently used entries are evicted. The limit is stored with the cache, and is 1 GiB in a new one. With None, nothing
+    is evicted, and damage raises an error instead of causing misses.
+
+    Keys and values are objects of the standard types. Others need a `serializer`, which is "pickle" or an object with
+    `dumps` and `loads`. With `read_only=True`, nothing is changed. `options` go to `nokv.open` or `nokv.connect`."""
 
     def __init__(
         self,
         location: str | os.PathLike[str],
         *,
-        size_limit: int | None = 1 << 30,
-        serializer: Literal["json", "pickle"] = "json",
+        size_limit: int | None = STORED,
+        serializer: Any = "json",
         namespace: str = "cache",
+        read_only: bool = False,
         **options: Any,
     ) -> None:
-        if serializer not in ("json", "pickle"):
-            raise UsageError(f"unknown serializer {serializer!r}", hint="json | pickle")
-        if size_limit is not None and not size_limit >= SIZE_LIMIT_MIN:
-            raise UsageError(f"size_limit={size_limit!r} is too small", hint=f"at least {SIZE_LIMIT_MIN}, or None")
+        changes: Settings = {}
+        if size_limit is None:
+            changes = {"size_limit": None}
+        elif size_limit is not STORED:
+            if not size_limit >= SIZE_LIMIT_MIN:
+                hint = f"at least {SIZE_LIMIT_MIN}, or None"
+                raise UsageError(f"size_limit={size_limit!r} is too small", hint=hint)
+            changes = {"size_limit": int(size_limit), "eviction_policy": "least-recently-used", "cull_limit": 10}
+        self._open(location, changes, serializer, namespace, options | {"read_only": read_only})
+
+    def _open(self, location: Any, changes: Settings, serializer: Any, namespace: str, options: dict[str, Any]) -> None:
         if "/" in namespace:
             raise UsageError(f"the namespace {namespace!r} contains a slash")
-        self.size_limit = size_limit = None if size_limit is None else int(size_limit)
-        self._db: Any
-        if isinstance(location, str) and ADDRESS.fullmatch(location):
-            self.location = location
-            self._db = nokv.connect(location, **options)
-        else:
-            self.location = os.path.abspath(local_path(location))
-            self._db = nokv.open(location, shared=True, **engine_options(size_limit) | options)
-        self._arguments = {"size_limit": size_limit, "serializer": serializer, "namespace": namespace, **options}
-        self._pickles = serializer == "pickle"
-        self._prefix = prefix = f"{namespace}/".encode()
-        self._entries, self._texts = prefix + b"e", prefix + b"es"
-        self._fetch = self._db.get
-        self._leases = Leases(self._db, prefix + b"l")
-        self._sweeper = None if size_limit is None else Sweeper(self._db, prefix, size_limit)
-        self._read: set[bytes] = set()
-        self._note_at = 0.0
-        _caches[id(self)] = self
+        self._serializer, self._given_serializer = make_serializer(serializer), serializer
+        self._options = options
+        remote = isinstance(location, str) and _is_address(location)
+        self.location: str = location if remote else os.path.abspath(local_path(location))
+        self._store = store = (Store if remote else DirectoryStore)(self.location, namespace, changes, options)
+        self.read_only = store.read_only
+        self._entries, self._texts = store.prefix + b"e", store.prefix + b"es"
+        self._cut, self._name_bytes_max = len(self._entries), store.name_bytes_max
+        self._leases = Leases(store)
+        store.open()
+
+    @property
+    def size_limit(self) -> int | None:
+        """The size limit in bytes, as the process that last gave one has stored it."""
+        return self._store.look(lambda _: self._store.size_limit, self._store.size_limit)
 
     # -- reads --------------------------------------------------------------------------------------------------------
     def get(self, key: Any, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is missing or has expired."""
         try:
-            name = self._texts + key.encode() if type(key) is str else self._name(key)
+            name = self._texts + key.encode() if type(key) is str and len(key) < SHORT_TEXT else self._name(key)
         except UnicodeEncodeError:
             name = self._name(key)
-        entry = self._fetch(name)
+        store = self._store
+        if monotonic() > store.due:
+            entry = self._fetch(name)
+        else:
+            try:
+                entry = store.db.get(name)
+            except NoKVError:
+                entry = self._fetch(name)
         if not entry:
             return default
-        self._read.add(name)
-        if monotonic() > self._note_at:
-            self._note_reads()
-        return entry[5:] if entry[0] == BYTES else decode_value(entry, self._pickles)
+        store.read.add(name)
+        return entry[5:] if entry[0] == BYTES else self._value(entry, default)
 
     def peek(self, key: Any) -> tuple[Any, float | None, Any] | None:
         """Return (value, expiry in Unix seconds, tag), or None. This does not count as a use of the entry."""
-        entry = self._fetch(self._name(key))
-        return None if entry is None else self._unpack(entry)
+        return self._unpack(self._fetch(self._name(key)))
 
     def __getitem__(self, key: Any) -> Any:
         return _present(self.get(key, MISSING), key)
@@ -104,7 +129,7 @@ class Cache(MutableMapping[Any, Any]):
         return self._fetch(self._name(key)) is not None
 
     def __iter__(self) -> Iterator[Any]:
-        return (decode_key(name[len(self._entries) :]) for name, _ in self._db.scan(prefix=self._entries))
+        return (key for key, _ in self._scan())
 
     def items(self) -> ItemsView[Any, Any]:
         """Return a view of the keys and values. An iteration sees one state, and does not count as a use."""
@@ -113,12 +138,8 @@ class Cache(MutableMapping[Any, Any]):
     def values(self) -> ValuesView[Any]:
         return _Values(self)
 
-    def _scan(self) -> Iterator[tuple[Any, Any]]:
-        for name, entry in self._db.scan(prefix=self._entries):
-            yield decode_key(name[len(self._entries) :]), decode_value(entry, self._pickles)
-
     def __len__(self) -> int:
-        return int(self._db.count(prefix=self._entries))
+        return self._store.look(lambda db: int(db.count(prefix=self._entries)), 0)
 
     def __bool__(self) -> bool:
         return True
@@ -126,42 +147,45 @@ class Cache(MutableMapping[Any, Any]):
     # -- writes -------------------------------------------------------------------------------------------------------
     def set(self, key: Any, value: Any, expire: Expire = None, *, tag: Any = None) -> bool:
         """Store `value` for `expire` seconds, or without a time limit. Return False if it is too large to be kept."""
-        name = self._name(key)
-        size = self._store(self._db, name, value, _deadline(expire), b"" if tag is None else encode_key(tag))
-        return self._wrote(size)
+        name, store = self._name(key), self._store
+        if monotonic() > store.due:
+            store.attend()
+        expires_ms = 0 if expire is None else _deadline(expire)
+        entry = self._entry(key, name, value, expires_ms, b"" if tag is None else encode_key(tag, self._serializer))
+        db = store.db
+        try:
+            if self.read_only:
+                store.check_writable()
+            size = self._put(db, name, entry, expires_ms)
+        except NoKVError as error:
+            size = store.retry(functools.partial(self._put, name=name, entry=entry, expires_ms=expires_ms), db, error)
+        store.wrote(size)
+        return size > 0
 
     def add(self, key: Any, value: Any, expire: Expire = None, *, tag: Any = None) -> bool:
         """Store `value` unless `key` is present, atomically. Return True if it was stored."""
-        name, details = self._name(key), (_deadline(expire), b"" if tag is None else encode_key(tag))
-        return self._wrote(self._db.run(lambda txn: 0 if txn.get(name) else self._store(txn, name, value, *details)))
+        return self._add(key, value, _deadline(expire), b"" if tag is None else encode_key(tag, self._serializer))[0]
 
     def touch(self, key: Any, expire: Expire = None) -> bool:
         """Give the entry a new time limit, or none. Return False if it is missing."""
-        name = self._name(key)
+        name, expires_ms = self._name(key), _deadline(expire)
 
         def renew(txn: Any) -> int:
-            if (entry := txn.get(name)) is None:
-                return 0
-            value = decode_value(entry, self._pickles)
-            return self._store(txn, name, value, _deadline(expire), entry_details(entry)[1])
+            entry = txn.get(name)
+            return self._put(txn, name, renewed(entry, self._stamp(), expires_ms), expires_ms) if entry else 0
 
-        return self._wrote(self._db.run(renew))
+        self._store.wrote(size := self._store.write(renew))
+        return size > 0
 
     def incr(self, key: Any, delta: float = 1, default: float | None = 0) -> Any:
         """Add `delta` atomically and return the sum. A missing key counts as `default`, or raises KeyError if that is
         None. The entry keeps its expiry and its tag."""
-        name = self._name(key)
 
-        def add(txn: Any) -> tuple[Any, int]:
-            entry = txn.get(name)
-            if entry is None and default is None:
-                raise NotFound(f"no key {key!r}")
-            total = (default if entry is None else decode_value(entry, self._pickles)) + delta  # type: ignore[operator]
-            return total, self._store(txn, name, total, *entry_details(entry or b""))
+        def add(value: Any) -> Any:
+            value = default if value is MISSING else value
+            return MISSING if value is None and default is None else value + delta
 
-        total, size = self._db.run(add)
-        self._wrote(size)
-        return total
+        return _present(self._change(key, add), key)
 
     def decr(self, key: Any, delta: float = 1, default: float | None = 0) -> Any:
         """Subtract `delta`, as `incr` adds it."""
@@ -169,81 +193,117 @@ class Cache(MutableMapping[Any, Any]):
 
     def pop(self, key: Any, default: Any = MISSING) -> Any:
         """Remove `key` atomically and return its value. If it is missing, return `default` or raise KeyError."""
-        entry = self._take(key)
-        return _present(default, key) if entry is None else decode_value(entry, self._pickles)
+        found = self._take(key)
+        return _present(default, key) if found is None else found[0]
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
         """Return the value of `key`. If it is missing, store `default` atomically and return that."""
-        name = self._name(key)
-        found = self._db.run(lambda txn: txn.get(name) or self._store(txn, name, default, 0, b""))
-        if isinstance(found, bytes):
-            return decode_value(found, self._pickles)
-        self._wrote(found)
-        return default
+        found = self._add(key, default, 0, b"")[1]
+        return self._value(found, default) if found else default
 
     def delete(self, key: Any) -> bool:
         """Remove `key`. Return False if it was missing."""
-        return self._take(key) is not None
+        name = self._name(key)
+        return self._store.write(lambda txn: self._pop(txn, name)) is not None
 
     def __setitem__(self, key: Any, value: Any) -> None:
         self.set(key, value)
 
     def __delitem__(self, key: Any) -> None:
-        if self._take(key) is None:
+        if not self.delete(key):
             raise NotFound(f"no key {key!r}")
 
     def evict(self, tag: Any) -> int:
         """Remove all entries with this tag, and return their number. This scans the whole cache."""
-        wanted, count = encode_key(tag), 0
-        names = (name for name, entry in self._db.scan(prefix=self._entries) if entry_details(entry)[1] == wanted)
-
-        def remove(txn: Any, batch: list[bytes]) -> int:
-            tagged = [name for name in batch if entry_details(txn.get(name) or b"")[1] == wanted]
-            for name in tagged:
-                txn.delete(name)
-            return len(tagged)
-
-        while batch := list(islice(names, 256)):
-            count += self._db.run(functools.partial(remove, batch=batch))
-        return count
+        wanted = encode_key(tag, self._serializer)
+        return self._remove_where(lambda _, found: found == wanted)
 
     def clear(self) -> None:
         """Remove all entries."""
-        for kind in (b"e", b"u"):
-            self._db.delete_range(prefix=self._prefix + kind)
+        self._store.check_writable()
+        for kind in (b"e", b"u", b"o", b"p", b"x"):
+            self._store.run(functools.partial(_delete_prefix, prefix=self._entries[:-1] + kind))
 
     def memoize(
-        self, *, expire: Expire = None, tag: Any = None, name: str | None = None, key: Callable[..., Any] | None = None
+        self,
+        *,
+        expire: Expire = None,
+        tag: Any = None,
+        name: str | None = None,
+        key: Callable[..., Any] | None = None,
+        wait: float | None = 60,
     ) -> Callable[[F], F]:
         """Return a decorator that caches the results of a function or coroutine function. While one caller in any
-        process computes a result, the others wait for it.
+        process computes a result, the others wait for it for up to `wait` seconds. None means no limit.
 
         The cache key consists of `name` (by default the function's full name) and the arguments, or what `key` returns
-        for them. `function.__cache_key__(*args)` returns it."""
-        put = functools.partial(self.set, expire=expire, tag=tag)
-        return lambda function: memoized(function, name, key, self.get, put, self._leases)
+        for them. `function.__cache_key__(*args)` returns it. If the cache fails, the function is called."""
+        if wait is not None and not wait >= 0:
+            raise UsageError(f"wait={wait!r} is not a time", hint="seconds, 0 for no waiting, or None for no limit")
+        _deadline(expire)  # so that a mistake raises here, and does not count as a failure of the cache
+        encode_key(tag, self._serializer)
+        return lambda function: memoized(Memo(self, function, name, key, expire, tag, wait))
 
-    # -- the parts of these methods -----------------------------------------------------------------------------------
+    # -- the parts of these methods, which nokv.compat.diskcache uses too ---------------------------------------------
     def _name(self, key: Any) -> bytes:
-        return self._entries + encode_key(key)
+        name = self._entries + encode_key(key, self._serializer)
+        if len(name) <= self._name_bytes_max:
+            return name
+        import hashlib
 
-    def _unpack(self, entry: bytes) -> tuple[Any, float | None, Any]:
+        return self._entries + b"h" + hashlib.sha256(name[self._cut :]).digest()
+
+    def _fetch(self, name: bytes) -> bytes | None:
+        return self._store.look(lambda db: cast("bytes | None", db.get(name)), None)
+
+    def _value(self, entry: bytes, default: Any) -> Any:
+        """Decode a value. One that this process cannot restore is a miss, unless the cache has no size limit."""
+        try:
+            return decode_value(entry, self._serializer)
+        except (Malformed, UnknownClass):
+            if self._store.size_limit is None:
+                raise
+            return default
+
+    def _unpack(self, entry: bytes | None) -> tuple[Any, float | None, Any] | None:
+        if entry is None or (value := self._value(entry, MISSING)) is MISSING:
+            return None
         expires_ms, tag = entry_details(entry)
-        return decode_value(entry, self._pickles), expires_ms / 1000 or None, decode_key(tag) if tag else None
+        return value, expires_ms / 1000 or None, decode_key(tag, self._serializer) if tag else None
 
-    def _take(self, key: Any) -> bytes | None:
-        return cast("bytes | None", self._db.pop(self._name(key), None))
+    def _scan(self, start: bytes = b"", end: bytes = b"\xff", *, reverse: bool = False) -> Iterator[tuple[Any, bytes]]:
+        """Return the keys and the entries in a range of encoded keys."""
+        return self._decoded(scan(self._store, self._entries + start, self._entries + end, reverse=reverse))
 
-    def _store(self, target: Any, name: bytes, value: Any, expires_ms: int, tag: bytes) -> int:
+    def _decoded(self, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[Any, bytes]]:
+        for name, entry in pairs:
+            try:
+                key = decode_key(long_key(entry) if name[self._cut] == HASHED else name[self._cut :], self._serializer)
+            except (Malformed, UnknownClass):
+                if self._store.size_limit is None:
+                    raise
+            else:
+                yield key, entry
+
+    def _pairs(self) -> Iterator[tuple[Any, Any]]:
+        return ((key, value) for key, entry in self._scan() if (value := self._value(entry, MISSING)) is not MISSING)
+
+    def _stamp(self) -> int:
+        sweeper = self._store.sweeper
+        return 0 if sweeper is None else sweeper.stamp
+
+    def _entry(self, key: Any, name: bytes, value: Any, expires_ms: int, tag: bytes) -> bytes:
+        whole = encode_key(key, self._serializer) if name[self._cut] == HASHED else b""
+        return encode_entry(value, self._stamp(), expires_ms, tag, self._serializer, whole)
+
+    def _put(self, target: Any, name: bytes, entry: bytes, expires_ms: int) -> int:
         """Write an entry to the database or a transaction. Return its size, or 0 if it is too large."""
-        sweeper = self._sweeper
-        if sweeper is not None and monotonic() > self._note_at + (0 if self._read else STAMP_S):
-            self._note_reads()
-        entry = encode_entry(value, sweeper.stamp if sweeper else 0, expires_ms, tag, self._pickles)
-        size = len(name) + len(entry) + ENTRY_OVERHEAD
-        if self.size_limit is not None and size > self.size_limit // 4:
+        size, limit = len(name) + len(entry) + ENTRY_OVERHEAD, self._store.size_limit
+        if limit is not None and size > limit // 4:
             target.delete(name)  # otherwise the old value would be mistaken for the new one
             return 0
+        if self._store.lists_expired:
+            self._list_expiry(target, name, expires_ms)
         if not expires_ms:
             target.put(name, entry)
         elif (ttl := expires_ms - time.time_ns() // 1_000_000) > 0:
@@ -252,27 +312,95 @@ class Cache(MutableMapping[Any, Any]):
             target.delete(name)
         return size
 
-    def _wrote(self, size: int) -> bool:
-        if (sweeper := self._sweeper) is not None:
-            sweeper.credit -= size
-            if sweeper.credit < 0:
-                self._note_reads()
-                sweeper.pay()
-        return size > 0
+    def _pop(self, txn: Any, name: bytes) -> bytes | None:
+        entry: bytes | None = txn.get(name)
+        if entry is not None:
+            txn.delete(name)
+            if entry_details(entry)[0]:
+                self._list_expiry(txn, name, 0)
+        return entry
 
-    def _note_reads(self) -> None:
-        read, self._read = self._read, set()
-        self._note_at = monotonic() + NOTE_S
-        if self._sweeper is not None:
-            # Reads continue when the disk is full. Only the order of eviction suffers.
-            with contextlib.suppress(NoKVError):
-                self._sweeper.note(read)
+    def _list_expiry(self, target: Any, name: bytes, expires_ms: int) -> None:
+        listed = self._entries[:-1] + b"x" + name[self._cut :]
+        if expires_ms and name[self._cut] != HASHED:
+            target.put(listed, expires_ms.to_bytes(8, "little"))
+        elif target.get(listed) is not None:
+            target.delete(listed)
+
+    def _add(self, key: Any, value: Any, expires_ms: int, tag: bytes) -> tuple[bool, bytes | None]:
+        """Store a value if its key is missing. Return whether it was stored, and the entry that was found."""
+        name = self._name(key)
+
+        def add(txn: Any) -> tuple[int, bytes | None]:
+            if found := txn.get(name):
+                return 0, found
+            return self._put(txn, name, self._entry(key, name, value, expires_ms, tag), expires_ms), None
+
+        size, found = self._store.write(add)
+        self._store.wrote(size)
+        return size > 0, found
+
+    def _change(self, key: Any, change: Callable[[Any], Any]) -> Any:
+        """Atomically replace the value, or MISSING, by `change(value)`, unless that is MISSING. Return the result."""
+        name = self._name(key)
+
+        def replace(txn: Any) -> tuple[Any, int]:
+            entry = txn.get(name)
+            if (value := change(self._value(entry, MISSING) if entry else MISSING)) is MISSING:
+                return value, 0
+            expires_ms, tag = entry_details(entry or b"")
+            return value, self._put(txn, name, self._entry(key, name, value, expires_ms, tag), expires_ms)
+
+        value, size = self._store.write(replace)
+        self._store.wrote(size)
+        return value
+
+    def _take(self, key: Any) -> tuple[Any, float | None, Any] | None:
+        """Remove an entry, and return it as `peek` does. It stays if decoding it raises an error."""
+        name = self._name(key)
+        return self._store.write(lambda txn: self._unpack(self._pop(txn, name)))
+
+    def _remove_where(self, wanted: Callable[[int, bytes], bool]) -> int:
+        """Remove the entries for whose expiry and encoded tag `wanted` returns True, and return their number."""
+        pairs = scan(self._store, self._entries, self._entries + b"\xff", strict=True)
+        names, count = (name for name, entry in pairs if wanted(*entry_details(entry))), 0
+
+        def remove(txn: Any, batch: list[bytes]) -> int:
+            chosen = [name for name in batch if wanted(*entry_details(txn.get(name) or b""))]
+            for name in chosen:
+                self._pop(txn, name)
+            return len(chosen)
+
+        while batch := list(islice(names, 256)):
+            count += self._store.write(functools.partial(remove, batch=batch))
+        return count
+
+    def _atomically(self, step: Callable[[Cache], T]) -> T:
+        """Call `step` with a view of the cache whose calls form one transaction. It is repeated after a conflict."""
+
+        def run(txn: Any) -> tuple[T, int]:
+            batch = Batch(self._store, txn)
+            return step(self._view(batch)), batch.written
+
+        answer, size = self._store.write(run)
+        self._store.wrote(size)
+        return answer
+
+    @contextlib.contextmanager
+    def _exclusively(self) -> Iterator[Cache]:
+        """Yield a view of the cache whose calls form one transaction. Other writers wait until it ends."""
+        with cast(DirectoryStore, self._store).reserved() as batch:
+            yield self._view(batch)
+
+    def _view(self, batch: Batch) -> Cache:
+        view = object.__new__(Cache)
+        vars(view).update(vars(self), _store=batch)
+        return view
 
     # -- the handle ---------------------------------------------------------------------------------------------------
     def close(self) -> None:
-        if self._read:
-            self._note_reads()
-        self._db.close()
+        self._store.closed = True
+        self._store.release()
 
     def __enter__(self) -> Self:
         return self
@@ -281,7 +409,8 @@ class Cache(MutableMapping[Any, Any]):
         self.close()
 
     def __reduce__(self) -> Any:
-        return functools.partial(type(self), self.location, **self._arguments), ()
+        store, serializer = self._store, _portable(self._given_serializer)
+        return _reopen, (type(self), self.location, store.pending, serializer, store.namespace, self._options)
 
     def __eq__(self, other: object) -> bool:
         return self is other
@@ -292,41 +421,64 @@ class Cache(MutableMapping[Any, Any]):
         return f"<nokv.Cache {self.location!r}>"
 
 
+def _reopen(kind: type[Cache], *arguments: Any) -> Cache:
+    """Open a cache with the arguments of `Cache._open`."""
+    cache = object.__new__(kind)
+    cache._open(*arguments)
+    return cache
+
+
+def _portable(serializer: Any) -> Any:
+    return _Module(serializer.__name__) if isinstance(serializer, type(sys)) else serializer
+
+
+class _Module:
+    """Becomes the module of this name when it is unpickled."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __reduce__(self) -> Any:
+        return import_module, (self._name,)
+
+
 class _Items(ItemsView[Any, Any]):
     _mapping: Cache
 
     def __iter__(self) -> Iterator[tuple[Any, Any]]:
-        return self._mapping._scan()
+        return self._mapping._pairs()
 
 
 class _Values(ValuesView[Any]):
     _mapping: Cache
 
     def __iter__(self) -> Iterator[Any]:
-        return (value for _, value in self._mapping._scan())
+        return (value for _, value in self._mapping._pairs())
+
+
+def _is_address(location: str) -> bool:
+    if ":" not in location:
+        return False
+    import re
+
+    return re.fullmatch(r"[a-z]+://.+|[^/]+:\d+", location) is not None
 
 
 def _deadline(expire: Expire) -> int:
     """Return the expiry in Unix ms, or 0 for none."""
     if expire is None:
         return 0
-    seconds = expire.total_seconds() if isinstance(expire, timedelta) else expire
+    seconds: float = expire.total_seconds() if hasattr(expire, "total_seconds") else expire
     if math.isnan(seconds):
         raise UsageError("expire is not a number")
     return 0 if seconds > EXPIRE_S_MAX else time.time_ns() // 1_000_000 + math.ceil(1000 * max(seconds, 0))
+
+
+def _delete_prefix(db: Any, prefix: bytes) -> None:
+    db.delete_range(prefix=prefix)
 
 
 def _present(value: Any, key: Any) -> Any:
     if value is MISSING:
         raise NotFound(f"no key {key!r}")
     return value
-
-
-def _after_fork_in_child() -> None:
-    for cache in list(_caches.values()):
-        cache._leases.forked()
-        if cache._sweeper is not None:
-            cache._sweeper.restart()
-
-
-os.register_at_fork(after_in_child=_after_fork_in_child)

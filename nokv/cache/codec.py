@@ -1,74 +1,168 @@
-"""Keys and entries of a cache as bytes. See docs/formats/cache.md."""
+"""Keys and entries of a cache as bytes. See docs/formats/cache.md.
+
+Modules that only some keys and values need are imported on first use, because a short program pays for each import.
+"""
 
 from __future__ import annotations
 
-import ast
-import base64
-import json
 import struct
-from typing import Any
+from binascii import a2b_base64, b2a_base64
+from collections.abc import Callable
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
 
+from nokv.cache.objects import UnknownClass, class_name, describe, restore
 from nokv.errors import Corruption, UsageError
 
-__all__ = ["HEAD", "decode_key", "decode_value", "encode_entry", "encode_key", "entry_details", "stable_repr"]
+if TYPE_CHECKING:
+    import ast
 
-BYTES, TEXT, INTEGER, JSON, PICKLE = range(0x10, 0x15)  # the high four bits are the format's version
+__all__ = [
+    "HEAD",
+    "Malformed",
+    "Pickled",
+    "Record",
+    "Serializer",
+    "decode_key",
+    "decode_value",
+    "encode_entry",
+    "encode_key",
+    "entry_details",
+    "long_key",
+    "make_serializer",
+    "renewed",
+    "stable_repr",
+]
+
+# The kinds of entries. The high four bits are the format's version.
+BYTES, TEXT, INTEGER, JSON, PICKLE, SERIALIZED, RECORD, KEYED = range(0x10, 0x18)
 DETAILED = 0x08  # set in the kind if an expiry and a tag follow the head
 HEAD = struct.Struct("<BI")  # kind, stamp
 DETAILS = struct.Struct("<QI")  # expiry in Unix ms or 0, length of the tag
+NUMBER = struct.Struct("<q")  # the mode of a record, or the length of a long key
 SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
+METHODS = (("dumps", "loads"), ("encode", "decode"), ("dump_json", "validate_json"))
 _COLLECTIONS: dict[str, Any] = {"tuple": tuple, "set": set, "frozenset": frozenset, "dict": dict}
+_MALFORMED = (LookupError, ValueError, TypeError, ArithmeticError, AttributeError, RecursionError, struct.error)
 
 
-def stable_repr(value: Any) -> str:
-    """Return a text that is the same for equal values in every process. Raises UsageError for unsupported types."""
+class Malformed(Corruption):
+    """One key or entry cannot be decoded, although the store that holds it is intact."""
+
+
+class Serializer:
+    """The functions for objects that the cache cannot encode itself. `kind` is PICKLE or SERIALIZED."""
+
+    def __init__(self, kind: int, dumps: Callable[[Any], bytes | str], loads: Callable[[bytes], Any]) -> None:
+        self.kind, self._dumps, self.loads = kind, dumps, loads
+
+    def dumps(self, value: Any) -> bytes:
+        data = self._dumps(value)
+        return data.encode() if isinstance(data, str) else bytes(data)
+
+
+class Record:
+    """A value in the form that a `Disk` of nokv.compat.diskcache gave it. Only a `Disk` can interpret `mode`."""
+
+    def __init__(self, mode: int, value: Any) -> None:
+        self.mode, self.value = mode, value
+
+
+class Pickled:
+    """A pickle that is stored as it is. Reading the entry loads it, if the reader allows that."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
+def make_serializer(given: Any) -> Serializer | None:
+    """Interpret the argument `serializer` of a cache."""
+    if not isinstance(given, str):
+        for dumps, loads in METHODS:
+            if hasattr(given, dumps) and hasattr(given, loads):
+                return Serializer(SERIALIZED, getattr(given, dumps), getattr(given, loads))
+    elif given == "json":
+        return None
+    elif given == "pickle":
+        import pickle
+
+        return Serializer(PICKLE, partial(pickle.dumps, protocol=5), pickle.loads)
+    raise UsageError(f"unknown serializer {given!r}", hint='"json", "pickle", or an object with dumps and loads')
+
+
+# -- keys -------------------------------------------------------------------------------------------------------------
+def stable_repr(value: Any, serializer: Serializer | None = None, *, ordered: bool = False) -> str:
+    """Return a text that is the same for equal values in every process. Raises UsageError for unsupported types.
+
+    With `ordered`, dicts with the same items in another order have another text."""
     kind = type(value)
     if kind in SCALARS:
         return repr(value)
+    inner = partial(stable_repr, serializer=serializer, ordered=ordered)
     if kind is tuple or kind is list:
-        items = "".join(f"{stable_repr(item)}," for item in value)
+        items = "".join([f"{item!r}," if type(item) in SCALARS else f"{inner(item)}," for item in value])
         return f"({items})" if kind is tuple else f"[{items}]"
     if kind is dict:
-        return "{" + ",".join(sorted(f"{stable_repr(key)}:{stable_repr(item)}" for key, item in value.items())) + "}"
+        pairs = [f"{inner(key)}:{inner(item)}" for key, item in value.items()]
+        return "{" + ",".join(pairs if ordered else sorted(pairs)) + "}"
     if kind is set or kind is frozenset:
-        return "{" + ",".join(sorted(map(stable_repr, value))) + "}" if value else "set()"
+        return "{" + ",".join(sorted(map(inner, value))) + "}" if value else "set()"
+    if (described := describe(value, as_key=True)) is not None:
+        return described[0] + inner(tuple(described[1]))
+    if serializer:
+        return "serialized" + inner((serializer.kind, class_name(kind), serializer.dumps(value)))
     raise UsageError(
         f"a {kind.__name__} cannot be part of a cache key",
-        hint="use text, bytes, numbers, None and collections of these; memoize takes key=function",
+        hint="use the standard types, open the cache with a serializer, or leave it out of memoize's key",
     )
 
 
-def encode_key(key: Any) -> bytes:
+def encode_key(key: Any, serializer: Serializer | None = None) -> bytes:
     if isinstance(key, str):
         return b"s" + key.encode(errors="surrogatepass")
     if type(key) is bytes:
         return b"b" + key
-    return b"r" + stable_repr(key).encode()
+    return b"r" + stable_repr(key, serializer).encode()
 
 
-def decode_key(data: bytes) -> Any:
+def decode_key(data: bytes, serializer: Serializer | None = None) -> Any:
     if data[:1] == b"b":
         return data[1:]
-    text = data[1:].decode(errors="surrogatepass")
     try:
-        return text if data[:1] == b"s" else _from_repr(ast.parse(text, mode="eval").body)
-    except (SyntaxError, ValueError, TypeError, RecursionError) as error:
-        raise Corruption(f"a cache key is malformed: {error}", hint="clear the cache") from None
+        text = data[1:].decode(errors="surrogatepass")
+        if data[:1] == b"s":
+            return text
+        if text.isdigit():
+            return int(text)
+        import ast
+
+        return _from_repr(ast.parse(text, mode="eval").body, serializer)
+    except UsageError:
+        raise
+    except (SyntaxError, *_MALFORMED) as error:
+        raise Malformed(f"a cache key is malformed: {error}", hint="clear the cache") from None
 
 
-def _from_repr(node: ast.expr | None) -> Any:
+def _from_repr(node: ast.expr | None, serializer: Serializer | None) -> Any:
     """Evaluate a result of `stable_repr`. Sets become frozensets, so that a key that was hashable still is."""
+    import ast
+
+    inner = partial(_from_repr, serializer=serializer)
     match node:
         case ast.Tuple(items):
-            return tuple(map(_from_repr, items))
+            return tuple(map(inner, items))
         case ast.List(items):
-            return list(map(_from_repr, items))
+            return list(map(inner, items))
         case ast.Dict(keys, items):
-            return dict(zip(map(_from_repr, keys), map(_from_repr, items), strict=True))
+            return dict(zip(map(inner, keys), map(inner, items), strict=True))
         case ast.Set(items) | ast.Call(ast.Name("set"), items):
-            return frozenset(map(_from_repr, items))
+            return frozenset(map(inner, items))
+        case ast.Call(ast.Name("serialized"), [kind, _, data]):
+            return _load(inner(kind), inner(data), serializer)
+        case ast.Call(ast.Name(name), items):
+            return restore(name, list(map(inner, items)))
         case ast.UnaryOp(ast.USub(), operand):
-            return -_from_repr(operand)
+            return -inner(operand)
         case ast.Name(name):  # inf or nan
             return float(name)
         case ast.Constant(value):
@@ -76,23 +170,38 @@ def _from_repr(node: ast.expr | None) -> Any:
     raise ValueError("it is not a literal")
 
 
-def encode_entry(value: Any, stamp: int, expires_ms: int, tag: bytes, pickles: bool) -> bytes:
+# -- entries ----------------------------------------------------------------------------------------------------------
+def encode_entry(
+    value: Any, stamp: int, expires_ms: int, tag: bytes, serializer: Serializer | None, key: bytes = b""
+) -> bytes:
+    """Return an entry. It includes `key` if that is given, which is for a key that is too long to be the name."""
     kind = type(value)
-    if kind is bytes:
+    if key:
+        code, body = KEYED, NUMBER.pack(len(key)) + key + encode_entry(value, 0, 0, b"", serializer)
+    elif kind is bytes:
         code, body = BYTES, value
     elif kind is str:
         code, body = TEXT, value.encode(errors="surrogatepass")
     elif kind is int:
         code, body = INTEGER, b"%x" % value
-    elif pickles:
-        import pickle
-
-        code, body = PICKLE, pickle.dumps(value, 5)
+    elif kind is Record:
+        code, body = RECORD, NUMBER.pack(value.mode) + encode_entry(value.value, 0, 0, b"", None)
+    elif kind is Pickled:
+        code, body = PICKLE, value.data
+    elif serializer and kind not in SCALARS:
+        code, body = serializer.kind, serializer.dumps(value)
     else:
-        code, body = JSON, json.dumps(_to_json(value), separators=(",", ":")).encode()
+        code, body = JSON, _json()[0](_to_json(value)).encode()
     if expires_ms or tag:
         return b"".join((HEAD.pack(code | DETAILED, stamp), DETAILS.pack(expires_ms, len(tag)), tag, body))
-    return HEAD.pack(code, stamp) + body  # type: ignore[no-any-return]
+    return HEAD.pack(code, stamp) + body
+
+
+def renewed(entry: bytes, stamp: int, expires_ms: int) -> bytes:
+    """Return the entry with another stamp and expiry. Its value is not decoded."""
+    tag = entry_details(entry)[1]
+    body = entry[17 + len(tag) if entry[0] & DETAILED else 5 :]
+    return b"".join((HEAD.pack(entry[0] | DETAILED, stamp), DETAILS.pack(expires_ms, len(tag)), tag, body))
 
 
 def entry_details(entry: bytes) -> tuple[int, bytes]:
@@ -103,12 +212,24 @@ def entry_details(entry: bytes) -> tuple[int, bytes]:
     return expires_ms, entry[17 : 17 + size]
 
 
-def decode_value(entry: bytes, pickles: bool) -> Any:
-    """Return the value of an entry. Raises Corruption, or UsageError for a pickled value unless `pickles` is true."""
+def long_key(entry: bytes) -> bytes:
+    """Return the encoded key that an entry includes."""
+    start = 17 + len(entry_details(entry)[1]) if entry[:1] == bytes([KEYED | DETAILED]) else 5
+    return entry[start + 8 :][: int.from_bytes(entry[start : start + 8], "little")]
+
+
+def decode_value(entry: bytes, serializer: Serializer | None) -> Any:
+    """Return the value of an entry. Raises Malformed, UnknownClass, UsageError if the entry needs another serializer,
+    and the errors of the serializer."""
     try:
         code, start = entry[0], 5
-        if code & DETAILED:
-            code, start = code ^ DETAILED, 17 + DETAILS.unpack_from(entry, 5)[1]
+        while True:
+            if code & DETAILED:
+                code, start = code ^ DETAILED, start + 12 + DETAILS.unpack_from(entry, start)[1]
+            if code != KEYED:
+                break
+            start += 13 + abs(NUMBER.unpack_from(entry, start)[0])
+            code = entry[start - 5]
         if code == BYTES:
             return entry[start:]
         if code == TEXT:
@@ -116,16 +237,24 @@ def decode_value(entry: bytes, pickles: bool) -> Any:
         if code == INTEGER:
             return int(entry[start:], 16)
         if code == JSON:
-            return _decode_json(entry[start:].decode())
-    except (LookupError, ValueError, TypeError, RecursionError, struct.error) as error:
-        raise Corruption(f"a cache entry is malformed: {error}", hint="delete it, or clear the cache") from None
-    if code != PICKLE:
-        raise Corruption("a cache entry has an unknown format", found=code, hint="delete it, or clear the cache")
-    if not pickles:
-        raise UsageError("this cache entry is a pickle", hint='pass serializer="pickle" if you trust all writers')
-    import pickle
+            return _json()[1](entry[start:].decode())
+        if code == RECORD:
+            return Record(NUMBER.unpack_from(entry, start)[0], decode_value(entry[start + 8 :], None))
+    except UnknownClass:
+        raise
+    except _MALFORMED as error:
+        raise Malformed(f"a cache entry is malformed: {error}", hint="delete it, or clear the cache") from None
+    return _load(code, entry[start:], serializer)
 
-    return pickle.loads(entry[start:])  # noqa: S301 - the caller has asked for it by name
+
+def _load(kind: int, data: bytes, serializer: Serializer | None) -> Any:
+    if serializer and serializer.kind == kind:
+        return serializer.loads(data)
+    if kind == PICKLE:
+        raise UsageError("this cache entry is a pickle", hint='pass serializer="pickle" if you trust all writers')
+    if kind == SERIALIZED:
+        raise UsageError("a program's own serializer wrote this cache entry", hint="pass the same serializer=")
+    raise Malformed("a cache entry has an unknown format", found=kind, hint="delete it, or clear the cache")
 
 
 def _to_json(value: Any) -> Any:
@@ -133,7 +262,7 @@ def _to_json(value: Any) -> Any:
     is restored exactly."""
     kind = type(value)
     if kind is bytes:
-        return {"": ["bytes", base64.b64encode(value).decode()]}
+        return {"": ["bytes", b2a_base64(value, newline=False).decode()]}
     if kind in SCALARS:
         return value
     if kind is list:
@@ -143,9 +272,11 @@ def _to_json(value: Any) -> Any:
     if kind in _COLLECTIONS.values():
         items = map(list, value.items()) if kind is dict else value
         return {"": [kind.__name__, [_to_json(item) for item in items]]}
+    if (described := describe(value)) is not None:
+        return {"": [described[0], _to_json(described[1])]}
     raise UsageError(
         f"a {kind.__name__} cannot be stored in this cache",
-        hint='store text, bytes, numbers and collections of these, or open the cache with serializer="pickle"',
+        hint='store the standard types, or open the cache with serializer="pickle" or a serializer of your own',
     )
 
 
@@ -153,7 +284,13 @@ def _from_json(fields: dict[str, Any]) -> Any:
     if "" not in fields:
         return fields
     name, content = fields[""]
-    return base64.b64decode(content) if name == "bytes" else _COLLECTIONS[name](content)
+    if name == "bytes":
+        return a2b_base64(content)
+    return _COLLECTIONS[name](content) if name in _COLLECTIONS else restore(name, content)
 
 
-_decode_json = json.JSONDecoder(object_hook=_from_json).decode
+@cache
+def _json() -> tuple[Callable[[Any], str], Callable[[str], Any]]:
+    import json
+
+    return json.JSONEncoder(separators=(",", ":")).encode, json.JSONDecoder(object_hook=_from_json).decode

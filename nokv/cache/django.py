@@ -70,4 +70,4 @@ class Backend(BaseCache):  # type: ignore[misc]
 
     def _storable(self, value: Any) -> Any:
         """The template tag {% cache %} stores a subclass of str, and is content with plain text."""
-        return str.__str__(value) if type(value) is SafeString and not self.cache._pickles else value
+        return str.__str__(value) if type(value) is SafeString and not self.cache._serializer else value

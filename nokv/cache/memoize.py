@@ -1,43 +1,54 @@
 """`Cache.memoize`. When several callers miss the same key, the one that gets a lease computes, and the others wait.
 
 A lease is a key with a short time to live that a thread renews. It therefore ends soon after its process dies or is
-stopped.
+stopped. A caller that stores no result leaves FAILED in its place, and the waiters then compute side by side.
+
+No failure of the cache reaches the caller of a memoized function: the function is called instead.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import hashlib
-import inspect
 import os
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
-from nokv.cache.codec import SCALARS, stable_repr
-from nokv.errors import NoKVError, UsageError
+from nokv.cache.codec import SCALARS, Serializer, stable_repr
+from nokv.cache.store import Store, log
+from nokv.env.hosts import threads_are_safe
+from nokv.errors import NoKVError, Unavailable, UsageError
 
-__all__ = ["MISSING", "Leases", "memoized"]
+__all__ = ["MISSING", "Leases", "Memo", "memoized"]
 
 MISSING: Any = object()
 LEASE_MS = 3000
+FAILED, FAILED_MS = b"failed", 1000
 PAUSE_MIN_S, PAUSE_MAX_S = 0.001, 0.05
 KEY_CHARACTERS_MAX = 200  # longer arguments are replaced by their hash
+BYPASS_FACTOR = 4  # after waiting for an unreachable cache, calls do without it for this many times as long
+RECEIVED_MAX = 16
 
+_all_scalars = SCALARS.issuperset
 _computing: ContextVar[tuple[str, ...]] = ContextVar("computing", default=())
 """The keys that this thread or task is computing. A nested call for one of them must not wait for its own lease."""
+_received: dict[bytes, Any] = {}
+"""The caches of functions that other processes have sent. A worker gets the same function again with each task."""
+_leases: weakref.WeakSet[Leases] = weakref.WeakSet()
 
 
 class Leases:
     """The leases that this process holds in one cache."""
 
-    def __init__(self, db: Any, prefix: bytes) -> None:
-        self._db, self._prefix = db, prefix
+    def __init__(self, store: Store) -> None:
+        self._store, self._prefix = store, store.prefix + b"l"
         self.forked()
+        _leases.add(self)
 
     def forked(self) -> None:
         self._held: dict[bytes, bytes] = {}
@@ -45,33 +56,36 @@ class Leases:
         self._renewing = False
 
     def take(self, name: str) -> bytes | None:
-        """Return a token for `release`, or None if another caller has the lease."""
-        key, token = self._prefix + name.encode(), os.urandom(12)
-        if not self._swap(key, None, token):
-            return None
+        """Return a token for `release`, None if another caller has the lease, or FAILED if the last one failed."""
+        key, token = self._prefix + name.encode(errors="surrogatepass"), os.urandom(12)
+        if (found := self._swap(key, None, token)) is not None:
+            return FAILED if found == FAILED else None
         with self._mutex:
             self._held[token] = key
-            start, self._renewing = not self._renewing, True
+            if start := not self._renewing and threads_are_safe():
+                self._renewing = True
         if start:
             with contextlib.suppress(RuntimeError):  # Python is shutting down: the lease lasts LEASE_MS
                 threading.Thread(target=self._renew, name="nokv-leases", daemon=True).start()
         return token
 
-    def release(self, token: bytes) -> None:
+    def release(self, token: bytes, *, failed: bool = False) -> None:
         if (key := self._held.pop(token, None)) is not None:
-            self._swap(key, token, None)
+            with contextlib.suppress(NoKVError):  # the lease ends by itself
+                self._swap(key, token, FAILED if failed else None)
 
-    def _swap(self, key: bytes, old: bytes | None, new: bytes | None) -> bool:
-        def swap(txn: Any) -> bool:
-            if txn.get(key) != old:
-                return False
-            if new is None:
+    def _swap(self, key: bytes, old: bytes | None, new: bytes | None) -> bytes | None:
+        """Replace the lease if it is `old`. Return what was found."""
+
+        def swap(txn: Any) -> bytes | None:
+            found: bytes | None = txn.get(key)
+            if found == old and new is None:
                 txn.delete(key)
-            else:
-                txn.put(key, new, ttl=LEASE_MS)
-            return True
+            elif found == old:
+                txn.put(key, new, ttl=FAILED_MS if new == FAILED else LEASE_MS)
+            return found
 
-        return bool(self._db.run(swap))
+        return self._store.write(swap)
 
     def _renew(self) -> None:
         while True:
@@ -85,81 +99,173 @@ class Leases:
                     self._swap(key, token, token)
 
 
-def memoized(
-    function: Callable[..., Any],
-    name: str | None,
-    key: Callable[..., Any] | None,
-    get: Callable[[str, Any], Any],
-    put: Callable[[str, Any], Any],
-    leases: Leases,
-) -> Any:
-    if name is None:
-        name = _full_name(function)
-    all_scalars = SCALARS.issuperset
+class Memo:
+    """A function and the cache of its results. `cache` has `get`, `set`, `_serializer` and, unless `wait` is 0,
+    `_leases`. It can be pickled."""
 
-    def key_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-        if key is not None:
-            text = f"={stable_repr(key(*args, **kwargs))}"
+    def __init__(
+        self,
+        cache: Any,
+        function: Callable[..., Any],
+        name: str | None = None,
+        key: Callable[..., Any] | None = None,
+        expire: Any = None,
+        tag: Any = None,
+        wait: float | None = 0,
+    ) -> None:
+        self.cache, self.function, self.key, self.expire, self.tag = cache, function, key, expire, tag
+        self.name = _full_name(function) if name is None else name
+        self.wait_s = float("inf") if wait is None else wait
+        self._serializer: Serializer | None = cache._serializer
+        self._id = os.urandom(16)
+        self._bypass_until = 0.0
+        self._logged = False
+
+    def key_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        serializer = self._serializer
+        if self.key is not None:
+            text = f"={stable_repr(self.key(*args, **kwargs), serializer, ordered=True)}"
         else:
-            text = repr(args) if all_scalars(map(type, args)) else stable_repr(args)
+            text = repr(args) if _all_scalars(map(type, args)) else stable_repr(args, serializer, ordered=True)
             if kwargs:
-                text += stable_repr(kwargs)
+                text += stable_repr(dict(sorted(kwargs.items())), serializer, ordered=True)
         if len(text) > KEY_CHARACTERS_MAX:
-            text = f"#{hashlib.sha256(text.encode()).hexdigest()}"
-        return name + text
+            import hashlib
 
-    def call(*args: Any, **kwargs: Any) -> Any:
-        entry, pause_s = key_of(args, kwargs), PAUSE_MIN_S
-        while (value := get(entry, MISSING)) is MISSING:
-            if (token := leases.take(entry)) or entry in _computing.get():
-                _computing.set((*(outer := _computing.get()), entry))
-                try:
-                    if (value := get(entry, MISSING)) is MISSING:
-                        put(entry, value := function(*args, **kwargs))
-                    return value
-                finally:
-                    _computing.set(outer)
-                    if token:
-                        leases.release(token)
+            text = f"#{hashlib.sha256(text.encode()).hexdigest()}"
+        return self.name + text
+
+    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        entry = self.key_of(args, kwargs)
+        if (value := self.get(entry)) is not MISSING:
+            return value
+        pause_s, deadline = PAUSE_MIN_S, time.monotonic() + self.wait_s
+        while (token := self._take(entry, deadline)) is None:
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
-        return value
+            if (value := self.get(entry)) is not MISSING:
+                return value
+        _computing.set((*(outer := _computing.get()), entry))
+        failed = False  # after an interrupt, the next waiter gets the lease
+        try:
+            if token == FAILED or (value := self.get(entry)) is MISSING:
+                failed = not self.put(entry, value := self.function(*args, **kwargs))
+            return value
+        except Exception:
+            failed = True
+            raise
+        finally:
+            _computing.set(outer)
+            self._release(token, failed)
 
-    async def call_async(*args: Any, **kwargs: Any) -> Any:
+    async def call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         import asyncio
 
         def release_later(taking: asyncio.Future[bytes | None]) -> None:
             if not taking.cancelled() and not taking.exception() and (token := taking.result()):
-                leases.release(token)
+                self._release(token, False)
 
-        entry, pause_s = key_of(args, kwargs), PAUSE_MIN_S
-        while (value := await asyncio.to_thread(get, entry, MISSING)) is MISSING:
-            taking = asyncio.get_running_loop().run_in_executor(None, leases.take, entry)
+        entry, pause_s, deadline = self.key_of(args, kwargs), PAUSE_MIN_S, time.monotonic() + self.wait_s
+        while True:
+            if (value := await asyncio.to_thread(self.get, entry)) is not MISSING:
+                return value
+            taking = asyncio.ensure_future(asyncio.to_thread(self._take, entry, deadline))
             try:
-                token = await asyncio.shield(taking)
+                if (token := await asyncio.shield(taking)) is not None:
+                    break
             except asyncio.CancelledError:
                 taking.add_done_callback(release_later)
                 raise
-            if token or entry in _computing.get():
-                _computing.set((*(outer := _computing.get()), entry))
-                try:
-                    if (value := await asyncio.to_thread(get, entry, MISSING)) is MISSING:
-                        await asyncio.to_thread(put, entry, value := await function(*args, **kwargs))
-                    return value
-                finally:
-                    _computing.set(outer)
-                    if token:
-                        await asyncio.shield(asyncio.to_thread(leases.release, token))
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
-        return value
+        _computing.set((*(outer := _computing.get()), entry))
+        failed = False
+        try:
+            if token == FAILED or (value := await asyncio.to_thread(self.get, entry)) is MISSING:
+                failed = not await asyncio.to_thread(self.put, entry, value := await self.function(*args, **kwargs))
+            return value
+        except Exception:
+            failed = True
+            raise
+        finally:
+            _computing.set(outer)
+            if token != FAILED:
+                await asyncio.shield(asyncio.to_thread(self._release, token, failed))
 
-    wrapper: Any = functools.wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
-    wrapper.__cache_key__ = lambda *args, **kwargs: key_of(args, kwargs)
+    def get(self, entry: Any) -> Any:
+        """Return the stored result, or MISSING."""
+        if self._bypass_until > (began := time.monotonic()):
+            return MISSING
+        try:
+            return self.cache.get(entry, MISSING)
+        except Exception as error:  # a serializer may raise anything
+            self._failed(error, began)
+            return MISSING
+
+    def put(self, entry: str, value: Any) -> bool:
+        """Store a result. Return False if the next caller will not find it."""
+        if self._bypass_until > (began := time.monotonic()) or self.expire == 0 or self.cache.read_only:
+            return False
+        try:
+            return bool(self.cache.set(entry, value, self.expire, tag=self.tag))
+        except Exception as error:
+            self._failed(error, began)
+            return False
+
+    def _take(self, entry: str, deadline: float) -> bytes | None:
+        """Return a lease's token, FAILED if the caller should compute without a lease, or None if it should wait."""
+        began = time.monotonic()
+        if began >= deadline or self._bypass_until > began or self.cache.read_only or entry in _computing.get():
+            return FAILED
+        try:
+            token: bytes | None = self.cache._leases.take(entry)
+        except NoKVError as error:
+            self._failed(error, began)
+            return FAILED
+        return token
+
+    def _release(self, token: bytes, failed: bool) -> None:
+        if token != FAILED:
+            self.cache._leases.release(token, failed=failed)
+
+    def _failed(self, error: Exception, began: float) -> None:
+        if isinstance(error, Unavailable):
+            self._bypass_until = (now := time.monotonic()) + BYPASS_FACTOR * (now - began)
+        if not self._logged:
+            self._logged = True
+            log("%s runs without its cache: %s: %s", self.name, type(error).__name__, error)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"cache": self.cache.__reduce__(), "_serializer": None, "_bypass_until": 0.0}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if (cache := _received.get(self._id)) is None:
+            if len(_received) >= RECEIVED_MAX:
+                _received.clear()
+            make, arguments = state["cache"]
+            cache = _received[self._id] = make(*arguments)
+        self.cache, self._serializer = cache, cache._serializer
+
+
+def memoized(memo: Memo) -> Any:
+    """Return the function that callers use. It refers to nothing but `memo`, because cloudpickle copies all that."""
+    import inspect
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return memo.call(args, kwargs)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        return await memo.call_async(args, kwargs)
+
+    wrapper: Any = functools.wraps(memo.function)(call_async if inspect.iscoroutinefunction(memo.function) else call)
+    wrapper.__cache_key__ = lambda *args, **kwargs: memo.key_of(args, kwargs)
     return wrapper
 
 
 def _full_name(function: Callable[..., Any]) -> str:
+    import inspect
+
     if not hasattr(function, "__qualname__"):
         raise UsageError(f"a {type(function).__name__} has no name for its cache keys", hint="pass name= to memoize")
     module, inner = function.__module__, inspect.unwrap(function)
@@ -169,3 +275,11 @@ def _full_name(function: Callable[..., Any]) -> str:
         module = os.path.basename(names.get("__file__", "__main__"))
     line = f":{inner.__code__.co_firstlineno}" if function.__name__ == "<lambda>" else ""
     return f"{module}.{function.__qualname__}{line}"
+
+
+def _after_fork_in_child() -> None:
+    for leases in list(_leases):
+        leases.forked()
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -8,7 +8,7 @@ its write. A later read is noted under a key of its own, so that reading never r
 from __future__ import annotations
 
 import json
-import random
+import os
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -17,7 +17,7 @@ from nokv._ext.shared.sweep import select_victims, take_slice
 from nokv.engine.prefix import successor
 from nokv.eviction import Census, Cutoff
 
-__all__ = ["Sweeper", "engine_options"]
+__all__ = ["Sweeper", "engine_options", "is_state"]
 
 STAMPS_PER_LIMIT = 64  # the stamp rises this often while the size limit is written once
 UNITS_PER_LIMIT = 1 << 40  # the stored total of all writes rises this much in the same time
@@ -27,10 +27,13 @@ ENTRY_OVERHEAD = 16
 SEPARATE_BYTES = 512  # an entry of this size is stored in a value file, together with a second copy of its key
 PIECE_BYTES_MAX = 16 << 20  # the largest size of a memtable and of a log segment
 L0_FILES_MAX = 16
-SLICE_KEYS_MAX = 4096
+SLICE_KEYS_MAX, SLICE_BYTES_MAX = 4096, 64 << 20
 NOTED_MAX = 200_000  # keys that a process remembers having noted; then it forgets them all
 
-_rng = random.SystemRandom()  # the children of a fork must not all draw the same numbers
+
+def _random() -> float:
+    """Return a number in [0, 1). The children of a fork must not all draw the same numbers."""
+    return int.from_bytes(os.urandom(4)) / (1 << 32)
 
 
 def engine_options(size_limit: int | None) -> dict[str, Any]:
@@ -87,7 +90,7 @@ class _State:
         try:
             written, hand, stamp, share, sizes = json.loads(data or b"")
             census = Census({int(each): int(size) for each, size in sizes})
-            return cls(int(written), bytes.fromhex(hand), Cutoff(int(stamp), float(share), _rng.random()), census)
+            return cls(int(written), bytes.fromhex(hand), Cutoff(int(stamp), float(share), _random()), census)
         except (ValueError, TypeError):
             return cls()
 
@@ -96,12 +99,18 @@ class _State:
         return json.dumps([self.written, self.hand.hex(), cutoff.stamp, cutoff.share, sizes]).encode()
 
 
+def is_state(data: bytes | None) -> bool:
+    """Return True if a sweeper has stored `data`."""
+    return _State.decode(data).written > 0
+
+
 class Sweeper:
     """Enforces a cache's size limit. Any thread may call it. A race between threads can lose a note or a few bytes of
     the count, which is harmless."""
 
-    def __init__(self, db: Any, prefix: bytes, size_limit: int) -> None:
-        self._db = db
+    def __init__(self, prefix: bytes, size_limit: int, *, evicts: bool = True) -> None:
+        """Without `evicts`, `pay` only advances the stamp."""
+        self._evicts = evicts
         self._limit = size_limit
         self._entries, self._notes, self._state = prefix + b"e", prefix + b"u", prefix + b"s"
         self._step_bytes = min(size_limit // 128, 1 << 20)
@@ -111,17 +120,17 @@ class Sweeper:
 
     def restart(self) -> None:
         """Take the first step after a random number of bytes, so that short-lived processes do their share too."""
-        self.credit = _rng.randrange(self._step_bytes)
+        self.credit = int(_random() * self._step_bytes)
 
-    def note(self, keys: set[bytes]) -> None:
+    def note(self, db: Any, keys: set[bytes]) -> None:
         """Fetch the current stamp, and record that these entries have been read."""
-        self._set_stamp(_State.decode(self._db.get(self._state)))
+        self._set_stamp(_State.decode(db.get(self._state)))
         if keys := keys - self._noted:
             stamp, cut = self.stamp.to_bytes(4, "little"), len(self._entries)
             notes = [self._notes + key[cut:] for key in keys]
-            found = self._db.get_many(notes)
+            found = db.get_many(notes)
             if stale := [(note, stamp) for note, old in zip(notes, found, strict=True) if old != stamp]:
-                self._db.put_many(stale)
+                db.put_many(stale)
             self._noted |= keys
 
     def _set_stamp(self, state: _State) -> None:
@@ -129,32 +138,36 @@ class Sweeper:
         if stamp != self.stamp or len(self._noted) > NOTED_MAX:
             self.stamp, self._noted = stamp, set()
 
-    def pay(self) -> None:
+    def pay(self, db: Any) -> None:
         """Sweep for the bytes that have been written. Call it when `credit` is negative."""
         steps = -(self.credit // self._step_bytes)
         self.credit += steps * self._step_bytes
         written = steps * self._step_bytes
-        if hasattr(self._db, "table_bytes") and self._db.table_bytes() + written < self._limit // 2:
-            self._db.run(lambda txn: self._update(txn, written, Census(), reset=True))
+        if not self._evicts or (hasattr(db, "table_bytes") and db.table_bytes() + written < self._limit // 2):
+            db.run(lambda txn: self._update(txn, written, Census(), reset=True))
             return
-        due, rounds = SWEEP_RATIO * written, 0
+        self.sweep(db, SWEEP_RATIO * written, written)
+
+    def sweep(self, db: Any, due: float, written: int = 0) -> None:
+        """Move over `due` bytes of entries, and add `written` to the total of all writes."""
+        rounds = 0
         while due > 0 and rounds < 3:  # a whole round to count, and one to evict
-            start, end, pairs, cutoff = self._claim(due)
-            census = self._sweep(start, end, pairs, cutoff)
-            self._db.run(lambda txn, n=written, c=census, last=not end: self._update(txn, n, c, last=last))
+            start, end, pairs, cutoff = self._claim(db, int(min(due, SLICE_BYTES_MAX)))
+            census = self._sweep(db, start, end, pairs, cutoff)
+            db.run(lambda txn, n=written, c=census, last=not end: self._update(txn, n, c, last=last))
             due -= sum(census.sizes.values())
             rounds, written = rounds + (not end), 0
 
-    def _claim(self, due: int) -> tuple[bytes, bytes, list[tuple[bytes, bytes]], Cutoff]:
+    def _claim(self, db: Any, due: int) -> tuple[bytes, bytes, list[tuple[bytes, bytes]], Cutoff]:
         """Move the hand over the next slice. Return its start, end (empty for the last), entries and cutoff.
 
         The scan is not part of the transaction, so it is repeated only if another process has moved the hand."""
         while True:
-            start = _State.decode(self._db.get(self._state)).hand
-            scan = self._db.scan(self._entries + start, successor(self._entries), limit=SLICE_KEYS_MAX + 1)
+            start = _State.decode(db.get(self._state)).hand
+            scan = db.scan(self._entries + start, successor(self._entries), limit=SLICE_KEYS_MAX + 1)
             pairs, following = take_slice(scan, due, SLICE_KEYS_MAX, ENTRY_OVERHEAD)
             end = following[len(self._entries) :]
-            if (cutoff := self._db.run(partial(self._move_hand, start=start, end=end))) is not None:
+            if (cutoff := db.run(partial(self._move_hand, start=start, end=end))) is not None:
                 return start, end, pairs, cutoff
 
     def _move_hand(self, txn: Any, start: bytes, end: bytes) -> Cutoff | None:
@@ -165,10 +178,10 @@ class Sweeper:
         txn.put(self._state, state.encode())
         return state.cutoff
 
-    def _sweep(self, start: bytes, end: bytes, pairs: list[tuple[bytes, bytes]], cutoff: Cutoff) -> Census:
+    def _sweep(self, db: Any, start: bytes, end: bytes, pairs: list[tuple[bytes, bytes]], cutoff: Cutoff) -> Census:
         """Evict the old entries of a slice, and count the others."""
         cut = len(self._entries)
-        scan = self._db.scan(self._notes + start, self._notes + end if end else successor(self._notes))
+        scan = db.scan(self._notes + start, self._notes + end if end else successor(self._notes))
         notes = {self._entries + key[cut:]: stamp for key, stamp in scan}
         victims, sizes = select_victims(pairs, notes, cutoff, ENTRY_OVERHEAD, SEPARATE_BYTES)
 
@@ -180,7 +193,7 @@ class Sweeper:
                 txn.delete(self._notes + key[cut:])
 
         if victims or notes:
-            self._db.run(remove)
+            db.run(remove)
         return Census(sizes)
 
     def _update(self, txn: Any, written: int, census: Census, *, last: bool = False, reset: bool = False) -> None:

@@ -1,4 +1,4 @@
-"""`nokv.Cache`, its diskcache interface and its Django backend."""
+"""`nokv.Cache` and its Django backend."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ import functools
 import http.client
 import math
 import os
+import pickle
 import random
 import signal
 import socket
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -18,19 +21,14 @@ import pytest
 
 import nokv
 from nokv.cache import codec, memoize, sweeper
-from nokv.compat import diskcache
 from nokv.engine.options import make_options
 from nokv.eviction import Census
+from tests.cache.test_types import OBJECTS
+from tests.shared.processes import ENVIRONMENT
 from tests.shared.test_hosts import running
 from tests.support.waiting import until
 
 VALUES = [b"", "é\ud800", -(10**30), 1.5, None, True, [1, (2, b"3")], {"a": {1: {2}}, "": frozenset()}]
-
-
-@pytest.fixture
-def cache(tmp_path):
-    with nokv.Cache(tmp_path / "cache", size_limit=2 << 20) as cache:
-        yield cache
 
 
 def test_values_keys_and_methods(cache):
@@ -81,10 +79,11 @@ def test_pickle_is_used_only_when_asked_for(cache):
 def test_damaged_entries_raise_typed_errors():
     rng = random.Random(1)
     for _ in range(5000):
-        entry = bytearray(codec.encode_entry(rng.choice(VALUES), 1, rng.randrange(2), b"", False))
+        value = rng.choice([*VALUES, *OBJECTS, codec.Record(4, b"x")])
+        entry = bytearray(codec.encode_entry(value, 1, rng.randrange(2), b"", None, rng.choice([b"", b"slong"])))
         entry[rng.randrange(len(entry))] = rng.randrange(256)
         with contextlib.suppress(nokv.Corruption, nokv.UsageError):
-            codec.decode_value(bytes(entry[: rng.randrange(2 * len(entry))]), False)
+            codec.decode_value(bytes(entry[: rng.randrange(2 * len(entry))]), None)
 
 
 def test_a_census_keeps_the_newest_bytes():
@@ -105,21 +104,69 @@ def test_the_least_recently_used_entries_are_evicted(cache):
             # A round of eviction keeps half of the limit, in which each entry counts with about 60 bytes more.
             assert 0.45 < len(cache) * 1000 / cache.size_limit < 1
     assert 1 not in cache and all(n in cache for n in range(7500, 8000))
-    until(lambda: cache._db.table_bytes() < 1.5 * cache.size_limit)
+    until(lambda: cache._store.db.table_bytes() < 1.5 * cache.size_limit)
 
 
 def test_a_larger_size_limit_does_not_make_new_entries_look_old(tmp_path):
     with nokv.open(tmp_path) as db:
-        before, after = sweeper.Sweeper(db, b"cache/", 1 << 20), sweeper.Sweeper(db, b"cache/", 2 << 20)
+        before, after = sweeper.Sweeper(b"cache/", 1 << 20), sweeper.Sweeper(b"cache/", 2 << 20)
         for each in (before, after):
             each.credit = -(8 << 20)
-            each.pay()
+            each.pay(db)
         assert (before.stamp, after.stamp) == (8 * 64, 8 * 64 + 4 * 64)
 
 
 @pytest.mark.parametrize("size_limit", [1 << 20, 1 << 30, 1 << 40, None])
 def test_every_size_limit_gives_valid_engine_options(size_limit):
     make_options(sweeper.engine_options(size_limit))
+
+
+def test_the_size_limit_is_stored_and_running_processes_follow_it(tmp_path):
+    with nokv.Cache(tmp_path, size_limit=1 << 20) as running:
+        nokv.Cache(tmp_path, size_limit=None).close()
+        with nokv.Cache(tmp_path) as later, nokv.Cache(tmp_path, namespace="other") as other:
+            assert later.size_limit is None and other.size_limit == 1 << 30
+        running.update({n: bytes(50_000) for n in range(60)})
+        assert len(running) == 60 and running.size_limit is None
+    (tmp_path / "NOKV-CACHE").unlink()
+    with nokv.Cache(tmp_path) as cache, pickle.loads(pickle.dumps(cache)) as copy:  # noqa: S301
+        assert cache.size_limit is copy.size_limit is None
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("ending", ["cache.close()", "del cache", "pass"])
+def test_the_reads_of_a_short_program_count_as_uses(cache, ending):
+    cache.update(a=1, b=2)
+    program = f"import nokv; cache = nokv.Cache({cache.location!r}); cache['a'], cache['b']; {ending}"
+    subprocess.run([sys.executable, "-c", program], env=ENVIRONMENT, check=True)
+    assert list(cache._store.db.scan(prefix=b"cache/u", values=False)) == [b"cache/usa", b"cache/usb"]
+
+
+def test_a_read_only_cache_changes_nothing_and_follows_writers(tmp_path):
+    def files():
+        return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+
+    with pytest.raises(nokv.NotFound):
+        nokv.Cache(tmp_path, read_only=True)
+    with nokv.Cache(tmp_path) as writer:
+        writer["a"] = 1
+    before = files()
+    with nokv.Cache(tmp_path, read_only=True, size_limit=1 << 20) as reader:
+        assert dict(reader) == {"a": 1} and reader.memoize()(abs)(-1) == 1
+        for write in (lambda: reader.set("a", 2), lambda: reader.incr("a"), reader.clear, lambda: reader.pop("b", 0)):
+            with pytest.raises(nokv.ReadOnly):
+                write()
+        assert files() == before
+        with nokv.Cache(tmp_path) as writer:
+            writer["b"] = 2
+        until(lambda: reader.get("b") == 2)
+
+
+def test_a_closed_cache_raises(cache):
+    cache.close()
+    for call in (lambda: cache.get(1), lambda: cache.set(1, 1), lambda: cache.incr(1), lambda: list(cache)):
+        with pytest.raises(nokv.Closed):
+            call()
 
 
 def test_one_caller_computes_and_a_dead_one_is_replaced(cache, monkeypatch):
@@ -167,15 +214,6 @@ def test_other_callables_are_memoized(cache):
     assert cache.memoize(name="power")(power)(3) == 8
     with pytest.raises(nokv.UsageError, match="no name"):
         cache.memoize()(power)
-
-
-def test_the_interface_of_diskcache(tmp_path):
-    with diskcache.FanoutCache(tmp_path, shards=4, sqlite_mmap_size=0) as cache:
-        assert cache.set("a", [1], tag="t", retry=True) and cache.get("a", tag=True) == ([1], "t")
-    assert cache.pop("b", 0, expire_time=True) == (0, None) and cache.pop("a") == [1]
-    first = cache.memoize(ignore={1})(lambda a, b: a + b)
-    assert first(1, 2) == first(1, 5) == 3 and cache.clear() == 1 and cache.volume()
-    cache._cache.close()
 
 
 SITE = """
@@ -244,5 +282,9 @@ def test_a_cache_in_a_cluster(nokv_cluster):
         for n in range(150):
             cache[n] = bytes(20_000)
         assert 0 not in cache and 149 in cache and 20 < len(cache) < 53
+        cache["x" * 60_000] = 1
+        assert "x" * 60_000 in list(cache)
+        with nokv.Cache(cache.location, timeout_s=60) as other:
+            assert other.size_limit == 1 << 20
         cache.clear()
         assert not list(cache)

@@ -1,0 +1,379 @@
+"""The store of a cache in a directory. It opens the database again after a release, notices when files are removed or
+damaged, and then follows the other processes to a new database or makes one (healing.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import warnings
+from collections.abc import Callable, Iterator
+from time import monotonic
+from typing import Any, TypeVar
+
+import nokv
+from nokv.cache.codec import Malformed
+from nokv.cache.layout import Label, generation_path, generations, survey
+from nokv.cache.store import ATTEMPTS_MAX, NOTE_S, UNOPENED, Batch, Settings, Store, cull_limit_of, limit_of, log
+from nokv.cache.sweeper import Sweeper, engine_options
+from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES
+from nokv.engine.holder import has_shared_lock
+from nokv.env.ownership import in_the_way
+from nokv.errors import (
+    Busy,
+    Closed,
+    Conflict,
+    Corruption,
+    Indeterminate,
+    InvariantError,
+    Locked,
+    NoKVError,
+    NotFound,
+    ReadOnly,
+    Unavailable,
+)
+
+__all__ = ["DISKCACHE_FILE", "DirectoryStore"]
+
+T = TypeVar("T")
+
+DISKCACHE_FILE = "cache.db"
+PAGE_FILE = f"{SHARED_DIRECTORY}/{SHARED_FILES[0]}"
+CULL_BYTES_MIN = 1024
+REOPEN_S = 1.0  # after a failed open, calls fail at once for this long
+NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+NOT_DAMAGE = (*NO_SPACE, errno.EACCES, errno.EPERM, errno.EROFS, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN)
+
+
+class DirectoryStore(Store):
+    name_bytes_max = 1 << 16
+
+    def __init__(self, location: str, namespace: str, changes: Settings, options: dict[str, Any]) -> None:
+        super().__init__(location, namespace, changes, options)
+        self._generation = 0
+        self._label: Label | None = None  # as it was when the database was last known to be intact
+        self._opened_for: int | None = None  # the size limit that the engine's options suit
+        self._timeout_s: float | None = None
+        self._blocks: set[object] = set()  # the open transactions of `reserved`
+        self._refusal: tuple[float, NoKVError] | None = None  # the time and the error of a failed open
+
+    @property
+    def hides_failures(self) -> bool:  # type: ignore[override]
+        return self.size_limit is not None
+
+    # -- opening ------------------------------------------------------------------------------------------------------
+    def open(self) -> None:
+        try:
+            self._open()
+        except NoKVError as error:
+            damaged = self.read_only and isinstance(error, Corruption)
+            if self.size_limit is None or not (damaged or _caused_by(error, NO_SPACE)):
+                raise
+            self.report("its open", error)
+        names = (DISKCACHE_FILE, f"000/{DISKCACHE_FILE}")
+        if not self.settings.get("imported") and any(os.path.isfile(f"{self.location}/{name}") for name in names):
+            message = (
+                f"{self.location} holds a cache of diskcache, whose entries NoKV does not see. To copy them, call "
+                f"nokv.compat.diskcache.Cache({self.location!r}).import_diskcache() once"
+            )
+            warnings.warn(message, stacklevel=4)
+
+    def _open(self) -> None:
+        if self._refusal is not None and monotonic() < self._refusal[0] + REOPEN_S:
+            raise self._refusal[1].with_traceback(None)
+        try:
+            for attempt in range(ATTEMPTS_MAX):
+                self._generation = generations(self.location)[-1]
+                try:
+                    if self._open_generation():
+                        self._refusal = None
+                        return
+                except NoKVError as error:
+                    if attempt == ATTEMPTS_MAX - 1:
+                        raise
+                    if generations(self.location)[-1] == self._generation and not self._heal(error):
+                        raise
+            raise Busy(f"the cache {self.location} is replaced faster than it can be opened", hint="try again")
+        except NoKVError as error:
+            self._refusal = monotonic(), error
+            raise
+
+    def _open_generation(self) -> bool:
+        """Open the database. Return False if it has been replaced meanwhile."""
+        path = generation_path(self.location, self._generation)
+        if not self._loaded:
+            self.settings |= Label(self.location).limits.get(self.namespace, {}) | self.pending
+            self.size_limit = limit_of(self.settings)
+        options = engine_options(self.size_limit) | self.options | ({"create": False} if self._generation else {})
+        db: Any = nokv.open(path, shared=not self.read_only, read_only=self.read_only, **options)
+        try:
+            self._opened_for = self.size_limit
+            if self._timeout_s is not None and not self.read_only:
+                db.reserved_timeout_s = self._timeout_s
+            if not self._is_current(db):
+                _close(db)
+                return False
+            self.load_settings(db)
+            self._update_label(db)
+        except BaseException:
+            _close(db)
+            raise
+        self.db = db
+        return True
+
+    def load_settings(self, db: Any, changes: Settings | None = None) -> None:
+        before = self.settings
+        super().load_settings(db, changes)
+        if db is self.db and self.settings != before:
+            self._update_label(db)
+
+    def _update_label(self, db: Any) -> None:
+        if self.read_only:
+            return
+        label = Label(self.location)
+        if self.namespace not in label.limits:
+            caches, other_data = survey(db)
+            label.other_data = other_data or any(settings is None for settings in caches.values())
+            for name, settings in caches.items():
+                if settings is not None:
+                    label.note(name, settings)
+        label.note(self.namespace, self.settings)
+        label.save()
+        self._label = label
+
+    def set_timeout(self, timeout_s: float) -> None:
+        """Set how long a write waits for a block of `reserved`."""
+        self._timeout_s = timeout_s
+        if (db := self.db) is not UNOPENED and not self.read_only:
+            db.reserved_timeout_s = timeout_s
+
+    # -- calls --------------------------------------------------------------------------------------------------------
+    def write(self, step: Callable[[Any], T]) -> T:
+        if self.options.get("durability") != "sync":
+            return super().write(step)
+
+        def commit(db: Any) -> T:
+            answer: T = db.run(step, sync=False)
+            _sync_written(db)
+            return answer
+
+        self.check_writable()
+        return self.run(commit)
+
+    @contextlib.contextmanager
+    def reserved(self) -> Iterator[Batch]:
+        """Yield a transaction during which all other writers wait. It cannot be repeated, so an error of the database
+        is raised, although the cache heals."""
+
+        def begin(db: Any) -> tuple[Any, Any]:
+            with contextlib.ExitStack() as undo:
+                undo.enter_context(db.reserved())
+                txn = db.transaction(sync=False)
+                stack.push(undo.pop_all())
+                return db, txn
+
+        self.check_writable()
+        self.run(lambda _: None)  # before this block keeps the database open
+        db = UNOPENED
+        try:
+            with contextlib.ExitStack() as stack:
+                with self.mutex:
+                    self._blocks.add(stack)
+                stack.callback(self._blocks.discard, stack)
+                db, txn = self.run(begin)
+                stack.callback(txn.rollback)
+                yield (batch := Batch(self, txn))
+                try:
+                    txn.commit()
+                except Conflict as error:
+                    message = "a process of an earlier release wrote during the transaction, which was discarded"
+                    raise Busy(message, hint="try again") from error
+        except (Corruption, ReadOnly) as error:
+            if db is not UNOPENED and self.location in f"{error} {getattr(error, 'path', '')}":  # not another database
+                with contextlib.suppress(NoKVError):  # the caller gets the first error
+                    self.recover(db, error)
+            raise
+        if self.options.get("durability") == "sync":
+            _sync_written(db)
+        self.wrote(batch.written)
+
+    def is_reserved(self) -> bool:
+        """Return True if a write might have to wait, or would happen beside this thread's block of `reserved`."""
+        with contextlib.suppress(NoKVError, OSError):
+            return bool(self._blocks) or (not self.read_only and self.db._membership()[1].is_reserved())
+        return False
+
+    def cull(self) -> int:
+        """If the data exceeds the size limit, evict down to half of that and free the space. Return the number of
+        entries that were removed."""
+        self.look(self.load_settings, None)
+        limit = cull_limit_of(self.settings)
+
+        def cull(db: Any) -> int:
+            before = db.count(prefix=self.prefix + b"e")
+            Sweeper(self.prefix, max(limit or 0, CULL_BYTES_MIN)).sweep(db, float("inf"))
+            db.compact()
+            return max(int(before - db.count(prefix=self.prefix + b"e")), 0)
+
+        return 0 if limit is None or self.volume() <= limit else self.run(cull)
+
+    def volume(self) -> int:
+        """Return the size of the tables and of the data that is only in the log. Spare room in the log is left out."""
+
+        def volume(db: Any) -> int:
+            mem = (db if self.read_only else db._fresh()).view.mem
+            return int(db.table_bytes() + (mem.used_bytes if len(mem) else 0))
+
+        return self.look(volume, 0)
+
+    def check(self, *, heal: bool) -> list[str]:
+        """Read all stored data, and return the damage."""
+        db, report = self.run(lambda db: (db, db.verify()))
+        if report.damaged and heal:
+            self.recover(db, report.damaged[0])
+        return [str(error) for error in report.damaged]
+
+    def attend(self) -> None:
+        """Check that the database is still the cache's, and do the work of `Store.attend`. A failure is left to the
+        call that follows."""
+        self.due = monotonic() + NOTE_S
+        try:
+            self.run(self._attend)
+        except NoKVError as error:
+            if self.closed or self.size_limit is None:
+                self.due = 0.0
+                raise
+            self.report("a write", error)
+
+    def _attend(self, db: Any) -> None:
+        if db is not UNOPENED and self._opened_for != self.size_limit and not self._blocks:
+            self.release()
+            self.due = monotonic() + NOTE_S
+        if not self._is_current(db):
+            hint = "restore it from a backup" if self.size_limit is None else ""
+            raise Corruption("files were removed while the cache was open", path=self.location, hint=hint)
+        if self.read_only:
+            db.refresh()
+        if not self.is_reserved():
+            self._exchange(db)
+
+    def _is_current(self, db: Any) -> bool:
+        """Return False if a process that opens the cache now would get another database. A store that does not evict
+        stays with its database when the directory is moved."""
+        db._check_open()
+        if self.size_limit is None and not self.read_only:
+            return not db._membership()[0].folder.is_removed
+        if os.access(generation_path(self.location, self._generation + 1), os.F_OK):
+            return False
+        if self.read_only:
+            return True
+        try:
+            found = os.stat(f"{generation_path(self.location, self._generation)}/{PAGE_FILE}")
+            return os.path.samestat(found, os.fstat(db._membership()[1].descriptor.fileno()))
+        except OSError as error:
+            db._check_open()  # another thread may have closed the descriptor
+            return error.errno in NOT_DAMAGE  # for example after the process has given up its privileges
+
+    # -- healing ------------------------------------------------------------------------------------------------------
+    def recover(self, db: Any, error: NoKVError, attempt: int = 0) -> bool:
+        symptoms = (Closed, Corruption, ReadOnly, Unavailable, Locked, NotFound, InvariantError, Busy)
+        if self.closed or not isinstance(error, symptoms) or isinstance(error, (Indeterminate, Malformed)):
+            return False
+        with self.mutex:
+            if self.closed:
+                return False
+            if db is not self.db:
+                return True
+            if db is not UNOPENED and not self._abandon(db, error, attempt):
+                return False
+            self._open()
+            return True
+
+    def _abandon(self, db: Any, error: NoKVError, attempt: int) -> bool:
+        """Give up a database that is damaged or has been replaced. Return False if it is neither, or has to stay."""
+        if db.closed or self.size_limit is None:
+            return False
+        if self.read_only:
+            if attempt or isinstance(error, ReadOnly):
+                return False
+        elif not self._seems_current(db):
+            if db.is_removed:
+                db.retire()  # this ends its helper, and tells the other processes at once
+            if generations(self.location)[-1] <= self._generation:
+                log("the cache %s was removed while it was open, and starts again", self.location)
+        elif not self._heal(error, db):
+            return False
+        self.db = UNOPENED
+        _close(db)
+        return True
+
+    def _seems_current(self, db: Any) -> bool:
+        try:
+            return self._is_current(db)
+        except NoKVError:  # the child of a fork cannot join, and its open will show why
+            return False
+
+    def _heal(self, error: NoKVError, db: Any = None) -> bool:
+        """Replace the current generation if `error` shows damage, and all that it holds may be lost."""
+        if self.read_only or self.size_limit is None or not self._shows_damage(error, opening=db is None):
+            return False
+        from nokv.cache.healing import replace_generation
+
+        label = Label(self.location)
+        if not label.limits and self._label is not None:
+            label.decode(self._label.encode())
+        if label.must_keep or (not label.limits and not self._generation and error.hint == in_the_way("").hint):
+            return False
+        outcome = replace_generation(self.location, self._generation, self.namespace, label)
+        if outcome is not None:
+            log("the cache %s is damaged (%s): %s", self.location, error, outcome)
+        return outcome is not None
+
+    def _shows_damage(self, error: NoKVError, *, opening: bool) -> bool:
+        path = generation_path(self.location, self._generation)
+        if isinstance(error, Locked):  # by processes whose control page has been removed
+            return not os.path.lexists(f"{path}/{PAGE_FILE}") and has_shared_lock(path)
+        if isinstance(error, NotFound):
+            return self._generation > 0 or not opening
+        if isinstance(error, (ReadOnly, Unavailable, InvariantError)):
+            return not _caused_by(error, NOT_DAMAGE) and os.path.isdir(self.location)
+        return isinstance(error, Corruption) or error.hint == in_the_way("").hint
+
+    # -- the handle ---------------------------------------------------------------------------------------------------
+    def note_reads(self) -> None:
+        if self.read and self.db is not UNOPENED and not self.is_reserved():
+            super().note_reads()
+
+    def release(self) -> None:
+        with self.mutex:
+            if self._blocks and not self.closed:
+                return
+            self._refusal = None
+            try:
+                super().release()
+            except NoKVError as error:
+                if self.size_limit is None:
+                    raise
+                self.report("its close", error)
+
+    def forked(self) -> None:
+        super().forked()
+        self._blocks = set()
+
+
+def _sync_written(db: Any) -> None:
+    try:
+        db.sync()
+    except NoKVError as error:
+        raise Indeterminate(f"the write was done, but may not be on disk: {error}", hint=error.hint) from error
+
+
+def _close(db: Any) -> None:
+    with contextlib.suppress(NoKVError):  # it is damaged, or another error is on its way
+        db.close()
+
+
+def _caused_by(error: NoKVError, numbers: tuple[int, ...]) -> bool:
+    """Return True if an error names one of these causes. The helper's errors arrive as text."""
+    return any(os.strerror(number) in str(error) for number in numbers)

@@ -1,0 +1,185 @@
+"""Replaces the damaged database of a cache by the next generation.
+
+Other processes may have the database open, and may be idle for days. It is therefore not repaired in place:
+
+    1. take the lock of the next generation, so that one process does the work and the others wait
+    2. retire the database: every call of every process fails from now on, and makes it look for the next generation
+    3. link and copy its files into a new folder, repair that, and delete the keys that might show an older value
+    4. rename the folder, which makes it the current generation
+    5. remove the old files
+
+A crash at any point leaves the old generation, which the next process replaces, or the new one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import time
+from collections.abc import Iterator
+
+import nokv
+from nokv._ext.shared.controlpage import Descriptor
+from nokv.cache.layout import Label, generation_path, generations, survey
+from nokv.cache.store import limit_of
+from nokv.engine.contents import WAL_DIRECTORY
+from nokv.engine.directory import typed_os_errors
+from nokv.engine.manifest.log import CURRENT, manifest_number
+from nokv.engine.mode import STANDALONE, check_open, read_mode
+from nokv.engine.shared.folder import Folder, retire, try_lock
+from nokv.engine.sst.table import table_number
+from nokv.engine.tools.destroy import remove_database
+from nokv.engine.values import value_number
+from nokv.engine.wal.recovery import segment_number
+from nokv.env.files import OsFiles
+from nokv.env.whole import write_synced
+from nokv.errors import Busy, NoKVError
+
+__all__ = ["replace_generation"]
+
+LOCK_S, PAUSE_S = 60.0, 0.01
+NOTICE_S = 0.05  # a process whose control page has been removed notices that before it writes after this time
+
+
+def replace_generation(location: str, number: int, namespace: str, label: Label) -> str | None:
+    """Replace the generation `number`, unless another process has done so. Return a few words on the outcome, or None
+    if the database holds more than caches that evict. Its files are unchanged then."""
+    old, new, files = generation_path(location, number), generation_path(location, number + 1), OsFiles()
+    with typed_os_errors(location, "written"), _workshop(f"{new}.new", location) as copy:
+        if generations(location)[-1] != number:
+            return "another process has replaced its database"
+        if not label.limits:  # nothing says that this is a cache, so look at it before any process is disturbed
+            _repaired_copy(old, copy, files)
+            if not _is_disposable(copy, namespace, label, old):
+                return None
+        with _retired(old, files):
+            outcome = _repaired_copy(old, copy, files)
+            if not _is_disposable(copy, namespace, label, old):
+                return None
+            if outcome is None:
+                _make_folder(copy, location, files)
+                nokv.open(copy, durability="sync").close()
+            label.save()
+            files.rename(copy, new)
+            files.sync_dir(location)
+            for earlier in generations(location):
+                if earlier <= number and (earlier or not (number or label.foreign_top)):
+                    _remove(generation_path(location, earlier), files, ours=earlier > 0)
+    return outcome or "it is empty now"
+
+
+@contextlib.contextmanager
+def _workshop(path: str, location: str) -> Iterator[str]:
+    """Lock the folder in which the next generation is prepared, and yield the path for that generation."""
+    for _ in range(int(LOCK_S / PAUSE_S)):
+        if not os.path.lexists(path):
+            _make_folder(path, location, OsFiles(), fresh=False)
+        with contextlib.ExitStack() as stack:
+            try:
+                lock = Descriptor(-1, path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+                stack.callback(lock.close)
+                locked = try_lock(lock, fcntl.LOCK_EX) and os.path.samestat(os.fstat(lock.fileno()), os.stat(path))
+            except FileNotFoundError:  # another process has finished
+                continue
+            if locked:
+                stack.callback(shutil.rmtree, path, ignore_errors=True)
+                yield f"{path}/copy"
+                return
+        time.sleep(PAUSE_S)
+    raise Busy(f"another process has been repairing the cache {location} for {LOCK_S:g} s", hint="try again")
+
+
+def _make_folder(path: str, location: str, files: OsFiles, *, fresh: bool = True) -> None:
+    if fresh:
+        shutil.rmtree(path, ignore_errors=True)
+    files.makedirs(path)
+    with contextlib.suppress(PermissionError, FileNotFoundError):  # another process has made it, or removed it again
+        os.chmod(path, os.stat(location).st_mode & 0o7777)
+
+
+@contextlib.contextmanager
+def _retired(path: str, files: OsFiles) -> Iterator[None]:
+    """Stop all processes that have the database open, and keep new ones from using it during the block."""
+    with contextlib.ExitStack() as stack:
+        try:
+            held = files.hold(path)
+            stack.callback(held.let_go)
+            folder = Folder(held, path)
+        except (NoKVError, OSError):  # the control page is gone or damaged
+            time.sleep(NOTICE_S)
+        else:
+            stack.callback(folder.leave, bool)
+            retire(folder.page)
+        yield
+
+
+def _repaired_copy(old: str, copy: str, files: OsFiles) -> str | None:
+    """Make a repaired copy of a database. Return what it has kept, or None if it might show an older value of a key."""
+    check_open(old, STANDALONE, read_mode(old, files))
+    _make_folder(copy, os.path.dirname(copy), files)
+    try:
+        _copy_files(old, copy, files)
+        report = nokv.repair(copy)
+        shutil.rmtree(f"{copy}/lost", ignore_errors=True)
+        if report.notes:
+            return None
+    except (NoKVError, OSError):
+        return None
+    return "it keeps the entries that are intact"
+
+
+def _copy_files(old: str, copy: str, files: OsFiles) -> None:
+    """Link the files that never change, and copy the others. The log comes first, as for a read-only open."""
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+        segments = [name for name in os.listdir(f"{old}/{WAL_DIRECTORY}") if segment_number(name) is not None]
+        files.makedirs(f"{copy}/{WAL_DIRECTORY}")
+        for name in sorted(segments):
+            _copy_file(f"{old}/{WAL_DIRECTORY}/{name}", f"{copy}/{WAL_DIRECTORY}/{name}", files)
+    for name in os.listdir(old):
+        if name == CURRENT or manifest_number(name) is not None:
+            _copy_file(f"{old}/{name}", f"{copy}/{name}", files)
+    for name in _data_files(old):
+        try:
+            os.link(f"{old}/{name}", f"{copy}/{name}", follow_symlinks=False)
+        except OSError:
+            _copy_file(f"{old}/{name}", f"{copy}/{name}", files)
+
+
+def _copy_file(source: str, target: str, files: OsFiles) -> None:
+    with contextlib.suppress(FileNotFoundError, IsADirectoryError):  # then the repair finds it missing
+        write_synced(target, files.read_file(source), files)
+
+
+def _data_files(path: str) -> list[str]:
+    return [name for name in os.listdir(path) if table_number(name) is not None or value_number(name) is not None]
+
+
+def _is_disposable(copy: str, namespace: str, label: Label, old: str) -> bool:
+    """Return False if the repaired copy holds anything but caches that evict, or if nothing says what the old database
+    holds. Otherwise add its caches to the label."""
+    try:
+        with nokv.open(copy, read_only=True) as db:
+            caches, other_data = survey(db)
+    except NoKVError:
+        caches, other_data = {}, False
+    unknown = {name for name, settings in caches.items() if settings is None and name not in label.limits}
+    known = {name: settings for name, settings in caches.items() if settings is not None}
+    if other_data or unknown - {namespace} or any(limit_of(settings) is None for settings in known.values()):
+        return False
+    if not label.limits and not known and old == label.location:
+        if not caches and _data_files(old):
+            return False
+        label.foreign_top = True
+    for name, settings in known.items():
+        label.note(name, settings)
+    return True
+
+
+def _remove(path: str, files: OsFiles, *, ours: bool) -> None:
+    """Remove a retired generation. If its folder is `ours`, the names of files suffice, however damaged they are."""
+    with contextlib.suppress(OSError):  # what stays only takes space
+        remove_database(files, path, by_name=ours)
+        if ours:
+            os.rmdir(path)

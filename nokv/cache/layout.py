@@ -1,0 +1,110 @@
+"""What a cache keeps in its directory besides the database: its generations and its label. See docs/formats/cache.md.
+
+Generation 0 is the database in the directory itself. A cache that heals continues in the next one, which is a folder.
+The label is a file with a copy of the size limits, because they are needed before the database is open, and when it
+cannot be opened.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from typing import Any
+
+from nokv._ext.base.crc32c import crc32c
+from nokv.cache.codec import Malformed, decode_value, encode_entry
+from nokv.cache.store import Settings, decode_settings, limit_of
+from nokv.cache.sweeper import is_state
+from nokv.engine.prefix import successor
+from nokv.env.files import OsFiles
+
+__all__ = ["Label", "generation_path", "generations", "survey"]
+
+GENERATION = "nokv-generation-"
+LABEL, LABEL_MAGIC, LABEL_BYTES_MAX = "NOKV-CACHE", b"NoKV cache label 1\n", 1 << 20
+LIMITS = ("size_limit", "eviction_policy", "cull_limit")  # the settings that decide about eviction
+ENTRY_HEADS = (b"eb", b"eh", b"er", b"es")
+
+
+def generation_path(location: str, number: int) -> str:
+    """Return the directory of a generation. The checksum in its name shows that we made it."""
+    return f"{location}/{GENERATION}{number}-{crc32c(b'%d' % number):08x}" if number else location
+
+
+def generations(location: str) -> list[int]:
+    """Return the numbers of the generations that may exist, in rising order."""
+    found = [0]
+    with contextlib.suppress(OSError):  # the open reports it
+        for name in os.listdir(location):
+            if name.startswith(GENERATION) and (digits := name.split("-")[2]).isdecimal():
+                path = generation_path(location, int(digits))
+                if path == f"{location}/{name}" and os.path.isdir(path) and not os.path.islink(path):
+                    found.append(int(digits))
+    return sorted(found)
+
+
+class Label:
+    """The label of a directory. One that is missing or damaged has no limits."""
+
+    def __init__(self, location: str) -> None:
+        self.location, self._path = location, f"{location}/{LABEL}"
+        self.limits: dict[str, Settings] = {}  # by namespace
+        self.other_data = False  # the database holds more than these caches
+        self.foreign_top = False  # the files of generation 0 may be something else than a cache
+        self._saved = b""
+        with contextlib.suppress(OSError), open(os.open(self._path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            self._saved = file.read(LABEL_BYTES_MAX)
+        self.decode(self._saved)
+
+    def decode(self, data: bytes) -> None:
+        body = data[len(LABEL_MAGIC) + 4 :]
+        if data[: len(LABEL_MAGIC) + 4] == LABEL_MAGIC + crc32c(body).to_bytes(4, "little"):
+            with contextlib.suppress(Malformed, ValueError, TypeError, AttributeError, OverflowError):
+                limits, other_data, foreign_top = decode_value(body, None)
+                for settings in limits.values():
+                    limit_of(settings)
+                self.limits, self.other_data, self.foreign_top = limits, bool(other_data), bool(foreign_top)
+
+    def encode(self) -> bytes:
+        body = encode_entry([self.limits, self.other_data, self.foreign_top], 0, 0, b"", None)
+        return LABEL_MAGIC + crc32c(body).to_bytes(4, "little") + body
+
+    def note(self, namespace: str, settings: Settings) -> None:
+        self.limits[namespace] = {key: settings[key] for key in LIMITS if key in settings}
+
+    @property
+    def must_keep(self) -> bool:
+        """Whether the database holds something that may not be lost."""
+        return self.other_data or any(limit_of(settings) is None for settings in self.limits.values())
+
+    def save(self) -> None:
+        """Write the label if it has changed. It is only a copy, so a failure or another file of its name is ignored."""
+        if (data := self.encode()) == self._saved:
+            return
+        from nokv.env.ownership import begins_with
+        from nokv.env.whole import write_synced
+
+        files, temporary = OsFiles(), f"{self._path}.{os.urandom(8).hex()}"
+        with contextlib.suppress(OSError):
+            if not os.path.lexists(self._path) or begins_with(files, self._path, LABEL_MAGIC):
+                try:
+                    write_synced(temporary, data, files)
+                    files.rename(temporary, self._path)
+                except OSError:
+                    files.remove(temporary)
+
+
+def survey(db: Any) -> tuple[dict[str, Settings | None], bool]:
+    """Return the caches in a database, and whether it holds anything else. A cache of release 0.3.0 has no settings. It
+    gets the defaults if it has been swept, which shows that it has a size limit, and None otherwise."""
+    caches: dict[str, Settings | None] = {}
+    start: bytes | None = b""
+    while start is not None and (key := next(iter(db.scan(start, values=False, limit=1)), None)) is not None:
+        namespace, slash, rest = key.partition(b"/")
+        prefix, kind = namespace + slash, rest[:2] if rest[:1] == b"e" else rest[:1]
+        if not (kind in (*ENTRY_HEADS, b"l", b"o", b"p", b"u", b"x") or rest in (b"c", b"s", b"t")):
+            return caches, True
+        if (name := namespace.decode(errors="replace")) not in caches:
+            caches[name] = decode_settings(db.get(prefix + b"c")) or ({} if is_state(db.get(prefix + b"s")) else None)
+        start = key + b"\0" if rest == kind else successor(prefix + kind)
+    return caches, any(number for number in db._versions.families.values())

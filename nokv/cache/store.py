@@ -1,0 +1,342 @@
+"""The database behind a cache, with its stored settings and its size limit. `Store` is the one in a cluster, and
+directory.py adds what a directory needs.
+
+A call is repeated only after an error that proves that it wrote nothing. Work that follows a write, such as eviction,
+never raises, because the caller would take that for a failure of the write.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from time import monotonic
+from typing import Any, TypeVar
+
+import nokv
+from nokv.cache.codec import Malformed, decode_value, encode_entry
+from nokv.cache.sweeper import Sweeper
+from nokv.env.exit import after_atexit
+from nokv.errors import Closed, Indeterminate, NoKVError, ReadOnly, Unavailable, UsageError
+
+__all__ = [
+    "SIZE_LIMIT_MIN",
+    "Batch",
+    "Settings",
+    "Store",
+    "cull_limit_of",
+    "decode_settings",
+    "limit_of",
+    "log",
+    "scan",
+]
+
+T = TypeVar("T")
+Settings = dict[str, Any]
+
+SIZE_LIMIT_DEFAULT, SIZE_LIMIT_MIN = 1 << 30, 1 << 20
+NOTE_S = 0.02  # a process collects the keys that it reads for this long, and then records them in one batch
+STAMP_S = 0.25  # a process that only writes fetches the stamp and the settings this rarely, as that reads the log
+LOG_S = 60.0  # a failure that lasts is logged this often
+ATTEMPTS_MAX = 8
+
+_stores: weakref.WeakSet[Store] = weakref.WeakSet()
+
+
+def log(message: str, *arguments: object) -> None:
+    import logging
+
+    logging.getLogger("nokv.cache").warning(message, *arguments)
+
+
+def limit_of(settings: Settings) -> int | None:
+    """Return the number of bytes beyond which entries are evicted, or None if they never are."""
+    limit = cull_limit_of(settings)
+    return None if limit is None or settings.get("cull_limit") == 0 else max(limit, SIZE_LIMIT_MIN)
+
+
+def cull_limit_of(settings: Settings) -> int | None:
+    """Return the size limit for an eviction on request, which diskcache's `cull_limit=0` still allows."""
+    limit = settings.get("size_limit", SIZE_LIMIT_DEFAULT)
+    return None if limit is None or settings.get("eviction_policy") == "none" else int(limit)
+
+
+def decode_settings(data: bytes | None) -> Settings | None:
+    """Return stored settings, or None if `data` is something else."""
+    with contextlib.suppress(Malformed, ValueError, TypeError, OverflowError):
+        if data and isinstance(settings := decode_value(data, None), dict) and "size_limit" in settings:
+            limit_of(settings)
+            return settings
+    return None
+
+
+class _Unopened:
+    """Stands in for the database while none is open, so that the fast paths need no check."""
+
+    def __getattr__(self, name: str) -> Any:
+        raise Closed("the cache is closed", hint="open it again with nokv.Cache")
+
+
+UNOPENED: Any = _Unopened()
+
+
+class Store:
+    """Any thread may use it. `changes` are the settings that the caller has given, which replace the stored ones.
+
+    The fast paths use `db` directly, after calling `attend` if the time `due` has passed. If that raises a NoKVError,
+    they pass it to `retry`."""
+
+    name_bytes_max = 58_232
+    hides_failures = False  # a read that fails is a miss
+
+    def __init__(self, location: str, namespace: str, changes: Settings, options: dict[str, Any]) -> None:
+        self.location, self.namespace = location, namespace
+        self.prefix = f"{namespace}/".encode()
+        self.options = dict(options)
+        self.read_only = bool(self.options.pop("read_only", False))
+        self.db = UNOPENED
+        self.settings: Settings = {"size_limit": SIZE_LIMIT_DEFAULT} | changes
+        self.size_limit = limit_of(self.settings)
+        self.sweeper: Sweeper | None = None
+        self.lists_expired = False  # the key of an entry that expires is kept until diskcache's `expire` removes it
+        self.read: set[bytes] = set()  # the entries that were read, and have not been noted yet
+        self.due = 0.0
+        self.closed = False
+        self.mutex = threading.RLock()  # held while `db` is replaced
+        self.pending = changes  # the constructor's settings, until they are stored
+        self._loaded = False
+        self._stored: bytes | None = None
+        self._stamp_due = self._log_due = 0.0
+        _stores.add(self)
+
+    def open(self) -> None:
+        """Connect. Nothing is sent yet, so a program can start while its cluster is unreachable."""
+        self.db = nokv.connect(self.location, **self.options)
+
+    # -- calls --------------------------------------------------------------------------------------------------------
+    def run(self, step: Callable[[Any], T]) -> T:
+        """Return `step(db)`. If the database has to be opened or replaced, do that, and call `step` again."""
+        if monotonic() > self.due:
+            self.attend()
+        db = self.db
+        try:
+            return step(db)
+        except NoKVError as error:
+            return self.retry(step, db, error)
+
+    def write(self, step: Callable[[Any], T]) -> T:
+        """Return `step(transaction)`, and commit."""
+        self.check_writable()
+        return self.run(lambda db: db.run(step))  # type: ignore[no-any-return]
+
+    def retry(self, step: Callable[[Any], T], db: Any, error: NoKVError) -> T:
+        """Continue `run` after `step(db)` has raised `error`."""
+        for attempt in range(ATTEMPTS_MAX):
+            if not self.recover(db, error, attempt):
+                break
+            db = self.db
+            try:
+                return step(db)
+            except NoKVError as again:
+                error = again
+        raise error
+
+    def recover(self, db: Any, error: NoKVError, attempt: int = 0) -> bool:
+        """Return True if a call that failed on `db` has written nothing, and may succeed on the current database."""
+        return False
+
+    def look(self, step: Callable[[Any], T], default: T) -> T:
+        """Call `run` for a step that only reads. Return `default` if it fails in a cache whose failures are misses."""
+        try:
+            return self.run(step)
+        except NoKVError as error:
+            self.excuse(error)
+            return default
+
+    def excuse(self, error: NoKVError) -> None:
+        """Log the error of a read if it counts as a miss, and otherwise raise it."""
+        if not self.hides_failures or self.closed or isinstance(error, UsageError):
+            raise error
+        self.report("a read", error)
+
+    def report(self, what: str, error: Exception) -> None:
+        if monotonic() > self._log_due:
+            self._log_due = monotonic() + LOG_S
+            log("the cache %s goes on after %s has failed: %s", self.location, what, error)
+
+    def check_writable(self) -> None:
+        if self.read_only:
+            raise ReadOnly(f"the cache {self.location} is read-only", cause="read_only=True")
+
+    # -- settings -----------------------------------------------------------------------------------------------------
+    def configure(self, changes: Settings) -> None:
+        """Store these settings. Other processes adopt them with their next calls."""
+        self.check_writable()
+        self.run(lambda db: self.load_settings(db, changes))
+
+    def load_settings(self, db: Any, changes: Settings | None = None) -> None:
+        """Adopt the stored settings, after applying `changes` and those of the constructor. If none are stored, store
+        the ones that this process knows."""
+        key, changes = self.prefix + b"c", self.pending | (changes or {})
+        data = db.get(key)
+        if data is not None and data == self._stored and not changes:
+            return
+
+        def merged(data: bytes | None) -> Settings:
+            return (decode_settings(data) or self.settings) | changes
+
+        def store(txn: Any) -> bytes:
+            txn.put(key, encoded := encode_entry(merged(txn.get(key)), 0, 0, b"", None))
+            return encoded
+
+        if merged(data) != decode_settings(data) and not self.read_only:
+            data = db.run(store)
+        self.settings, self._stored, self.pending, self._loaded = merged(data), data, {}, True
+        self.size_limit, limit = limit_of(self.settings), cull_limit_of(self.settings)
+        self.lists_expired = self.settings.get("cull_limit") == 0
+        if limit is None or self.read_only:
+            self.sweeper = None
+        else:
+            sweeper = Sweeper(self.prefix, max(limit, SIZE_LIMIT_MIN), evicts=self.size_limit is not None)
+            sweeper.note(db, set())  # before another thread stamps an entry with it
+            self.sweeper = sweeper
+
+    # -- the work between calls ---------------------------------------------------------------------------------------
+    def attend(self) -> None:
+        """Note the recent reads, and fetch the stamp and the settings. Raises Unavailable if the cluster does not
+        answer, so that the call that follows need not wait for it too."""
+        self.due = monotonic() + NOTE_S
+        try:
+            self._exchange(self.db)
+        except Indeterminate as error:
+            self.due = 0.0 if not self._loaded else self.due
+            raise Unavailable(f"the cache {self.location} does not answer", hint=error.hint) from error
+        except NoKVError as error:
+            if not self._loaded:  # without its settings, a write might evict what has to stay
+                self.due = self._stamp_due = 0.0
+            if not self._loaded or self.closed or isinstance(error, Unavailable):
+                raise
+            self.report("noting its reads", error)
+
+    def _exchange(self, db: Any) -> None:
+        read, self.read = self.read, set()
+        if fetches := monotonic() > self._stamp_due or not self._loaded:
+            self._stamp_due = monotonic() + STAMP_S
+            self.load_settings(db)
+        if (read or fetches) and (sweeper := self.sweeper) is not None:
+            sweeper.note(db, read)
+
+    def wrote(self, size: int) -> None:
+        """Do the share of the eviction that a write of `size` bytes owes."""
+        if (sweeper := self.sweeper) is not None:
+            sweeper.credit -= size
+            if sweeper.credit < 0:
+                try:
+                    self.run(self._sweep)
+                except NoKVError as error:
+                    self.report("an eviction", error)
+
+    def _sweep(self, db: Any) -> None:
+        self._stamp_due = 0.0
+        self._exchange(db)
+        if (sweeper := self.sweeper) is not None and sweeper.credit < 0:
+            sweeper.pay(db)
+
+    def note_reads(self) -> None:
+        """Note the last reads before the database is closed. If that fails, only the order of eviction suffers."""
+        if self.read and self.sweeper is not None:
+            with contextlib.suppress(NoKVError):
+                self._exchange(self.db)
+
+    # -- the handle ---------------------------------------------------------------------------------------------------
+    def release(self) -> None:
+        """Close the database. Unless `closed` is set, a directory is opened again by the next call."""
+        with self.mutex:
+            self.note_reads()
+            db, self.db, self.due = self.db, UNOPENED, 0.0
+            if db is not UNOPENED:
+                db.close()
+
+    def forked(self) -> None:
+        self.mutex, self.read = threading.RLock(), set()
+        if self.sweeper is not None:
+            self.sweeper.restart()
+
+    def __del__(self) -> None:
+        if not sys.is_finalizing() and isinstance(self.db, nokv.DB):  # a cluster's client may be the caller
+            self.note_reads()
+
+
+class Batch:
+    """Takes the place of a `Store`, and of its database, inside a transaction. Errors are left to the owner of the
+    transaction, who also calls `Store.wrote(written)` after the commit."""
+
+    due = float("inf")
+
+    def __init__(self, store: Store, txn: Any) -> None:
+        self.db, self.written = txn, 0
+        self.size_limit, self.sweeper, self.read = store.size_limit, store.sweeper, store.read
+        self.read_only, self.check_writable = store.read_only, store.check_writable
+        self.lists_expired = store.lists_expired
+
+    def run(self, step: Callable[[Any], T]) -> T:
+        return step(self.db)
+
+    def write(self, step: Callable[[Any], T]) -> T:
+        self.check_writable()
+        return step(self.db)
+
+    def look(self, step: Callable[[Any], T], default: T) -> T:
+        return step(self.db)
+
+    def retry(self, step: Callable[[Any], T], db: Any, error: NoKVError) -> T:
+        raise error
+
+    def recover(self, db: Any, error: NoKVError, attempt: int = 0) -> bool:
+        return False
+
+    def excuse(self, error: NoKVError) -> None:
+        raise error
+
+    def wrote(self, size: int) -> None:
+        self.written += size
+
+
+def scan(
+    store: Store, start: bytes, end: bytes, *, reverse: bool = False, strict: bool = False
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the pairs of a range. If the database is replaced meanwhile, continue in the new one. With `strict`, a
+    failure is never taken for the end of the range."""
+    for attempt in range(ATTEMPTS_MAX + 1):
+        db = store.run(lambda db: db)
+        try:
+            for name, entry in db.scan(start, end, reverse=reverse):
+                start, end = (start, name) if reverse else (name + b"\0", end)
+                yield name, entry
+            return
+        except NoKVError as error:
+            try:
+                if attempt == ATTEMPTS_MAX or not store.recover(db, error, attempt):
+                    raise
+            except NoKVError as last:
+                if strict:
+                    raise
+                store.excuse(last)
+                return
+
+
+def _after_fork_in_child() -> None:
+    for store in list(_stores):
+        store.forked()
+
+
+def _at_exit() -> None:
+    for store in list(_stores):
+        store.note_reads()
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)
+after_atexit(_at_exit)

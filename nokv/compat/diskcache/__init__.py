@@ -1,0 +1,44 @@
+"""The interface of the package diskcache, on `nokv.Cache`. docs/diskcache.md lists the differences.
+
+Read core.py first, which has `Cache`. disk.py has the serializer hooks, persistent.py `Deque` and `Index`, recipes.py
+the locks and decorators, and importing.py reads the directories that diskcache has written.
+"""
+
+from nokv.compat.diskcache.core import (
+    DEFAULT_SETTINGS,
+    ENOVAL,
+    EVICTION_POLICY,
+    UNKNOWN,
+    Cache,
+    Disk,
+    EmptyDirWarning,
+    JSONDisk,
+    Timeout,
+    UnknownFileWarning,
+)
+from nokv.compat.diskcache.fanout import FanoutCache
+from nokv.compat.diskcache.persistent import Deque, Index
+from nokv.compat.diskcache.recipes import Averager, BoundedSemaphore, Lock, RLock, barrier, memoize_stampede, throttle
+
+__all__ = [
+    "DEFAULT_SETTINGS",
+    "ENOVAL",
+    "EVICTION_POLICY",
+    "UNKNOWN",
+    "Averager",
+    "BoundedSemaphore",
+    "Cache",
+    "Deque",
+    "Disk",
+    "EmptyDirWarning",
+    "FanoutCache",
+    "Index",
+    "JSONDisk",
+    "Lock",
+    "RLock",
+    "Timeout",
+    "UnknownFileWarning",
+    "barrier",
+    "memoize_stampede",
+    "throttle",
+]

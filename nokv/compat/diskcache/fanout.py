@@ -1,0 +1,66 @@
+"""diskcache's `FanoutCache`. Writers do not block each other here, so there are no shards."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from nokv.compat.diskcache.core import ENOVAL, Cache, Disk
+from nokv.compat.diskcache.persistent import Deque, Index
+
+__all__ = ["FanoutCache"]
+
+
+class FanoutCache(Cache):
+    """A `Cache` whose writes wait for a transaction instead of raising Timeout."""
+
+    _patient = True
+
+    def __init__(
+        self, directory: Any = None, shards: int = 8, timeout: float = 0.01, disk: type[Disk] = Disk, **settings: Any
+    ) -> None:
+        super().__init__(directory, timeout, disk, **settings)
+        self._shards = shards
+        self._parts: dict[tuple[str, str], Any] = {}
+
+    def reset(self, key: str, value: Any = ENOVAL, update: bool = True) -> Any:
+        """As `Cache.reset`. The constructor takes the whole size limit, and this method that of one shard."""
+        if key != "size_limit" or value is None:
+            return super().reset(key, value, update)
+        whole = super().reset(key, value if value is ENOVAL else value * self._shards, update)
+        return None if whole is None else whole // self._shards
+
+    def cache(self, name: str, timeout: float = 60, disk: type[Disk] | None = None, **settings: Any) -> Cache:
+        """Return the cache of this name, which has a subdirectory."""
+        if ("cache", name) not in self._parts:
+            self._parts["cache", name] = self._part("cache", name, timeout, disk, settings)
+        part: Cache = self._parts["cache", name]
+        return part
+
+    def deque(self, name: str, maxlen: int | None = None) -> Deque:
+        """Return the deque of this name, which has a subdirectory."""
+        if ("deque", name) not in self._parts:
+            cache = self._part("deque", name, 60, None, {"eviction_policy": "none"})
+            self._parts["deque", name] = Deque.fromcache(cache, maxlen=maxlen)
+        part: Deque = self._parts["deque", name]
+        return part
+
+    def index(self, name: str) -> Index:
+        """Return the index of this name, which has a subdirectory."""
+        if ("index", name) not in self._parts:
+            cache = self._part("index", name, 60, None, {"eviction_policy": "none"})
+            self._parts["index", name] = Index.fromcache(cache)
+        part: Index = self._parts["index", name]
+        return part
+
+    def _part(self, kind: str, name: str, timeout: float, disk: type[Disk] | None, settings: dict[str, Any]) -> Cache:
+        path = os.path.join(self._cache.location, kind, *name.split("/"))
+        return Cache(path, timeout, disk or type(self._disk), **self._arguments | settings)
+
+    def close(self) -> None:
+        super().close()
+        for part in list(self._parts.values()):
+            (part if isinstance(part, Cache) else part.cache).close()
+
+    def __getstate__(self) -> tuple[Any, ...]:
+        return self._cache.location, self._shards, self._timeout, type(self._disk)

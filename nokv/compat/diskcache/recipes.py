@@ -1,0 +1,226 @@
+"""diskcache's recipes: locks, an average and three decorators for all threads and processes that use a cache.
+
+They assume that their keys are not evicted, which `eviction_policy="none"` guarantees.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Collection
+from typing import Any
+
+from nokv.cache.memoize import MISSING, Memo, memoized
+from nokv.compat.diskcache.core import Cache, full_name, kept_arguments
+from nokv.errors import NoKVError
+
+__all__ = ["Averager", "BoundedSemaphore", "Lock", "RLock", "barrier", "memoize_stampede", "throttle"]
+
+PAUSE_S = 0.001
+
+
+class _Recipe:
+    """A state that is stored under one key."""
+
+    def __init__(self, cache: Cache, key: Any, expire: float | None = None, tag: Any = None) -> None:
+        self._cache, self._key, self._expire, self._tag = cache, key, expire, tag
+
+    def _update(self, initial: Any, change: Callable[[Any], Any]) -> bool:
+        """Atomically replace the state by `change(state)`. Return False, and change nothing, if that is None."""
+
+        def update(_view: object) -> bool:
+            state = change(self._cache.get(self._key, initial))
+            return state is not None and self._cache.set(self._key, state, self._expire, tag=self._tag)
+
+        return self._cache._atomically(update)
+
+
+class Averager(_Recipe):
+    """A running average."""
+
+    def add(self, value: float) -> None:
+        self._update((0.0, 0), lambda state: (state[0] + value, state[1] + 1))
+
+    def get(self) -> float | None:
+        """Return the average, or None if nothing was added."""
+        total, count = self._cache.get(self._key, (0.0, 0))
+        return total / count if count else None
+
+    def pop(self) -> float | None:
+        """Return the average, and start again."""
+        total, count = self._cache.pop(self._key, (0.0, 0), retry=True)
+        return total / count if count else None
+
+
+class _Mutex(_Recipe):
+    def acquire(self) -> None:
+        while not self._try():
+            time.sleep(PAUSE_S)
+
+    def _try(self) -> bool:
+        raise NotImplementedError
+
+    def release(self) -> None:
+        raise NotImplementedError
+
+    def __enter__(self) -> None:
+        self.acquire()
+
+    def __exit__(self, *_error: object) -> None:
+        self.release()
+
+
+class Lock(_Mutex):
+    """A lock. Without `expire`, it stays locked if its owner dies."""
+
+    def _try(self) -> bool:
+        return self._cache.add(self._key, None, self._expire, tag=self._tag, retry=True)
+
+    def release(self) -> None:
+        self._cache.delete(self._key, retry=True)
+
+    def locked(self) -> bool:
+        return self._key in self._cache
+
+
+class RLock(_Mutex):
+    """A lock that the thread which has it may acquire again."""
+
+    def _try(self) -> bool:
+        me = _this_thread()
+        return self._update((None, 0), lambda state: (me, state[1] + 1) if state[0] == me or not state[1] else None)
+
+    def release(self) -> None:
+        me = _this_thread()
+        if not self._update((None, 0), lambda state: (me, state[1] - 1) if state[0] == me and state[1] else None):
+            raise AssertionError("cannot release un-acquired lock")
+
+
+class BoundedSemaphore(_Mutex):
+    """A lock that `value` callers may have at once."""
+
+    def __init__(self, cache: Cache, key: Any, value: int = 1, expire: float | None = None, tag: Any = None) -> None:
+        super().__init__(cache, key, expire, tag)
+        self._value = value
+
+    def _try(self) -> bool:
+        return self._update(self._value, lambda free: free - 1 if free > 0 else None)
+
+    def release(self) -> None:
+        if not self._update(self._value, lambda free: free + 1 if free < self._value else None):
+            raise AssertionError("cannot release un-acquired semaphore")
+
+
+def _this_thread() -> str:
+    return f"{os.uname().nodename}-{os.getpid()}-{threading.get_ident()}"  # containers may have equal process ids
+
+
+def throttle(
+    cache: Cache,
+    count: float,
+    seconds: float,
+    name: str | None = None,
+    expire: float | None = None,
+    tag: Any = None,
+    time_func: Callable[[], float] = time.time,
+    sleep_func: Callable[[float], Any] = time.sleep,
+) -> Callable[[Any], Any]:
+    """Return a decorator that delays calls, so that `count` of them begin in each `seconds`. It is a token bucket."""
+    rate, capacity = count / seconds, max(count, 1)
+
+    def decorate(function: Callable[..., Any]) -> Any:
+        key = full_name(function) if name is None else name
+
+        def take(_view: object) -> float:
+            """Take a token and return 0, or return the time until there is one."""
+            now = time_func()
+            filled_at, tokens = cache.get(key, (now, capacity))
+            tokens = min(capacity, tokens + max(now - filled_at, 0) * rate)
+            if tokens < 1 - 1e-6:  # a smaller shortfall is a rounding error of the clock
+                return float((1 - tokens) / rate)
+            cache.set(key, (now, tokens - 1), expire, tag=tag)
+            return 0
+
+        @functools.wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            while delay_s := cache._atomically(take):
+                sleep_func(delay_s)
+            return function(*args, **kwargs)
+
+        return call
+
+    return decorate
+
+
+def barrier(
+    cache: Cache, lock_factory: Any, name: str | None = None, expire: float | None = None, tag: Any = None
+) -> Callable[[Any], Any]:
+    """Return a decorator that runs a function under a `Lock`, an `RLock` or a `BoundedSemaphore`."""
+
+    def decorate(function: Callable[..., Any]) -> Any:
+        lock = lock_factory(cache, full_name(function) if name is None else name, expire=expire, tag=tag)
+
+        @functools.wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            with lock:
+                return function(*args, **kwargs)
+
+        return call
+
+    return decorate
+
+
+def memoize_stampede(
+    cache: Cache,
+    expire: float,
+    name: str | None = None,
+    typed: bool = False,
+    tag: Any = None,
+    beta: float = 1,
+    ignore: Collection[int | str] = (),
+) -> Callable[[Any], Any]:
+    """Return a decorator like `Cache.memoize` that computes a result again, on a thread, shortly before it expires.
+
+    The chance of that rises with the time that the function takes, and with `beta` (Vattani, Chierichetti and
+    Lowenstein, "Optimal Probabilistic Cache Stampede Prevention", 2015)."""
+    if callable(name):
+        raise TypeError("name cannot be callable")
+    key = functools.partial(kept_arguments, ignore) if ignore else None
+
+    def decorate(function: Callable[..., Any]) -> Any:
+        memo = _EarlyMemo(cache, function, name, key, expire, tag)
+        memo.beta, memo.name = beta, f"{memo.name}~"  # its entries differ from those of `memoize`
+        return memoized(memo)
+
+    return decorate
+
+
+class _EarlyMemo(Memo):
+    """Stores (result, seconds that it took, time of its expiry)."""
+
+    beta: float
+
+    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        import random
+
+        entry = self.key_of(args, kwargs)
+        if (found := self.get(entry)) is MISSING:
+            return self._compute(entry, args, kwargs)
+        value, took_s, expires_at = found
+        if time.time() - took_s * self.beta * math.log(1 - random.random()) >= expires_at:
+            try:
+                first = self.cache.add(f"{entry}~", None, took_s, retry=True)
+            except NoKVError:
+                first = False
+            if first:
+                threading.Thread(target=self._compute, args=(entry, args, kwargs), daemon=True).start()
+        return value
+
+    def _compute(self, entry: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        began = time.monotonic()
+        value = self.function(*args, **kwargs)
+        self.put(entry, (value, time.monotonic() - began, time.time() + (self.expire or math.inf)))
+        return value

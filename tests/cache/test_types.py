@@ -1,0 +1,137 @@
+"""The types of keys, values and arguments, and serializers."""
+
+# ruff: noqa: S301
+import collections
+import dataclasses
+import datetime as dt
+import enum
+import json
+import pickle
+import sys
+import uuid
+import zoneinfo
+from decimal import Decimal
+from fractions import Fraction
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+import msgspec
+import pytest
+
+import nokv
+from nokv.cache import codec, objects
+
+Colour = enum.Enum("Colour", "RED GREEN")
+Access = enum.IntFlag("Access", "READ WRITE")
+
+
+class Point(NamedTuple):
+    x: int
+    y: object
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Query:
+    year: object
+
+
+@dataclasses.dataclass
+class Counted:
+    start: int
+
+    def __post_init__(self):
+        self.start += 1
+        self.doubled = 2 * self.start
+
+
+OBJECTS = [
+    dt.date(2024, 5, 1),
+    dt.datetime(2024, 5, 1),
+    dt.datetime(2024, 10, 27, 2, 30, fold=1, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin")),
+    dt.datetime(2024, 5, 1, tzinfo=dt.UTC),
+    dt.time(1, 2, 3, 4, dt.timezone(dt.timedelta(hours=-3), "west")),
+    dt.timedelta(-1, 2, 3),
+    Decimal("1.50"),
+    Fraction(1, 3),
+    1 + 2j,
+    uuid.UUID(int=5),
+    Path("a/b"),
+    PurePosixPath("a/b"),
+    Colour.RED,
+    Access.READ | Access.WRITE,
+    Point(1, 2),
+    (1, 2),
+    Query(Point(1, Colour.GREEN)),
+    bytearray(b"a"),
+    collections.OrderedDict(b=1, a=2),
+    collections.Counter("aab"),
+    collections.deque([1], 3),
+]
+
+
+def test_standard_types_are_keys_values_and_arguments(cache):
+    cache.update((each, [each]) for each in OBJECTS)
+    assert sorted(map(repr, cache.items())) == sorted(repr((each, [each])) for each in OBJECTS)
+    calls = []
+    echo = cache.memoize()(lambda value: calls.append(value) or value)
+    assert [repr(echo(each)) for each in 2 * OBJECTS] == [*map(repr, 2 * OBJECTS)] and len(calls) == len(OBJECTS)
+
+
+def test_a_dataclass_is_restored_without_its_constructor(cache):
+    @dataclasses.dataclass
+    class Local:
+        inner: Counted
+
+    cache["a"] = Local(Counted(1))
+    assert type(cache["a"]) is Local and vars(cache["a"].inner) == {"start": 2, "doubled": 4}
+
+
+def test_a_class_that_has_changed_or_is_not_loaded_is_a_miss(cache, tmp_path, monkeypatch):
+    with nokv.Cache(tmp_path / "kept", size_limit=None) as kept:
+        cache["a"] = kept["a"] = Query(1)
+        monkeypatch.setitem(objects._described, objects.class_name(Query), Counted)
+        assert cache.get("a") is None and dict(cache.items()) == {}
+        with pytest.raises(nokv.UsageError, match="has changed"):
+            kept["a"]
+
+
+@pytest.mark.parametrize("name", ["this:s", "subprocess:Popen", "os:system"])
+@pytest.mark.parametrize("family", ["dataclass", "enum", "namedtuple"])
+def test_an_entry_cannot_import_or_call_anything(family, name):
+    with pytest.raises(objects.UnknownClass):
+        codec.decode_value(b"\x13\0\0\0\0" + json.dumps({"": [family, [name, [], []]]}).encode(), None)
+    assert "this" not in sys.modules
+
+
+def test_a_serializer_of_the_program(tmp_path):
+    class Row(msgspec.Struct):
+        name: str
+
+    class Rows:
+        encode, decode = msgspec.json.Encoder().encode, msgspec.json.Decoder(Row).decode
+
+    with nokv.Cache(tmp_path, serializer=Rows) as cache, nokv.Cache(tmp_path, serializer="pickle") as other:
+        cache[Row("key")] = Row("value")
+        assert list(cache.items()) == [(Row("key"), Row("value"))] and cache.incr("n", 0.5) == 0.5
+        cache["a"] = Row("a")
+        with pytest.raises(nokv.UsageError, match="own serializer"):
+            other["a"]
+    with nokv.Cache(tmp_path, serializer=msgspec.msgpack) as cache, pickle.loads(pickle.dumps(cache)) as copy:
+        cache["b"] = (1, 2)
+        assert copy["b"] == [1, 2]
+
+
+def test_keys_of_any_length(cache):
+    keys = ["a" * 65_528, "a" * 65_529, b"a" * 200_000, ("a" * 70_000, 1)]
+    for number, key in enumerate(keys):
+        assert cache.add(key, number, tag="t") and cache.touch(key, 1000) and cache.incr(key) == number + 1
+    assert dict(cache.items()) == {key: cache[key] for key in keys} and cache.evict("t") == 4
+
+
+def test_the_order_of_a_dict_counts_in_a_call_only(cache):
+    first, second = {"a": 1, "b": 2}, {"b": 2, "a": 1}
+    names = cache.memoize(name="names")(lambda *args, **kwargs: repr((args, kwargs)))
+    assert names([first]) != names([second]) and names(x=first) != names(x=second) and names(**first) == names(**second)
+    assert names.__cache_key__(first, z=None) == "names({'a':1,'b':2},){'z':None}"  # as in release 0.3.0
+    cache[first] = 1
+    assert cache[second] == 1
