@@ -68,3 +68,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Leaders change often on {{ $labels.instance }}."
+      # nokv backup metrics writes this metric. The limit suits one backup a day.
+      - alert: NoKVBackupStale
+        expr: time() - max by (source) (nokv_backup_newest_timestamp_seconds) > 36 * 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest backup of {{ $labels.source }} is more than 36 hours old. Run nokv backup list."

@@ -1,15 +1,10 @@
-"""Writes a new database from sorted rows. It needs no log, memtable or compaction, and writes each table once.
-
-Where a table ends depends only on its keys and values. So two copies of nearly the same data have most tables in
-common, byte for byte, and a backup repository stores these once.
-"""
+"""Writes a new database from sorted rows. It needs no log, memtable or compaction, and writes each table once."""
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 
-from nokv._ext.base.crc32c import crc32c
 from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv.engine.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.contents import WAL_DIRECTORY
@@ -17,14 +12,12 @@ from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import WrittenTable, table_name, write_table
 from nokv.env.ports import Files
 
-__all__ = ["FamilyRow", "finish_database", "write_database", "write_row_tables"]
+__all__ = ["FamilyRow", "level_for", "write_database"]
 
 FamilyRow = tuple[int, bytes, bytes, int | None]
 """(family id, key, value, expires_at_ms)"""
 
-TABLE_BYTES_MIN = 4 << 20
-TABLE_BYTES_MORE = 8 << 20  # on average, before the next end
-TABLE_BYTES_MAX = 64 << 20
+TABLE_BYTES = 32 << 20
 SEQUENCE = 1  # all entries share it, because each key occurs once
 PUT, EXPIRING_PUT = 1, 2
 _EXPIRY = struct.Struct("<Q")
@@ -36,11 +29,13 @@ def write_database(files: Files, directory: str, families: Mapping[str, int], ro
     The directory becomes a database only at the end, and is durable then.
     """
     new_log(files, f"{directory}/{WAL_DIRECTORY}")
-    finish_database(files, directory, families, list(write_row_tables(files, directory, rows)))
+    tables = list(_write_tables(files, directory, rows))
+    level = level_for(sum(table.properties["size"] for table in tables))
+    metas = [table.meta(level) for table in tables]
+    write_manifest(files, directory, len(tables) + 1, metas, dict(families), SEQUENCE, FIRST_LOG_NUMBER)
 
 
-def write_row_tables(files: Files, directory: str, rows: Iterable[FamilyRow]) -> Iterator[WrittenTable]:
-    """Yield each table as soon as it is complete."""
+def _write_tables(files: Files, directory: str, rows: Iterable[FamilyRow]) -> Iterator[WrittenTable]:
     options = LsmOptions()
     left = iter(rows)
     row, number = next(left, None), 0
@@ -53,38 +48,24 @@ def write_row_tables(files: Files, directory: str, rows: Iterable[FamilyRow]) ->
         yield written
 
 
-def finish_database(files: Files, directory: str, families: Mapping[str, int], tables: list[WrittenTable]) -> None:
-    """Write the manifest of the tables that `write_row_tables` made, and CURRENT."""
-    level = _level(sum(table.properties["size"] for table in tables), LsmOptions())
-    metas = [table.meta(level) for table in tables]
-    write_manifest(files, directory, len(tables) + 1, metas, dict(families), SEQUENCE, FIRST_LOG_NUMBER)
-
-
 def _fill(builder: TableBuilder, row: FamilyRow | None, left: Iterator[FamilyRow]) -> FamilyRow | None:
     """Add rows to the table until it ends, and return the first row of the next table."""
     size = 0
-    while row is not None:
+    while row is not None and size < TABLE_BYTES:
         family, key, value, expires_at_ms = row
         prefix = bytes((family,)) + key
         if expires_at_ms is None:
             builder.add(prefix, value, SEQUENCE, PUT)
         else:
             builder.add(prefix, _EXPIRY.pack(expires_at_ms) + value, SEQUENCE, EXPIRING_PUT)
-        row_bytes = len(prefix) + len(value)
-        size += row_bytes
+        size += len(prefix) + len(value)
         row = next(left, None)
-        if size >= TABLE_BYTES_MAX or (size >= TABLE_BYTES_MIN and _ends(prefix, row_bytes)):
-            break
     return row
 
 
-def _ends(prefix: bytes, row_bytes: int) -> bool:
-    """Return True if a table ends after this row. The chance grows with the row's size."""
-    return crc32c(prefix) * TABLE_BYTES_MORE < row_bytes << 32
-
-
-def _level(size: int, options: LsmOptions) -> int:
+def level_for(size: int) -> int:
     """Return the first level that can hold `size` bytes, so that no compaction has to move them."""
+    options = LsmOptions()
     level, room = 1, options.level_base_bytes
     while size > room and level < options.levels_max - 1:
         level, room = level + 1, room * options.level_growth

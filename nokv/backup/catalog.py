@@ -3,40 +3,71 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import shlex
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from typing import Any
 
-from nokv.backup.listing import BACKUP_FILE, ID, SIZE_MAX, Backup, decode_backup
+from nokv.backup.listing import BACKUP_FILE, ID, RUN_FILE, SIZE_MAX, Backup, BackupFile, decode_backup
 from nokv.backup.repository import Repository, open_storage
-from nokv.backup.storage import Storage, Stored
+from nokv.backup.storage import Archived, Storage, Stored
 from nokv.errors import Corruption, NotFound, UsageError
 
-__all__ = ["ABANDONED", "PRUNED", "RUNNING", "Catalog", "choose", "newest", "read_catalog", "source_tag"]
+__all__ = [
+    "ABANDONED",
+    "COMMITTED",
+    "MARKERS",
+    "PRUNED",
+    "RUNNING",
+    "STARTED",
+    "Catalog",
+    "choose",
+    "newest",
+    "read_catalog",
+    "read_owner",
+    "source_tag",
+]
 
-RUNNING = "RUNNING"  # a backup writes it first, and commits by deleting it
-ABANDONED = "ABANDONED"  # a prune believes that the backup's process has died
+STARTED = "STARTED"  # a backup writes it first
+COMMITTED = "COMMITTED"  # a backup writes it last
+RUNNING = "RUNNING"  # release 0.3.0 wrote it first, and committed by deleting it
+ABANDONED = "ABANDONED"  # the backup has failed, or a prune believes that its process has died
 PRUNED = "PRUNED"  # the backup is removed, but its files stay as long as other backups use them
+MARKERS = frozenset({STARTED, COMMITTED, RUNNING, ABANDONED, PRUNED})
 
 
 @dataclass(slots=True)
 class Catalog:
     """The contents of a repository.
 
-    `backups` are complete, and the one with the oldest data is first. `damaged` were complete, but their list is
-    damaged or missing. `unfinished` never were complete. These two map an id to the reason.
+    `backups` are complete: every file that they need is there. The one with the oldest data is first. The next three
+    map an id to the reason why it is not complete. `damaged` were complete in this repository, `unfinished` never were,
+    and `archived` have a list that cannot be read now.
     """
 
     backups: list[Backup] = field(default_factory=list)
     damaged: dict[str, str] = field(default_factory=dict)
     unfinished: dict[str, str] = field(default_factory=dict)
+    archived: dict[str, str] = field(default_factory=dict)
     pruned: set[str] = field(default_factory=set)
+    running: set[str] = field(default_factory=set)  # the unfinished ones that have not committed
     folders: dict[str, dict[str, Stored]] = field(default_factory=dict)
+    known: dict[str, Backup] = field(default_factory=dict)  # all whose files are known, even if some are missing
+    lists: dict[str, BackupFile] = field(default_factory=dict)  # the list of each known one
 
-    def sources(self) -> dict[str, list[Backup]]:
-        """Return the backups by the name of their source, each list with the oldest data first."""
+    def not_whole(self) -> dict[str, str]:
+        return self.damaged | self.unfinished | self.archived
+
+    def chain(self, backup: Backup) -> list[Backup]:
+        """Return the backups that wrote the runs of this one, oldest first."""
+        return [*(self.known[link.path.partition("/")[0]] for link in backup.links), backup][: backup.runs]
+
+    def sources(self, backups: Iterable[Backup] | None = None) -> dict[str, list[Backup]]:
+        """Return the complete backups, or these, by the name of their source. Each list has the oldest data first."""
         found: dict[str, list[Backup]] = {}
-        for backup in sorted(self.backups, key=lambda backup: backup.order):
+        for backup in sorted(self.backups if backups is None else backups, key=lambda backup: backup.order):
             found.setdefault(backup.name or f"unknown {backup.source}", []).append(backup)
         return found
 
@@ -64,21 +95,30 @@ def _tag_of(backup_id: str) -> str:
     return backup_id.partition("-")[2][:-4]
 
 
-def read_catalog(storage: Storage) -> Catalog:
+def read_catalog(storage: Storage, earlier: Catalog | None = None) -> Catalog:
+    """List the repository, and read the lists of its backups. Those that `earlier` knows are not read again."""
     catalog = Catalog()
+    if earlier is not None:  # a list never changes
+        catalog.known, catalog.lists = dict(earlier.known), dict(earlier.lists)
     for stored in storage.list():
         folder, _, name = stored.path.partition("/")
         if name and ID.fullmatch(folder):
             catalog.folders.setdefault(folder, {})[name] = stored
-    for folder, names in sorted(catalog.folders.items()):
+    for folder in sorted(catalog.folders):
         try:
-            _add(catalog, storage, folder, names)
-        except Corruption:  # a listing is not atomic: a backup or a prune may have changed the folder meanwhile
-            names = {stored.path.partition("/")[2]: stored for stored in storage.list(folder)}
-            catalog.folders[folder] = names
             try:
-                _add(catalog, storage, folder, names)
-            except Corruption as error:
+                _add(catalog, storage, folder)
+            except Corruption:  # a listing is not atomic: a backup or a prune may have changed the folders meanwhile
+                missing = _missing(catalog, catalog.known[folder]) if folder in catalog.known else []
+                for other in [*{file.path.partition("/")[0] for file in missing} - {folder}, folder]:
+                    catalog.folders[other] = {s.path.partition("/")[2]: s for s in storage.list(other)}
+                _add(catalog, storage, folder)
+        except Archived as error:
+            catalog.archived[folder] = str(error)
+        except Corruption as error:
+            if isinstance(error, _Missing) and _is_copy(storage, folder, catalog.folders[folder]):
+                catalog.unfinished[folder] = f"it has not been copied completely: {error}"
+            else:
                 catalog.damaged[folder] = str(error)
     # Sources are interleaved by time, and each keeps its own order.
     queues = list(catalog.sources().values())
@@ -93,39 +133,119 @@ def newest(place: Repository) -> dict[str, int]:
     return {name: found[-1].data_ms for name, found in read_catalog(open_storage(place)).sources().items()}
 
 
-def _add(catalog: Catalog, storage: Storage, folder: str, names: dict[str, Stored]) -> None:
+def read_owner(storage: Storage, folder: str, marker: str) -> dict[str, Any]:
+    """Return what the first marker of a backup says about its process, or nothing if it is missing or torn."""
+    try:
+        owner = json.loads(b"".join(storage.read(f"{folder}/{marker}")))
+    except (OSError, ValueError, Archived):
+        return {}
+    return owner if isinstance(owner, dict) else {}
+
+
+class _Missing(Corruption):
+    """A file is not there, or has another size."""
+
+
+def _has_runs(names: Iterable[str]) -> bool:
+    """Return True for the folder of a backup of format 3."""
+    return any(name in (STARTED, COMMITTED) or RUN_FILE.fullmatch(name) for name in names)
+
+
+def _is_copy(storage: Storage, folder: str, names: dict[str, Stored]) -> bool:
+    """Return True if the backup was made in another repository. Its missing files may then be yet to arrive."""
+    if not _has_runs(names):
+        return RUNNING in names
+    return STARTED not in names or read_owner(storage, folder, STARTED).get("repository") not in (
+        storage.identity,
+        None,
+    )
+
+
+def _add(catalog: Catalog, storage: Storage, folder: str) -> None:
+    names = catalog.folders[folder]
     if PRUNED in names or not names:
         catalog.pruned.add(folder)
         return
-    if RUNNING in names:
-        catalog.unfinished[folder] = "it was interrupted, or is still running"
+    if not (names.keys() & {*MARKERS, BACKUP_FILE} or _has_runs(names) or _tag_of(folder)):
+        catalog.unfinished[folder] = "it was interrupted, or is still running"  # release 0.2.0 wrote no markers
+        catalog.running.add(folder)
         return
-    path, data = f"{storage.name}/{folder}/{BACKUP_FILE}", bytearray()
+    try:
+        backup = None if _has_runs(names) and COMMITTED not in names else _load(catalog, storage, folder)
+    except Corruption as error:
+        lacks_parent = isinstance(error, _Missing) and BACKUP_FILE in names  # only a list of format 3 has a parent
+        if COMMITTED in names or not (RUNNING in names or lacks_parent or names.keys() == {ABANDONED}):
+            raise
+        backup = None
+    if backup is None or (backup.format > 2 and COMMITTED not in names):
+        catalog.unfinished[folder] = "it was interrupted, or is still running"
+        catalog.running.add(folder)
+    elif missing := _missing(catalog, backup):
+        raise _Missing(f"{missing[0].name} of a backup is missing or cut off", path=f"{storage.name}/{missing[0].path}")
+    else:
+        catalog.backups.append(backup)
+
+
+def _missing(catalog: Catalog, backup: Backup) -> list[BackupFile]:
+    def size(path: str) -> int:
+        folder, _, name = path.partition("/")
+        stored = catalog.folders.get(folder, {}).get(name)
+        return -1 if stored is None else stored.size
+
+    return [file for file in backup.files if size(file.path) != file.size]
+
+
+def _load(catalog: Catalog, storage: Storage, folder: str, link: BackupFile | None = None) -> Backup:
+    """Return a backup with the files of its ancestors. `link` is the entry by which its child names its list."""
+    path = f"{storage.name}/{folder}/{BACKUP_FILE}"
+    if folder not in catalog.known:
+        data = _read_list(storage, folder, path)
+        backup = decode_backup(data, path)
+        if backup.id != folder or len(backup.links) > 1:
+            raise Corruption(f"its list is that of {backup.id}", path=path)
+        for parent in backup.links:
+            if link is not None and parent.run != (link.run or 0) - 1:  # this also bounds the recursion
+                raise Corruption("the runs of a backup are not consecutive", path=path)
+            inherited = _load(catalog, storage, parent.path.partition("/")[0], parent).files
+            backup = replace(backup, files=(*(file for file in inherited if file.run is not None), *backup.files))
+        catalog.known[folder] = backup
+        catalog.lists[folder] = BackupFile("", f"{folder}/{BACKUP_FILE}", len(data), hashlib.sha256(data).hexdigest())
+    backup = catalog.known[folder]
+    if link is not None and (link.sha256 != catalog.lists[folder].sha256 or backup.runs - 1 != link.run):
+        raise Corruption("the list of an earlier backup has changed", path=path)
+    return backup
+
+
+def _read_list(storage: Storage, folder: str, path: str) -> bytes:
+    data = bytearray()
     try:
         for piece in storage.read(f"{folder}/{BACKUP_FILE}"):
             data += piece
             if len(data) > SIZE_MAX:
                 break
     except FileNotFoundError:
-        if _tag_of(folder):
-            raise Corruption("the list of a backup is missing", path=path) from None
-        catalog.unfinished[folder] = "it was interrupted, or is still running"  # release 0.2.0 wrote no markers
-        return
-    backup = decode_backup(bytes(data), path)
-    if backup.id != folder:
-        raise Corruption(f"its list is that of {backup.id}", path=path)
-    catalog.backups.append(backup)
+        raise _Missing("the list of a backup is missing", path=path) from None
+    return bytes(data)
+
+
+def _is_at_most(backup: Backup, at: int | None) -> bool:
+    return at is None or (backup.timestamp or backup.created_ms << 18) <= at
+
+
+def _may_be_newer(other: Backup | None, other_id: str, chosen: Backup, at: int | None) -> bool:
+    if other is None or other.name != chosen.name:
+        return other_id > chosen.id
+    return other.order > chosen.order and _is_at_most(other, at)
 
 
 def choose(catalog: Catalog, place: str, backup_id: str | None, source: str | None, at: int | None) -> Backup:
     """Return the backup with this id, or the one with the newest data up to the timestamp `at`. Raises Corruption if
-    that might be a backup whose list is damaged, and UsageError if there are several sources to choose from."""
+    that might be a damaged backup, and UsageError if there are several sources to choose from."""
     listing = f"nokv backup list {shlex.quote(place)}"
     if backup_id is not None:
-        for backup in catalog.backups:
-            if backup.id == backup_id:
-                return backup
-        if why := catalog.damaged.get(backup_id) or catalog.unfinished.get(backup_id):
+        if backup_id in catalog.known.keys() - catalog.pruned - catalog.running:
+            return catalog.known[backup_id]  # a restore does not need every file
+        if why := catalog.not_whole().get(backup_id):
             raise Corruption(f"backup {backup_id} cannot be restored: {why}", path=f"{place}/{backup_id}")
         raise NotFound(f"{place} holds no backup {backup_id}", hint=listing)
     sources = catalog.sources()
@@ -134,16 +254,16 @@ def choose(catalog: Catalog, place: str, backup_id: str | None, source: str | No
     named = {found[0].name for found in sources.values()} - {""}
     if len(named) > 1 or len({found[-1].source for found in sources.values()}) > 1:
         raise UsageError(f"{place} holds backups of {', '.join(sources)}", hint="choose one with --source NAME")
-    fitting = [
-        [b for b in found if at is None or (b.timestamp or b.created_ms << 18) <= at] for found in sources.values()
-    ]
+    fitting = [[backup for backup in found if _is_at_most(backup, at)] for found in sources.values()]
     chosen = max((found[-1] for found in fitting if found), key=lambda backup: backup.data_ms, default=None)
     tags = {"", *map(source_tag, named)}
-    for other, why in reversed(catalog.damaged.items()):
+    for other, why in sorted((catalog.damaged | catalog.archived).items(), reverse=True):
         ours = _tag_of(other) in tags
-        if chosen is None or (other > chosen.id if ours else source is None):
+        if chosen is None or (_may_be_newer(catalog.known.get(other), other, chosen, at) if ours else source is None):
             hint = f"{listing}, then name an intact backup with --backup ID"
-            raise Corruption(f"backup {other} may be the one to restore, but is damaged: {why}", path=place, hint=hint)
+            raise Corruption(
+                f"backup {other} may be the one to restore, but cannot be read: {why}", path=place, hint=hint
+            )
     if chosen is None:
         raise NotFound(f"{place} holds no complete backup" + (" that is old enough" if sources else ""), hint=listing)
     return chosen

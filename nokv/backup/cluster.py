@@ -102,13 +102,19 @@ class ClusterReader:
         return 0
 
     def rows(self) -> Iterator[FamilyRow]:
-        """Yield all rows, ordered by family id and key."""
+        """Yield all rows, ordered by family id and key. A second call starts again, at the same timestamp."""
+
+        async def restart() -> None:
+            await self._pages.aclose()
+            self._pages = self._read()
 
         async def following() -> _Page | None:
             async for page in self._pages:
                 return page
             return None
 
+        self._run(restart())
+        self.seen = ContentDigest()
         while (page := self._run(following())) is not None:
             name, rows = page
             self.seen.add([(key, value) for key, value, _ in rows], name)

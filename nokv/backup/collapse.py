@@ -84,7 +84,7 @@ def copy_cluster(
     with closing(ClusterReader(coordinators, at=at, timeout_s=timeout_s, tls_dir=tls_dir)) as cluster:
         say(f"the cluster is copied as of timestamp {cluster.timestamp}")
         cluster.estimate_bytes()
-        seen, names = cluster.seen, {number: name for name, number in cluster.families.items()}
+        names = {number: name for name, number in cluster.families.items()}
 
         def rows() -> Iterator[FamilyRow]:
             last_said = time.monotonic()
@@ -93,11 +93,11 @@ def copy_cluster(
                     lasting.add([row[1:3]], names[row[0]])
                 if time.monotonic() - last_said >= SAY_EVERY_S:
                     last_said = time.monotonic()
-                    say(f"{seen.keys:,} keys, {seen.bytes >> 20:,} MiB")
+                    say(f"{cluster.seen.keys:,} keys, {cluster.seen.bytes >> 20:,} MiB")
                 yield row
 
         write_database(OsFiles(), directory, cluster.families, rows())
-        left_out = tuple(cluster.left_out())
+        seen, left_out = cluster.seen, tuple(cluster.left_out())
     _read_back(directory, lasting)
     return ClusterCopy(cluster.timestamp, seen.digest, seen.keys, seen.bytes, left_out)
 

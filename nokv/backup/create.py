@@ -1,8 +1,9 @@
 """Make a backup of an open database, of a directory, or of a running cluster.
 
-The source is only read. Each function takes a folder or a URL as `place`, and returns when the backup has been read
-back and committed. With `full` it shares no file with earlier backups. `source` names the database in the repository;
-the default is HOST:PATH, or the id of the cluster.
+The source is only read. Each function takes a folder or a URL as `place`, stores what has changed since the previous
+backup, and returns when that has been read back and committed. With `full` it shares no file with earlier backups.
+`source` names the database in the repository; the default is HOST:PATH, or the id of the cluster. With `must_exist`, a
+repository that holds no backup yet is refused with NotFound.
 """
 
 from __future__ import annotations
@@ -12,24 +13,23 @@ import shlex
 import socket
 import tempfile
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 
 import nokv
-from nokv._ext.sst.blockcache import BlockCache
-from nokv.backup.bulk import FamilyRow, finish_database, write_row_tables
-from nokv.backup.image import MappingRecorder, MemoryFiles, check_table, image_of
+from nokv.backup.bulk import FamilyRow
+from nokv.backup.listing import ID
 from nokv.backup.repository import Repository, open_storage
+from nokv.backup.storage import Storage
 from nokv.backup.upload import Created, Progress, Say, Upload
 from nokv.engine.contents import require_directory
 from nokv.engine.directory import directory_name
 from nokv.engine.mode import MODE_FILE, PREPARING, SEEDED, STANDALONE, read_mode
 from nokv.engine.reader import Reader
-from nokv.engine.sst.table import open_table, table_name
 from nokv.engine.versions import FIRST_FREE_FAMILY
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
-from nokv.errors import ModeError, NotSupported
+from nokv.errors import ModeError, NotFound, NotSupported
 from nokv.transfer.directory import DirectoryRows, is_private
 
 __all__ = ["Created", "create_from_cluster", "create_from_database", "create_from_open_directory"]
@@ -43,6 +43,7 @@ def create_from_database(
     say: Say = lambda _line: None,
     source: str | None = None,
     progress: Progress | None = None,
+    must_exist: bool = False,
 ) -> Created:
     """Back up everything that was written to `db` before this call. Reads and writes go on meanwhile."""
     db._check_open()
@@ -51,7 +52,9 @@ def create_from_database(
     if _has_unlogged_writes(db):
         db.flush()
     name, private = source or _name_of(db._absolute_path), is_private(db._absolute_path)
-    with Upload(open_storage(place), name, private=private, full=full, say=say, progress=progress) as upload:
+    with Upload(
+        _open(place, must_exist=must_exist), name, private=private, full=full, say=say, progress=progress
+    ) as upload:
         return _upload_directory(upload, db.path, db._files, STANDALONE)
 
 
@@ -64,12 +67,13 @@ def create_from_open_directory(
     say: Say = lambda _line: None,
     source: str | None = None,
     progress: Progress | None = None,
+    must_exist: bool = False,
 ) -> Created:
     """Back up a snapshot of a directory, whether or not a program has it open.
 
     Only a directory of `nokv etcd` needs `scratch`, a local folder with room for two copies of it.
     """
-    storage, files, workdir = open_storage(place), OsFiles(), directory_name(workdir)
+    storage, files, workdir = _open(place, must_exist=must_exist), OsFiles(), directory_name(workdir)
     require_directory(files, workdir)
     record = read_mode(workdir, files)
     if record.mode == PREPARING:
@@ -88,8 +92,7 @@ def create_from_open_directory(
         with tempfile.TemporaryDirectory(prefix="nokv-backup-", dir=scratch) as folder:
             imported, revision, keys = import_member(workdir, folder)
             with nokv.open(imported, read_only=True, mode=record.mode) as db:
-                upload.expected_bytes = db.table_bytes()
-                _upload_rows(upload, db.families(), ((0, key, value, None) for key, value in db.scan()))
+                _upload_rows(upload, db, db.families())
             upload.add(MODE_FILE, files.read_file(f"{imported}/{MODE_FILE}"))
         return upload.commit("etcd", created_ms, sequence=revision, keys=keys)
 
@@ -106,16 +109,16 @@ def create_from_cluster(
     say: Say = lambda _line: None,
     source: str | None = None,
     progress: Progress | None = None,
+    must_exist: bool = False,
 ) -> Created:
     """Back up a snapshot of all regions, now or at the timestamp `at`. The data is streamed, so `scratch` is unused."""
     from nokv.backup.cluster import ClusterReader  # a backup of a directory needs no client
 
-    storage = open_storage(place)
+    storage = _open(place, must_exist=must_exist)
     with closing(ClusterReader(coordinators, at=at, timeout_s=timeout_s, tls_dir=tls_dir)) as cluster:
         say(f"the cluster is copied as of timestamp {cluster.timestamp}")
         with Upload(storage, source or cluster.name, private=True, full=full, say=say, progress=progress) as upload:
-            upload.expected_bytes = cluster.estimate_bytes()
-            _upload_rows(upload, cluster.families, cluster.rows())
+            upload.add_rows(cluster.families, cluster.rows, cluster.estimate_bytes())
             for sentence in cluster.left_out():
                 say(sentence)
             seen = cluster.seen
@@ -128,7 +131,7 @@ def _has_unlogged_writes(db: nokv.DB) -> bool:
     A write with log=False is only in the writer's memory. It shows as a gap in the sequences of the log.
     """
     sequence = db.sequence
-    with nokv.open(db.path, read_only=True, files=MappingRecorder(db._files).port) as reader:
+    with nokv.open(db.path, read_only=True, files=db._files) as reader:
         assert isinstance(reader._parts, Reader)
         layers = reader._parts._layers
         late = bool(layers) and layers[-1].first > reader.stored_sequence + 1
@@ -136,39 +139,36 @@ def _has_unlogged_writes(db: nokv.DB) -> bool:
 
 
 def _upload_directory(upload: Upload, path: str, files: Files, mode: str) -> Created:
-    recorder = MappingRecorder(files)
-    with nokv.open(path, read_only=True, mode=mode, files=recorder.port) as reader:
+    with nokv.open(path, read_only=True, mode=mode, files=files) as reader:
         created_ms = _now_ms()
+        if reader.mode != mode:
+            raise ModeError(f"{path} has just become {reader.mode}", mode=reader.mode, hint="run the command again")
+        for error in reader.verify().damaged:
+            error.hint = "no backup was made: restore an earlier one, or see nokv check and nokv repair"
+            raise error
+        families = dict(reader._versions.families)  # including the hidden ones
         if mode == SEEDED:  # the backup is the directory before its promotion, without the records of the store
-            families = reader._versions.families
-            own = {name: n for name, n in families.items() if n not in range(1, FIRST_FREE_FAMILY)}
-            store, ordered = DirectoryRows(reader), sorted(own.items(), key=lambda item: item[1])
-            _upload_rows(upload, own, ((n, *row) for name, n in ordered for row in store.family(name).rows()))
-            keys = sum(reader.family(name).count() for name in reader.families() if name in own)
-            return upload.commit("directory", created_ms, sequence=reader.sequence, keys=keys)
-        image = image_of(reader, recorder.mapped)
-        upload.expected_bytes = sum(memoryview(data).nbytes for data in image.values())
-        for name, data in image.items():
-            upload.add(name, data)
-        keys = sum(reader.family(name).count() for name in reader.families())
+            families = {name: number for name, number in families.items() if number not in range(1, FIRST_FREE_FAMILY)}
+        _upload_rows(upload, reader, families)
+        keys = sum(reader.family(name).count() for name in reader.families() if name in families)
         return upload.commit("directory", created_ms, sequence=reader.sequence, keys=keys)
 
 
-def _upload_rows(upload: Upload, families: Mapping[str, int], rows: Iterable[FamilyRow]) -> None:
-    """Turn sorted rows into the files of a database, and add them to `upload`.
+def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> None:
+    def rows() -> Iterator[FamilyRow]:
+        for name, number in sorted(families.items(), key=lambda item: item[1]):
+            for key, value, expires_at_ms in DirectoryRows(db, name).rows():
+                yield number, key, value, expires_at_ms
 
-    Each table is built, opened and checked in memory, and freed when it has been stored.
-    """
-    image, tables = MemoryFiles(), []
-    for written in write_row_tables(image.port, upload.id, rows):
-        table = open_table(image.port, written.path, BlockCache(0), written.meta(1))
-        data = image.contents.pop(table_name(written.number))
-        check_table(table, data)
-        upload.add(table_name(written.number), data)
-        tables.append(written)
-    finish_database(image.port, upload.id, families, tables)
-    for name, data in image.contents.items():
-        upload.add(name, data)
+    upload.add_rows(families, rows, db.table_bytes())
+
+
+def _open(place: Repository, *, must_exist: bool) -> Storage:
+    storage = open_storage(place)
+    if must_exist and not any(ID.fullmatch(stored.path.partition("/")[0]) for stored in storage.list()):
+        hint = "is it mounted? Make the first backup of a new repository without --must-exist"
+        raise NotFound(f"{storage.name} holds no backup", hint=hint)
+    return storage
 
 
 def _name_of(path: str) -> str:

@@ -19,7 +19,7 @@ from nokv.errors import Busy, Corruption
 from nokv.etcd.core.dump import Change, Dump
 from nokv.etcd.member.directory import dump_directory, load_directory
 
-__all__ = ["import_member"]
+__all__ = ["bump", "import_member"]
 
 ATTEMPTS_MAX = 50
 DAMAGED_COPIES_MAX = 5  # a copy of a log that is being written can look damaged, but not each time
@@ -51,6 +51,15 @@ def import_member(workdir: str, scratch: str) -> tuple[str, int, int]:
                 error.add_note(f"this is a copy of {workdir}")
                 raise
     raise Busy(f"{workdir} changes faster than it can be copied", hint="try again, or use etcdctl snapshot save")
+
+
+def bump(directory: str, target: str, revisions: int) -> None:
+    """Fill `target` with the state of `directory` at a higher revision. Earlier revisions count as compacted, so that
+    clients who have seen revisions that the backup lacks must list again."""
+    with dump_directory(directory) as dump:
+        dump.revision += revisions
+        dump.compacted = dump.revision
+        load_directory(target, dump)
 
 
 def _tracked(dump: Dump, live: set[bytes]) -> Iterator[Change]:

@@ -4,33 +4,60 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from nokv.env.whole import json_checksum
 from nokv.errors import Corruption
 
-__all__ = ["BACKUP_FILE", "ID", "SIZE_MAX", "Backup", "BackupFile", "decode_backup", "encode_backup"]
+__all__ = [
+    "BACKUP_FILE",
+    "FORMAT",
+    "ID",
+    "RUN_FILE",
+    "SIZE_MAX",
+    "Backup",
+    "BackupFile",
+    "decode_backup",
+    "encode_backup",
+    "run_file",
+]
 
 BACKUP_FILE = "BACKUP.json"
-FORMAT = 2
+FORMAT = 3
 SIZE_MAX = 256 << 20
 ID = re.compile(r"[0-9]{8}T[0-9]{9}Z-([0-9a-f]{4})?[0-9a-f]{4}", re.ASCII)
 """The group is a hash of the source's name. The ids of format 1 have none."""
+RUN_FILE = re.compile(r"run([0-9]{2})(-[0-9]{6,10}\.(sst|keys)|\.(blocks|digests|json))", re.ASCII)
+_SALT = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _NAME = re.compile(r"(wal/)?[A-Za-z0-9][A-Za-z0-9._-]{0,100}", re.ASCII)
 _SHA256 = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
+def run_file(run: int, kind: str, number: int = 0) -> str:
+    return f"run{run:02d}-{number:06d}.{kind}" if number else f"run{run:02d}.{kind}"
+
+
 @dataclass(slots=True, frozen=True)
 class BackupFile:
-    name: str  # in the restored directory
+    name: str  # its role in a run, or else its name in the restored directory
     path: str  # in the repository: in the folder of this backup or of an earlier one
     size: int
     sha256: str
+    etag: str = ""  # the checksum that the bucket reported when the file was stored
+
+    @property
+    def run(self) -> int | None:
+        """The number of the run that the file belongs to."""
+        match = RUN_FILE.fullmatch(self.name)
+        return None if match is None else int(match[1])
 
 
 @dataclass(slots=True, frozen=True)
 class Backup:
+    """A list on disk names only the backup's own files, and the list of its parent. In a backup that a catalog or a
+    function returns, `files` also has the runs of all its ancestors."""
+
     id: str
     created_ms: int
     source: str  # the kind: directory, cluster or etcd
@@ -42,6 +69,11 @@ class Backup:
     epoch: int = 0  # rises when the source was replaced by one with a lower sequence
     sequence: int = 0  # the sequence of the source's last write
     private: bool = True  # True unless every user could read the source
+    format: int = FORMAT
+    families: dict[str, int] = field(default_factory=dict, hash=False)  # this and the following are new in format 3
+    salt: str = "0" * 32  # of the fingerprints in its runs
+    live_bytes: int = 0  # the size of the source's keys and values
+    row_bytes: int = 0  # the size of the keys and values in its runs
 
     @property
     def data_ms(self) -> int:
@@ -61,10 +93,23 @@ class Backup:
     def bytes(self) -> int:
         return sum(file.size for file in self.files)
 
+    @property
+    def table_bytes(self) -> int:
+        return sum(file.size for file in self.files if file.name.endswith(".sst"))
+
+    @property
+    def runs(self) -> int:
+        return sum(file.name.endswith(".digests") for file in self.files)
+
+    @property
+    def links(self) -> list[BackupFile]:
+        """The lists of its ancestors, oldest first."""
+        return [file for file in self.files if file.name.endswith(".json") and file.run is not None]
+
 
 def encode_backup(backup: Backup) -> bytes:
     body = asdict(backup)
-    return json.dumps({"format": FORMAT, "crc32c": f"{json_checksum(body):08x}", "backup": body}, indent=1).encode()
+    return json.dumps({"format": body.pop("format"), "crc32c": f"{json_checksum(body):08x}", "backup": body}).encode()
 
 
 def decode_backup(data: bytes, path: str) -> Backup:
@@ -76,29 +121,33 @@ def decode_backup(data: bytes, path: str) -> Backup:
         version, body, found = document["format"], document["backup"], document["crc32c"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise Corruption(f"not the list of a backup: {error}", path=path) from None
-    if type(version) is not int or version not in (1, FORMAT):
+    if type(version) is not int or version not in (1, 2, FORMAT):
         raise Corruption("unknown format of a backup", path=path, expected=FORMAT, found=version, hint="upgrade nokv")
     if not isinstance(body, dict) or found != f"{json_checksum(body):08x}":
         raise Corruption("the checksum of a backup's list is wrong", path=path, found=found)
     try:
         files = tuple(_file(entry) for entry in body["files"])
-        backup = Backup(**{**body, "files": files})
+        backup = Backup(**{**body, "files": files}, format=version)
     except (KeyError, TypeError, ValueError) as error:
         raise Corruption(f"not the list of a backup: {error}", path=path) from None
-    numbers = (backup.created_ms, backup.timestamp, backup.keys, backup.epoch, backup.sequence)
-    texts = (backup.id, backup.source, backup.digest, backup.name)
-    if not all(type(n) is int and n >= 0 for n in numbers) or not all(type(t) is str for t in texts):
+    numbers: tuple[int, ...] = (backup.created_ms, backup.timestamp, backup.keys, backup.epoch, backup.sequence)
+    numbers += (backup.live_bytes, backup.row_bytes)
+    texts = (backup.id, backup.source, backup.digest, backup.name, backup.salt)
+    if not all(type(n) is int and 0 <= n < 1 << 64 for n in numbers) or not all(type(t) is str for t in texts):
         raise Corruption("a field of a backup's list has another type", path=path)
-    if type(backup.private) is not bool or (version == 1) != ("name" not in body):
+    if type(backup.families) is not dict or not all(type(n) is int and 0 <= n < 256 for n in backup.families.values()):
+        raise Corruption("the families of a backup's list are malformed", path=path)
+    has_its_fields = ("name" in body, "salt" in body) == (version > 1, version > 2)
+    if type(backup.private) is not bool or not has_its_fields or not _SALT.fullmatch(backup.salt):
         raise Corruption(f"the fields of a backup's list are not those of format {version}", path=path)
     return backup
 
 
 def _file(entry: dict[str, Any]) -> BackupFile:
     """Raise ValueError or TypeError if a name or path would lead out of the repository or the new directory."""
-    if set(entry) != {field.name for field in fields(BackupFile)}:
-        raise ValueError(f"fields of a file: {sorted(entry)}")
     file = BackupFile(**entry)
+    if type(file.path) is not str or type(file.etag) is not str:
+        raise TypeError(f"path {file.path!r} and ETag {file.etag!r}")
     folder, _, name = file.path.partition("/")
     if not ID.fullmatch(folder) or not all(_NAME.fullmatch(text) for text in (name, file.name)):
         raise ValueError(f"file {file.name!r} at {file.path!r}")

@@ -4,22 +4,44 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+import re
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any
-from urllib.parse import parse_qsl, urlsplit
+from functools import partial
+from typing import Any, TypeVar
+from urllib.parse import parse_qsl, unquote, urlsplit
 
-from nokv.backup.storage import PIECE_BYTES, Stored
+from nokv.backup.aws import Settings, s3_settings
+from nokv.backup.background import has_ended, in_background
+from nokv.backup.storage import PIECE_BYTES, Archived, Stored, identity_of
 from nokv.env.ports import Buffer
-from nokv.errors import NotAllowed, Unavailable, UsageError
+from nokv.errors import Forked, NoKVError, NotAllowed, NotFound, NotTrusted, Unavailable, UsageError
 
 __all__ = ["ObjectStorage", "parse_url"]
 
-URL_OPTIONS = {"s3": ("endpoint", "region"), "gs": (), "az": ("endpoint", "account_name")}
-SINGLE_UPLOAD_BYTES_MAX = 32 << 20
-PARTS_MAX = 9000
-RETRIES_MAX = 8
+_T = TypeVar("_T")
+
+URL_OPTIONS = {"s3": ("endpoint", "region", "profile"), "gs": (), "az": ("endpoint", "account_name")}
+TIMEOUTS_S = (20.0, 60.0, 300.0)  # a request that times out is repeated with the next one, because the link may be slow
+PAUSES_S = (1.0, 2.0, 4.0, 8.0)  # between the attempts after other failures
+QUICK_RETRIES = 2  # obstore's own, within one of our attempts
+START_TIMEOUT_S = 2 * TIMEOUTS_S[0]  # obstore is stuck if the first request of a process has not ended by then
+LARGE_BYTES = 1 << 20
+TIMEOUT_BYTES = 32 << 20  # a larger request gets a multiple of the timeout
+_ENDPOINT = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[\w./~-]*)?", re.ASCII)
+_FORK_HINT = "obstore's threads do not survive a fork: start workers with spawn, or use no bucket before the fork"
+_HINTS = {
+    "InvalidAccessKeyId": "check the access key's id",
+    "SignatureDoesNotMatch": "check the secret access key",
+    "ExpiredToken": "renew the credentials",
+    "RequestTimeTooSkewed": "set this machine's clock",
+    "AuthorizationHeaderMalformed": "name the bucket's region with ?region=",
+}
+
+_runtime_pid = 0  # the process in which obstore has started its threads
+_runtime_works = threading.Event()  # a request has ended in that process
 
 
 def parse_url(url: str) -> tuple[str, dict[str, str]]:
@@ -40,71 +62,186 @@ def parse_url(url: str) -> tuple[str, dict[str, str]]:
 
 
 class ObjectStorage:
-    """obstore repeats a request after a 5xx answer or a lost connection. `options` are its configuration keys, such as
-    `access_key_id`; it reads the others from the environment. The bucket's policy decides who may read."""
+    """A bucket. `options` are obstore's configuration keys, such as `access_key_id`. The bucket's policy decides who
+    may read. Every request is safe to repeat, and is repeated after a timeout, a lost connection or a 5xx answer."""
 
     def __init__(self, url: str, options: Mapping[str, str] | None = None) -> None:
         self.name, given = parse_url(url)
         try:
-            import obstore.exceptions
             import obstore.store
         except ImportError:
             raise UsageError(f"{self.name} needs the package obstore", hint="pip install 'nokv[s3]'") from None
-        self._errors = obstore.exceptions
-        config: dict[str, Any] = {**given, **(options or {})}
-        names = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT") if self.name.startswith("s3:") else ("AZURE_STORAGE_ENDPOINT",)
-        endpoint = config.get("endpoint") or next(filter(None, map(os.environ.get, names)), "")
-        config["client_options"] = {"allow_http": endpoint.startswith("http://"), "timeout": timedelta(minutes=5)}
-        backoff = {"init_backoff": timedelta(milliseconds=100), "max_backoff": timedelta(seconds=5), "base": 3}
-        config["retry_config"] = {"max_retries": RETRIES_MAX, "retry_timeout": timedelta(minutes=3), "backoff": backoff}
-        try:
-            self._store = obstore.store.from_url(self.name, **config)
-        except (self._errors.BaseError, ValueError) as error:
-            raise UsageError(f"{self.name}: {_reason(error)}") from None
+        given |= options or {}
+        if self.name.startswith("s3:"):
+            settings = s3_settings(given, os.environ)
+        else:
+            variable = os.environ.get("AZURE_STORAGE_ENDPOINT", "") if self.name.startswith("az:") else ""
+            settings = Settings(dict(given), given.get("endpoint") or variable)
+        if settings.endpoint and not _is_endpoint(settings.endpoint):
+            shown = re.sub(r"[^/]*@", "", settings.endpoint)
+            raise UsageError(
+                f"the endpoint {shown!r} is not a URL of a server", hint="write https://HOST or http://HOST:PORT"
+            )
+        self.identity = identity_of(f"{settings.endpoint.rstrip('/')} {self.name}")
+        self._settings = settings
+        self._new_store: Callable[..., Any] = partial(obstore.store.from_url, self.name)
+        if (parts := urlsplit(self.name)).scheme == "s3":  # `from_url` refuses the key aws_endpoint_url_s3
+            self._new_store = partial(
+                obstore.store.S3Store, parts.netloc, prefix=unquote(parts.path).strip("/") or None
+            )
+        self._stores: dict[float, Any] = {}
+        self._large_level = 0  # the index of the timeout that large requests have needed
+        self._store(TIMEOUTS_S[0])
 
     def list(self, folder: str = "") -> Iterator[Stored]:
-        with self._translated(folder):
-            for page in self._store.list(folder or None, chunk_size=1000):
-                for found in page:
-                    yield Stored(found["path"], found["size"], int(found["last_modified"].timestamp() * 1000))
+        def pages(store: Any) -> Iterator[Stored]:
+            for page in store.list(folder or None, chunk_size=1000):
+                _runtime_works.set()
+                for one in page:
+                    yield Stored(one["path"], one["size"], int(one["last_modified"].timestamp() * 1000))
+
+        try:
+            return iter(self._call(folder, lambda store: [*pages(store)]))
+        except FileNotFoundError:
+            raise NotFound(
+                f"the bucket of {self.name} does not exist", hint="check its name and the endpoint"
+            ) from None
 
     def read(self, path: str) -> Iterator[Buffer]:
         """Yield the content with one request per piece, so that little is repeated after a lost connection."""
-        with self._translated(path):
-            size = self._store.head(path)["size"]
-            for start in range(0, size, PIECE_BYTES):
-                yield memoryview(self._store.get_range(path, start=start, end=min(start + PIECE_BYTES, size)))
+        size = self._call(path, lambda store: store.head(path))["size"]
+        for start in range(0, size, PIECE_BYTES):
+            yield memoryview(self._range(path, start, min(PIECE_BYTES, size - start)))
+
+    def read_part(self, path: str, offset: int, size: int) -> bytes:
+        return bytes(self._range(path, offset, size))
+
+    def etag(self, path: str) -> str | None:
+        """Read one byte, because a HEAD also succeeds for an archived object."""
+
+        def probe(store: Any) -> str | None:
+            answer = store.get(path, options={"range": (0, 1)})
+            etag, size = answer.meta["e_tag"], answer.meta["size"]
+            answer.bytes()
+            return etag.strip('"') + f"/{size}" if etag else None
+
+        try:
+            return self._call(path, probe)
+        except _Empty:
+            return None
 
     def write(self, path: str, data: Buffer, *, private: bool) -> None:
-        view = memoryview(data)
-        with self._translated(path):
-            if len(view) <= SINGLE_UPLOAD_BYTES_MAX:
-                self._store.put(path, bytes(view), use_multipart=False)
-                return
-            part = max(PIECE_BYTES, len(view) // PARTS_MAX)
-            parts = (bytes(view[start : start + part]) for start in range(0, len(view), part))
-            self._store.put(path, parts, use_multipart=True, chunk_size=part, max_concurrency=2)
+        """Send one request, which suffices for the largest value. A killed multipart upload would leave its parts
+        behind, and MinIO does not replicate one that has checksums."""
+        content = bytes(data)
+        try:
+            self._call(path, lambda store: store.put(path, content, use_multipart=False), len(content))
+        except FileNotFoundError:
+            raise NotFound(
+                f"the bucket of {self.name} does not exist", hint="check its name and the endpoint"
+            ) from None
 
     def delete(self, path: str) -> None:
         try:
-            with self._translated(path):
-                self._store.delete(path)
+            self._call(path, lambda store: store.delete(path))
         except FileNotFoundError:
             return
 
-    @contextmanager
-    def _translated(self, path: str) -> Iterator[None]:
-        where = f"{self.name}/{path}"
-        try:
-            yield
-        except (FileNotFoundError, self._errors.NotFoundError):
-            raise FileNotFoundError(errno.ENOENT, "no such bucket or object", where) from None
-        except (self._errors.PermissionDeniedError, self._errors.UnauthenticatedError) as error:
-            raise NotAllowed(f"{where}: {_reason(error)}", hint="check the credentials and their policy") from None
-        except self._errors.BaseError as error:
-            hint = "check the endpoint, the bucket and the credentials, then run the same command again"
-            raise Unavailable(f"{where}: {_reason(error)}", hint=hint) from None
+    def _range(self, path: str, offset: int, size: int) -> Any:
+        return self._call(path, lambda store: store.get_range(path, start=offset, end=offset + size), size)
+
+    def _store(self, timeout_s: float) -> Any:
+        """Return the client whose requests have this timeout."""
+        global _runtime_pid
+        if (_runtime_pid := _runtime_pid or os.getpid()) != os.getpid():
+            raise Forked(
+                f"{self.name} cannot be used here, because the parent process has used a bucket", hint=_FORK_HINT
+            )
+        if timeout_s not in self._stores:
+            settings, timeout = self._settings, timedelta(seconds=timeout_s)
+            client = {**settings.client, "allow_http": settings.endpoint.startswith("http://"), "timeout": timeout}
+            more: dict[str, Any] = {"client_options": client, "credential_provider": settings.credentials}
+            more["retry_config"] = {"max_retries": QUICK_RETRIES, "retry_timeout": timeout / 2}
+            try:
+                self._stores[timeout_s] = self._new_store(**more, **settings.config)
+            except NoKVError:
+                raise
+            except Exception as error:  # obstore has several classes for a bad setting
+                raise UsageError(f"{self.name}: {_reason(str(error))}") from None
+        return self._stores[timeout_s]
+
+    def _call(self, path: str, request: Callable[[Any], _T], size: int = 0) -> _T:
+        """Send a request until it is answered. It runs in another thread, because obstore ignores signals."""
+        where, pauses = f"{self.name}/{path}", list(PAUSES_S)
+        level = self._large_level if size > LARGE_BYTES else 0
+        while True:
+            future = in_background(partial(request, self._store(TIMEOUTS_S[level] * (1 + size // TIMEOUT_BYTES))))
+            if not has_ended(future, START_TIMEOUT_S) and not _runtime_works.is_set():
+                raise Unavailable(f"{where}: obstore neither answers nor times out", hint=_FORK_HINT)
+            has_ended(future)
+            error = future.exception()
+            _runtime_works.set()
+            if error is None:
+                self._large_level = level if size > LARGE_BYTES else self._large_level
+                return future.result()
+            failure = _translate(error, where)
+            if not isinstance(failure, _Transient):
+                raise failure from None
+            if failure.timed_out and level + 1 < len(TIMEOUTS_S):
+                level += 1
+            elif pauses and not failure.timed_out:
+                time.sleep(pauses.pop(0))
+            else:
+                raise Unavailable(str(failure), hint=failure.hint) from None
 
 
-def _reason(error: Exception) -> str:
-    return str(error).partition("\n\nDebug source")[0][:500]
+class _Transient(Unavailable):
+    timed_out = False
+
+
+class _Empty(Unavailable):
+    """A request for a range has found a shorter object."""
+
+
+def _is_endpoint(text: str) -> bool:
+    match = _ENDPOINT.fullmatch(text)
+    return match is not None and int((match[2] or ":1")[1:]) < 1 << 16
+
+
+def _translate(error: BaseException, where: str) -> BaseException:
+    """Return our error for one of obstore, whose classes and first lines do not show the cause."""
+    text, kind = str(error), type(error).__name__
+    if isinstance(error, NoKVError | MemoryError):
+        return error
+    if kind == "PanicException":
+        return UsageError(f"{where}: no request can be made of these settings: {_reason(text)}")
+    status = int(match[1]) if (match := re.search(r"status code: ([0-9]{3})", text)) else 0
+    code = match[1] if (match := re.search(r"<Code>(\w+)</Code>", text)) else ""
+    message = match[1] if (match := re.search(r"<Message>([^<]{1,300})</Message>", text)) else ""
+    said = f"{where}: " + (f"{code}: {message}".rstrip(": ") if code else _reason(text))
+    if isinstance(error, FileNotFoundError) or kind == "NotFoundError" or status == 404:
+        return FileNotFoundError(errno.ENOENT, "no such bucket or object", where)
+    if code in ("InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"):
+        return Archived(f"{where} is archived", hint="restore the backup's objects from the archive first")
+    if status == 416:
+        return _Empty(said)
+    if status in (401, 403) or code in _HINTS or kind in ("PermissionDeniedError", "UnauthenticatedError"):
+        return NotAllowed(said, hint=_HINTS.get(code, "check the credentials and their policy"))
+    if match := re.search(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)", text):
+        hint = "AWS_CA_BUNDLE or SSL_CERT_FILE names the certificate of a private authority"
+        return NotTrusted(f"{where}: the server's certificate is not trusted: {match[1]}", hint=hint)
+    if "InvalidContentType" in text:
+        return UsageError(f"{where}: the server does not speak TLS", hint="write the endpoint with http://")
+    if "incorrectly configured region" in text:
+        return UsageError(f"{where}: the bucket is in another region", hint="name it with ?region= or AWS_REGION")
+    hint = "check the endpoint and the network, then run the same command again"
+    if 300 <= status < 500 and status not in (408, 429) and code != "RequestTimeout":
+        return Unavailable(said, hint="check the endpoint, the bucket and its settings")
+    causes = re.findall(r'(?:message|error): "([^"]{1,200})"', text) if not status else []
+    failure = _Transient(f"{said}: {causes[-1]}" if causes else said, hint=hint)
+    failure.timed_out = not status and bool(re.search(r"kind: Timeout|TimedOut", text)) and "Connect" not in text
+    return failure
+
+
+def _reason(text: str) -> str:
+    return " ".join(text.partition("\n\nDebug source")[0].split())[:500]

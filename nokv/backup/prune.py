@@ -3,31 +3,42 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
+import re
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 
-from nokv.backup.catalog import ABANDONED, PRUNED, RUNNING, Catalog, read_catalog
-from nokv.backup.listing import Backup
+from nokv.backup.catalog import (
+    ABANDONED,
+    COMMITTED,
+    MARKERS,
+    PRUNED,
+    RUNNING,
+    STARTED,
+    Catalog,
+    read_catalog,
+    read_owner,
+)
+from nokv.backup.listing import BACKUP_FILE, RUN_FILE, Backup
 from nokv.backup.repository import Repository, open_storage
-from nokv.backup.restore import check_backup
-from nokv.backup.storage import Storage
+from nokv.backup.storage import Archived, Storage, holds
 from nokv.backup.upload import process_space
 from nokv.errors import Corruption, NotFound, UsageError
 
 __all__ = ["Pruned", "prune", "retained"]
 
 IDLE_MS_MAX = 6 * 3600 * 1000  # an unfinished backup that stored nothing for this long is abandoned
+_DATABASE_FILE = re.compile(r"[0-9]{6,}\.(sst|val)|MANIFEST-[0-9]+|CURRENT|MODE\.json|ORIGIN-[0-9]+|wal/[0-9]+\.wal")
 
 
 @dataclass(slots=True, frozen=True)
 class Pruned:
     """The result of `prune`.
 
-    `deferred` is True if no file was deleted because a backup was running. The next prune deletes them.
+    `deferred` is True if no file was deleted because a backup was running or arriving. The next prune deletes them.
     """
 
     kept: list[str]
@@ -36,11 +47,11 @@ class Pruned:
     deferred: bool
 
 
-def retained(backups: Sequence[Backup], *, last: int, daily: int, weekly: int) -> set[str]:
-    """Return the ids to keep of one source's backups, which are given oldest first. Days and ISO weeks are local, and
-    count only if they have a backup."""
+def retained(backups: Sequence[Backup], *, last: int, daily: int, weekly: int, monthly: int = 0) -> set[str]:
+    """Return the ids to keep of one source's backups, which are given oldest first. Days, ISO weeks and months are
+    local, and count only if they have a backup."""
     kept: set[str] = set()
-    for count, pattern in ((last, ""), (daily, "%Y-%m-%d"), (weekly, "%G-%V")):
+    for count, pattern in ((last, ""), (daily, "%Y-%m-%d"), (weekly, "%G-%V"), (monthly, "%Y-%m")):
         newest: dict[str, str] = {}
         for backup in reversed(backups):
             period = datetime.fromtimestamp(backup.data_ms / 1000).strftime(pattern) or backup.id
@@ -55,41 +66,72 @@ def prune(
     keep_last: int = 0,
     keep_daily: int = 0,
     keep_weekly: int = 0,
+    keep_monthly: int = 0,
     remove: Collection[str] = (),
     source: str | None = None,
     dry_run: bool = False,
 ) -> Pruned:
     """Remove the backups in `remove`, those that no rule keeps, and those whose process has died. The rules apply to
     each source separately. Raises Corruption, and changes nothing, if a list or the newest kept backup is damaged."""
-    policy = (keep_last, keep_daily, keep_weekly)
+    policy = (keep_last, keep_daily, keep_weekly, keep_monthly)
     if min(policy) < 0 or not (any(policy) or remove):
-        raise UsageError("say which backups to keep", hint="--keep-last N, --keep-daily N or --keep-weekly N")
+        hint = "--keep-last N, --keep-daily N, --keep-weekly N or --keep-monthly N"
+        raise UsageError("say which backups to keep", hint=hint)
+    keep = partial(retained, last=keep_last, daily=keep_daily, weekly=keep_weekly, monthly=keep_monthly)
     storage = open_storage(place)
     catalog = read_catalog(storage)
-    if unknown := sorted(set(remove) - {backup.id for backup in catalog.backups} - catalog.damaged.keys()):
+    removed, complete = set(remove), {backup.id for backup in catalog.backups}
+    if unknown := sorted(removed - complete - catalog.not_whole().keys()):
         raise NotFound(f"{storage.name} holds no backup {unknown[0]}")
     if not catalog.folders:
         raise NotFound(f"{storage.name} holds no backup", hint="check the path; is it mounted?")
-    for other in sorted(catalog.damaged.keys() - set(remove)):
-        hint = f"restore its BACKUP.json, or remove it: nokv backup prune REPOSITORY --backup {other}"
-        raise Corruption(f"backup {other} is damaged: {catalog.damaged[other]}", path=storage.name, hint=hint)
-    removed, only = set(remove), None if source is None else catalog.find_source(source)
-    for name, backups in catalog.sources().items():
-        left = [backup for backup in backups if backup.id not in removed]
+    if lost := sorted(catalog.damaged.keys() - catalog.known.keys() - removed):
+        options = " ".join(f"--backup {other}" for other in lost)
+        hint = f"restore that file, or remove what needs it: nokv backup prune REPOSITORY {options}"
+        raise Corruption(f"backup {lost[0]} is damaged: {catalog.damaged[lost[0]]}", path=storage.name, hint=hint)
+    only = None if source is None else catalog.find_source(source)
+    for name, backups in catalog.sources(_listed(catalog, catalog.pruned | removed)).items():
         if any(policy) and only in (None, name):
-            kept = retained(left, last=keep_last, daily=keep_daily, weekly=keep_weekly)
-            if len(kept) < len(left):
-                check_backup(storage, left[-1], set())  # never give up a good backup for a damaged one
-            removed.update(backup.id for backup in left if backup.id not in kept)
-    dead = [folder for folder in catalog.unfinished if _is_dead(storage, catalog, folder)]
+            # A backup that lacks a file, or that another prune may be removing, never takes the place of a good one.
+            good = [b for b in backups if b.id in complete and ABANDONED not in catalog.folders[b.id]]
+            if surplus := {backup.id for backup in backups} - keep(backups) - keep(good):
+                _check_intact(storage, backups[-1] if backups[-1].id in catalog.damaged or not good else good[-1])
+            removed |= surplus
+    dead = {folder for folder in catalog.unfinished if _is_dead(storage, catalog, folder)} - removed
+    dead, removed = dead | (removed & catalog.running), removed - catalog.running
     kept_ids = [backup.id for backup in catalog.backups if backup.id not in removed]
     if dry_run:
-        freed = sum(_garbage(catalog, catalog.pruned | removed | set(dead)).values())
-        return Pruned(kept_ids, sorted([*removed, *dead]), freed, len(dead) < len(catalog.unfinished))
-    removed.update(folder for folder in dead if _abandon(storage, folder))
+        gone = catalog.pruned | removed | dead
+        return Pruned(kept_ids, sorted(removed | dead), sum(_garbage(catalog, gone).values()), _is_busy(catalog, gone))
+    removed |= _abandon(storage, catalog, dead)
     for folder in sorted(removed):
         _mark(storage, folder, PRUNED)
-    return Pruned(kept_ids, sorted(removed), *_sweep(storage))
+    return Pruned(kept_ids, sorted(removed), *(_sweep(storage, catalog) if removed or catalog.pruned else (0, False)))
+
+
+def _listed(catalog: Catalog, without: set[str]) -> list[Backup]:
+    """Return the committed backups whose files are known, including those that lack some."""
+    folders = catalog.folders.keys() - catalog.running - without
+    return [backup for folder, backup in catalog.known.items() if folder in folders]
+
+
+def _check_intact(storage: Storage, backup: Backup) -> None:
+    for file in backup.files:
+        with contextlib.suppress(Archived):  # it is there, and cannot be checked
+            if not holds(storage, file):
+                hint = f"make a new backup with --full, or remove this one with --backup {backup.id}"
+                raise Corruption(
+                    f"the newest backup is damaged: {file.name}", path=f"{storage.name}/{file.path}", hint=hint
+                )
+
+
+def _is_idle(catalog: Catalog, folder: str) -> bool:
+    return time.time() * 1000 - max(file.modified_ms for file in catalog.folders[folder].values()) > IDLE_MS_MAX
+
+
+def _is_marked(catalog: Catalog, folder: str) -> bool:
+    """Return True if a folder has a file that only a backup can have made. Release 0.2.0 wrote none until its end."""
+    return any(name in MARKERS or name == BACKUP_FILE or RUN_FILE.fullmatch(name) for name in catalog.folders[folder])
 
 
 def _is_dead(storage: Storage, catalog: Catalog, folder: str) -> bool:
@@ -97,27 +139,34 @@ def _is_dead(storage: Storage, catalog: Catalog, folder: str) -> bool:
 
     If this guess is wrong, that backup fails and nothing else is lost.
     """
-    files = catalog.folders[folder]
-    if ABANDONED in files or time.time() * 1000 - max(file.modified_ms for file in files.values()) > IDLE_MS_MAX:
+    names = catalog.folders[folder]
+    if folder not in catalog.running:  # the commit of a backup whose files another prune has already deleted
+        return names.keys() <= {COMMITTED, ABANDONED} and _is_idle(catalog, folder)
+    if not _is_marked(catalog, folder):
+        return False
+    if ABANDONED in names or _is_idle(catalog, folder):
         return True
+    owner = read_owner(storage, folder, RUNNING if RUNNING in names else STARTED)
+    if owner.get("space") != process_space() or owner.get("repository", storage.identity) != storage.identity:
+        return False
     try:
-        owner = json.loads(b"".join(storage.read(f"{folder}/{RUNNING}")))
-        if owner["space"] == process_space() and owner["pid"] > 0:
+        if owner["pid"] > 0:
             os.kill(owner["pid"], 0)
     except ProcessLookupError:
         return True
-    except (OSError, ValueError, KeyError, TypeError, OverflowError):  # a torn marker, or another user's process
+    except (OSError, KeyError, TypeError, OverflowError):  # a damaged marker, or another user's process
         return False
     return False
 
 
-def _abandon(storage: Storage, folder: str) -> bool:
-    """Return True if the backup can no longer succeed. It looks for our marker after it has deleted its own."""
-    _mark(storage, folder, ABANDONED)
-    if folder in read_catalog(storage).unfinished:
-        return True
-    storage.delete(f"{folder}/{ABANDONED}")
-    return False
+def _abandon(storage: Storage, catalog: Catalog, folders: set[str]) -> set[str]:
+    """Return the backups that can no longer succeed. Each looks for our marker after it has committed."""
+    for folder in sorted(folders):
+        _mark(storage, folder, ABANDONED)
+    failed = folders & read_catalog(storage, catalog).unfinished.keys() if folders else set()
+    for folder in sorted(folders - failed):
+        storage.delete(f"{folder}/{ABANDONED}")
+    return failed
 
 
 def _mark(storage: Storage, folder: str, marker: str) -> None:
@@ -125,25 +174,53 @@ def _mark(storage: Storage, folder: str, marker: str) -> None:
         storage.write(f"{folder}/{marker}", b"", private=False)
 
 
+def _is_busy(catalog: Catalog, pruned: set[str]) -> bool:
+    """Return True if a backup may need files that no list in the catalog names."""
+    unknown = (catalog.unfinished.keys() | catalog.damaged.keys()) - catalog.known.keys() | catalog.running
+    return any(_is_marked(catalog, folder) or not _is_idle(catalog, folder) for folder in unknown - pruned)
+
+
+def _is_ours(name: str) -> bool:
+    return name in MARKERS or name == BACKUP_FILE or bool(RUN_FILE.fullmatch(name) or _DATABASE_FILE.fullmatch(name))
+
+
 def _garbage(catalog: Catalog, pruned: set[str]) -> dict[str, int]:
-    used = {file.path for backup in catalog.backups if backup.id not in pruned for file in backup.files}
-    stored = [file for folder in sorted(pruned) for name, file in catalog.folders[folder].items() if name != PRUNED]
-    return {file.path: file.size for file in stored if file.path not in used}
+    used = {file.path for backup in _listed(catalog, pruned) for file in backup.files}
+    # A backup whose list is archived may use any file that was stored before its end.
+    archived = (file for folder in catalog.archived.keys() - pruned for file in catalog.folders[folder].values())
+    after_ms = max((file.modified_ms for file in archived), default=-1)
+    return {
+        file.path: file.size
+        for folder in sorted(pruned)
+        for name, file in catalog.folders[folder].items()
+        if name != PRUNED and _is_ours(name) and file.path not in used and file.modified_ms > after_ms
+    }
 
 
-def _sweep(storage: Storage) -> tuple[int, bool]:
+def _sweep(storage: Storage, earlier: Catalog) -> tuple[int, bool]:
     """Delete the files that only pruned backups use. Return the bytes freed, and True if this had to be deferred.
 
-    It is deferred while a backup runs. A backup that could have seen a pruned list wrote RUNNING before that, so the
+    It is deferred while a backup runs. A backup that could have seen a pruned list wrote STARTED before that, so the
     second listing shows it.
     """
-    catalog, again = read_catalog(storage), read_catalog(storage)
-    if again.unfinished or again.damaged or (catalog.backups, catalog.pruned) != (again.backups, again.pruned):
+    catalog = read_catalog(storage, earlier)
+    if not (garbage := _garbage(catalog, catalog.pruned)) and not _emptied(catalog, garbage):
+        return 0, False
+    again = read_catalog(storage, catalog)
+    same = _listed(catalog, catalog.pruned) == _listed(again, again.pruned) and catalog.pruned == again.pruned
+    if not same or _is_busy(again, set()) or catalog.archived.keys() != again.archived.keys():
         return 0, True
-    garbage = _garbage(catalog, catalog.pruned)
     for path in garbage:
         storage.delete(path)
-    for folder in sorted(catalog.pruned):
-        if all(name == PRUNED or file.path in garbage for name, file in catalog.folders[folder].items()):
-            storage.delete(f"{folder}/{PRUNED}")
+    for folder in _emptied(catalog, garbage):
+        storage.delete(f"{folder}/{PRUNED}")
     return sum(garbage.values()), False
+
+
+def _emptied(catalog: Catalog, garbage: Collection[str]) -> list[str]:
+    """Return the pruned folders that hold nothing but garbage. One with a user's file keeps its marker."""
+    return [
+        folder
+        for folder in sorted(catalog.pruned)
+        if all(name == PRUNED or file.path in garbage for name, file in catalog.folders[folder].items())
+    ]

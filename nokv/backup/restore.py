@@ -2,119 +2,139 @@
 
 from __future__ import annotations
 
-import hashlib
+import calendar
 import os
 import time
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import nokv
+from nokv._ext.base.crc32c import crc32c
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueFile
 from nokv.backup.building import building
+from nokv.backup.bulk import level_for
 from nokv.backup.catalog import choose, read_catalog
-from nokv.backup.image import MemoryFiles, check_table
 from nokv.backup.listing import Backup, BackupFile
 from nokv.backup.repository import Repository, open_storage
-from nokv.backup.storage import Storage, write_new
+from nokv.backup.storage import Archived, Storage, read_checked, write_new
 from nokv.backup.upload import Progress, Say
-from nokv.engine.checkpoint import new_log
+from nokv.engine.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.contents import WAL_DIRECTORY
 from nokv.engine.keyversions import write_origin
 from nokv.engine.manifest.edit import FileMeta
-from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest
+from nokv.engine.manifest.log import CURRENT, manifest_number, read_manifest
 from nokv.engine.mode import MODE_FILE, read_mode
-from nokv.engine.sst.table import table_name
+from nokv.engine.sst.table import WrittenTable, open_table, table_name
 from nokv.engine.values import value_name
 from nokv.engine.versions import VersionSet
 from nokv.env.files import OsFiles
-from nokv.env.ports import Buffer
-from nokv.errors import Corruption, NotFound
+from nokv.errors import Corruption, NotFound, UsageError
 
 __all__ = ["Verified", "check_backup", "restore", "verify"]
+
+COPY_DELAY_S_MAX = 24 * 3600  # a copy of a repository that still lacks a file after this time has lost it
+
+_Download = Callable[[BackupFile, str], None]
 
 
 @dataclass(slots=True)
 class Verified:
     """The result of `verify`.
 
-    `damaged` maps an id to what is wrong. `cut_off` has the backups that were never reported as complete.
+    `damaged` maps an id to what is wrong. `cut_off` has the backups that were never complete in this repository, and
+    `archived` those that could not be checked because the bucket has archived some of their files.
     """
 
     whole: list[str] = field(default_factory=list)
     damaged: dict[str, str] = field(default_factory=dict)
     cut_off: dict[str, str] = field(default_factory=dict)
+    archived: dict[str, str] = field(default_factory=dict)
 
 
 def verify(place: Repository, backup_id: str | None = None) -> Verified:
     """Check all backups, or one. A shared file is read once. Raises NotFound if there is no backup at all."""
     storage = open_storage(place)
     catalog = read_catalog(storage)
-    backups, verified = catalog.backups, Verified([], catalog.damaged, catalog.unfinished)
+    backups, verified = catalog.backups, Verified([], catalog.damaged, catalog.unfinished, catalog.archived)
+    for other in sorted(catalog.unfinished.keys() - catalog.running):
+        if time.time() - _started_s(other) > COPY_DELAY_S_MAX:
+            verified.damaged[other] = verified.cut_off.pop(other)
     if backup_id is not None:
         backups, verified = [choose(catalog, storage.name, backup_id, None, None)], Verified()
-    if not backups and not verified.damaged:
+    if not backups and not verified.damaged and not verified.archived:
         raise NotFound(f"{storage.name} holds no complete backup", hint="check the path; is it mounted?")
     intact: set[BackupFile] = set()
     for backup in backups:
         try:
             check_backup(storage, backup, intact)
             verified.whole.append(backup.id)
+        except Archived as error:
+            verified.archived[backup.id] = str(error)
         except (Corruption, OSError) as error:
-            if backup_id or backup in read_catalog(storage).backups:  # otherwise it was pruned meanwhile
+            now = read_catalog(storage, catalog)
+            if backup_id or backup.id in now.folders.keys() - now.pruned:  # otherwise it was pruned meanwhile
                 verified.damaged[backup.id] = str(error)
     return verified
 
 
+def _started_s(backup_id: str) -> int:
+    try:
+        return calendar.timegm(time.strptime(backup_id[:15], "%Y%m%dT%H%M%S"))
+    except ValueError:
+        return 0
+
+
 def check_backup(storage: Storage, backup: Backup, intact: set[BackupFile]) -> None:
-    """Raise Corruption unless the backup has every file that its manifest names, with every block intact. One file is
-    in memory at a time. Files in `intact` are not read again, and checked ones are added to it."""
+    """Raise Corruption unless every file of the backup has its checksum, and every block of its tables is intact. One
+    file is in memory at a time. Files in `intact` are not read again, and checked ones are added to it."""
+    if backup.format < 3:
+        _check_database(storage, backup, intact)
+    for file in backup.files:
+        if file in intact:
+            continue
+        if file.run is not None and file.name.endswith(".sst"):
+            Table(_load(storage, file), f"{storage.name}/{file.path}", BlockCache(0)).verify()
+        else:
+            deque(read_checked(storage, file), 0)
+        intact.add(file)
+
+
+def _load(storage: Storage, file: BackupFile) -> bytearray:
+    data = bytearray()
+    for piece in read_checked(storage, file):
+        data += piece
+    return data
+
+
+def _check_database(storage: Storage, backup: Backup, intact: set[BackupFile]) -> None:
+    """Check a backup of format 1 or 2, which consists of a database's files, against its manifest."""
     files, where = {file.name: file for file in backup.files}, f"{storage.name}/{backup.id}"
 
     def load(name: str) -> bytearray:
         if name not in files:
             raise Corruption(f"the backup lacks {name}", path=where)
-        data = bytearray()
-        for piece in _pieces(storage, files[name]):
-            data += piece
-        return data
+        return _load(storage, files[name])
 
-    image = MemoryFiles()
-    image.contents[CURRENT] = load(CURRENT)
-    manifest = read_current(image.port, f"{where}/{CURRENT}")
-    versions = VersionSet(where, image.port, read_only=True)
+    words = load(CURRENT).decode(errors="replace").split()
+    manifest = next((word for word in words if manifest_number(word) is not None), "a manifest")
+    versions = VersionSet(where, OsFiles(), read_only=True)
     tables: dict[int, FileMeta] = {}
     for edit in read_manifest(bytes(load(manifest)), where, manifest_number(manifest) or 0)[0]:
         versions.fold(edit, tables, where)
     for meta in tables.values():
         if files.get(name := table_name(meta.number)) not in intact:
             data = load(name)
-            table = Table(data, f"{where}/{name}", BlockCache(0), meta=meta, global_sequence=meta.global_sequence)
-            check_table(table, data)
+            Table(data, f"{where}/{name}", BlockCache(0), meta=meta, global_sequence=meta.global_sequence).verify()
+            if crc32c(data) != meta.crc32c:
+                raise Corruption("the file's checksum differs from the manifest's", path=f"{where}/{name}", offset=0)
             intact.add(files[name])
     for value in versions.values.metas.values():
         if files.get(name := value_name(value.number)) not in intact:
             ValueFile(load(name), f"{where}/{name}", value.number, value.size).verify()
             intact.add(files[name])
-    for name in [name for name, file in files.items() if file not in intact and name not in (CURRENT, manifest)]:
-        load(name)
-
-
-def _pieces(storage: Storage, file: BackupFile) -> Iterator[Buffer]:
-    state, size, path = hashlib.sha256(), 0, f"{storage.name}/{file.path}"
-    hint = "nokv backup verify names the intact backups; choose one with --backup ID"
-    try:
-        for piece in storage.read(file.path):
-            state.update(piece)
-            size += len(piece)
-            if size > file.size:
-                break
-            yield piece
-    except FileNotFoundError:
-        raise Corruption(f"{file.name} of a backup is missing", path=path, hint=hint) from None
-    if state.hexdigest() != file.sha256:
-        raise Corruption(f"{file.name} of a backup has changed", path=path, hint=hint)
 
 
 def restore(
@@ -126,30 +146,81 @@ def restore(
     source: str | None = None,
     at: int | None = None,
     progress: Progress | None = None,
+    bump_revision: int = 0,
 ) -> Backup:
     """Restore into `workdir` the backup with this id, or the one with the newest data up to the timestamp `at`.
 
-    The directory must be missing or empty. Raises NotFound, Corruption, PreconditionFailed, and UsageError if `source`
-    is needed."""
+    The directory must be missing or empty. For a backup of `nokv etcd`, `bump_revision` raises the revision by this
+    amount, and marks all earlier ones as compacted. Raises NotFound, Corruption, PreconditionFailed, and UsageError if
+    `source` is needed."""
     storage, files, done = open_storage(place), OsFiles(), 0
     catalog = read_catalog(storage)
     backup = choose(catalog, storage.name, backup_id, source, at)
-    for other, why in {**catalog.damaged, **catalog.unfinished}.items():
-        say(f"skipped {other}: {why}")
+    if bump_revision and backup.source != "etcd":
+        raise UsageError(f"--bump-revision is for a backup of nokv etcd, and this one is of a {backup.source}")
+    if not 0 <= bump_revision < (1 << 63) - backup.sequence:
+        raise UsageError(f"the revision cannot be raised by {bump_revision}")
+    for other, why in catalog.not_whole().items():
+        if other != backup.id:
+            say(f"skipped {other}: {why}")
+    total = sum(file.size for file in backup.files if file.run is None or file.name.endswith(".sst"))
+
+    def download(file: BackupFile, path: str) -> None:
+        nonlocal done
+        write_new(path, read_checked(storage, file), private=backup.private)
+        done += file.size
+        if progress is not None:
+            progress(done, total)
+        say(f"{file.name}, {file.size:,} bytes")
+
     with building(os.fspath(workdir), files, private=backup.private) as target:
-        os.mkdir(f"{target}/{WAL_DIRECTORY}", 0o700 if backup.private else 0o777)
+        first = f"{target}.unchanged" if bump_revision else target
+        os.makedirs(f"{first}/{WAL_DIRECTORY}")
         if not any(file.name.startswith(f"{WAL_DIRECTORY}/") for file in backup.files):  # only format 1 has a log
-            new_log(files, f"{target}/{WAL_DIRECTORY}")
-        # Until CURRENT is there, the directory refuses to open.
-        for file in sorted(backup.files, key=lambda file: (file.name == CURRENT, file.name == MODE_FILE)):
-            path = f"{target}/{file.name}"
-            write_new(f"{path}.tmp" if file.name == CURRENT else path, _pieces(storage, file), private=backup.private)
-            done += file.size
-            if progress is not None:
-                progress(done, backup.bytes)
-            say(f"{file.name}, {file.size:,} bytes")
+            new_log(files, f"{first}/{WAL_DIRECTORY}")
+        if backup.format >= 3:
+            _merge_runs(backup, first, download)
+        for file in backup.files:
+            if file.run is None:
+                download(file, f"{first}/{file.name}")
+        if bump_revision:
+            from nokv.backup.etcd import bump
+
+            bump(first, target, bump_revision)
+        elif backup.format < 3 and not files.exists(f"{target}/{MODE_FILE}"):
+            _forget_seed(target)
         write_origin(files, target, time.time_ns() // 1000)
-        files.rename(f"{target}/{CURRENT}.tmp", f"{target}/{CURRENT}")
         with nokv.open(target, read_only=True, mode=read_mode(target, files).mode) as db:
             db.check()
     return backup
+
+
+def _merge_runs(backup: Backup, target: str, download: _Download) -> None:
+    """Make a database with the base in a deep level and the later runs in level 0, and let the engine compact it. That
+    gives it the table format and the value files of any other database."""
+    files, level = OsFiles(), level_for(backup.table_bytes)
+    metas: list[FileMeta] = []
+    for number, file in enumerate((file for file in backup.files if file.name.endswith(".sst")), 1):
+        download(file, path := f"{target}/{table_name(number)}")
+        table = open_table(files, path, BlockCache(0))
+        properties = {**table.properties, "size": file.size, "crc32c": crc32c(files.map_file(path))}
+        metas.append(WrittenTable(number, path, properties).meta(0 if file.run else level))
+    sequence = max(backup.runs, backup.sequence if backup.source == "directory" else 0)
+    write_manifest(files, target, len(metas) + 1, metas, backup.families, sequence, FIRST_LOG_NUMBER)
+    with nokv.open(target, create=False) as db:
+        db.compact()
+
+
+def _forget_seed(target: str) -> None:
+    """Remove the records of a store, which release 0.3.0 copied from a directory that was promoted but not served."""
+    from nokv.migrate.plan import store_regions
+    from nokv.mvcc import MVCC_FAMILIES
+    from nokv.raftstore.lifecycle.bootstrap import SEED_FAMILIES_KEY
+    from nokv.raftstore.lifecycle.rollback import forget_store
+
+    with nokv.open(target, read_only=True) as db:
+        pairs = (pair for name in MVCC_FAMILIES if name in db.families() for pair in db.family(name).scan(limit=2))
+        if any(key != SEED_FAMILIES_KEY for key, _ in pairs) or not store_regions(db):
+            return
+    with nokv.open(target, create=False) as db:
+        forget_store(db)

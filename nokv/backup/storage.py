@@ -4,17 +4,34 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import os
+from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
+from nokv.backup.listing import BackupFile
 from nokv.env.ports import Buffer
-from nokv.errors import NotFound
+from nokv.errors import Corruption, NotFound, PreconditionFailed
 
-__all__ = ["PIECE_BYTES", "FolderStorage", "Storage", "Stored", "write_new"]
+__all__ = [
+    "PIECE_BYTES",
+    "Archived",
+    "FolderStorage",
+    "Storage",
+    "Stored",
+    "holds",
+    "identity_of",
+    "read_checked",
+    "write_new",
+]
 
 PIECE_BYTES = 8 << 20
 _CANNOT_SYNC = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
+
+
+class Archived(PreconditionFailed):
+    """A lifecycle rule has moved an object to a storage class from which it must be restored before it can be read."""
 
 
 class Stored(NamedTuple):
@@ -30,13 +47,21 @@ class Storage(Protocol):
     writer may leave a part of a file. Files are never renamed, linked or locked."""
 
     name: str
+    identity: str
+    """Differs between a repository and its copies."""
 
     def list(self, folder: str = "") -> Iterator[Stored]:
         """Yield the files in one folder or in all folders. Paths are relative to the repository."""
         ...
 
     def read(self, path: str) -> Iterator[Buffer]:
-        """Yield the content in pieces. Raises FileNotFoundError."""
+        """Yield the content in pieces. Raises FileNotFoundError and Archived, like the next two methods."""
+        ...
+
+    def read_part(self, path: str, offset: int, size: int) -> bytes: ...
+
+    def etag(self, path: str) -> str | None:
+        """Return a text that changes with the content of a file that is not empty, or None if there is no such text."""
         ...
 
     def write(self, path: str, data: Buffer, *, private: bool) -> None:
@@ -48,12 +73,44 @@ class Storage(Protocol):
         ...
 
 
+def read_checked(storage: Storage, file: BackupFile) -> Iterator[Buffer]:
+    """Yield the content of a file in pieces, and raise Corruption at the end unless it was the expected one."""
+    state, size, path = hashlib.sha256(), 0, f"{storage.name}/{file.path}"
+    hint = "nokv backup verify names the intact backups; choose one with --backup ID"
+    try:
+        for piece in storage.read(file.path):
+            state.update(piece)
+            size += len(piece)
+            if size > file.size:
+                break
+            yield piece
+    except FileNotFoundError:
+        raise Corruption(f"{file.name} of a backup is missing", path=path, hint=hint) from None
+    if state.hexdigest() != file.sha256:
+        raise Corruption(f"{file.name} of a backup has changed", path=path, hint=hint)
+
+
+def holds(storage: Storage, file: BackupFile) -> bool:
+    """Return True if a file is intact. It is read only if the storage does not report the checksum that it did."""
+    try:
+        if not file.etag or storage.etag(file.path) != file.etag:
+            deque(read_checked(storage, file), 0)
+    except (FileNotFoundError, Corruption):
+        return False
+    return True
+
+
+def identity_of(location: str) -> str:
+    return hashlib.sha256(os.fsencode(location)).hexdigest()[:16]
+
+
 class FolderStorage:
     """A folder, which may be a mounted bucket. Folders in it exist as long as they hold a file."""
 
     def __init__(self, path: str) -> None:
         self.name = path
-        self._root = os.path.join(os.getcwd(), path) if not os.path.isabs(path) else path
+        self._root = os.path.realpath(path)
+        self.identity = identity_of(self._root)
 
     def list(self, folder: str = "") -> Iterator[Stored]:
         try:
@@ -74,16 +131,26 @@ class FolderStorage:
 
     def read(self, path: str) -> Iterator[Buffer]:
         with open(f"{self._root}/{path}", "rb", buffering=0) as file:
-            while piece := file.read(PIECE_BYTES):
+            while piece := file.read(1 << 20):
                 yield piece
+
+    def read_part(self, path: str, offset: int, size: int) -> bytes:
+        with open(f"{self._root}/{path}", "rb") as file:
+            file.seek(offset)
+            return file.read(size)
+
+    def etag(self, path: str) -> str | None:
+        return None
 
     def write(self, path: str, data: Buffer, *, private: bool) -> None:
         target = f"{self._root}/{path}"
-        _make_folder(os.path.abspath(self._root), 0o777)
-        _make_folder(os.path.abspath(os.path.dirname(target)), 0o700 if private else 0o777)
+        _make_folder(self._root, 0o777)
+        _make_folder(os.path.dirname(target), 0o700 if private else 0o777)
         write_new(target, iter([data]), private=private)
 
     def delete(self, path: str) -> None:
+        if os.path.islink(f"{self._root}/{path}"):  # a backup makes no links
+            return
         with contextlib.suppress(FileNotFoundError):
             os.remove(f"{self._root}/{path}")
             _sync_folder(os.path.dirname(f"{self._root}/{path}"))

@@ -1,4 +1,4 @@
-"""Stores one backup in a repository. docs/formats/backup.md says why it is safe beside a prune."""
+"""Stores one backup in a repository. It only adds files. docs/formats/backup.md says why it is safe beside a prune."""
 
 from __future__ import annotations
 
@@ -10,25 +10,31 @@ import secrets
 import socket
 import time
 from collections import deque
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Future, wait
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Self
 
-from nokv.backup.catalog import ABANDONED, PRUNED, RUNNING, Catalog, read_catalog, source_tag
-from nokv.backup.listing import BACKUP_FILE, Backup, BackupFile, encode_backup
-from nokv.backup.storage import Storage
+from nokv.backup.background import has_ended, in_background, result_of
+from nokv.backup.bulk import FamilyRow
+from nokv.backup.catalog import ABANDONED, COMMITTED, PRUNED, STARTED, Catalog, read_catalog, source_tag
+from nokv.backup.changes import Run, is_too_large, runs_to_keep, store_run
+from nokv.backup.listing import BACKUP_FILE, FORMAT, Backup, BackupFile, encode_backup, run_file
+from nokv.backup.storage import Archived, Storage, holds, read_checked
 from nokv.env.ports import Buffer
-from nokv.errors import Corruption, NoKVError, PreconditionFailed, UsageError
+from nokv.errors import Corruption, PreconditionFailed, UsageError
 
-__all__ = ["Created", "Progress", "Say", "Upload", "holds", "process_space"]
+__all__ = ["Created", "Progress", "Say", "Upload", "process_space"]
 
 Say = Callable[[str], None]
 Progress = Callable[[int, int], None]
-"""Called with the bytes done and the bytes expected in all, which is an estimate for a cluster."""
+"""Called with the bytes done and the bytes expected in all, which is an estimate while a backup is being made."""
 
-THREADS = 4
-PENDING_BYTES_MAX = 64 << 20  # at this bound `add` waits for the oldest file
+PENDING_FILES_MAX = 4  # at either bound `add` waits for the oldest file
+PENDING_BYTES_MAX = 32 << 20
+PROBES_MAX = 8  # the number of earlier files that are checked at a time
+CLEANUP_S = 2.0  # how long a failed backup waits for its uploads, and then for its last marker
 
 
 @dataclass(slots=True, frozen=True)
@@ -45,21 +51,11 @@ def process_space() -> str:
     return socket.gethostname()
 
 
-def holds(storage: Storage, file: BackupFile) -> bool:
-    """Read a file of the repository, and return True if it has the expected content."""
-    state = hashlib.sha256()
-    try:
-        for piece in storage.read(file.path):
-            state.update(piece)
-    except FileNotFoundError:
-        return False
-    return state.hexdigest() == file.sha256
-
-
 class Upload:
-    """A context manager that stores the files of one backup.
+    """A context manager that stores one backup.
 
-    Enter it before taking the snapshot, `add` the files, then `commit`. Leaving it without a commit removes them.
+    Enter it before taking the snapshot, call `add_rows`, `add` any other file, then `commit`. Leaving it without a
+    commit marks the backup for the next prune.
     """
 
     def __init__(
@@ -70,93 +66,152 @@ class Upload:
         now_ms = time.time_ns() // 1_000_000
         second = time.strftime("%Y%m%dT%H%M%S", time.gmtime(now_ms // 1000))
         self.id = f"{second}{now_ms % 1000:03d}Z-{source_tag(name)}{secrets.token_hex(2)}"
-        self.expected_bytes = 0
         self._storage, self._name, self._private, self._full = storage, name, private, full
         self._say, self._progress = say, progress
-        self._pool = ThreadPoolExecutor(THREADS, "nokv-backup")
         self._pending: deque[tuple[Future[BackupFile], int]] = deque()
+        self._inherited: list[BackupFile] = []
         self._files: list[BackupFile] = []
-        self._done_bytes = 0
         self._written: list[str] = []
-        self._known: dict[str, str] = {}
+        self._known: dict[str, BackupFile] = {}
         self._catalog = Catalog()
+        self._about: dict[str, Any] = {}
         self._committing = False
 
     def __enter__(self) -> Self:
+        owner = {"space": process_space(), "pid": os.getpid(), "repository": self._storage.identity}
+        self._write(STARTED, json.dumps(owner).encode())
         try:
-            self._write(RUNNING, json.dumps({"space": process_space(), "pid": os.getpid()}).encode())
             self._catalog = read_catalog(self._storage)
         except BaseException as error:
             self.__exit__(type(error), error, None)
             raise
-        if not self._full:
-            for backup in sorted(self._catalog.backups, key=lambda backup: backup.id):
-                self._known |= {file.sha256: file.path for file in backup.files}
+        for backup in sorted(filter(self._may_share, self._catalog.backups), key=lambda backup: backup.id):
+            self._known |= {file.sha256: file for file in backup.files}
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        self._pool.shutdown(cancel_futures=True)
-        if error is None or self._committing:  # from the commit on, other backups may use these files
+        if error is None or self._committing:
             return
-        try:
-            for name in reversed(self._written):
-                self._storage.delete(f"{self.id}/{name}")
-        except (OSError, NoKVError) as left:
-            error.add_note(f"the unfinished backup {self.id} stays until the next prune: {left}")
+        wait([future for future, _ in self._pending], CLEANUP_S)
+        marking = in_background(partial(self._write, ABANDONED, b""))
+        if not has_ended(marking, CLEANUP_S) or marking.exception() is not None:
+            error.add_note(f"a prune removes the unfinished backup {self.id} when this process has ended")
+
+    def add_rows(self, families: Mapping[str, int], rows: Callable[[], Iterable[FamilyRow]], expected: int) -> None:
+        """Store the rows, as changes to an earlier backup if that pays. `rows` returns the same sorted rows each time
+        it is called, and `expected` estimates their size."""
+        chain = self._choose_chain()
+        expected = chain[-1].live_bytes if chain else expected
+
+        def progress(done: int) -> None:
+            if self._progress is not None:
+                self._progress(done, max(expected, done))
+
+        run = self._add_changes(rows(), chain, progress) if chain else None
+        if run is None:
+            self._inherited, self._files = [], []
+            run = store_run(rows(), self._storage, None, self.add, progress)
+        self._about = {"families": dict(families), "salt": run.salt}
+        self._about |= {"live_bytes": run.live_bytes, "row_bytes": run.row_bytes}
 
     def add(self, name: str, data: Buffer) -> None:
         size = memoryview(data).nbytes
-        while self._pending and size + sum(size for _, size in self._pending) > PENDING_BYTES_MAX:
+        while self._pending and (
+            len(self._pending) >= PENDING_FILES_MAX or size + sum(size for _, size in self._pending) > PENDING_BYTES_MAX
+        ):
             self._finish_oldest()
-        self._pending.append((self._pool.submit(self._store, name, data, size), size))
+        self._pending.append((in_background(partial(self._store, name, data, size)), size))
 
     def commit(self, kind: str, created_ms: int, *, sequence: int = 0, **about: Any) -> Created:
-        while self._pending:
-            self._finish_oldest()
+        self._finish_all()
         epoch = 0
         if earlier := self._catalog.sources().get(self._name):
             epoch = earlier[-1].epoch + (earlier[-1].source != kind or earlier[-1].sequence > sequence)
-        about |= {"name": self._name, "epoch": epoch, "sequence": sequence, "private": self._private}
-        backup = Backup(self.id, created_ms, kind, tuple(self._files), **about)
-        listed = encode_backup(backup)
-        self._store(BACKUP_FILE, listed, len(listed))
-        self._check_folder({RUNNING})
-        self._committing = True
-        self._storage.delete(f"{self.id}/{RUNNING}")
-        self._check_folder(set())
-        new = [file for file in backup.files if file.path.startswith(self.id)]
-        return Created(backup, len(new), backup.new_bytes)
+        about |= {**self._about, "name": self._name, "epoch": epoch, "sequence": sequence, "private": self._private}
+        listed = Backup(self.id, created_ms, kind, (*self._inherited[-1:], *self._files), **about)
+        data = encode_backup(listed)
+        self._store(BACKUP_FILE, data, len(data))
+        self._check_folder()
+        self._committing = True  # from here on, other backups may use these files
+        self._write(COMMITTED, b"")
+        self._check_folder()
+        backup = replace(listed, files=(*self._inherited, *self._files))
+        return Created(backup, sum(file.path.startswith(self.id) for file in backup.files), backup.new_bytes)
 
-    def _check_folder(self, markers: set[str]) -> None:
+    # -- building on an earlier backup --------------------------------------------------------------------------------
+    def _may_share(self, backup: Backup) -> bool:
+        return not self._full and backup.format == FORMAT and backup.private == self._private
+
+    def _choose_chain(self) -> list[Backup]:
+        """Return the backups whose runs this one builds on. All their files can be read now."""
+        earlier = self._catalog.sources().get(self._name)
+        if not earlier or not self._may_share(earlier[-1]):
+            return []
+        chain = self._catalog.chain(earlier[-1])
+        chain = chain[: runs_to_keep(chain)]
+        files = [file for file in chain[-1].files if file.run is not None] if chain else []
+        for start in range(0, len(files), PROBES_MAX):
+            batch = files[start : start + PROBES_MAX]
+            for file, probe in [(file, in_background(partial(self._is_usable, file))) for file in batch]:
+                if not result_of(probe):
+                    self._say(f"{file.path} is damaged or archived, so its rows are stored again")
+                    return chain[: file.run]
+        return chain
+
+    def _is_usable(self, file: BackupFile) -> bool:
+        try:
+            return file.path.endswith(BACKUP_FILE) or holds(self._storage, file)  # the catalog has checked the lists
+        except (OSError, Archived):
+            return False
+
+    def _add_changes(
+        self, rows: Iterable[FamilyRow], chain: list[Backup], progress: Callable[[int], None]
+    ) -> Run | None:
+        """Store the changes since the last backup of `chain`. Return None if a new base is needed after all."""
+        parent = chain[-1]
+        link = replace(self._catalog.lists[parent.id], name=run_file(len(chain) - 1, "json"))
+        self._inherited = [*(file for file in parent.files if file.run is not None), link]
+        try:
+            run = store_run(rows, self._storage, parent, self.add, progress)
+        except (Corruption, Archived) as error:  # if it is the source that is damaged, the base fails as well
+            self._say(f"the changes could not be found, so all rows are stored again: {error}")
+            run = None
+        self._finish_all()
+        table_bytes = parent.table_bytes + sum(file.size for file in self._files if file.name.endswith(".sst"))
+        return None if run is None or is_too_large(chain[0], run, table_bytes) else run
+
+    # -- files --------------------------------------------------------------------------------------------------------
+    def _check_folder(self) -> None:
+        written = set(self._written)
         names = {stored.path.partition("/")[2] for stored in self._storage.list(self.id)}
-        if names & {ABANDONED, PRUNED} or not names >= (set(self._written) - {RUNNING}) | markers:
+        if names & {ABANDONED, PRUNED} or not names >= written:
             raise PreconditionFailed(f"backup {self.id} was pruned while it was being made", hint="make another one")
 
+    def _finish_all(self) -> None:
+        while self._pending:
+            self._finish_oldest()
+
     def _finish_oldest(self) -> None:
-        file = self._pending.popleft()[0].result()
+        file = result_of(self._pending[0][0])
+        self._pending.popleft()
         self._files.append(file)
-        self._done_bytes += file.size
-        if self._progress is not None:
-            self._progress(self._done_bytes, max(self.expected_bytes, self._done_bytes))
         if file.path.startswith(self.id):
             self._say(f"copied {file.name}, {file.size:,} bytes")
 
     def _store(self, name: str, data: Buffer, size: int) -> BackupFile:
-        """Store a file, or share an earlier backup's copy of it, and return its entry for the backup's list.
-
-        Every file is read from the repository before it is listed, whether it is new or shared.
-        """
+        """Store a file and read it back, or share an earlier backup's copy. Return its entry for the backup's list."""
         sha256 = hashlib.sha256(data).hexdigest()
-        if (path := self._known.get(sha256)) is not None:
-            with contextlib.suppress(OSError):  # an unreadable file is stored again, like a damaged one
-                if holds(self._storage, shared := BackupFile(name, path, size, sha256)):
-                    return shared
+        if (known := self._known.get(sha256)) is not None and self._is_usable(known):
+            return replace(known, name=name)
         file = BackupFile(name, f"{self.id}/{name}", size, sha256)
         self._write(name, data)
-        if not holds(self._storage, file):
-            raise Corruption("the repository returned other bytes than it was given", path=file.path)
-        return file
+        try:
+            deque(read_checked(self._storage, file), 0)
+        except Corruption:
+            self._check_folder()
+            raise Corruption("the repository returned other bytes than it was given", path=file.path) from None
+        return replace(file, etag=self._storage.etag(file.path) or "")
 
     def _write(self, name: str, data: Buffer) -> None:
-        self._written.append(name)
         self._storage.write(f"{self.id}/{name}", data, private=self._private)
+        self._written.append(name)

@@ -11,7 +11,9 @@ import redis
 import nokv
 from nokv.backup.create import create_from_open_directory
 from nokv.backup.restore import restore, verify
+from nokv.etcd.member.directory import dump_directory
 from nokv.local.cluster import free_ports
+from tests.e2e.commands import ok
 
 pytestmark = [pytest.mark.long(ci=True), pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -45,7 +47,23 @@ def test_the_directory_of_a_running_server(kind, tmp_path):
         assert {key: client.get(key) for key in data} == data
 
 
-def test_sigterm_removes_the_unfinished_backup(tmp_path):
+def test_an_etcd_is_restored_at_a_higher_revision(tmp_path):
+    with serving("etcd", tmp_path / "data") as port, connect("etcd", port) as client:
+        client.put_many({b"key %d" % number: b"old" for number in range(100)})
+        create_from_open_directory(tmp_path / "data", tmp_path / "place")
+        client.put(b"key 1", b"new")
+        made = create_from_open_directory(tmp_path / "data", tmp_path / "place").backup
+    assert made.runs == 2
+    ok("backup", "restore", tmp_path / "place", "--workdir", tmp_path / "again", "--bump-revision", 10**9)
+    with dump_directory(str(tmp_path / "again")) as dump:
+        assert dump.revision == dump.compacted == made.sequence + 10**9
+    with serving("etcd", tmp_path / "again") as port, connect("etcd", port) as client:
+        assert client.get(b"key 1") == b"new" and len(list(client.scan())) == 100
+        client.put(b"key 2", b"later")
+        assert client.timestamp() > 10**9
+
+
+def test_sigterm_leaves_the_unfinished_backup_to_the_next_prune(tmp_path):
     with nokv.open(tmp_path / "data") as db:
         db.put(b"a", b"1")
     program = (
@@ -55,4 +73,6 @@ def test_sigterm_removes_the_unfinished_backup(tmp_path):
     )
     words = [sys.executable, "-c", program, "backup", "create", tmp_path / "place", "--workdir", tmp_path / "data"]
     assert subprocess.run(words, check=False).returncode == -signal.SIGTERM
+    assert list((tmp_path / "place").glob("*/ABANDONED"))
+    ok("backup", "prune", tmp_path / "place", "--keep-last", 1)
     assert not list((tmp_path / "place").iterdir())

@@ -1,23 +1,28 @@
-"""The fuzz target for BACKUP.json."""
+"""The fuzz targets for BACKUP.json and for the frames of a run."""
 
 import json
+import zlib
 
+from nokv._ext.base.crc32c import crc32c
+from nokv.backup.frames import decode_frame, encode_frame
 from nokv.backup.listing import Backup, BackupFile, decode_backup, encode_backup
 from nokv.env.whole import json_checksum
-from tests.fuzz.target import Target
+from tests.fuzz.target import Target, put32
 
 ID = "20260301T143000000Z-abcd0123"
 FILES = tuple(BackupFile(name, f"{ID}/{name}", 7, "0" * 64) for name in ("CURRENT", "000004.sst"))
+RUN = tuple(BackupFile(name, f"{ID}/{name}", 7, "0" * 64, "etag/7") for name in ("run00.json", "run01.digests"))
 BACKUPS = [
     Backup(ID, 1, "directory", FILES, name="host:/data", sequence=9, private=False),
     Backup(ID, 1, "cluster", FILES[:1], timestamp=5 << 18, digest="00ff", keys=3, name="c1"),
+    Backup(ID, 1, "directory", RUN, name="host:/data", families={"plain": 0, "more": 16}, live_bytes=5, row_bytes=9),
 ]
 
 
 def parse(data):
     backup = decode_backup(bytes(data), "BACKUP.json")
     assert all(".." not in file.path.split("/") + file.name.split("/") for file in backup.files)
-    return backup.order, backup.data_ms, backup.new_bytes
+    return backup.order, backup.data_ms, backup.new_bytes, backup.runs, backup.links
 
 
 def seal(data):
@@ -32,3 +37,36 @@ def seal(data):
 
 def lists():
     return Target([encode_backup(backup) for backup in BACKUPS], parse, (3, 200, 6400), None, seal)
+
+
+def parse_frame(data):
+    keys, items, end = decode_frame(bytes(data), 0, "run00.blocks")
+    assert keys == sorted(keys) and len(keys) == len(items) and end <= len(data)
+    return keys, items
+
+
+def seal_frame(data):
+    if len(data) >= 11:
+        put32(data, 7, len(data) - 11)
+        put32(data, 0, crc32c(data[4:]))
+
+
+def stored_frame(keys, items):
+    """Return a frame whose body is not compressed, so that a changed byte reaches the lengths and the keys."""
+    frame = bytearray(encode_frame(keys, items))
+    frame[11:] = zlib.compress(zlib.decompress(frame[11:]), 0)
+    seal_frame(frame)
+    return bytes(frame)
+
+
+def seal_stored_frame(data):
+    if len(data) >= 22 and data[13] == 1:  # one stored block of zlib, followed by its Adler-32
+        data[-4:] = zlib.adler32(data[18:-4]).to_bytes(4)
+    seal_frame(data)
+
+
+def frames():
+    keys, items = [b"\0a", b"\0b", b"\x10key"], [bytes(8), bytes(8) + b"\0c", b"12345678"]
+    return Target(
+        [encode_frame(keys, items), stored_frame(keys, items)], parse_frame, (3, 200, 6400), None, seal_stored_frame
+    )

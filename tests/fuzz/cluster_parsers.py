@@ -596,5 +596,6 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "family_catalog": family_parsers.catalogs,
     "range_record": family_parsers.range_records,
     "backup_list": backup_lists.lists,
+    "backup_frame": backup_lists.frames,
     "local_records": lambda: Target(local_records(), parse_local, (3, 600, 19200), None, seal_tail),
 }  # fmt: skip

@@ -1,8 +1,7 @@
-"""Backups of a directory are atomic, copy only new tables, and need only plain writes in the repository."""
+"""Backups of a directory are atomic, store only changes, and need only plain writes in the repository."""
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import random
@@ -21,6 +20,7 @@ from nokv.backup.bulk import write_database
 from nokv.backup.catalog import read_catalog
 from nokv.backup.create import create_from_database
 from nokv.backup.listing import Backup, BackupFile, decode_backup, encode_backup
+from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
 from nokv.backup.storage import FolderStorage
 from nokv.cli.main import run
@@ -47,7 +47,7 @@ def contents(directory: Path) -> dict[bytes, bytes]:
         return dict(db.scan())
 
 
-def test_a_second_backup_copies_only_new_tables(db: nokv.DB, tmp_path: Path) -> None:
+def test_a_second_backup_stores_only_the_changes(db: nokv.DB, tmp_path: Path) -> None:
     to = str(tmp_path / "place")
     db.flush()
     first = create_from_database(db, to)
@@ -55,9 +55,7 @@ def test_a_second_backup_copies_only_new_tables(db: nokv.DB, tmp_path: Path) -> 
     before = dict(db.scan())
     db.put(b"new", b"1")
     second = create_from_database(db, to)
-    tables = {file.name for file in first.backup.files if file.name.endswith((".sst", ".val"))}
-    assert tables and not tables & set(os.listdir(f"{to}/{second.backup.id}"))
-    assert second.copied_files < first.copied_files + 1
+    assert set(first.backup.files) < set(second.backup.files) and second.copied_bytes < first.copied_bytes / 5
     assert restore(to, str(tmp_path / "newest")).id == second.backup.id
     assert contents(tmp_path / "newest") == dict(db.scan()) == {**before, b"new": b"1"}
     restore(to, str(tmp_path / "first"), first.backup.id)
@@ -92,14 +90,19 @@ def test_every_changed_file_is_found(db: nokv.DB, tmp_path: Path) -> None:
             if bad is not None:
                 path.write_bytes(bad)
             assert file.name in verify(to).damaged[backup.id]
-            with pytest.raises(Corruption):
-                restore(to, str(tmp_path / "restored"))
+            if file.name.endswith(".sst"):
+                with pytest.raises(Corruption):
+                    restore(to, str(tmp_path / "restored"), backup.id)
+            else:  # only later backups read the other files
+                restore(to, str(tmp_path / "restored"), backup.id)
+                assert contents(tmp_path / "restored") == dict(db.scan())
+                shutil.rmtree(tmp_path / "restored")
             assert sorted(os.listdir(tmp_path)) == ["db", "place"]  # nothing is left
         path.write_bytes(good)
     assert run(["backup", "verify", to]) == 0
 
 
-def test_a_failed_backup_leaves_nothing(db: nokv.DB, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_next_prune_removes_a_failed_backup(db: nokv.DB, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     to = tmp_path / "place"
 
     real = FolderStorage.write
@@ -112,12 +115,13 @@ def test_a_failed_backup_leaves_nothing(db: nokv.DB, tmp_path: Path, monkeypatch
     monkeypatch.setattr(FolderStorage, "write", full)
     with pytest.raises(OSError, match="No space"):
         create_from_database(db, str(to))
-    assert os.listdir(to) == []
+    assert not read_catalog(FolderStorage(str(to))).backups
+    assert prune(to, keep_last=1).freed_bytes and os.listdir(to) == []
     assert not [name for name in os.listdir(db.path) if name.endswith(".tmp")]
 
 
 def test_a_repository_may_be_a_bucket(db: nokv.DB, tmp_path: Path) -> None:
-    """No file in the repository is renamed, linked or written twice, and only the marker is removed."""
+    """No file in the repository is renamed, linked, written twice or removed."""
     to = str(tmp_path / "place")
     seen: list[tuple[str, Any]] = []
     watching = True
@@ -135,7 +139,7 @@ def test_a_repository_may_be_a_bucket(db: nokv.DB, tmp_path: Path) -> None:
         restore(to, str(tmp_path / "restored"))
     finally:
         watching = False
-    assert all(event == "open" or (event, arguments[0][-8:]) == ("os.remove", "/RUNNING") for event, arguments in seen)
+    assert all(event == "open" for event, _ in seen)
     written = [
         arguments[0] for event, arguments in seen if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)
     ]
@@ -196,25 +200,19 @@ def test_one_moment_of_a_directory_that_a_program_writes(tmp_path: Path) -> None
     assert len(set(found)) == 3
 
 
-def test_nearly_equal_rows_share_most_tables(tmp_path: Path) -> None:
-    """This holds for any number and size of rows, and the resulting database accepts writes like any other."""
+def test_a_database_of_sorted_rows_accepts_writes_like_any_other(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("nokv.backup.bulk.TABLE_BYTES", 100_000)
     rng = random.Random(17)
-    rows = [(0, b"%08d" % number, rng.randbytes(rng.randrange(4000)), None) for number in range(50_000)]
-    changed = [(0, b"0", b"new", None), *rows[:30_000], *rows[30_100:]]
-    tables = []
-    for name, content in (("one", rows), ("two", changed), ("three", rows)):
-        (tmp_path / name).mkdir()
-        write_database(OsFiles(), str(tmp_path / name), {"plain": 0}, content)
-        tables.append({hashlib.sha256(path.read_bytes()).digest() for path in (tmp_path / name).glob("*.sst")})
-        with nokv.open(tmp_path / name, create=False) as db:
-            assert list(db.scan()) == [row[1:3] for row in content]
-            db.put(b"00000007", b"later")
-            db.delete(b"00000008")
-            db.compact()
-            assert db.get(b"00000007") == b"later" and b"00000008" not in db
-        assert nokv.check(tmp_path / name).healthy
-    assert tables[0] == tables[2] and len(tables[0]) > 5
-    assert len(tables[0] - tables[1]) <= 4
+    rows = [(0, b"%08d" % number, rng.randbytes(rng.randrange(4000)), None) for number in range(500)]
+    write_database(OsFiles(), str(tmp_path), {"plain": 0}, rows)
+    assert len(list(tmp_path.glob("*.sst"))) > 5
+    with nokv.open(tmp_path, create=False) as db:
+        assert list(db.scan()) == [row[1:3] for row in rows]
+        db.put(b"00000007", b"later")
+        db.delete(b"00000008")
+        db.compact()
+        assert db.get(b"00000007") == b"later" and b"00000008" not in db
+    assert nokv.check(tmp_path).healthy
 
 
 def test_what_is_in_the_way_stays(db: nokv.DB, tmp_path: Path) -> None:
@@ -295,7 +293,7 @@ def test_damaged_lists_are_corruption() -> None:
     for name in body:
         for value in (None, -1, "x", [], {}, 1.5, [1], [{}], True):
             changed = {**body, name: value}
-            data = {"format": 2, "crc32c": f"{json_checksum(changed):08x}", "backup": changed}
+            data = {"format": 3, "crc32c": f"{json_checksum(changed):08x}", "backup": changed}
             try:
                 decode_backup(json.dumps(data).encode(), "list")
             except Corruption:
@@ -304,5 +302,6 @@ def test_damaged_lists_are_corruption() -> None:
                 ("files", []),
                 ("files", {}),
                 ("private", True),
+                ("families", {}),
                 *((n, "x") for n in ("id", "source", "digest", "name")),
             ]

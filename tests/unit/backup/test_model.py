@@ -1,4 +1,4 @@
-"""Writes, overlapping backups, prunes, kills and flipped bits, against a dict for each reported backup."""
+"""Writes, overlapping backups, prunes, kills, flipped bits and partial mirrors, against a dict for each backup."""
 
 import itertools
 import random
@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.backup import changes
 from nokv.backup import prune as pruning
 from nokv.backup.catalog import read_catalog
 from nokv.backup.create import create_from_database
@@ -25,8 +26,9 @@ class Killed(BaseException):
 class Process(FolderStorage):
     """Runs `meanwhile` before one operation, and dies at another one, halfway through if that is a write."""
 
-    def __init__(self, path, *, dies_at=-1, pauses_at=-1, meanwhile=None):
+    def __init__(self, path, *, dies_at=-1, pauses_at=-1, meanwhile=None, written=None):
         super().__init__(str(path))
+        self.written, self.deletes = {} if written is None else written, 0
         self.operations, self.dead, self.lock = itertools.count(), False, threading.RLock()
         self.dies_at, self.pauses_at, self.meanwhile = dies_at, pauses_at, meanwhile
 
@@ -49,10 +51,12 @@ class Process(FolderStorage):
         with self.lock:
             self.step(lambda: FolderStorage.write(self, path, bytes(data)[: len(data) // 2], private=private))
             super().write(path, data, private=private)
+            self.written[path] = bytes(data)
 
     def delete(self, path):
         with self.lock:
             self.step()
+            self.deletes += 1
             super().delete(path)
 
 
@@ -74,7 +78,7 @@ def restored(place, backup_id):
 def test_a_kill_at_every_file_operation(tmp_path: Path) -> None:
     place = tmp_path / "place"
     with nokv.open(tmp_path / "db") as db:
-        db.put(b"shared", b"1")
+        db.put(b"shared", b"1" * 100)
         db.flush()
         create_from_database(db, place)
         for work in (lambda to: create_from_database(db, to), lambda to: prune(to, keep_last=1)):
@@ -89,22 +93,52 @@ def test_a_kill_at_every_file_operation(tmp_path: Path) -> None:
                     found = verify(place)
                     assert not found.damaged and newest in found.whole
                     assert restored(place, None) == dict(db.scan())
+                    assert all(
+                        restored(place, whole) == dict(db.scan()) for whole in found.whole[-2:] if whole >= newest
+                    )
                 else:
                     break
             assert number > 8
     (kept,) = read_catalog(FolderStorage(str(place))).backups
     left = {str(path.relative_to(place)) for path in place.glob("*/*") if path.name != "PRUNED"}
-    assert left == {f"{kept.id}/BACKUP.json", *(file.path for file in kept.files)}
+    assert left == {
+        *(f"{kept.id}/{name}" for name in ("STARTED", "BACKUP.json", "COMMITTED")),
+        *(file.path for file in kept.files),
+    }
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.long(ci=seed <= 5)) for seed in range(1, 22)])
-def test_reported_backups_restore_or_are_named(tmp_path: Path, seed: int) -> None:
+def check_mirror(rng, folder, written, moments, states):
+    """Copy some of the files that were ever written, as a replication that is behind and copies no deletes does."""
+    share, with_prunes = rng.choice([0.5, 0.9, 0.97, 1]), rng.random() < 0.5
+    paths = {path for path in sorted(written) if rng.random() < share and (with_prunes or "PRUNED" not in path)}
+    folder.mkdir()
+    for path in paths:
+        (folder / path).parent.mkdir(exist_ok=True)
+        (folder / path).write_bytes(written[path])
+    catalog = read_catalog(FolderStorage(str(folder)))
+    assert not catalog.damaged
+    for backup in moments.values():
+        needed = {f"{backup.id}/BACKUP.json", f"{backup.id}/COMMITTED", *(file.path for file in backup.files)}
+        assert (backup in catalog.backups) == (needed <= paths and f"{backup.id}/PRUNED" not in paths)
+    if catalog.backups:
+        assert verify(folder).whole == [backup.id for backup in catalog.backups]
+        kept = prune(folder, keep_last=2).kept
+        assert catalog.backups[-1].id in kept and verify(folder).whole == kept
+        assert restored(folder, None) == states[catalog.backups[-1].sequence]
+        assert restored(folder, kept[0]) == states[catalog.known[kept[0]].sequence]
+    shutil.rmtree(folder)
+
+
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.long(ci=seed <= 5)) for seed in range(1, 41)])
+def test_reported_backups_restore_or_are_named(tmp_path: Path, monkeypatch, seed: int) -> None:
     rng, place = random.Random(seed), tmp_path / "place"
-    data, moments, flipped = {}, {}, set()
+    monkeypatch.setattr(changes, "RUNS_MAX", rng.choice([3, 32]))
+    monkeypatch.setattr(changes, "RANGE_ROWS_MAX", rng.choice([4, 2048]))
+    data, moments, flipped, written = {}, {}, set(), {}
 
     def process(depth):
         dies_at, pauses_at = rng.choice([-1, -1, rng.randrange(20)]), rng.randrange(14) if depth < 2 else -1
-        return Process(place, dies_at=dies_at, pauses_at=pauses_at, meanwhile=lambda: act(depth + 1))
+        return Process(place, dies_at=dies_at, pauses_at=pauses_at, meanwhile=lambda: act(depth + 1), written=written)
 
     def write():
         for _ in range(rng.randrange(1, 9)):
@@ -122,8 +156,9 @@ def test_reported_backups_restore_or_are_named(tmp_path: Path, seed: int) -> Non
         states[db.sequence] = dict(data)
         try:
             if rng.random() < 0.65:
-                backup = create_from_database(db, process(depth)).backup
+                backup = create_from_database(db, storage := process(depth)).backup
                 moments[backup.id] = backup
+                assert not storage.deletes
             else:
                 damaged = list(read_catalog(FolderStorage(str(place))).damaged)
                 prune(process(depth), keep_last=rng.randrange(1, 4), remove=damaged)
@@ -131,12 +166,17 @@ def test_reported_backups_restore_or_are_named(tmp_path: Path, seed: int) -> Non
             pass  # nothing was reported; the checks below show that nothing was lost either
 
     with nokv.open(tmp_path / "db", value_file_threshold=1000) as db:
-        states, checked = {db.sequence: {}}, 0
-        create_from_database(db, place)
+        states, checked = {}, 0
+        data.update({b"stable %d" % n: rng.randbytes(1000) for n in range(rng.choice([1, 100]))})
+        db.put_many(data)
+        states[db.sequence] = dict(data)
+        create_from_database(db, Process(place, written=written))
         for _ in range(25):
             act(0)
-            if rng.random() < 0.2:
-                path = rng.choice([p for p in sorted(place.glob("*/*")) if p.stat().st_size and p.name != "RUNNING"])
+            if seed % 2 and rng.random() < 0.4:
+                check_mirror(rng, tmp_path / "mirror", written, moments, states)
+            if not seed % 2 and rng.random() < 0.2:
+                path = rng.choice([p for p in sorted(place.glob("*/*")) if p.stat().st_size and p.name != "STARTED"])
                 if str(path.relative_to(place)) not in flipped:
                     content = bytearray(path.read_bytes())
                     content[rng.randrange(len(content))] ^= 1 << rng.randrange(8)

@@ -1,6 +1,8 @@
 """The guarantees of a backup about damage, sources, privacy and the directories that it is restored into."""
 
+import json
 import os
+import shutil
 from datetime import datetime
 
 import pytest
@@ -13,6 +15,7 @@ from nokv.backup.prune import prune, retained
 from nokv.backup.repository import open_storage
 from nokv.backup.restore import restore, verify
 from nokv.backup.times import parse_timestamp
+from tests.e2e.commands import call, ok
 
 
 def make(path, value=b"1"):
@@ -99,3 +102,55 @@ def test_urls():
         with pytest.raises(nokv.UsageError) as refused:
             open_storage(url)
         assert "hidden" not in str(refused.value)
+
+
+def test_months_count_only_if_they_have_a_backup():
+    days = [(1, 5), (1, 31), (4, 1), (4, 2), (5, 9)]
+    backups = [Backup(f"{m}.{d}", int(datetime(2026, m, d).timestamp() * 1000), "directory", ()) for m, d in days]
+    assert retained(backups, last=0, daily=0, weekly=0, monthly=3) == {"5.9", "4.2", "1.31"}
+
+
+def test_an_unmounted_repository_is_refused_on_request(tmp_path):
+    create = ("backup", "create", tmp_path / "disk", "--workdir", make(tmp_path / "db"))
+    assert call(*create, "--must-exist").returncode == 3 and not (tmp_path / "disk").exists()
+    (tmp_path / "disk/lost+found").mkdir(parents=True)
+    assert call(*create, "--must-exist").returncode == 3 and os.listdir(tmp_path / "disk") == ["lost+found"]
+    ok(*create)
+    ok(*create, "--must-exist")
+    assert len(json.loads(ok("backup", "prune", tmp_path / "disk", "--keep-monthly", 1, "--json"))["kept"]) == 1
+    assert (
+        call("backup", "restore", tmp_path / "disk", "--workdir", tmp_path / "new", "--bump-revision", 5).returncode
+        == 2
+    )
+
+
+def test_a_missing_file_is_damage_in_the_repository_and_a_delay_in_its_copy(tmp_path, monkeypatch):
+    place, copy = tmp_path / "place", tmp_path / "copy"
+    ids = [create_from_open_directory(make(tmp_path / "db", value), place).backup.id for value in (b"1", b"2")]
+    next((place / ids[1]).glob("*.sst")).unlink()
+    shutil.copytree(place, copy)
+    assert list(verify(place).damaged) == list(verify(copy).cut_off) == ids[1:] and not verify(copy).damaged
+    with pytest.raises(nokv.Corruption):
+        restore(place, tmp_path / "new")
+    assert prune(place, keep_last=1).kept == ids[:1]
+    said = []
+    assert restore(copy, tmp_path / "new", say=said.append).id == ids[0] and ids[1] in said[0]
+    assert prune(copy, keep_last=1).removed == []
+    monkeypatch.setattr("nokv.backup.restore.COPY_DELAY_S_MAX", -1)
+    assert list(verify(copy).damaged) == ids[1:]
+
+
+def test_a_prune_deletes_only_the_files_of_backups(tmp_path):
+    place = tmp_path / "place"
+    first = create_from_open_directory(make(tmp_path / "db"), place).backup.id
+    create_from_open_directory(tmp_path / "db", place, full=True)
+    mine = [place / "notes.txt", place / first / "notes.txt", place / first / "wal/notes.txt"]
+    mine.append(place / "20200101T000000000Z-abcd/000001.sst")
+    for path in mine:
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("mine")
+        os.utime(path, (0, 0))
+    (place / first / "run07.digests").symlink_to(mine[0])
+    pruned = prune(place, keep_last=1)
+    assert pruned.removed == [first] and not pruned.deferred and not list((place / first).glob("*.sst"))
+    assert all(path.read_text() == "mine" for path in [*mine, place / first / "run07.digests"])

@@ -77,7 +77,10 @@ def _reporting() -> Iterator[dict[str, Any]]:
 @click.option(
     "--scratch", type=click.Path(), help="Directory for the temporary copy of an etcd member's data.  [default: TMPDIR]"
 )
-@click.option("--full", is_flag=True, help="Copy every file, instead of reusing those of earlier backups.")
+@click.option("--full", is_flag=True, help="Store all rows, and share nothing with earlier backups.")
+@click.option(
+    "--must-exist", is_flag=True, help="Refuse a repository that holds no backup yet, such as an unmounted disk."
+)
 @click.option(
     "--source",
     metavar="NAME",
@@ -87,6 +90,7 @@ def _reporting() -> Iterator[dict[str, Any]]:
 def create(
     repository: str,
     full: bool,
+    must_exist: bool,
     source: str | None,
     target: Target,
     timestamp: int | None,
@@ -95,7 +99,8 @@ def create(
 ) -> None:
     """Back up a directory, or a consistent snapshot of a running cluster, to REPOSITORY.
 
-    Only tables that no earlier backup in the repository contains are copied. An interrupted backup is never restored.
+    Only the changes since the previous backup are stored, and nothing in REPOSITORY is changed or deleted. An
+    interrupted backup is never restored.
     """
     from nokv.backup.create import create_from_cluster, create_from_open_directory
 
@@ -104,7 +109,7 @@ def create(
     if timestamp is not None and target.workdir is not None:
         raise UsageError("--at is for a cluster")
     with _reporting() as options:
-        options |= {"full": full, "source": source}
+        options |= {"full": full, "source": source, "must_exist": must_exist}
         if target.workdir is None:
             done = create_from_cluster(
                 target.coordinators, repository, at=timestamp or 0, tls_dir=current_tls_dir(), **options
@@ -154,7 +159,7 @@ def list_(repository: str, output: str) -> None:
     from nokv.backup.repository import open_storage
 
     catalog = read_catalog(open_storage(repository))
-    payload = {"backups": [_row(found) for found in catalog.backups], "not_whole": catalog.damaged | catalog.unfinished}
+    payload = {"backups": [_row(found) for found in catalog.backups], "not_whole": catalog.not_whole()}
 
     def cells(b: dict[str, Any]) -> list[str]:
         when = datetime.fromtimestamp(b["data_ms"] // 1000).astimezone().isoformat()
@@ -177,7 +182,7 @@ def list_(repository: str, output: str) -> None:
 def verify(repository: str, backup_id: str | None, output: str) -> int:
     """Read every byte of all backups in REPOSITORY, or of one, and verify the checksums.
 
-    The exit code is 6 if a backup is damaged, and 3 if there is none.
+    The exit code is 6 if a backup is damaged, 3 if there is none, and 4 if all are archived.
     """
     from nokv.backup.restore import verify as read_all
 
@@ -187,12 +192,13 @@ def verify(repository: str, backup_id: str | None, output: str) -> int:
         lines = [f"whole      {name}" for name in p["whole"]]
         lines += [f"damaged    {name}: {why}" for name, why in p["damaged"].items()]
         lines += [f"not whole  {name}: {why}" for name, why in p["cut_off"].items()]
+        lines += [f"archived   {name}: {why}" for name, why in p["archived"].items()]
         if p["damaged"]:
-            lines.append("next       make a new backup, then: nokv backup prune REPOSITORY --backup ID")
+            lines.append("next       make a new backup with --full, then: nokv backup prune REPOSITORY --backup ID")
         return "\n".join(lines) or "no backup"
 
     emit("backup-verify", payload, output, human)
-    return 6 if payload["damaged"] else 0
+    return 6 if payload["damaged"] else 4 if payload["archived"] and not payload["whole"] else 0
 
 
 @click.command()
@@ -208,6 +214,13 @@ def verify(repository: str, backup_id: str | None, output: str) -> int:
 @id_option
 @source_option
 @at_option
+@click.option(
+    "--bump-revision",
+    type=click.IntRange(0, 1 << 62),
+    default=0,
+    metavar="N",
+    help="For a backup of nokv etcd: raise the revision by N, and mark all earlier ones as compacted.",
+)
 @output_option
 def restore(
     repository: str,
@@ -218,6 +231,7 @@ def restore(
     backup_id: str | None,
     source: str | None,
     timestamp: int | None,
+    bump_revision: int,
     output: str,
 ) -> None:
     """Restore the newest complete backup in REPOSITORY into a new directory or a new local cluster of any size.
@@ -235,6 +249,8 @@ def restore(
         raise UsageError(
             "restore needs exactly one destination", hint="--workdir NEW_DIRECTORY, or --dir NEW_CLUSTER [--stores N]"
         )
+    if directory and bump_revision:
+        raise UsageError("--bump-revision is for a backup of nokv etcd", hint="restore that with --workdir")
     if backup_id is not None and (timestamp or source):
         raise UsageError("--backup excludes --at and --source")
     first = workdir or os.path.join(str(directory), "store-1")
@@ -248,7 +264,9 @@ def restore(
         if chosen.private and not os.path.lexists(directory):
             os.makedirs(directory, 0o700)
     with _reporting() as options:
-        restored = read_back(storage, first, backup_id, source=source, at=timestamp, **options)
+        restored = read_back(
+            storage, first, backup_id, source=source, at=timestamp, bump_revision=bump_revision, **options
+        )
     payload = {**_row(restored), "workdir": first}
     text = f"{workdir or directory} holds backup {payload['id']}"
     if directory:
@@ -276,6 +294,9 @@ def restore(
 @click.option(
     "--keep-weekly", type=click.IntRange(0), default=0, metavar="N", help="Keep the newest backup of each of N weeks."
 )
+@click.option(
+    "--keep-monthly", type=click.IntRange(0), default=0, metavar="N", help="Keep the newest backup of each of N months."
+)
 @click.option("--backup", "remove", multiple=True, metavar="ID", help="Remove this backup (repeatable).")
 @source_option
 @click.option("--dry-run", is_flag=True, help="Print what would be removed without removing it.")
@@ -290,7 +311,7 @@ def prune(repository: str, dry_run: bool, output: str, **options: Any) -> None:
     def human(p: dict[str, Any]) -> str:
         lines = [f"keep    {name}" for name in p["kept"]] + [f"remove  {name}" for name in p["removed"]]
         if p["deferred"]:
-            return "\n".join([*lines, "a backup is running, so the next prune frees the space"])
+            return "\n".join([*lines, "a backup is running or being copied, so the next prune frees the space"])
         return "\n".join([*lines, f"{'would free' if dry_run else 'freed'} {size_text(p['freed_bytes'])}"])
 
     emit(

@@ -1,0 +1,23 @@
+from collections.abc import Callable, Iterator
+from typing import TypeAlias
+
+_Row: TypeAlias = tuple[bytes, bytes, int | None]
+
+def take_rows(
+    source: Iterator[tuple[int, bytes, bytes, int | None]],
+    rows: list[_Row],
+    high: bytes,
+    size: int,
+    rows_max: int,
+    bytes_max: int,
+) -> tuple[_Row | None, int]: ...
+def pack_rows(rows: list[_Row]) -> bytes: ...
+def changed_rows(rows: list[_Row], old: dict[bytes, bytes], salt: bytes) -> tuple[list[_Row], list[bytes]]: ...
+def add_rows(
+    add: Callable[[bytes, bytes, int, int], None],
+    rows: list[_Row],
+    start: int,
+    sequence: int,
+    size: int,
+    table_bytes: tuple[int, int, int],
+) -> tuple[int, int, bool]: ...

@@ -1,0 +1,146 @@
+"""The loops of a backup over its rows. nokv/backup/changes.py uses them, and docs/formats/backup.md has the formats.
+
+A row is (key, value, expires_at_ms or None), and its key begins with the id of its family.
+"""
+
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from libc.stdint cimport uint8_t, uint64_t
+from libc.string cimport memcpy
+
+from nokv._ext.base.codec cimport get_fixed64, put_fixed64
+from nokv._ext.base.crc32c cimport crc32c
+
+from nokv.errors import UsageError
+
+cdef enum:
+    PUT = 1
+    EXPIRING_PUT = 2
+    ROW_HEADER_BYTES = 16
+
+cdef struct Sip:
+    uint64_t v0, v1, v2, v3
+
+
+def take_rows(source, list rows not None, bytes high not None, Py_ssize_t size, Py_ssize_t rows_max, Py_ssize_t bytes_max):
+    """Move (family, key, value, expiry) from the iterator `source` to `rows`, whose keys and values have `size` bytes.
+
+    Return the first row that is not below `high` or finds `rows` full, or None at the end, and the new size."""
+    cdef uint8_t family
+    cdef bytes own, key, value
+    for family, own, value, expiry in source:
+        key = PyBytes_FromStringAndSize(NULL, len(own) + 1)
+        PyBytes_AS_STRING(key)[0] = <char>family
+        memcpy(PyBytes_AS_STRING(key) + 1, PyBytes_AS_STRING(own), len(own))
+        if key >= high or len(rows) >= rows_max or size >= bytes_max:
+            return (key, value, expiry), size
+        rows.append((key, value, expiry))
+        size += len(key) + len(value)
+    return None, size
+
+
+def pack_rows(list rows not None):
+    """Return the rows as the digest of a range hashes them."""
+    cdef bytes key, value
+    cdef Py_ssize_t total = 0
+    cdef tuple frozen = tuple(rows)
+    for row in frozen:
+        key, value, _ = <tuple?>row
+        total += ROW_HEADER_BYTES + len(key) + len(value)
+    cdef bytes packed = PyBytes_FromStringAndSize(NULL, total)
+    cdef uint8_t* p = <uint8_t*>PyBytes_AS_STRING(packed)
+    for row in frozen:
+        key, value, expiry = <tuple?>row
+        put_fixed64(p, <uint64_t>len(key) | <uint64_t>len(value) << 32)
+        put_fixed64(p + 8, expiry or 0)
+        memcpy(p + ROW_HEADER_BYTES, PyBytes_AS_STRING(key), len(key))
+        memcpy(p + ROW_HEADER_BYTES + len(key), PyBytes_AS_STRING(value), len(value))
+        p += ROW_HEADER_BYTES + len(key) + len(value)
+    return packed
+
+
+def changed_rows(list rows not None, dict old not None, bytes salt not None):
+    """Return the rows whose fingerprints differ from those in `old`, and their new fingerprints.
+
+    The keys of all `rows` are removed from `old`, which leaves the keys that have been deleted."""
+    cdef list changed = [], fingerprints = []
+    cdef bytes value, fingerprint
+    cdef uint8_t[8] out
+    if len(salt) != 16:
+        raise UsageError("a salt has 16 bytes")
+    for row in rows:
+        key, value, expiry = <tuple?>row
+        put_fixed64(out, _siphash(<const uint8_t*>PyBytes_AS_STRING(salt), expiry or 0, <const uint8_t*>PyBytes_AS_STRING(value), len(value)))
+        fingerprint = PyBytes_FromStringAndSize(<const char*>out, 8)
+        if old.pop(key, None) != fingerprint:
+            changed.append(row)
+            fingerprints.append(fingerprint)
+    return changed, fingerprints
+
+
+def add_rows(add, list rows not None, Py_ssize_t start, sequence, uint64_t size, tuple table_bytes not None):
+    """Pass the rows from `start` on to `TableBuilder.add` until its table, which has `size` bytes, should end.
+
+    Return the index of the next row, the new size, and True if the table ends. `table_bytes` is (minimum, average
+    excess, maximum). Above the minimum, a row's key and size decide whether it is the last one."""
+    cdef uint64_t least, more, most, row_bytes
+    cdef bytes key, value
+    cdef Py_ssize_t at
+    least, more, most = table_bytes
+    for at in range(start, len(rows)):
+        key, value, expiry = <tuple?>rows[at]
+        if expiry is None:
+            add(key, value, sequence, PUT)
+        else:
+            add(key, expiry.to_bytes(8, "little") + value, sequence, EXPIRING_PUT)
+        row_bytes = len(key) + len(value)
+        size += row_bytes
+        if size >= most or (size >= least and crc32c(0, <const uint8_t*>PyBytes_AS_STRING(key), len(key)) * more < row_bytes << 32):
+            return at + 1, size, True
+    return len(rows), size, False
+
+
+cdef inline uint64_t _load(const uint8_t* p, size_t n) noexcept nogil:
+    cdef uint64_t number = 0
+    cdef size_t i
+    for i in range(n):
+        number |= <uint64_t>p[i] << 8 * i
+    return number
+
+
+cdef inline uint64_t _rotated(uint64_t number, int bits) noexcept nogil:
+    return number << bits | number >> (64 - bits)
+
+
+cdef inline void _round(Sip* s) noexcept nogil:
+    s.v0 += s.v1
+    s.v2 += s.v3
+    s.v1 = _rotated(s.v1, 13) ^ s.v0
+    s.v3 = _rotated(s.v3, 16) ^ s.v2
+    s.v0 = _rotated(s.v0, 32) + s.v3
+    s.v2 += s.v1
+    s.v1 = _rotated(s.v1, 17) ^ s.v2
+    s.v3 = _rotated(s.v3, 21) ^ s.v0
+    s.v2 = _rotated(s.v2, 32)
+
+
+cdef inline void _absorb(Sip* s, uint64_t word) noexcept nogil:
+    s.v3 ^= word
+    _round(s)
+    _round(s)
+    s.v0 ^= word
+
+
+cdef uint64_t _siphash(const uint8_t* key, uint64_t first, const uint8_t* p, size_t n) noexcept nogil:
+    """Return SipHash-2-4 of the word `first` followed by `n` bytes. Without `key`, no client can choose two values with
+    one fingerprint, which would hide a change from the backup."""
+    cdef uint64_t k0 = get_fixed64(key), k1 = get_fixed64(key + 8)
+    cdef Sip s = Sip(k0 ^ 0x736F6D6570736575ULL, k1 ^ 0x646F72616E646F6DULL, k0 ^ 0x6C7967656E657261ULL, k1 ^ 0x7465646279746573ULL)
+    cdef size_t i
+    _absorb(&s, first)
+    for i in range(n >> 3):
+        _absorb(&s, get_fixed64(p + 8 * i))
+    _absorb(&s, _load(p + (n & ~<size_t>7), n & 7) | <uint64_t>(n + 8) << 56)
+    s.v2 ^= 0xFF
+    for i in range(4):
+        _round(&s)
+    return s.v0 ^ s.v1 ^ s.v2 ^ s.v3

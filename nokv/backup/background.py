@@ -1,0 +1,44 @@
+"""Runs a call that may stall in a thread of its own, so that a signal or a timeout can end the wait for it."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from typing import TypeVar
+
+__all__ = ["has_ended", "in_background", "result_of"]
+
+_T = TypeVar("_T")
+
+SIGNAL_CHECK_S = 0.2
+
+
+def in_background(work: Callable[[], _T]) -> Future[_T]:
+    """Start `work`. Unlike a thread pool's, its thread does not keep the process from exiting."""
+    future: Future[_T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except BaseException as error:  # the future raises it
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="nokv-backup", daemon=True).start()
+    return future
+
+
+def has_ended(future: Future[_T], timeout_s: float = math.inf) -> bool:
+    """Wait for the work. The wait is cut into slices, because a signal does not wake it if another thread has received
+    the signal, or if it came just before the wait began."""
+    deadline = time.monotonic() + timeout_s
+    while not future.done() and time.monotonic() < deadline:
+        wait([future], SIGNAL_CHECK_S)
+    return future.done()
+
+
+def result_of(future: Future[_T]) -> _T:
+    has_ended(future)
+    return future.result()

@@ -1,0 +1,84 @@
+"""Encodes the frames of a run's index files: short sorted lists of (key, item). Pure. See docs/formats/backup.md."""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Iterator
+from itertools import accumulate, pairwise
+
+from nokv._ext.base.crc32c import crc32c
+from nokv.errors import Corruption
+
+__all__ = ["FRAME_BYTES", "FrameWriter", "decode_frame", "encode_frame", "read_frames"]
+
+VERSION = 1
+FRAME_BYTES = 1 << 20  # a writer ends a frame when its keys and items reach this size
+PLAIN_BYTES_MAX = 2 << 20
+ENTRIES_MAX = 4096
+_CHECKSUM = struct.Struct("<I")
+_HEADER = struct.Struct("<BHI")  # version, entries, size of the compressed body
+_BODY_AT = _CHECKSUM.size + _HEADER.size
+
+
+def encode_frame(keys: list[bytes], items: list[bytes]) -> bytes:
+    parts = keys + items
+    body = zlib.compress(struct.pack(f"<{len(parts)}I", *map(len, parts)) + b"".join(parts), 1)
+    rest = _HEADER.pack(VERSION, len(keys), len(body)) + body
+    return _CHECKSUM.pack(crc32c(rest)) + rest
+
+
+def decode_frame(data: bytes, offset: int, path: str) -> tuple[list[bytes], list[bytes], int]:
+    """Return the keys and the items of the frame at `offset`, and the offset of its end. Raises Corruption."""
+    if len(data) - offset < _BODY_AT:
+        raise Corruption("a frame is cut off", path=path, offset=offset)
+    version, count, size = _HEADER.unpack_from(data, offset + _CHECKSUM.size)
+    end = offset + _BODY_AT + size
+    if end > len(data) or crc32c(data[offset + _CHECKSUM.size : end]) != _CHECKSUM.unpack_from(data, offset)[0]:
+        raise Corruption("the checksum of a frame is wrong", path=path, offset=offset)
+    if version != VERSION:
+        raise Corruption("unknown format of a frame", path=path, expected=VERSION, found=version, hint="upgrade nokv")
+    unpacker = zlib.decompressobj()
+    try:
+        plain = unpacker.decompress(data[offset + _BODY_AT : end], PLAIN_BYTES_MAX)
+        bounds = list(accumulate(struct.unpack_from(f"<{2 * count}I", plain), initial=8 * count))
+    except (zlib.error, struct.error) as error:
+        raise Corruption(f"a frame is malformed: {error}", path=path, offset=offset) from None
+    parts = [plain[start:stop] for start, stop in pairwise(bounds)]
+    keys = parts[:count]
+    if not unpacker.eof or not 0 < count <= ENTRIES_MAX or bounds[-1] != len(plain) or keys != sorted(keys):
+        raise Corruption("a frame is malformed", path=path, offset=offset)
+    return keys, parts[count:], end
+
+
+def read_frames(data: bytes, path: str, item_bytes: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the entries of a whole file whose items all have this size. One frame is decoded at a time."""
+    offset = 0
+    while offset < len(data):
+        keys, items, offset = decode_frame(data, offset, path)
+        if set(map(len, items)) != {item_bytes}:
+            raise Corruption(f"an item of a frame does not have {item_bytes} bytes", path=path)
+        yield from zip(keys, items, strict=True)
+
+
+class FrameWriter:
+    """Collects the entries of a small file, and keeps all but the last few of them compressed."""
+
+    def __init__(self) -> None:
+        self._data = bytearray()
+        self._keys: list[bytes] = []
+        self._items: list[bytes] = []
+        self._bytes = 0
+
+    def add(self, key: bytes, item: bytes) -> None:
+        self._keys.append(key)
+        self._items.append(item)
+        self._bytes += len(key) + len(item)
+        if len(self._keys) == ENTRIES_MAX or self._bytes >= FRAME_BYTES:
+            self.finish()
+
+    def finish(self) -> bytearray:
+        if self._keys:
+            self._data += encode_frame(self._keys, self._items)
+            self._keys, self._items, self._bytes = [], [], 0
+        return self._data

@@ -1,0 +1,198 @@
+"""Writes and reads runs. A run is what one backup adds: the rows and deletes that turn its parent's data into its own.
+
+Run 0 is a base, which holds every row. Besides its tables, a run has a short fingerprint of each row, so that a later
+backup can find the changed rows without downloading values. All keys here begin with the id of their family.
+"""
+
+from __future__ import annotations
+
+import io
+import struct
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Mapping
+
+from nokv._ext.base.ranges import Ranges
+from nokv._ext.base.rows import add_rows
+from nokv._ext.sst.blockcache import BlockCache
+from nokv._ext.sst.table import Table
+from nokv._ext.sst.tablebuilder import TableBuilder
+from nokv.backup.frames import FRAME_BYTES, FrameWriter, decode_frame, encode_frame, read_frames
+from nokv.backup.listing import BackupFile, run_file
+from nokv.backup.storage import Storage, read_checked
+from nokv.engine.sst.options import LsmOptions
+from nokv.engine.sst.table import new_builder
+from nokv.env.ports import Buffer
+from nokv.errors import Corruption
+
+__all__ = ["Row", "RunKeys", "RunWriter"]
+
+Row = tuple[bytes, bytes, int | None]
+"""(key, value, expires_at_ms)"""
+
+FINGERPRINT_BYTES = 8
+TABLE_BYTES_MIN = 4 << 20
+TABLE_BYTES_MORE = 4 << 20  # on average, before the next end
+TABLE_BYTES_MAX = 16 << 20
+KEYS_FILE_BYTES = 4 << 20
+BLOCK_ENTRIES = 256
+RANGE_DELETE_KEYS_MIN = 3
+READ_AHEAD_BYTES_MAX = 1 << 20
+READ_GAP_BYTES = 64 << 10  # blocks that are closer than this count as a sequential read
+_DELETED = bytes(FINGERPRINT_BYTES)  # the item of deleted keys is this, followed by the last of them
+_LOCATION = struct.Struct("<III")  # of a block: the number of its file, its offset and its size
+
+
+class RunWriter:
+    """Takes puts and deletes in key order, and passes each file to `store(name, data)` as soon as it is complete.
+
+    Where a table ends depends only on its rows. Two bases of nearly the same data therefore have most tables in common,
+    byte for byte, and the repository stores these once."""
+
+    def __init__(self, run: int, store: Callable[[str, Buffer], None]) -> None:
+        self.row_bytes = 0
+        self._run, self._store = run, store
+        self._sequence = run + 1  # later runs override earlier ones
+        self._tables = self._table_bytes = 0
+        self._begin_table()
+        self._keys: list[bytes] = []
+        self._items: list[bytes] = []
+        self._keys_file, self._keys_files = bytearray(), 0
+        self._blocks = FrameWriter()
+
+    def put(self, rows: list[Row], fingerprints: list[bytes]) -> None:
+        start, limits = 0, (TABLE_BYTES_MIN, TABLE_BYTES_MORE, TABLE_BYTES_MAX)
+        while start < len(rows):
+            start, self._table_bytes, ends = add_rows(
+                self._builder.add, rows, start, self._sequence, self._table_bytes, limits
+            )
+            if ends:
+                self._end_table()
+        self._keys += [row[0] for row in rows]
+        self._items += fingerprints
+        self._end_blocks(BLOCK_ENTRIES)
+
+    def delete(self, first: bytes, last: bytes, count: int) -> None:
+        """Delete `count` consecutive keys of one family, from `first` to `last` inclusive."""
+        if count >= RANGE_DELETE_KEYS_MIN:
+            self._ranges.append((first, last, self._sequence))
+        elif count > 1:
+            self._builder.add(first, None, self._sequence)
+        self._builder.add(last, None, self._sequence)
+        self._table_bytes += len(first) + len(last)
+        if self._table_bytes >= TABLE_BYTES_MAX:
+            self._end_table()
+        self._keys.append(first)
+        self._items.append(_DELETED + last)
+        self._end_blocks(BLOCK_ENTRIES)
+
+    def finish(self) -> None:
+        self._end_table()
+        self._end_blocks(1)
+        self._end_keys_file()
+        if blocks := self._blocks.finish():
+            self._store(run_file(self._run, "blocks"), blocks)
+
+    def _begin_table(self) -> None:
+        self._file, self._table_bytes = io.BytesIO(), 0
+        self._ranges: list[tuple[bytes, bytes, int]] = []
+        self._builder: TableBuilder = new_builder(
+            self._file, LsmOptions(bloom_bits=0), compression="zstd", created_ms=0
+        )
+
+    def _end_table(self) -> None:
+        if not self._table_bytes:
+            return
+        if self._ranges:
+            self._builder.set_ranges(Ranges.of(self._ranges))
+        self._builder.finish()
+        self._tables += 1
+        self.row_bytes += self._table_bytes
+        name, data = run_file(self._run, "sst", self._tables), self._file.getvalue()
+        Table(data, name, BlockCache(0)).verify()
+        self._store(name, data)
+        self._begin_table()
+
+    def _end_blocks(self, entries_min: int) -> None:
+        keys, items = self._keys, self._items
+        while len(keys) >= entries_min:
+            count = BLOCK_ENTRIES
+            while sum(map(len, keys[:count] + items[:count])) > FRAME_BYTES:
+                count //= 2
+            frame = encode_frame(keys[:count], items[:count])
+            self._blocks.add(keys[0], _LOCATION.pack(self._keys_files + 1, len(self._keys_file), len(frame)))
+            self._keys_file += frame
+            del keys[:count], items[:count]
+            if len(self._keys_file) >= KEYS_FILE_BYTES:
+                self._end_keys_file()
+
+    def _end_keys_file(self) -> None:
+        if self._keys_file:
+            self._keys_files += 1
+            self._store(run_file(self._run, "keys", self._keys_files), self._keys_file)
+            self._keys_file = bytearray()
+
+
+class RunKeys:
+    """Reads the fingerprints and deletes of one run for rising key ranges, and downloads only the blocks that these
+    need. Raises Corruption for a damaged or missing file."""
+
+    def __init__(self, storage: Storage, files: Mapping[str, BackupFile], run: int) -> None:
+        self._storage, self._files, self._run = storage, files, run
+        self._index = self._read_index()
+        self._following: tuple[bytes, bytes] | None = (b"", b"")  # an empty block that precedes the first one
+        self._location = b""
+        self._block: tuple[list[bytes], list[bytes], bool] | None = None
+        self._window: tuple[str, int, bytes] = ("", 0, b"")  # the last download: its path, offset and bytes
+
+    def apply(self, low: bytes, high: bytes, fingerprints: dict[bytes, bytes]) -> None:
+        """Change `fingerprints` as this run changes the keys with low <= key < high."""
+        while self._following is not None and self._following[0] <= low:
+            self._advance()
+        while True:
+            if self._location:
+                self._apply_block(low, high, fingerprints)
+            if self._following is None or self._following[0] >= high:
+                return
+            self._advance()
+
+    def _read_index(self) -> Iterator[tuple[bytes, bytes]]:
+        file = self._file(run_file(self._run, "blocks"))
+        yield from read_frames(b"".join(read_checked(self._storage, file)), file.path, _LOCATION.size)
+
+    def _file(self, name: str) -> BackupFile:
+        if name not in self._files:
+            raise Corruption(f"a backup lacks {name}", path=self._storage.name)
+        return self._files[name]
+
+    def _advance(self) -> None:
+        assert self._following is not None
+        self._location, self._block, self._following = self._following[1], None, next(self._index, None)
+
+    def _apply_block(self, low: bytes, high: bytes, fingerprints: dict[bytes, bytes]) -> None:
+        keys, items, has_deletes = self._block = self._block or self._read_block()
+        start, stop = bisect_left(keys, low), bisect_left(keys, high)
+        if has_deletes:
+            known = sorted(fingerprints)
+            for at in range(max(start - 1, 0), stop):  # deletes that begin below `low` may reach into the range
+                if last := items[at][FINGERPRINT_BYTES:]:
+                    for key in known[bisect_left(known, keys[at]) : bisect_right(known, last)]:
+                        fingerprints.pop(key, None)
+                elif at >= start:
+                    fingerprints[keys[at]] = items[at]
+        else:
+            fingerprints.update(zip(keys[start:stop], items[start:stop], strict=True))
+
+    def _read_block(self) -> tuple[list[bytes], list[bytes], bool]:
+        number, offset, size = _LOCATION.unpack(self._location)
+        file, (path, start, data) = self._file(run_file(self._run, "keys", number)), self._window
+        if not size or offset + size > file.size:
+            raise Corruption("a block lies outside its file", path=file.path, offset=offset)
+        if path != file.path or not start <= offset <= start + len(data) - size:
+            sequential = path == file.path and offset - start - len(data) < READ_GAP_BYTES
+            wanted = max(size, min(2 * len(data), READ_AHEAD_BYTES_MAX, file.size - offset) if sequential else 0)
+            try:
+                _, start, data = self._window = file.path, offset, self._storage.read_part(file.path, offset, wanted)
+            except FileNotFoundError:
+                raise Corruption(f"{file.name} of a backup is missing", path=file.path) from None
+        keys, items, _ = decode_frame(data, offset - start, file.path)
+        return keys, items, max(map(len, items)) > FINGERPRINT_BYTES

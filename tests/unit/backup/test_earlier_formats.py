@@ -1,0 +1,76 @@
+"""Repositories of earlier releases, and their replicas."""
+
+import hashlib
+import json
+import shutil
+import tarfile
+from dataclasses import asdict
+from pathlib import Path
+
+import pytest
+
+import nokv
+from nokv.backup.create import create_from_open_directory
+from nokv.backup.listing import BackupFile
+from nokv.backup.prune import prune
+from nokv.backup.restore import restore, verify
+from nokv.env.whole import json_checksum
+from nokv.migrate.init import init
+from tests.e2e.commands import ok
+
+RELEASED = Path(__file__).parents[2] / "data" / "released"
+
+
+def unpacked(release, into):
+    with tarfile.open(RELEASED / release / "backup.tar.xz") as archive:
+        archive.extractall(into, filter="data")
+    return into / "backup"
+
+
+@pytest.mark.parametrize("release", ["48beb85", "a534cec"])
+def test_new_backups_join_the_old_ones_and_replace_them(tmp_path, release):
+    place = unpacked(release, tmp_path)
+    old = restore(place, tmp_path / "data")
+    new = create_from_open_directory(tmp_path / "data", place, source=old.name or None).backup
+    assert {old.id, new.id} <= set(verify(place).whole)
+    prune(place, remove=set(verify(place).whole) - {new.id})
+    assert [folder.name for folder in place.iterdir()] == [restore(place, tmp_path / "again").id] == [new.id]
+    assert ok("digest", "--workdir", tmp_path / "again") == ok("digest", "--workdir", tmp_path / "data")
+
+
+def test_a_replica_that_kept_the_markers_of_release_0_3_0(tmp_path):
+    place = unpacked("a534cec", tmp_path)
+    whole, newest = verify(place).whole, restore(place, tmp_path / "first")
+    for folder in place.iterdir():
+        (folder / "RUNNING").write_text("{}")
+    assert verify(place).whole == whole and restore(place, tmp_path / "second") == newest
+    assert prune(place, keep_last=1).kept == verify(place).whole == [newest.id]
+    shutil.copytree(place, tmp_path / "behind")
+    (tmp_path / "behind" / newest.files[0].path).unlink()
+    assert list(json.loads(ok("backup", "list", tmp_path / "behind", "--json"))["not_whole"]) == [newest.id]
+    assert prune(tmp_path / "behind", keep_last=1).removed == []
+
+
+def test_an_old_backup_of_a_promoted_directory_can_be_promoted_again(tmp_path):
+    data, folder = tmp_path / "data", tmp_path / "place" / "20260301T143000000Z-abcd0123"
+    with nokv.open(data) as db:
+        db.family("more", create=True).put(b"a", b"1")
+    before = ok("digest", "--workdir", data)
+    init(str(data))
+    with nokv.open(data, mode="seeded") as db:
+        db.flush()
+    (data / "MODE.json").unlink()
+    with nokv.open(data) as db:
+        db.checkpoint(folder)
+    shutil.rmtree(folder / "wal")
+    files = [
+        BackupFile(file.name, f"{folder.name}/{file.name}", len(content), hashlib.sha256(content).hexdigest())
+        for file in folder.iterdir()
+        for content in [file.read_bytes()]
+    ]
+    body = {"id": folder.name, "created_ms": 1, "source": "directory", "name": "a", "files": [*map(asdict, files)]}
+    listed = {"format": 2, "crc32c": f"{json_checksum(body):08x}", "backup": body}
+    (folder / "BACKUP.json").write_text(json.dumps(listed))
+    restore(folder.parent, tmp_path / "again")
+    assert ok("digest", "--workdir", tmp_path / "again") == before
+    assert init(str(tmp_path / "again")).outcome == "promoted"
