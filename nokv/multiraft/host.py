@@ -44,6 +44,7 @@ from typing import Protocol
 from nokv._ext.cluster.cycle import Group, ReadyLoop
 from nokv.errors import Corruption, InvariantError, UsageError
 from nokv.multiraft.checks import ANSWER, QUESTION, LeaderChecks, answer_check
+from nokv.multiraft.elections import ElectionPacer
 from nokv.multiraft.liveness import BEAT_GROUP_ID, StoreLiveness, decode_beat
 from nokv.multiraft.ports import GroupCallbacks, Network, Scheduler, TimerHandle
 from nokv.multiraft.raftlog import RaftLog, SaveItem
@@ -156,7 +157,8 @@ class MultiRaftHost(ReadyLoop):
         self._on_unknown_group = on_unknown_group
         self._on_fatal = on_fatal
         self._offload = offload
-        self._awake: dict[int, Group] = {}
+        self._awake: dict[int, Group] = {}  # without those that the pacer has parked
+        self._pacer = ElectionPacer(self._awake, silent_ticks)
         self._liveness = StoreLiveness(silent_ticks=silent_ticks, beat_ticks=beat_ticks)
         self._shared_checks = shared_checks
         self._synced_groups = 1  # the number of groups in the last cycle that synced
@@ -194,6 +196,7 @@ class MultiRaftHost(ReadyLoop):
     def tick(self) -> None:
         """Advance the Raft clock of every group that is awake by one tick."""
         self.ticks += 1
+        self._pacer.before_tick(self.ticks)
         self.group_ticks += len(self._awake)
         self._tick_groups(self._awake)
         self._refuse(self._checks.tick())
@@ -271,6 +274,7 @@ class MultiRaftHost(ReadyLoop):
             self._liveness.add_quiet_leader(group.group_id, state.term, state.id, known)
         else:
             self._liveness.add_quiet_follower(group.group_id, state.term, state.leader, state.id, known[state.leader])
+        self._pacer.resume(group.group_id)
         del self._awake[group.group_id]
 
     def _on_beat(self, from_node: int, content: bytes) -> None:
@@ -332,6 +336,7 @@ class MultiRaftHost(ReadyLoop):
         group = self._groups.pop(group_id, None)
         if group is not None:
             group.removed = True
+            self._pacer.resume(group_id)
             self._awake.pop(group_id, None)
             self._liveness.wake(group_id)
 
@@ -465,6 +470,8 @@ class MultiRaftHost(ReadyLoop):
 
     def _leader_changed(self, group: Group, soft_state: SoftState) -> None:
         group.leads = soft_state.role is NodeRole.LEADER
+        if soft_state.leader:
+            self._pacer.resume(group.group_id)
         self._report_leader(group)
         group.callbacks.on_soft_state(soft_state)
 
@@ -585,7 +592,7 @@ class MultiRaftHost(ReadyLoop):
             "groups": len(self._groups),
             "groups_leading": sum(group.leads for group in self._groups.values()),
             "groups_silenced": self.groups_silenced,
-            "groups_quiet": len(self._groups) - len(self._awake),
+            "groups_quiet": len(self._groups) - len(self._awake) - len(self._pacer),
             "leader_changes": self.leader_changes,
             "ticks": self.ticks,
             "group_ticks": self.group_ticks,

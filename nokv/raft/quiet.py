@@ -1,8 +1,8 @@
 """Decides when an idle group goes quiet (hibernates), and when it wakes up.
 
-A leader goes quiet when it has been idle for `quiet_after_ticks` and every member has its whole log. It announces this
-with a MsgHeartbeat that names its last entry, and each member that has applied exactly that log goes quiet too. A quiet
-member ignores ticks, so there are no heartbeats and no election timeouts. Any activity wakes it.
+A leader goes quiet when it has been idle for `quiet_after_ticks` and every member that answers has its whole log. It
+announces this with a MsgHeartbeat that names its last entry, and each member that has applied exactly that log goes
+quiet too. A quiet member ignores ticks, so there are no heartbeats and no election timeouts. Any activity wakes it.
 
 Safety does not depend on this, because a quiet member behaves like one whose ticks are delayed. A read lease still
 expires by the clock. For liveness, the driver must call `RawNode.wake` when the leader's process has been silent for an
@@ -14,7 +14,8 @@ This follows CockroachDB's quiescence and TiKV's hibernated regions, with one he
 from __future__ import annotations
 
 from nokv.errors import InvariantError
-from nokv.raft.progress import ProgressState
+from nokv.raft.progress import Progress, ProgressState
+from nokv.raft.quorum import VoteResult
 from nokv.raft.readindex import ReadIndex
 from nokv.raft.state import MemberState
 from nokv.raft.types import NO_NODE, Activity, Message, MessageType
@@ -22,7 +23,7 @@ from nokv.raft.types import NO_NODE, Activity, Message, MessageType
 __all__ = ["QUIET_TRANSITIONS", "Quiescence"]
 
 QUIET_TRANSITIONS: dict[tuple[Activity, Activity], str] = {
-    (Activity.AWAKE, Activity.QUIET_LEADER): "idle for a while, and every member has the whole log",
+    (Activity.AWAKE, Activity.QUIET_LEADER): "idle for a while, and every member that answers has the whole log",
     (Activity.AWAKE, Activity.QUIET_FOLLOWER): "the leader is quiet, and this member has applied the same log",
     (Activity.QUIET_LEADER, Activity.AWAKE): "a request, a refusal, any other message, or too few stores are heard",
     (Activity.QUIET_FOLLOWER, Activity.AWAKE): "a request, any message, or the leader's store is silent or disagrees",
@@ -56,8 +57,9 @@ class Quiescence:
         return True
 
     def _leader_may_go_quiet(self) -> bool:
-        """Return True if no entry, read, membership change or transfer is pending, and no member is behind
-        or inactive.
+        """Return True if no entry, read, membership change or transfer is pending, and a quorum has the whole log.
+
+        The other members must be absent. Otherwise a process that is down would keep all of its groups awake.
         """
         state = self._state
         if state.lead_transferee != NO_NODE or not self._reads.idle:
@@ -68,12 +70,15 @@ class Quiescence:
         last = state.log.last_index()
         if state.log.term_or_zero(last) != state.term:
             return False
-        for node_id, one in state.progress.items():
-            if node_id != state.id and not (
-                one.state is ProgressState.REPLICATE and one.match == last and one.recent_active and not one.is_paused
-            ):
-                return False
-        return True
+        follows = {node_id: node_id == state.id or self._follows(one) for node_id, one in state.progress.items()}
+        waited = state.idle_ticks >= state.config.election_ticks  # Waking up forgets who has answered.
+        if not all(follows[node_id] or (waited and _is_absent(one)) for node_id, one in state.progress.items()):
+            return False
+        return state.membership.vote_result(follows) is VoteResult.WON
+
+    def _follows(self, one: Progress) -> bool:
+        has_all = one.state is ProgressState.REPLICATE and one.match == self._state.log.last_index()
+        return has_all and one.recent_active and not one.is_paused
 
     def _go_quiet(self) -> None:
         """Notify the members and go quiet. A member that misses the notice will send a message, which wakes
@@ -82,8 +87,8 @@ class Quiescence:
         state = self._state
         self._enter(Activity.QUIET_LEADER)
         last_term, last_index = state.log.last_id()
-        for node_id in sorted(state.progress):
-            if node_id != state.id:
+        for node_id, one in sorted(state.progress.items()):
+            if node_id != state.id and self._follows(one):  # The notice commits entries that the others may lack.
                 state.send(Message(_HEARTBEAT, to=node_id, index=last_index, log_term=last_term, commit=last_index))
 
     # -- follower ------------------------------------------------------------------------------------------------------
@@ -117,7 +122,8 @@ class Quiescence:
         if message.term != state.term:
             return True
         if state.activity is Activity.QUIET_LEADER:
-            return message.type not in _ANSWERS or message.reject
+            sender = state.progress.get(message.sender)
+            return message.type not in _ANSWERS or message.reject or (sender is not None and _is_absent(sender))
         return message.type is not _HEARTBEAT or (message.log_term, message.index) != state.log.last_id()
 
     def wake(self, unheard_ticks: int) -> None:
@@ -145,3 +151,8 @@ class Quiescence:
         if (state.activity, activity) not in QUIET_TRANSITIONS:
             raise InvariantError(f"invalid transition [{state.activity.name} -> {activity.name}]")
         state.activity = activity
+
+
+def _is_absent(one: Progress) -> bool:
+    """Return True if the member has been silent for at least an election timeout, and gets no snapshot."""
+    return not (one.recent_active or one.was_active or one.restoring)

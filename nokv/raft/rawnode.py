@@ -143,6 +143,12 @@ class RawNode:
         return self.state.id
 
     @property
+    def election_is_due(self) -> bool:
+        """True if this member's election timeout ends at the next tick, or has ended."""
+        state = self.state
+        return state.election_elapsed + 1 >= self.core.elections.timeout_ticks and state.role is not _LEADER
+
+    @property
     def quiet(self) -> bool:
         """True if the member is hibernating. It then ignores ticks, so a driver may skip them."""
         return self.state.activity is not _AWAKE

@@ -70,7 +70,8 @@ class Hibernation:
             liveness.wake(GROUP)
         elif state.leader == state.id:
             self.sim.count("rest")
-            if self.leave_behind and not self.sim.calm and self.sim.pick(3):
+            whole = all(one.recent_active for one in state.progress.values())  # or the others could not move on
+            if self.leave_behind and whole and not self.sim.calm and self.sim.pick(3):
                 node = self.sim.nodes[raw.id]
                 self.idle_until = self.sim.now + 3 * ELECTION
                 self.sim.at(self.sim.pick(TICK), lambda: self.sim.faults.isolate(node, 5 * ELECTION))

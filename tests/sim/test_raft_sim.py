@@ -45,7 +45,7 @@ FIRST_SEED = {
     "lease_counts_ticks": 6,
     "lease_with_wild_clocks": 30,
     "restart_forgets_promise": 29,
-    "quiet_leader_reads": 30,
+    "quiet_leader_reads": 100,
 }
 """The seed that last found each planted bug, which is tried first. A change of the schedules may move it."""
 

@@ -270,10 +270,10 @@ class RegionTopology:
     def _is_active(self, mine: StorePeer, peer_id: int, recent: bool) -> bool:
         """Return whether a member counts as alive.
 
-        The leader of a hibernated region has not contacted its members recently, so in that case the answer depends on
-        whether the member's process is known to be running.
+        The leader of a hibernated region has not contacted its members recently, so in that case the answer also
+        depends on whether the member's process is known to be running.
         """
-        return recent if not mine.raw.quiet else self._store.host.hears(mine.region_id, peer_id)
+        return recent and (not mine.raw.quiet or self._store.host.hears(mine.region_id, peer_id))
 
     # -- leadership ---------------------------------------------------------------------------------------------------
     def hand_over(self, peer: StorePeer, stores: Container[int] | None = None) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from nokv.errors import UsageError
+from nokv.multiraft.elections import SLOTS
 from nokv.multiraft.liveness import BEAT_GROUP_ID
 from nokv.multiraft.wire import GroupMessage
 from nokv.raft.types import Message, MessageType, NodeRole
@@ -149,6 +150,45 @@ def test_a_dead_follower_process_wakes_no_group_and_catches_up_later() -> None:
     assert all(cluster.nodes[1].host.status(g).role is NodeRole.LEADER for g in cluster.groups)
 
 
+@pytest.mark.parametrize("outage", ["killed", "cut off"])
+def test_groups_come_to_rest_without_a_process_which_catches_up_later(outage: str) -> None:
+    cluster = resting(groups=20)
+    dead = cluster.kill(1) if outage == "killed" else cluster.network.partition([2, 3])
+    for group_id in cluster.groups:
+        cluster.propose(b"while away", group_id, among=(2, 3))
+    cluster.loop.run_until(lambda: all(cluster.nodes[n].host.stats()["groups_quiet"] == 20 for n in (2, 3)))
+    cluster.network.heal() if dead is None else cluster.restart(dead)
+    for group_id in cluster.groups:
+        assert cluster.converge(group_id) == [b"while away"]
+    cluster.loop.run_until(lambda: quiet(cluster))
+
+
+def test_few_elections_are_open_at_a_time_however_slow_the_answers_are() -> None:
+    cluster = resting(groups=8 * SLOTS)
+    cluster.kill(1)
+    cluster.network.delay_s = (2 * TICK_S, 2 * TICK_S)
+    sent = record(cluster)
+    ticks(cluster, 2 * ELECTION + 4)
+    campaigns = [group_id for sender, _, (group_id, one) in sent if sender == 2 and one.type is MessageType.PRE_VOTE]
+    assert SLOTS <= len(set(campaigns)) <= 4 * SLOTS
+    cluster.loop.run_until(lambda: all(cluster.leader(group_id) for group_id in cluster.groups))
+    cluster.loop.run_until(lambda: quiet(cluster))
+    cluster.check()
+
+
+def test_groups_without_a_quorum_do_not_delay_an_election() -> None:
+    cluster = resting(groups=10 * SLOTS)
+    *hopeless, last = cluster.groups
+    for group_id in hopeless:
+        for node_id in (1, 3):
+            cluster.nodes[node_id].host.remove_group(group_id)
+    ticks(cluster, 20 * ELECTION)
+    cluster.kill(1)
+    cluster.nodes[3].host.node(last).core.elections.timeout_ticks = 10**6  # so only the busy node can campaign
+    ticks(cluster, 3 * ELECTION)
+    assert cluster.nodes[2].host.status(last).role is NodeRole.LEADER
+
+
 def test_a_quiet_leader_without_a_quorum_wakes_and_steps_down() -> None:
     cluster = resting(groups=3)
     cluster.network.partition([1], [2, 3])
@@ -203,7 +243,9 @@ def test_a_member_that_lost_its_group_is_noticed_by_its_leader() -> None:
     ticks(cluster, 3 * ELECTION + 6)
     assert not cluster.nodes[1].host.node(1).quiet
     ticks(cluster, 20 * ELECTION)
-    assert not cluster.nodes[1].host.node(1).quiet  # a member is missing, so the leader keeps trying
+    sent = record(cluster)
+    ticks(cluster, 6 * ELECTION)
+    assert any((to, group_id) == (3, 1) for _, to, (group_id, _) in sent)  # the leader keeps trying
     assert cluster.nodes[1].host.node(2).quiet
 
 

@@ -69,18 +69,12 @@ def test_activity_puts_it_off(make_cluster: Any) -> None:
     assert cluster[1].raw.quiet
 
 
-@pytest.mark.parametrize("what", ["member down", "member behind", "transfer", "read", "not committed"])
+@pytest.mark.parametrize("what", ["member behind", "transfer", "read", "not committed"])
 def test_a_leader_with_something_to_do_stays_awake(make_cluster: Any, what: str) -> None:
     cluster = make_cluster(3, quiet_after_ticks=AFTER)
     cluster.elect(1)
     cluster.tick(2)
-    state = cluster[1].raw.state
-    if what == "member down":
-        cluster.crash(3)
-        for number in range(state.config.election_ticks):  # stay busy until the leader notices
-            cluster[1].raw.read_index(b"%d" % number)
-            cluster.tick(2)
-    elif what == "member behind":
+    if what == "member behind":
         cluster.isolate(3)
         cluster.propose(b"x")
     elif what == "transfer":
