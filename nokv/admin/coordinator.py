@@ -109,6 +109,7 @@ class CoordinatorCalls:
         self.addresses: Mapping[int, str] = {}
         self.views: dict[str, str] = {}
         self._membership_epoch = 0
+        self._standbys = 0
         self._timeout_s = timeout_s
         self._coordinators = dispatcher
         self._dating = DatingStream()
@@ -138,8 +139,10 @@ class CoordinatorCalls:
         Raises MemberRefused if any coordinator knows of a later start of this store, even if the others do not yet.
         """
         request = report_to_pb(report, self._membership_epoch)
+        request.standbys = self._standbys
         found: dict[str, pb.StoreHeartbeatResponse] = await self._everywhere("StoreHeartbeat", request)
         answers = list(found.values())
+        self._standbys = sum(not answer.timestamp for answer in answers) if len(self._coordinators.addresses) > 1 else 0
         operations = [operation_from_pb(operation) for answer in answers for operation in answer.operations]
         self.safe_point = max(self.safe_point, *(answer.safe_point for answer in answers))
         self.format_v3 = self.format_v3 or any(answer.format_v3 for answer in answers)

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from nokv.control import StoreReport
+from nokv.coordinator.fitness import CHECK_NS, Fitness
 from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
 from nokv.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
 from nokv.coordinator.safepoint import SafePoint
@@ -134,6 +135,7 @@ class CoordinatorNode:
         self.scheduler = scheduler if scheduler is not None else Scheduler()
         self.lease = LeaseCompetitor(coordinator_id, address, incarnation, terms, take_over_own=take_over_own)
         self.cluster = cluster if cluster is not None else ClusterId()
+        self.fitness = Fitness(clock.monotonic_ns(), rest_ns=2 * terms.ttl_ms * 1_000_000)
         self.reads_served = 0
         self._views = 0
         self._incarnation = incarnation
@@ -173,7 +175,7 @@ class CoordinatorNode:
     # -- start and stop -----------------------------------------------------------------------------------------------
     def start(self) -> None:
         loop = asyncio.get_running_loop()
-        self._tasks = [loop.create_task(self._run(self._follow)), loop.create_task(self._run(self._compete))]
+        self._tasks = [loop.create_task(self._run(work)) for work in (self._follow, self._compete, self._watch_fitness)]
 
     async def stop(self) -> None:
         """Stop serving at once, and release the lease in the log so that a successor does not have to wait."""
@@ -262,6 +264,22 @@ class CoordinatorNode:
             if not progress:
                 await self._idle()
 
+    async def _watch_fitness(self) -> None:
+        while True:
+            await asyncio.sleep(CHECK_NS / 1e9)
+            lease = self.view.truth.lease
+            holds_lease = lease is not None and lease.holder == self.coordinator_id
+            if reason := self.fitness.check(self._clock.monotonic_ns(), holds_lease=holds_lease):
+                log.warning("this coordinator leaves the lease to a standby, because %s", reason)
+
+    def _may_compete(self, now: int) -> bool:
+        """Return False if a renewal would only keep the lease from a coordinator that can serve.
+
+        A holder that hears no meta-root may still reach them. Its renewals would succeed, and it would never know.
+        """
+        is_deaf = now - self._heard_ns > ROOT_SILENCE_NS and not self.lease.serving(now)
+        return not (is_deaf or self.fitness.rests(now))
+
     async def _idle(self) -> None:
         """Wait until an update or a request arrives, the lease needs attention, or a window runs low."""
         now = self._clock.monotonic_ns()
@@ -276,7 +294,7 @@ class CoordinatorNode:
 
     async def _append_next(self, now: int) -> bool:
         """Make at most one append. Return True if there may be more to do immediately."""
-        step = self.lease.decide(now, self._clock.time_ms())
+        step = self.lease.decide(now, self._clock.time_ms()) if self._may_compete(now) else None
         if step is not None and step.kind is StepKind.CONFIRM:
             assert self.lease.view is not None
             if self.view.served.revision < self.lease.view.revision:

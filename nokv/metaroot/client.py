@@ -40,6 +40,7 @@ __all__ = ["CHANGE_S", "Appended", "RootCalls", "RootClient", "RootStatus", "Tai
 CHANGE_S = 10.0
 """Timeout of a membership change, which takes several log entries."""
 JOIN_S = 3.0
+IDLE_UPDATES_MAX = 5
 """Timeout of one attempt to join. It is short so that an unreachable member does not delay the next attempt."""
 END_OF_STREAM: Any = EOF
 
@@ -236,7 +237,8 @@ class RootClient(RootCalls):
         """Yield updates of the log after `from_revision` forever, from any replica that answers.
 
         Revisions never go back, even across reconnections. If a stream is silent for `silence_s` seconds, the client
-        switches to another replica.
+        switches to another replica. It also does so after IDLE_UPDATES_MAX updates without an event, because a replica
+        that is partly cut off may know a leader and still never learn of a commit.
         """
         revision = from_revision
         address = ""
@@ -246,9 +248,9 @@ class RootClient(RootCalls):
             call = self._roots.stub(address).Tail(
                 root_pb2.RootTailRequest(from_revision=revision, format=FORMAT_VERSION)
             )
-            assembler = StateAssembler(gc.freeze)
+            assembler, idle = StateAssembler(gc.freeze), 0
             try:
-                while True:
+                while idle < IDLE_UPDATES_MAX or len(self._roots.addresses) == 1:
                     async with asyncio.timeout(silence_s):
                         message = await call.read()
                     if message is END_OF_STREAM:
@@ -259,6 +261,7 @@ class RootClient(RootCalls):
                         records = [r for r in records if r.token.revision > revision]
                         if records:
                             revision = records[-1].token.revision
+                        idle = 0 if records else idle + 1
                         yield TailUpdate("advance", records, None, last)
                         continue
                     assembler.add(message.state)

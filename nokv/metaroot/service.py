@@ -79,6 +79,8 @@ class RootService(root_pb2_grpc.RootServicer):
                 events, expected_revision=request.expected_revision, author=first.author, time_ms=first.time_ms
             )
         except NoKVError as error:
+            if isinstance(error, NotLeader) and error.address and first.author:
+                self._member.redirected(first.author)
             await abort_with(context, error)
         return root_pb2.RootAppendResponse(
             events=[record_to_pb(r) for r in result.records],

@@ -41,6 +41,9 @@ CHANGE_S = 5.0
 HEARD_S = 1.5
 ORPHANED_S = 5.0
 """After this many seconds without a leader, a member asks the others whether it has been removed."""
+STRANDED_S = 2.0
+"""A follower asks for the leadership when it has redirected the appends of one coordinator for this long."""
+STRANDED_APPENDS = 3
 log = logging.getLogger("nokv.metaroot")
 
 
@@ -86,6 +89,8 @@ class MemberNode:
         self._joins = joins
         self._last_wrong_cluster = ""
         self._commit_at_start: int | None = None  # the leader's commit index, some time after this member began
+        self._redirects: dict[str, list[float]] = {}  # by coordinator: the times of its recent appends here
+        self._redirected_to = 0
         self._wakeup = asyncio.Event()
         self._changing = asyncio.Lock()
 
@@ -278,6 +283,23 @@ class MemberNode:
                 self._abandon_identity("another directory has taken its place")
         except MemberRefused as error:
             self._refuse(error)
+
+    def redirected(self, author: str) -> None:
+        """Note that a coordinator's append was sent on to the leader, and take over if that keeps happening.
+
+        A coordinator comes back only if it cannot reach the leader. It would then never get or keep the lease.
+        """
+        node, now = self._node, asyncio.get_running_loop().time()
+        span_s = STRANDED_S * self._driver.scale
+        if self._redirected_to != node.leader_id:
+            self._redirected_to, self._redirects = node.leader_id, {}
+        self._redirects = {one: times for one, times in self._redirects.items() if now - times[-1] < span_s}
+        times = self._redirects.setdefault(author, [])
+        times[STRANDED_APPENDS - 1 :] = [now]
+        if len(times) == STRANDED_APPENDS and now - times[0] >= span_s and not self.waits_for():
+            log.warning("coordinator %s does not reach meta-root %d: asking to lead instead", author, node.leader_id)
+            self._redirects = {}
+            self._host.transfer(self._driver.record.peer_id)
 
     def met(self, node_id: int, address: str, directory: str, incarnation: int) -> None:
         """Note what a member says of itself. It may have moved while there was no leader to record its address."""

@@ -34,6 +34,10 @@ __all__ = ["DaemonOptions", "certificate_options", "coordinator", "meta_root", "
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
+DEFAULT = click.core.ParameterSource.DEFAULT
+EARLIER_LEASE_TTL_S = 10.0
+"""The default of release 0.3.0. It still applies if --lease-renew-before alone needs a longer lease."""
+
 
 def certificate_options(function: _F) -> _F:
     """Add the three options that can replace --tls-dir."""
@@ -236,7 +240,7 @@ async def _meta_root(
     "--lease-ttl",
     "lease_ttl_s",
     type=click.FloatRange(0.1),
-    default=10.0,
+    default=4.0,
     show_default=True,
     help="Duration of the lease, in seconds. A standby coordinator takes over once it has expired.",
 )
@@ -318,6 +322,8 @@ def coordinator(
             "a coordinator needs a meta-root",
             hint="--root-peer ID=HOST:PORT, or --workdir DIR for one inside this process",
         )
+    if renew_s >= lease_ttl_s and click.get_current_context().get_parameter_source("lease_ttl_s") is DEFAULT:
+        lease_ttl_s = EARLIER_LEASE_TTL_S
     if renew_s >= lease_ttl_s:
         raise UsageError("--lease-renew-before must be smaller than --lease-ttl")
     options = {"lease_ttl_s": lease_ttl_s, "lease_renew_before_s": renew_s, "id_start": id_start, "ts_start": ts_start}
