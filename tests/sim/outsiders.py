@@ -8,15 +8,17 @@ from collections.abc import Sequence
 from tests.sim.control.node import Process
 from tests.sim.control.transport import Links
 
-__all__ = ["strike"]
+__all__ = ["strike", "stutter"]
 
 DIRECTIONS = ("in", "out", "both")
 
 
-def strike(process: Process, links: Links, everybody: Sequence[int], some: Sequence[int], rng: random.Random) -> str:
+def strike(
+    process: Process, links: Links, everybody: Sequence[int], some: Sequence[Sequence[int]], rng: random.Random
+) -> str:
     """Freeze, kill, slow down or cut off the process for good, and return a description.
 
-    A partial cut affects only links to `some`.
+    A partial cut affects only links to `some`, which are groups of processes that are cut together.
     """
     kind = rng.choice(("frozen", "frozen", "dead", "slow", "cut", "partly cut", "partly cut", "partly cut"))
     if kind == "dead":
@@ -24,15 +26,15 @@ def strike(process: Process, links: Links, everybody: Sequence[int], some: Seque
     elif kind == "frozen" and process.life is not None:
         process.life.pause()
     elif kind == "slow":
-        _stutter(process, rng.choice((0.3, 1.0, 3.0)), rng)
+        stutter(process, rng.choice((0.3, 1.0, 3.0)), rng)
     elif kind == "cut":
         direction = rng.choice(DIRECTIONS)
         for other in everybody:
             _cut(links, process.node_id, other, direction)
         kind = f"cut ({direction})"
     elif kind == "partly cut":
-        others = [other for other in some if other != process.node_id]
-        cuts = {other: rng.choice(DIRECTIONS) for other in others if rng.random() < 0.5}
+        groups = [(group, rng.choice(DIRECTIONS)) for group in some if rng.random() < 0.5]
+        cuts = {other: direction for group, direction in groups for other in group if other != process.node_id}
         for other, direction in cuts.items():
             _cut(links, process.node_id, other, direction)
         kind = f"cut from {cuts}"
@@ -46,7 +48,7 @@ def _cut(links: Links, one: int, other: int, direction: str) -> None:
         links.blocked.add((one, other))
 
 
-def _stutter(process: Process, pause_s: float, rng: random.Random) -> None:
+def stutter(process: Process, pause_s: float, rng: random.Random) -> None:
     """Let the process run only for moments, as on a machine that swaps."""
     life, loop = process.life, process.loop
 

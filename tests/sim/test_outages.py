@@ -10,10 +10,12 @@ import pytest
 from nokv.etcd.member import snapshots
 from nokv.rpc.http2.status import RpcError
 from nokv.testing.network import SimNetwork
+from tests.sim import etcd_liveness
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.liveness import LivenessSim
 from tests.sim.control.disks import copied
 from tests.sim.etcd_world import World
+from tests.sim.outsiders import stutter
 
 
 def in_cluster(script: Any) -> None:
@@ -99,6 +101,64 @@ def test_no_leader_moves_while_no_store_has_a_coordinator() -> None:
             coordinator.life.resume()
         await asyncio.sleep(15)
         assert {(peer.region_id, peer.term) for _, peer in sim.operator.leaders()} == before
+
+    in_cluster(script)
+
+
+def test_a_coordinator_that_cannot_reach_the_leading_meta_root_gets_the_lease() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        cut(sim, [root for root in sim.roots if root.leads], sim.coordinators)
+        await asyncio.sleep(12)
+        await transact(db)
+
+    in_cluster(script)
+
+
+@pytest.mark.parametrize("trouble", ["deaf", "cut off from the stores", "stalling"])
+def test_a_lease_holder_that_can_only_renew_is_replaced(trouble: str) -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
+        if trouble == "deaf":
+            sim.links.blocked |= {(root.node_id, holder.node_id) for root in sim.roots}
+        elif trouble == "stalling":
+            stutter(holder, 2.0, sim.random)
+        else:
+            cut(sim, [holder], sim.stores)
+        await asyncio.sleep(12)
+        assert standby.serving()
+        await transact(db)
+
+    in_cluster(script)
+
+
+def test_a_coordinator_leaves_a_meta_root_that_hears_the_leader_but_no_commit() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
+        stale = next(root for root in sim.roots if not root.leads)
+        others = [root for root in sim.roots if root is not stale]
+        cut(sim, [standby], others)
+        await asyncio.sleep(6)  # The standby now follows the log at `stale`.
+        sim.links.blocked.clear()
+        sim.links.blocked |= {(stale.node_id, root.node_id) for root in others}
+        leader, follower = sorted(others, key=lambda root: not root.leads)
+        leader.transfer_leader(follower.node_id)  # A new leader does not know how far the log of `stale` reaches.
+        await asyncio.sleep(1)
+        holder.kill()
+        await asyncio.sleep(12)
+        await transact(db)
+
+    in_cluster(script)
+
+
+def test_a_coordinator_without_a_standby_keeps_its_lease() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
+        standby.kill()
+        await asyncio.sleep(3)
+        cut(sim, [holder], sim.stores)
+        for _ in range(100):
+            await asyncio.sleep(0.1)
+            assert holder.serving()
 
     in_cluster(script)
 
@@ -297,3 +357,20 @@ def test_distant_members_form_a_cluster(tick_s: float, one_way_s: float) -> None
         await world.call(1, "Put", key=b"k")
 
     World(0, 3, tick_interval_s=tick_s).run(script)
+
+
+# -- the liveness modes -----------------------------------------------------------------------------------------------
+@pytest.mark.long(ci=True)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("first", range(0, 100, 10))
+def test_the_core_of_a_cluster_serves(first: int) -> None:
+    for seed in range(first, first + 10):
+        print(f"replay: python -m tests.sim liveness --seeds {seed}")
+        LivenessSim(seed).run()
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.timeout(900)
+def test_the_majority_of_an_etcd_cluster_serves() -> None:
+    for seed in range(100):
+        etcd_liveness.simulate(seed)

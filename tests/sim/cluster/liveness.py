@@ -8,7 +8,7 @@ clients have the default options of the commands and of `nokv.connect`. From REC
 must complete every kind of operation within SERVED_S, and the replicas of the core must catch up.
 
 Three kinds of partial cut are left out, because the product does not recover from them: a server that only clients
-cannot reach, a lease holder that reaches the meta-roots but not the stores, and a follower that is cut off from a
+cannot reach, a lease holder that reaches only some of the stores, and a follower that is cut off from a
 leader that still has a majority. The last one only keeps that follower behind.
 """
 
@@ -30,7 +30,8 @@ from tests.sim.values import Violation
 __all__ = ["LivenessSim"]
 
 FIRE_S = 2.0
-RECOVERY_S = 20.0
+CALM_S = 5.0
+RECOVERY_S = 12.0
 SERVED_S = 10.0
 CLIENT_TIMEOUT_S = 5.0
 CLIENTS_MAX = 40
@@ -90,9 +91,11 @@ class LivenessSim(ClusterSim):
         self.until(self.seconds, lambda: False)
         self.operator_life.kill()
         self.faults.heal()
-        self.until(self.random.choice((0.5, 4.0)), lambda: False)
+        self.until(0.5, lambda: False)
         self.until(SERVED_S, self._is_settled, every_s=LOOK_S)
-        self._strike_outsiders()
+        calm = self.random.random() < 0.5
+        self.until(CALM_S * calm, lambda: False)
+        self._strike_outsiders(calm)
         self.until(RECOVERY_S, lambda: False)
 
         since_ns = self.told.healed_ns = self.loop.now_ns
@@ -122,18 +125,24 @@ class LivenessSim(ClusterSim):
         log = peer.raw.state.log  # type: ignore[attr-defined]
         return log.last_index() > log.applied and log.has_conf_change(log.applied + 1, log.last_index() + 1, 1 << 30)
 
-    def _strike_outsiders(self) -> None:
+    def _strike_outsiders(self, calm: bool) -> None:
         draw, links = self.random, self.links
         links.blocked = self.network._blocked = set()  # The timers of earlier cuts must not heal these.
-        roots, coordinators = ([each.node_id for each in group] for group in (self.roots, self.coordinators))
+        roots, coordinators, each_store = (
+            [[each.node_id] for each in group] for group in (self.roots, self.coordinators, self.stores)
+        )
+        all_stores = [[each.node_id for each in self.stores]] * calm  # A holder learns of its standby from a store.
         servers = list(self.processes)
         everybody = [*servers, JUDGE, *range(FIRST_CLIENT, FIRST_CLIENT + CLIENTS_MAX)]
         stores = [store for store in self.stores if self._can_spare(store)] if self._is_settled() else []
         leaders = [store for store in stores if any(peer.is_leader for peer in store.hosted())]
         for candidates, some in (
             ([root for root in self.roots if root.leads] * 3 + self.roots, roots + coordinators),
-            ([each for each in self.coordinators if each.serving()] * 3 + self.coordinators, roots),
-            (leaders * 3 + stores, servers),
+            (
+                [each for each in self.coordinators if each.serving()] * 3 + self.coordinators,
+                roots + all_stores,
+            ),
+            (leaders * 3 + stores, roots + coordinators + each_store),
         ):
             if candidates and draw.random() < 0.7:
                 self.outsiders.append(draw.choice(candidates))
