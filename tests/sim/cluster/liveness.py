@@ -32,7 +32,7 @@ __all__ = ["LivenessSim"]
 FIRE_S = 2.0
 CALM_S = 5.0
 RECOVERY_S = 12.0
-SERVED_S = 10.0
+SERVED_S = 18.0
 CLIENT_TIMEOUT_S = 5.0
 CLIENTS_MAX = 40
 
