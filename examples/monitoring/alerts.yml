@@ -69,8 +69,9 @@ groups:
         annotations:
           summary: "Leaders change often on {{ $labels.instance }}."
       # nokv backup metrics writes this metric. The limit suits one backup a day.
+      # It looks back a week, because the metric disappears while the repository is not mounted.
       - alert: NoKVBackupStale
-        expr: time() - max by (source) (nokv_backup_newest_timestamp_seconds) > 36 * 3600
+        expr: time() - max by (source) (max_over_time(nokv_backup_newest_timestamp_seconds[7d])) > 36 * 3600
         for: 10m
         labels: {severity: warning}
         annotations:

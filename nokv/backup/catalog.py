@@ -155,10 +155,9 @@ def _is_copy(storage: Storage, folder: str, names: dict[str, Stored]) -> bool:
     """Return True if the backup was made in another repository. Its missing files may then be yet to arrive."""
     if not _has_runs(names):
         return RUNNING in names
-    return STARTED not in names or read_owner(storage, folder, STARTED).get("repository") not in (
-        storage.identity,
-        None,
-    )
+    if STARTED not in names:
+        return True
+    return bool(read_owner(storage, folder, STARTED).get("repository", storage.identity) != storage.identity)
 
 
 def _add(catalog: Catalog, storage: Storage, folder: str) -> None:

@@ -213,14 +213,14 @@ def _merge_runs(backup: Backup, target: str, download: _Download) -> None:
 
 def _forget_seed(target: str) -> None:
     """Remove the records of a store, which release 0.3.0 copied from a directory that was promoted but not served."""
-    from nokv.migrate.plan import store_regions
-    from nokv.mvcc import MVCC_FAMILIES
+    with nokv.open(target, read_only=True) as db:
+        if "local" not in db.families() or not list(db.family("local").scan(prefix=b"region/\0", limit=1)):
+            return
+    from nokv.mvcc import MVCC_FAMILIES  # imported late, because other restores do not need the server's packages
     from nokv.raftstore.lifecycle.bootstrap import SEED_FAMILIES_KEY
     from nokv.raftstore.lifecycle.rollback import forget_store
 
-    with nokv.open(target, read_only=True) as db:
-        pairs = (pair for name in MVCC_FAMILIES if name in db.families() for pair in db.family(name).scan(limit=2))
-        if any(key != SEED_FAMILIES_KEY for key, _ in pairs) or not store_regions(db):
-            return
     with nokv.open(target, create=False) as db:
-        forget_store(db)
+        pairs = (pair for name in MVCC_FAMILIES if name in db.families() for pair in db.family(name).scan(limit=2))
+        if all(key == SEED_FAMILIES_KEY for key, _ in pairs):  # otherwise it was a store that had lost its MODE.json
+            forget_store(db)

@@ -1,6 +1,8 @@
 """Backups beside real processes: a running `nokv etcd` or `nokv redis`, and a backup that gets SIGTERM."""
 
 import contextlib
+import json
+import shutil
 import signal
 import subprocess
 import sys
@@ -9,11 +11,11 @@ import pytest
 import redis
 
 import nokv
-from nokv.backup.create import create_from_open_directory
+from nokv.backup.create import create_from_cluster, create_from_open_directory
 from nokv.backup.restore import restore, verify
 from nokv.etcd.member.directory import dump_directory
-from nokv.local.cluster import free_ports
-from tests.e2e.commands import ok
+from nokv.local.cluster import LocalCluster, free_ports
+from tests.e2e.commands import ROOT, ok
 
 pytestmark = [pytest.mark.long(ci=True), pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -76,3 +78,43 @@ def test_sigterm_leaves_the_unfinished_backup_to_the_next_prune(tmp_path):
     assert list((tmp_path / "place").glob("*/ABANDONED"))
     ok("backup", "prune", tmp_path / "place", "--keep-last", 1)
     assert not list((tmp_path / "place").iterdir())
+
+
+def test_the_alert_for_a_stale_backup(tmp_path):
+    if shutil.which("promtool") is None:
+        pytest.skip("needs the program promtool")
+    metric = 'nokv_backup_newest_timestamp_seconds{source="%s"}'
+    values = {"stale": "0x48", "unmounted": "0x10", "fresh": "0+3600x48"}
+    summary = "The newest backup of %s is more than 36 hours old. Run nokv backup list."
+    alerts = [
+        {"exp_labels": {"severity": "warning", "source": name}, "exp_annotations": {"summary": summary % name}}
+        for name in ("stale", "unmounted")
+    ]
+    case = {
+        "interval": "1h",
+        "input_series": [{"series": metric % name, "values": series} for name, series in values.items()],
+        "alert_rule_test": [
+            {"eval_time": time, "alertname": "NoKVBackupStale", "exp_alerts": expected}
+            for time, expected in (("35h", []), ("40h", alerts))
+        ],
+    }
+    rules = {"rule_files": [str(ROOT / "examples/monitoring/alerts.yml")], "evaluation_interval": "1h", "tests": [case]}
+    (tmp_path / "test.yml").write_text(json.dumps(rules))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+
+def test_a_cluster_gets_a_new_base_when_most_of_its_rows_are_gone(tmp_path):
+    at = ("--dir", tmp_path / "c")
+    ok("cluster", "up", *at, "--stores", 1, "--meta-roots", 1, "--detach")
+    try:
+        addresses = LocalCluster.load(tmp_path / "c").coordinator_addresses
+        with nokv.connect(addresses, timeout_s=60) as db:
+            db.put_many({b"%04d" % number: b"x" * 50 for number in range(3000)})
+            db.family("more", create=True).put(b"a", b"1", ttl=10**6)
+            for end, runs in ((b"0001", 1), (b"0100", 2), (b"2900", 1)):
+                db.delete_range(b"0000", end)
+                made = create_from_cluster(addresses, tmp_path / "place").backup
+                restore(tmp_path / "place", again := tmp_path / end.decode())
+                assert made.runs == runs and made.digest in ok("digest", *at) == ok("digest", "--workdir", again)
+    finally:
+        ok("cluster", "down", *at)

@@ -3,6 +3,8 @@
 import hashlib
 import json
 import shutil
+import subprocess
+import sys
 import tarfile
 from dataclasses import asdict
 from pathlib import Path
@@ -36,6 +38,15 @@ def test_new_backups_join_the_old_ones_and_replace_them(tmp_path, release):
     prune(place, remove=set(verify(place).whole) - {new.id})
     assert [folder.name for folder in place.iterdir()] == [restore(place, tmp_path / "again").id] == [new.id]
     assert ok("digest", "--workdir", tmp_path / "again") == ok("digest", "--workdir", tmp_path / "data")
+
+
+def test_the_core_install_backs_up_and_restores(tmp_path):
+    program = (
+        "import sys; sys.modules.update(dict.fromkeys(['grpc', 'google.protobuf', 'click', 'obstore']))\n"
+        "from nokv.backup.create import create_from_open_directory; from nokv.backup.restore import restore\n"
+        "restore(sys.argv[1], 'data'); create_from_open_directory('data', 'new'); restore('new', 'again')"
+    )
+    subprocess.run([sys.executable, "-c", program, unpacked("a534cec", tmp_path)], cwd=tmp_path, check=True)
 
 
 def test_a_replica_that_kept_the_markers_of_release_0_3_0(tmp_path):
