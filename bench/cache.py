@@ -2,7 +2,8 @@
 
 The rates are totals over all processes, on 20,000 text keys with values of 100 bytes, with default settings. "set,
 full" writes values of 1,000 bytes to random keys, ten times as many as fit into the size limit of 32 MiB. Reads are
-measured after a warm-up in which each process maps the files.
+measured after a warm-up in which each process maps the files. "short program" is the processor time
+of a process that imports the package, opens a cache, gets and sets one entry, and closes.
 """
 
 from __future__ import annotations
@@ -12,6 +13,10 @@ import contextlib
 import multiprocessing
 import os
 import random
+import resource
+import statistics
+import subprocess
+import sys
 import tempfile
 import time
 from typing import Any
@@ -25,6 +30,8 @@ KEYS = 20_000
 LIMIT = 32 << 20
 WARM_UP_S = 0.15  # measured in each process's own processor time
 ROWS = ["get", "memoized call", "set", "set, full"]
+SHORT = "short program"
+SHORT_PROGRAM = "import sys, {0}; c = {0}.Cache(sys.argv[1]); c.get('a'); c.set('a', 1); c.close()"
 STORES: dict[str, Any] = {"nokv": nokv.Cache, "diskcache": diskcache.Cache}
 
 
@@ -92,11 +99,23 @@ def fill(store: str, path: str, row: str) -> None:
                 memoized(number)
 
 
+def short_program_ms(runs: int = 21) -> list[float]:
+    """Return the median processor time for each store, from interleaved runs."""
+    times: dict[str, list[float]] = {store: [] for store in STORES}
+    with tempfile.TemporaryDirectory() as scratch:
+        for _ in range(runs):
+            for store, found in times.items():
+                before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+                subprocess.run([sys.executable, "-c", SHORT_PROGRAM.format(store), f"{scratch}/{store}"], check=True)
+                found.append(1000 * (sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before))
+    return [statistics.median(found) for found in times.values()]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=1.0)
     parser.add_argument("--processes", type=int, nargs="+", default=[1, 4, 16])
-    parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS)
+    parser.add_argument("--rows", nargs="+", choices=[*ROWS, SHORT], default=[*ROWS, SHORT])
     given = parser.parse_args()
     print("| operations/s | processes | nokv.Cache | diskcache | ratio | largest size / limit |\n|---|" + "--:|" * 5)
     for group in (ROWS[:-1], ROWS[-1:]):
@@ -111,6 +130,9 @@ def main() -> None:
                     (ours, size), (peer, _) = (measure(s, f"{scratch}/{s}", row, processes, seconds) for s in STORES)
                     cells = [row, processes, human(ours), human(peer), f"{ours / peer:.1f}x"]
                     print("|", " | ".join(map(str, cells)), "|", f"{size / LIMIT:.2f}" if size else "", "|", flush=True)
+    if SHORT in given.rows:
+        ours_ms, peer_ms = short_program_ms()
+        print(f"\n{SHORT}: {ours_ms:.0f} ms, diskcache {peer_ms:.0f} ms, {ours_ms / peer_ms:.2f} times as much")
 
 
 if __name__ == "__main__":

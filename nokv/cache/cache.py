@@ -14,8 +14,8 @@ from itertools import islice
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar, cast
 
+from nokv._ext.shared.cacheget import CacheCore
 from nokv.cache.codec import (
-    BYTES,
     Malformed,
     decode_key,
     decode_value,
@@ -45,11 +45,10 @@ Expire: TypeAlias = "float | timedelta | None"
 
 STORED: Any = ...  # the default of a setting: what the cache has stored
 EXPIRE_S_MAX = 1e10  # a longer time means that the entry never expires
-SHORT_TEXT = 8192  # a text of this many characters certainly fits into a name
 HASHED = ord("h")  # the first byte of a key that stands for a long one
 
 
-class Cache(MutableMapping[Any, Any]):
+class Cache(CacheCore, MutableMapping[Any, Any]):
     """A cache that any number of threads and processes use at once.
 
     `location` is a directory, or the "host:port" of a cluster's coordinators. Beyond `size_limit` bytes, the least
@@ -58,6 +57,8 @@ class Cache(MutableMapping[Any, Any]):
 
     Keys and values are objects of the standard types. Others need a `serializer`, which is "pickle" or an object with
     `dumps` and `loads`. With `read_only=True`, nothing is changed. `options` go to `nokv.open` or `nokv.connect`."""
+
+    _store: Store  # in the view of a transaction, a Batch
 
     def __init__(
         self,
@@ -99,24 +100,12 @@ class Cache(MutableMapping[Any, Any]):
         return self._store.look(lambda _: self._store.size_limit, self._store.size_limit)
 
     # -- reads --------------------------------------------------------------------------------------------------------
-    def get(self, key: Any, default: Any = None) -> Any:
-        """Return the value of `key`, or `default` if it is missing or has expired."""
-        try:
-            name = self._texts + key.encode() if type(key) is str and len(key) < SHORT_TEXT else self._name(key)
-        except UnicodeEncodeError:
-            name = self._name(key)
-        store = self._store
-        if monotonic() > store.due:
-            entry = self._fetch(name)
-        else:
-            try:
-                entry = store.db.get(name)
-            except NoKVError:
-                entry = self._fetch(name)
-        if not entry:
+    def _get(self, key: Any, default: Any) -> Any:
+        """Do the work of `get` in the cases that the compiled method leaves."""
+        if not (entry := self._fetch(name := self._name(key))):
             return default
-        store.read.add(name)
-        return entry[5:] if entry[0] == BYTES else self._value(entry, default)
+        self._store.read.add(name)
+        return self._value(entry, default)
 
     def peek(self, key: Any) -> tuple[Any, float | None, Any] | None:
         """Return (value, expiry in Unix seconds, tag), or None. This does not count as a use of the entry."""
@@ -256,6 +245,13 @@ class Cache(MutableMapping[Any, Any]):
     def _fetch(self, name: bytes) -> bytes | None:
         return self._store.look(lambda db: cast("bytes | None", db.get(name)), None)
 
+    def _fetch_again(self, name: bytes, db: Any, error: NoKVError) -> bytes | None:
+        try:
+            return self._store.retry(lambda db: cast("bytes | None", db.get(name)), db, error)
+        except NoKVError as last:
+            self._store.excuse(last)
+            return None
+
     def _value(self, entry: bytes, default: Any) -> Any:
         """Decode a value. One that this process cannot restore is a miss, unless the cache has no size limit."""
         try:
@@ -393,8 +389,9 @@ class Cache(MutableMapping[Any, Any]):
             yield self._view(batch)
 
     def _view(self, batch: Batch) -> Cache:
-        view = object.__new__(Cache)
-        vars(view).update(vars(self), _store=batch)
+        view = Cache.__new__(Cache)
+        vars(view).update(vars(self))
+        view._store, view._texts = cast(Store, batch), self._texts
         return view
 
     # -- the handle ---------------------------------------------------------------------------------------------------
@@ -423,7 +420,7 @@ class Cache(MutableMapping[Any, Any]):
 
 def _reopen(kind: type[Cache], *arguments: Any) -> Cache:
     """Open a cache with the arguments of `Cache._open`."""
-    cache = object.__new__(kind)
+    cache = kind.__new__(kind)
     cache._open(*arguments)
     return cache
 

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 
 import nokv
 from nokv._ext.shared.controlpage import Descriptor
-from nokv.cache.layout import Label, generation_path, generations, survey
+from nokv.cache.layout import Label, generation_path, generations, is_entry, survey
 from nokv.cache.store import limit_of
 from nokv.engine.contents import WAL_DIRECTORY
 from nokv.engine.directory import typed_os_errors
@@ -35,7 +35,7 @@ from nokv.engine.values import value_number
 from nokv.engine.wal.recovery import segment_number
 from nokv.env.files import OsFiles
 from nokv.env.whole import write_synced
-from nokv.errors import Busy, NoKVError
+from nokv.errors import Busy, Corruption, NoKVError
 
 __all__ = ["replace_generation"]
 
@@ -123,11 +123,24 @@ def _repaired_copy(old: str, copy: str, files: OsFiles) -> str | None:
         _copy_files(old, copy, files)
         report = nokv.repair(copy)
         shutil.rmtree(f"{copy}/lost", ignore_errors=True)
-        if report.notes:
-            return None
+        if report.notes:  # something is lost, and an older value may have taken its place
+            _delete_differences(old, copy)
     except (NoKVError, OSError):
         return None
     return "it keeps the entries that are intact"
+
+
+def _delete_differences(old: str, copy: str) -> None:
+    """Delete the keys of the copy for which the damaged database has another answer, or none. Raises Corruption if that
+    database cannot be opened."""
+    with nokv.open(old, read_only=True) as damaged, nokv.open(copy) as repaired:
+        for key, value in repaired.scan():
+            try:
+                confirmed = damaged.get(key) == value
+            except Corruption:
+                confirmed = False
+            if not confirmed and is_entry(key):
+                repaired.delete(key)
 
 
 def _copy_files(old: str, copy: str, files: OsFiles) -> None:

@@ -18,7 +18,7 @@ from nokv.cache.sweeper import is_state
 from nokv.engine.prefix import successor
 from nokv.env.files import OsFiles
 
-__all__ = ["Label", "generation_path", "generations", "survey"]
+__all__ = ["Label", "generation_path", "generations", "is_entry", "survey"]
 
 GENERATION = "nokv-generation-"
 LABEL, LABEL_MAGIC, LABEL_BYTES_MAX = "NOKV-CACHE", b"NoKV cache label 1\n", 1 << 20
@@ -92,6 +92,10 @@ class Label:
                     files.rename(temporary, self._path)
                 except OSError:
                     files.remove(temporary)
+
+
+def is_entry(key: bytes) -> bool:
+    return key.partition(b"/")[2].startswith(ENTRY_HEADS)
 
 
 def survey(db: Any) -> tuple[dict[str, Settings | None], bool]:

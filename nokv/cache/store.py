@@ -17,6 +17,7 @@ from time import monotonic
 from typing import Any, TypeVar
 
 import nokv
+from nokv._ext.shared.cacheget import StoreCore
 from nokv.cache.codec import Malformed, decode_value, encode_entry
 from nokv.cache.sweeper import Sweeper
 from nokv.env.exit import after_atexit
@@ -83,7 +84,7 @@ class _Unopened:
 UNOPENED: Any = _Unopened()
 
 
-class Store:
+class Store(StoreCore):
     """Any thread may use it. `changes` are the settings that the caller has given, which replace the stored ones.
 
     The fast paths use `db` directly, after calling `attend` if the time `due` has passed. If that raises a NoKVError,
@@ -102,7 +103,7 @@ class Store:
         self.size_limit = limit_of(self.settings)
         self.sweeper: Sweeper | None = None
         self.lists_expired = False  # the key of an entry that expires is kept until diskcache's `expire` removes it
-        self.read: set[bytes] = set()  # the entries that were read, and have not been noted yet
+        self.read = set()  # the entries that were read, and have not been noted yet
         self.due = 0.0
         self.closed = False
         self.mutex = threading.RLock()  # held while `db` is replaced

@@ -86,17 +86,24 @@ def test_harm_to_a_closed_cache_causes_misses(filled, tmp_path, pattern, harm, c
             cache["new"] = 1
             assert cache.size_limit == LIMIT and cache["new"] == 1 and len(caplog.records) <= 1
         assert all((path / foreign).read_bytes() == content for foreign, content in FOREIGN.items())
-        assert sum(map(len, files(path).values())) < 1.3 * sum(map(len, files(filled).values()))
+        assert sum(map(len, files(path).values())) < 1.5 * sum(map(len, files(filled).values()))
 
 
 def test_a_damaged_value_costs_one_entry_and_all_handles_go_on(path, caplog):
     file = next(file for file in path.glob("*.val") if value(50) in file.read_bytes())
     flip(file, file.read_bytes().index(value(50)) + 9)
     with nokv.Cache(path) as idle, nokv.Cache(path) as cache:
-        assert idle[2] == value(2) and cache.get(50) is None and hits(cache) in (0, 199)
+        assert idle[2] == value(2) and cache.get(50) is None and hits(cache) == 199
         cache[2] = "newer"
         assert idle[2] == "newer" and idle.incr("n") == cache["n"] == 1 and len(caplog.records) == 1
     assert not list(path.glob("*.val")) and nokv.check(layout.generation_path(str(path), 1)).healthy
+
+
+def test_an_older_value_does_not_replace_a_damaged_one(path):
+    file = next(file for file in path.glob("*.val") if value(0) in file.read_bytes())
+    flip(file, file.read_bytes().index(value(0)) + 9)
+    with nokv.Cache(path) as cache:
+        assert cache.get(0) is None and hits(cache) == 199
 
 
 @pytest.mark.parametrize("first", ["newcomer", "member"])
