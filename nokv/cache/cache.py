@@ -97,7 +97,9 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
     @property
     def size_limit(self) -> int | None:
         """The size limit in bytes, as the process that last gave one has stored it."""
-        return self._store.look(lambda _: self._store.size_limit, self._store.size_limit)
+        with contextlib.suppress(NoKVError):  # then it is the last one that this process has seen
+            self._store.attend()
+        return self._store.size_limit
 
     # -- reads --------------------------------------------------------------------------------------------------------
     def _get(self, key: Any, default: Any) -> Any:

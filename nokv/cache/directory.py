@@ -41,6 +41,7 @@ T = TypeVar("T")
 DISKCACHE_FILE = "cache.db"
 PAGE_FILE = f"{SHARED_DIRECTORY}/{SHARED_FILES[0]}"
 CULL_BYTES_MIN = 1024
+LIST_S = 1.0
 REOPEN_S = 1.0  # after a failed open, calls fail at once for this long
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 NOT_DAMAGE = (*NO_SPACE, errno.EACCES, errno.EPERM, errno.EROFS, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN)
@@ -52,6 +53,7 @@ class DirectoryStore(Store):
     def __init__(self, location: str, namespace: str, changes: Settings, options: dict[str, Any]) -> None:
         super().__init__(location, namespace, changes, options)
         self._generation = 0
+        self._listed = (monotonic(), 0)  # when the directory was last listed, and its time of change then
         self._label: Label | None = None  # as it was when the database was last known to be intact
         self._opened_for: int | None = None  # the size limit that the engine's options suit
         self._timeout_s: float | None = None
@@ -110,7 +112,7 @@ class DirectoryStore(Store):
         try:
             self._opened_for = self.size_limit
             if self._timeout_s is not None and not self.read_only:
-                db.reserved_timeout_s = self._timeout_s
+                db._reserved_timeout_s = self._timeout_s
             if not self._is_current(db):
                 _close(db)
                 return False
@@ -146,7 +148,7 @@ class DirectoryStore(Store):
         """Set how long a write waits for a block of `reserved`."""
         self._timeout_s = timeout_s
         if (db := self.db) is not UNOPENED and not self.read_only:
-            db.reserved_timeout_s = timeout_s
+            db._reserved_timeout_s = timeout_s
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def write(self, step: Callable[[Any], T]) -> T:
@@ -168,7 +170,7 @@ class DirectoryStore(Store):
 
         def begin(db: Any) -> tuple[Any, Any]:
             with contextlib.ExitStack() as undo:
-                undo.enter_context(db.reserved())
+                undo.enter_context(db._reserved())
                 txn = db.transaction(sync=False)
                 stack.push(undo.pop_all())
                 return db, txn
@@ -241,7 +243,7 @@ class DirectoryStore(Store):
         try:
             self.run(self._attend)
         except NoKVError as error:
-            if self.closed or self.size_limit is None:
+            if self.closed or (self.size_limit is None and (self.db is UNOPENED or isinstance(error, Corruption))):
                 self.due = 0.0
                 raise
             self.report("a write", error)
@@ -264,7 +266,7 @@ class DirectoryStore(Store):
         db._check_open()
         if self.size_limit is None and not self.read_only:
             return not db._membership()[0].folder.is_removed
-        if os.access(generation_path(self.location, self._generation + 1), os.F_OK):
+        if self._has_successor():
             return False
         if self.read_only:
             return True
@@ -274,6 +276,17 @@ class DirectoryStore(Store):
         except OSError as error:
             db._check_open()  # another thread may have closed the descriptor
             return error.errno in NOT_DAMAGE  # for example after the process has given up its privileges
+
+    def _has_successor(self) -> bool:
+        """Return True if there is a later generation. It is the next one, unless the directory was emptied while a
+        process repaired it. Only a listing shows that, so the directory is listed now and then if it has changed."""
+        if monotonic() > self._listed[0] + LIST_S:
+            with contextlib.suppress(OSError):
+                changed_ns = os.stat(self.location).st_mtime_ns
+                if changed_ns != self._listed[1] and generations(self.location)[-1] > self._generation:
+                    return True
+                self._listed = monotonic(), changed_ns
+        return os.access(generation_path(self.location, self._generation + 1), os.F_OK)
 
     # -- healing ------------------------------------------------------------------------------------------------------
     def recover(self, db: Any, error: NoKVError, attempt: int = 0) -> bool:
@@ -298,8 +311,8 @@ class DirectoryStore(Store):
             if attempt or isinstance(error, ReadOnly):
                 return False
         elif not self._seems_current(db):
-            if db.is_removed:
-                db.retire()  # this ends its helper, and tells the other processes at once
+            if db._is_removed:
+                db._retire()  # this ends its helper, and tells the other processes at once
             if generations(self.location)[-1] <= self._generation:
                 log("the cache %s was removed while it was open, and starts again", self.location)
         elif not self._heal(error, db):
@@ -318,6 +331,8 @@ class DirectoryStore(Store):
         """Replace the current generation if `error` shows damage, and all that it holds may be lost."""
         if self.read_only or self.size_limit is None or not self._shows_damage(error, opening=db is None):
             return False
+        if not os.path.isdir(self.location):  # the next open creates it
+            return True
         from nokv.cache.healing import replace_generation
 
         label = Label(self.location)
@@ -325,7 +340,12 @@ class DirectoryStore(Store):
             label.decode(self._label.encode())
         if label.must_keep or (not label.limits and not self._generation and error.hint == in_the_way("").hint):
             return False
-        outcome = replace_generation(self.location, self._generation, self.namespace, label)
+        try:
+            outcome = replace_generation(self.location, self._generation, self.namespace, label)
+        except (Unavailable, Corruption) as failure:
+            if _caused_by(failure, NOT_DAMAGE):
+                raise
+            return True  # more files were removed meanwhile, so look at the directory again
         if outcome is not None:
             log("the cache %s is damaged (%s): %s", self.location, error, outcome)
         return outcome is not None
@@ -337,7 +357,7 @@ class DirectoryStore(Store):
         if isinstance(error, NotFound):
             return self._generation > 0 or not opening
         if isinstance(error, (ReadOnly, Unavailable, InvariantError)):
-            return not _caused_by(error, NOT_DAMAGE) and os.path.isdir(self.location)
+            return not _caused_by(error, NOT_DAMAGE)
         return isinstance(error, Corruption) or error.hint == in_the_way("").hint
 
     # -- the handle ---------------------------------------------------------------------------------------------------

@@ -67,6 +67,7 @@ def replace_generation(location: str, number: int, namespace: str, label: Label)
             for earlier in generations(location):
                 if earlier <= number and (earlier or not (number or label.foreign_top)):
                     _remove(generation_path(location, earlier), files, ours=earlier > 0)
+            label.save()  # it has gone with the files of generation 0
     return outcome or "it is empty now"
 
 

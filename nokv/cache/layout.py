@@ -15,13 +15,14 @@ from nokv._ext.base.crc32c import crc32c
 from nokv.cache.codec import Malformed, decode_value, encode_entry
 from nokv.cache.store import Settings, decode_settings, limit_of
 from nokv.cache.sweeper import is_state
+from nokv.engine.contents import CACHE_LABEL, CACHE_LABEL_MAGIC
 from nokv.engine.prefix import successor
 from nokv.env.files import OsFiles
 
 __all__ = ["Label", "generation_path", "generations", "is_entry", "survey"]
 
 GENERATION = "nokv-generation-"
-LABEL, LABEL_MAGIC, LABEL_BYTES_MAX = "NOKV-CACHE", b"NoKV cache label 1\n", 1 << 20
+LABEL_BYTES_MAX = 1 << 20
 LIMITS = ("size_limit", "eviction_policy", "cull_limit")  # the settings that decide about eviction
 ENTRY_HEADS = (b"eb", b"eh", b"er", b"es")
 
@@ -47,7 +48,7 @@ class Label:
     """The label of a directory. One that is missing or damaged has no limits."""
 
     def __init__(self, location: str) -> None:
-        self.location, self._path = location, f"{location}/{LABEL}"
+        self.location, self._path = location, f"{location}/{CACHE_LABEL}"
         self.limits: dict[str, Settings] = {}  # by namespace
         self.other_data = False  # the database holds more than these caches
         self.foreign_top = False  # the files of generation 0 may be something else than a cache
@@ -57,8 +58,8 @@ class Label:
         self.decode(self._saved)
 
     def decode(self, data: bytes) -> None:
-        body = data[len(LABEL_MAGIC) + 4 :]
-        if data[: len(LABEL_MAGIC) + 4] == LABEL_MAGIC + crc32c(body).to_bytes(4, "little"):
+        body = data[len(CACHE_LABEL_MAGIC) + 4 :]
+        if data[: len(CACHE_LABEL_MAGIC) + 4] == CACHE_LABEL_MAGIC + crc32c(body).to_bytes(4, "little"):
             with contextlib.suppress(Malformed, ValueError, TypeError, AttributeError, OverflowError):
                 limits, other_data, foreign_top = decode_value(body, None)
                 for settings in limits.values():
@@ -67,7 +68,7 @@ class Label:
 
     def encode(self) -> bytes:
         body = encode_entry([self.limits, self.other_data, self.foreign_top], 0, 0, b"", None)
-        return LABEL_MAGIC + crc32c(body).to_bytes(4, "little") + body
+        return CACHE_LABEL_MAGIC + crc32c(body).to_bytes(4, "little") + body
 
     def note(self, namespace: str, settings: Settings) -> None:
         self.limits[namespace] = {key: settings[key] for key in LIMITS if key in settings}
@@ -79,14 +80,14 @@ class Label:
 
     def save(self) -> None:
         """Write the label if it has changed. It is only a copy, so a failure or another file of its name is ignored."""
-        if (data := self.encode()) == self._saved:
+        if (data := self.encode()) == self._saved and os.path.exists(self._path):
             return
         from nokv.env.ownership import begins_with
         from nokv.env.whole import write_synced
 
         files, temporary = OsFiles(), f"{self._path}.{os.urandom(8).hex()}"
         with contextlib.suppress(OSError):
-            if not os.path.lexists(self._path) or begins_with(files, self._path, LABEL_MAGIC):
+            if not os.path.lexists(self._path) or begins_with(files, self._path, CACHE_LABEL_MAGIC):
                 try:
                     write_synced(temporary, data, files)
                     files.rename(temporary, self._path)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import operator
 import re
-import shlex
 import stat
 import struct
 from dataclasses import dataclass
@@ -49,7 +48,14 @@ SHARED_MODES = (0o700, 0o770)  # a folder `shared/` with other permissions is no
 SHARED_TABLE = re.compile(r"[0-9a-f]{16}\.sst")
 TABLE_MAGIC = b"NOKVSST\x01"  # at the end of a table
 VALUE_MAGIC = b"NOKVVAL\x01"  # at the start of a value file
-FIXED_NAMES = {CURRENT: b"nokv ", PROGRESS: PROGRESS_MAGIC, MODE_FILE: b'{\n  "format": '}  # and their first bytes
+CACHE_LABEL, CACHE_LABEL_MAGIC = "NOKV-CACHE", b"NoKV cache label 1\n"  # docs/formats/cache.md
+# The files with fixed names, and their first bytes.
+FIXED_NAMES = {
+    CURRENT: b"nokv ",
+    PROGRESS: PROGRESS_MAGIC,
+    MODE_FILE: b'{\n  "format": ',
+    CACHE_LABEL: CACHE_LABEL_MAGIC,
+}
 SINGLE_FILES = re.compile(r".+\.(db|db3|sqlite|sqlite3|bolt|etcd)", re.IGNORECASE)
 FILES_MAX = 100  # maximum number of such files that are examined
 BOLT_MAGIC = struct.pack("<I", 0xED0CDAED)
@@ -201,6 +207,8 @@ def find_other_store(files: Files, path: str) -> OtherStore | None:
     if tables or (CURRENT in names and _part(files, f"{path}/{CURRENT}", 0, 9) == b"MANIFEST-"):
         rocksdb = "IDENTITY" in names or any(name.startswith("OPTIONS-") for name in names)
         what, option = ("a RocksDB directory", "rocksdb") if rocksdb else ("a LevelDB directory", "leveldb")
+        import shlex
+
         copy = f"nokv import --from-{option} {shlex.quote(path)} --db NEW  # copies what it holds"
         return OtherStore(what, hint=copy)
     for mark, what in MARKS.items():

@@ -168,6 +168,17 @@ def test_a_directory_that_another_program_has_open_is_left_alone(path, monkeypat
         assert hits(cache) == 200 and layout.generations(str(path)) == [0]
 
 
+def test_a_process_follows_a_generation_that_is_not_the_next_one(path, filled):
+    with nokv.Cache(path) as cache:
+        cache["only here"] = 1
+        shutil.copytree(filled, layout.generation_path(str(path), 4))
+        until(lambda: "only here" not in cache)
+
+
+def test_destroy_removes_the_label(path):
+    assert nokv.destroy(path) == () and not path.exists()
+
+
 def test_a_damaged_label_is_ignored(path):
     rng, data = random.Random(1), (path / "NOKV-CACHE").read_bytes()
     for _ in range(500):

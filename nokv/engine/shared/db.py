@@ -103,7 +103,7 @@ class SharedDB(SharedCore, DB):
         self._closed_synced = False
         self._own_syncs_paid_at = 0.0  # the time at which this process's share has paid for its syncs
         self._start_at = 0.0  # no helper is started for syncs before this time
-        self.reserved_timeout_s = TIMEOUT_S  # how long a write waits while the log is reserved
+        self._reserved_timeout_s = TIMEOUT_S  # how long a write waits while the log is reserved
         self.state = 0
         _shared_databases.add(self)
 
@@ -234,15 +234,15 @@ class SharedDB(SharedCore, DB):
             except OSError:
                 self._check_open()  # another thread has closed the descriptor
                 raise
-            if waited_s >= self.reserved_timeout_s:
+            if waited_s >= self._reserved_timeout_s:
                 raise Busy(f"{self.path} is locked by a transaction of another thread or process", hint="try again")
             time.sleep(RESERVED_PAUSE_S)
             waited_s += RESERVED_PAUSE_S
 
     @contextlib.contextmanager
-    def reserved(self) -> Iterator[None]:
+    def _reserved(self) -> Iterator[None]:
         """Let only this thread write during the block, so that its transactions cannot conflict. Reads and background
-        work continue. Other writers raise Busy after `reserved_timeout_s`, and those of release 0.3.0 do not wait."""
+        work continue. Other writers raise Busy after `_reserved_timeout_s`, and those of release 0.3.0 do not wait."""
         _, page = self._membership()
         nested = page[Word.RESERVED] == page.slot and not page.is_reserved()  # a greenlet of this thread has it
         try:
@@ -270,7 +270,9 @@ class SharedDB(SharedCore, DB):
                         member.provide_holder()
                         self._start_at = 0.0
                 if not (member.in_process or (page[Word.HOLDER] and page.has_holder())):
-                    self._sync_alone(page)
+                    self.dirty = False  # first, because another thread may write during the sync
+                    if not self._sync_alone(page):
+                        self.dirty = True
                     cost_s = max(time.monotonic() - now, SYNC_S_MIN)
                     self._own_syncs_paid_at = max(self._own_syncs_paid_at, now) + cost_s / OWN_SYNCS_SHARE
                     return
@@ -451,11 +453,11 @@ class SharedDB(SharedCore, DB):
         return found
 
     @property
-    def is_removed(self) -> bool:
+    def _is_removed(self) -> bool:
         """Whether the directory's control page has been removed, so that no other process can join this one."""
         return self._member is not None and hasattr(self._member, "folder") and self._member.folder.is_removed
 
-    def retire(self) -> bool:
+    def _retire(self) -> bool:
         """Make all reads and writes of all members fail from now on, and end the helper without a close. This is for a
         cache that replaces its database. Return True if no process is changing the files any more."""
         member, page = self._member, self._page

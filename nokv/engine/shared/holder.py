@@ -304,7 +304,8 @@ class Holder:
                 self._read_log()
                 self._wal.all_read()
             engine.close()
-            if engine._closed_synced:  # a member that closes now needs no other holder for its sync
+            # A member that closes now needs no other holder for its sync.
+            if engine._closed_synced and self._wal.failure is None and not self._wal.lent:
                 self._page[Word.CLOSED] = self._page[Word.EPOCH]
         finally:
             self._page.descriptor.close()
