@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal, TypedDict
@@ -97,6 +96,8 @@ def make_options(given: Mapping[str, Any]) -> tuple[EngineOptions, LsmOptions]:
     every = known | below
     for name, value in given.items():
         if name not in known:
+            import difflib
+
             close = difflib.get_close_matches(name, every, 1)
             raise UsageError(
                 f"unknown option {name!r}",

@@ -13,16 +13,13 @@ from nokv.errors import UsageError
 __all__ = ["expand_home", "local_path"]
 
 _HOST_PORT = r"([\w.-]+|\[[\w:.%]+\]):\d{1,5}"
-_ADDRESS = re.compile(
-    rf"""[a-z][a-z0-9+.-]*://.*
+_ADDRESS = rf"""(?xia)[a-z][a-z0-9+.-]*://.*
     | (nokv|etcds?|tikv|rediss?|https?|s3|gs):/.*           # pathlib drops the second slash
     | file:.+
     | {_HOST_PORT}(\s*,\s*{_HOST_PORT})+
     | (localhost|\d+(\.\d+){{3}}|\[[\w:.%]+\]):\d{{1,5}}
     | [\w.-]*:[1-9]\d{{2,4}}                                # "shard:1" and "at-19:30" are ordinary names
-    """,
-    re.VERBOSE | re.IGNORECASE | re.ASCII,
-)
+    """
 
 
 def expand_home(path: str) -> str:
@@ -45,7 +42,7 @@ def local_path(path: str | os.PathLike[str]) -> str:
         raise UsageError(f"{name!r}: a path must not contain a zero byte", hint="check the path")
     if not name:
         raise UsageError("the path is empty", hint="name a directory; '.' is the current one")
-    if ":" in name and _ADDRESS.fullmatch(name.strip().rstrip("/")) and not os.path.lexists(name):
+    if ":" in name and re.fullmatch(_ADDRESS, name.strip().rstrip("/")) and not os.path.lexists(name):
         shown = re.sub(r"(?<=/)[^/].*@", "", name)  # without a password
         raise UsageError(
             f"{shown} is an address, and a local path is needed here",

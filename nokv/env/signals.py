@@ -7,7 +7,6 @@ belongs on another thread (`nokv.env.executor.Undisturbed`), but for a short one
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # `signal` without its slow conversions to enums
-import signal
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -19,7 +18,7 @@ from nokv._ext.threads.process import swap_handler
 __all__ = ["finish_first"]
 
 _Handler = Callable[[int, FrameType | None], object]
-_SIGNALS = tuple(map(int, signal.valid_signals()))
+_SIGNALS = tuple(_signal.valid_signals())
 
 
 def finish_first(step: Callable[[], None]) -> None:
