@@ -34,7 +34,7 @@ from nokv.mvcc.steps import Answer, Outcome, scan_locks
 from tests.unit.mvcc.test_mvcc import DictView
 
 DOCS = Path(__file__).parents[3] / "docs" / "transactions.md"
-NAMES = {1: "lock", 2: "write", 3: "default"}
+NAMES = {1: "lock", 2: "write", 3: "default", 4: "local"}
 KEY, OTHER = b"k", b"other"
 SECOND = 1000 << 18
 START = 100 * SECOND  # the start_ts of the transaction under test
@@ -77,7 +77,11 @@ class Region:
             end=b"",
             counts=self.counts,
         )
-        assert not records or answer.outcome in (Outcome.DONE, Outcome.ROLLED_BACK, Outcome.ALIVE, Outcome.TOO_OLD)
+        assert (
+            not records
+            or kind is StepKind.PUT_IF_VERSION
+            or answer.outcome in (Outcome.DONE, Outcome.ROLLED_BACK, Outcome.ALIVE, Outcome.TOO_OLD)
+        )
         write(self.view, records)
         self.newest = max(self.newest, answer.ts if answer.outcome is Outcome.DONE else 0, start_ts)
         return decode_answer(encode_answer(answer))

@@ -1,0 +1,528 @@
+"""The small parts of the client's transactions, each by itself and in virtual time."""
+
+import asyncio
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+import nokv
+from nokv.client.routing.deadlines import Deadlines
+from nokv.client.txn import timestamps
+from nokv.client.txn.contention import STALL_S, KeyQueues
+from nokv.client.txn.finishing import Finishing
+from nokv.client.txn.holds import SNAPSHOT_HOLD_MS, Hold, Holds
+from nokv.client.txn.merging import PutMerger
+from nokv.client.txn.oracle import IDS_MAX, IDS_MIN, IDS_S, Oracle
+from nokv.client.txn.readset import RangeRead, ReadSet
+from nokv.client.txn.steps import LOCKS_MET_MAX, PASSING_MAX, UNLOCKING_MAX
+from nokv.client.txn.timestamps import AHEAD, Timestamps
+from nokv.client.txn.transaction import AsyncClusterTransaction
+from nokv.errors import Conflict, DeadlineExceeded, Indeterminate, InvariantError, NotTrusted, Unavailable
+from nokv.keyspace import Keyspace
+from tests.sim.cluster.transcript import transcribe
+from tests.sim.control.host import VirtualLoop
+
+
+def virtual(test):
+    """Run a coroutine function as a test in virtual time."""
+    return lambda: VirtualLoop().run(test(), 600)
+
+
+def on_a_cluster(script):
+    return lambda: transcribe(script) and None
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+async def results(*calls):
+    """Return the result of each call, or the class of its error."""
+    found = await asyncio.gather(*calls, return_exceptions=True)
+    return [type(one) if isinstance(one, BaseException) else one for one in found]
+
+
+class Coordinator:
+    def __init__(self, *errors, takes_s=0.1):
+        self.calls, self.renewed, self.errors, self.takes_s, self.next = [], [], list(errors), takes_s, 1 << 18
+
+    async def timestamps(self, count, timeout_s, hold_ms):
+        self.calls.append((count - AHEAD, round(timeout_s, 3), hold_ms))
+        await asyncio.sleep(min(self.takes_s, timeout_s))
+        if self.errors or timeout_s < self.takes_s:
+            raise self.errors.pop(0) if self.errors else DeadlineExceeded("late")
+        self.next += count
+        return self.next - count
+
+    async def renew(self, timestamp, hold_ms, timeout_s):
+        self.renewed.append((round(now()), timestamp, hold_ms))
+        raise Unavailable("the next renewal tries again")
+
+
+# -- timestamps and holds ---------------------------------------------------------------------------------------------
+@virtual
+async def test_concurrent_callers_share_a_request_for_timestamps():
+    control = Coordinator()
+    source, first = Timestamps(control), control.next + AHEAD
+    found = await results(source.take(5, 7), source.take(3, 7), source.take(5, 9))
+    assert found == [first, first + 1, first + 2 + AHEAD] and control.calls == [(2, 3, 7), (1, 5, 9)]
+    control.calls.clear()
+    assert len(set(await results(*(source.take(5, 7) for _ in range(timestamps.TOGETHER_MAX + 2))))) > 4096
+    assert [count for count, _, _ in control.calls] == [timestamps.TOGETHER_MAX, 2] and not source._tasks
+
+
+@virtual
+async def test_each_caller_has_its_own_deadline_and_its_own_error():
+    control = Coordinator()
+    source = Timestamps(control)
+    hasty, patient = await results(source.take(0.0625, 7), source.take(5, 7))
+    assert hasty is DeadlineExceeded and patient > AHEAD and len(control.calls) == 2
+    for error, seen in ((Unavailable("none"), Unavailable), (None, int)):
+        control.errors = [error] * bool(error)
+        cancelled, other = (asyncio.create_task(source.take(5, 7)) for _ in range(2))
+        await asyncio.sleep(0.01)
+        cancelled.cancel()
+        (found,) = await results(other)
+        assert seen in (found, type(found))
+
+
+@virtual
+async def test_no_caller_waits_for_a_timestamp_after_a_bug_or_a_close():
+    source = Timestamps(Coordinator(ZeroDivisionError()))
+    taking = asyncio.create_task(source.take(5, 7))
+    await asyncio.sleep(0.01)
+    assert await results(taking, *source._tasks) == [asyncio.CancelledError, ZeroDivisionError]
+    taking = asyncio.create_task(source.take(5, 7))
+    await asyncio.sleep(0.01)
+    (asking,) = source._tasks
+    await source.close()
+    assert asking.done() and await results(taking) == [asyncio.CancelledError]
+
+
+@virtual
+async def test_holds_are_renewed_while_they_are_in_use():
+    control = Coordinator()
+    holds, kept, released = Holds(control), Hold(1), Hold(2)
+    for hold in (kept, Hold(3), released):
+        holds.keep(hold)
+    released.released = True
+    del hold
+    await asyncio.sleep(11)
+    assert control.renewed == [(6, 1, SNAPSHOT_HOLD_MS), (11, 1, SNAPSHOT_HOLD_MS)]
+    del kept
+    await asyncio.sleep(5)
+    assert len(asyncio.all_tasks()) == 1
+    holds.keep(released)
+    await asyncio.sleep(6)
+    assert control.renewed[2:] == [(22, 2, SNAPSHOT_HOLD_MS)]
+    await holds.close()
+    assert len(asyncio.all_tasks()) == 1 and (Hold(7 << 18).time_ms, Hold(7, 9).time_ms) == (7, 9)
+
+
+def oracle_of(control):
+    sender = SimpleNamespace(control=control, deadlines=Deadlines(5, lambda _: 0, (), ""), seen_ts=0)
+    return Oracle(sender), sender
+
+
+@virtual
+async def test_the_oracle_repeats_only_what_may_succeed():
+    control = Coordinator(Unavailable("electing"), NotTrusted("certificate"), Unavailable("electing"))
+    oracle, sender = oracle_of(control)
+    assert await results(oracle.hold(now() + 5)) == [NotTrusted]
+    hold = await oracle.hold(now() + 5)
+    assert sender.seen_ts == hold.timestamp and len(control.calls) == 4 and control.calls[3][1] < 4.9
+    await asyncio.sleep(6)
+    taking = asyncio.create_task(oracle.timestamp(now() + 5, 1))
+    await asyncio.sleep(0.01)
+    await oracle.close()
+    assert await results(taking) == [asyncio.CancelledError] and len(control.renewed) == len(asyncio.all_tasks()) == 1
+
+
+@virtual
+async def test_commit_ids_come_in_ranges_that_grow_with_the_demand():
+    control = Coordinator()
+    oracle, sender = oracle_of(control)
+    first, asked_s = control.next + AHEAD, now()
+    waiting, hasty = oracle.commit_id(now() + 5), oracle.commit_id(now() + 0.05)
+    (hold, requested_s), late = await results(waiting, hasty)
+    assert (hold.timestamp, requested_s, late, sender.seen_ts) == (
+        first,
+        asked_s,
+        DeadlineExceeded,
+        first + IDS_MIN - 1,
+    )
+    ids = [(await oracle.commit_id(now() + 5))[0].timestamp for _ in range(IDS_MIN)]
+    assert ids[:-1] == list(range(first + 1, first + IDS_MIN))
+    await asyncio.sleep(IDS_S)
+    await oracle.commit_id(now() + 5)
+    oracle._ids, oracle._ids_count = (iter(()), now()), IDS_MAX
+    await oracle.commit_id(now() + 5)
+    assert [count for count, _, _ in control.calls] == [IDS_MIN, 2 * IDS_MIN, 2 * IDS_MIN, IDS_MAX]
+
+
+@virtual
+async def test_background_work_reports_only_our_own_bugs():
+    async def work(error):
+        await asyncio.sleep(1)
+        tasks.extend([finishing.start(work(InvariantError("bug")))] if isinstance(error, Unavailable) else [])
+        raise error
+
+    finishing, tasks = Finishing(), []
+    tasks.append(finishing.start(work(Unavailable("later"))))
+    await finishing.wait()
+    assert [type(task.exception()) for task in tasks] == [type(None), InvariantError]
+
+
+# -- merged writes ----------------------------------------------------------------------------------------------------
+class Committer:
+    def __init__(self, *errors):
+        self.batches, self.errors, self.merger = [], list(errors), PutMerger(self.commit)
+
+    async def commit(self, writes, deadline):
+        self.batches.append((writes, deadline))
+        await asyncio.sleep(1)
+        if self.errors and (error := self.errors.pop(0)):
+            raise error
+
+    async def put(self, delay_s, writes, deadline=100):
+        await asyncio.sleep(delay_s)
+        return await self.merger.put(writes, deadline)
+
+
+@virtual
+async def test_writes_that_begin_with_one_key_are_merged_if_their_deadlines_and_sizes_allow():
+    c, many = Committer(), {b"k%d" % number: b"" for number in range(70)}
+    found = await results(
+        c.put(0, {b"a": b"1", b"z": b"1"}),
+        c.put(0.1, {b"a": b"2", b"y": b"2"}, 101),
+        c.put(0.2, {b"a": b"3"}, 102),
+        c.put(0.3, {b"a": b"earlier"}, 100.5),
+        c.put(0.3, {b"a": b"later"}, 110),
+        c.put(0.3, {b"a": b"large"} | many, 101),
+        c.put(0.4, {b"b": b"4", b"z": b"4"}),
+    )
+    assert found == [True] * 3 + [False] * 3 + [True] and not c.merger._next
+    assert c.batches == [
+        ({b"a": b"1", b"z": b"1"}, 100),
+        ({b"b": b"4", b"z": b"4"}, 100),
+        ({b"a": b"3", b"y": b"2"}, 101),
+    ]
+    await asyncio.sleep(0)
+    assert not c.merger._tasks
+
+
+@virtual
+async def test_merged_writes_are_repeated_alone_only_if_nothing_was_written():
+    for error, shared in ((Conflict("no"), False), (Indeterminate("?"), Indeterminate), (KeyError(), KeyError)):
+        c = Committer(error, error)
+        calls = [asyncio.create_task(c.put(delay_s, {b"a": b""})) for delay_s in (0, 0.1, 0.1, 0.1)]
+        await asyncio.sleep(0.5)
+        calls[1].cancel()
+        assert await results(*calls) == [type(error), asyncio.CancelledError, shared, shared]
+    c = Committer()
+    calls = [asyncio.create_task(c.put(delay_s, {b"a": b""})) for delay_s in (0, 0.1)]
+    await asyncio.sleep(0.5)
+    next(iter(c.merger._tasks)).cancel()
+    assert await results(*calls) == [asyncio.CancelledError] * 2
+
+
+# -- what a transaction has read --------------------------------------------------------------------------------------
+def test_scans_are_the_same_only_with_the_same_pairs():
+    def read(*pairs):
+        scan = RangeRead(b"", b"", reverse=False)
+        for pair in pairs:
+            scan.add(*pair)
+        assert scan.count == len(pairs)
+        return scan
+
+    scans = [(), [(b"a", b"b")], [(b"a", b"c")], [(b"c", b"b")], [(b"ab", b"")], [(b"a", b""), (b"b", b"")]]
+    for one in scans:
+        assert [read(*one).same_pairs(read(*other)) for other in scans] == [other is one for other in scans]
+
+
+def test_a_read_set_knows_which_keys_it_covers():
+    reads, family = ReadSet(), Keyspace("users", 300)
+    reads.ranges = [RangeRead(b"b", b"d", reverse=False), RangeRead(b"x", b"", reverse=True)]
+    assert not reads
+    reads.ranges[0].complete = True
+    assert reads
+    reads.values, reads.expiries = {b"k": None, b"l": b""}, {b"k": None, b"l": 7}
+    keys = [b"a", b"b", b"c", b"d", b"k", b"z", family.wrap(b"z")]
+    assert [key for key in keys if reads.covers(key)] == [b"b", b"c", b"k", b"z"]
+    rest = reads.without({b"k"})
+    assert (rest.values, rest.expiries, rest.ranges) == ({b"l": b""}, {b"l": 7}, reads.ranges)
+
+
+# -- queues for contended keys ----------------------------------------------------------------------------------------
+def test_only_the_next_in_a_queue_is_woken():
+    queues, signals = KeyQueues(), [threading.Event() for _ in range(4)]
+    assert queues.first(b"k") is None and [queues.join(b"k", one) for one in signals] == [True, False, False, False]
+    for key, signal in ((b"other", signals[0]), (b"k", threading.Event()), (b"k", signals[2])):
+        queues.leave(key, signal)
+    assert queues.first(b"k") is signals[0] and not any(one.is_set() for one in signals)
+    queues.leave(b"k", signals[0])
+    assert [one.is_set() for one in signals] == [False, True, False, False]
+    queues.leave(b"k", signals[3])
+    queues.leave(b"k", signals[1])
+    assert queues.queues == {}
+
+
+async def add(txn):
+    txn.put(b"n", b"%d" % (int(await txn.get(b"n", b"0")) + 1))
+
+
+@on_a_cluster
+async def test_a_shared_counter_takes_one_attempt_for_each_commit_once_its_callers_queue(t):
+    async def later():
+        await asyncio.sleep(0.012)
+        await t.db.run(add)
+
+    await asyncio.gather(*(t.db.run(add) for _ in range(6)), later())
+    commits = "".join(t.lines).count("COMMIT_AT_ONCE")
+    assert (await t.other.get(b"n"), commits, t.db.backend.task_queues.queues) == (b"7", 6 + 5 + 1, {})
+
+
+@on_a_cluster
+async def test_a_call_leaves_a_queue_that_does_not_move(t):
+    queues, stuck, began_s = t.db.backend.task_queues, asyncio.Event(), now()
+    queues.join(b"n", stuck)
+    await t.db.run(add, attempts_max=1)  # a last attempt does not give way
+    await t.db.run(lambda txn: asyncio.sleep(0, txn.put(b"n", b"5")))  # nor does a write that has read nothing
+    assert now() - began_s < 0.1
+    for isolation in (None, "snapshot"):
+        began_s = now()
+        await t.db.run(add, isolation=isolation)
+        assert STALL_S < now() - began_s < STALL_S + 0.1 and list(queues.queues[b"n"]) == [stuck]
+    assert await t.other.get(b"n") == b"7"
+
+
+@on_a_cluster
+async def test_the_first_in_a_queue_pauses_between_attempts_and_follows_the_key_that_it_loses_on(t):
+    queued, began = [], []
+
+    async def function(txn):
+        queued.append(list(t.db.backend.task_queues.queues))
+        began.append(now())
+        key = b"a" if len(queued) < 5 else b"b"
+        await txn.get(key)
+        await t.other.put(key, b"%d" % len(queued))
+        txn.put(key, b"mine")
+
+    with pytest.raises(Conflict):
+        await t.db.run(function, attempts_max=6)
+    assert queued == [[], [b"a"], [b"a"], [b"a"], [b"a"], [b"b"]] and t.db.backend.task_queues.queues == {}
+    assert began[4] - began[3] > began[2] - began[1] + 0.001
+
+
+# -- the methods of a transaction -------------------------------------------------------------------------------------
+@on_a_cluster
+async def test_a_transaction_checks_its_arguments_and_its_state(t):
+    for options in ({"timeout_s": 0}, {"isolation": "dirty"}):
+        with pytest.raises(nokv.UsageError):
+            t.db.transaction(**options)
+    txn = t.db.transaction()
+    for call in (
+        txn.snapshot_ms,
+        lambda: txn.put(b"k", b"", ttl=1, expires_at_ms=1),
+        lambda: txn.put("text", b""),
+        lambda: txn.put(b"k", "text"),
+        lambda: txn.put(bytes(1 << 17), b""),
+        lambda: txn.delete(bytes(1 << 17)),
+    ):
+        with pytest.raises(nokv.UsageError):
+            call()
+    with pytest.raises(nokv.NotFound):
+        txn.put(b"k", b"", family=999)
+    txn.put(bytearray(b"k"), b"v")
+    assert not txn.closed and await txn.get_many([b"k", b"x"]) == [b"v", None] and await txn.get(b"x", 7) == 7
+    await txn.rollback()
+    for call in (lambda: txn.put(b"k", b""), lambda: txn.delete(b"k"), txn.clear, txn.scan, lambda: txn.put_many({})):
+        with pytest.raises(nokv.Closed):
+            call()
+    assert txn.closed and await t.db.get(b"k") is None
+    txn, snapshot = t.db.transaction(), await t.db.snapshot()
+    await t.db.close()
+    for call in (lambda: txn.put(b"k", b""), snapshot.scan, t.db.scan, lambda: snapshot.family("users")):
+        with pytest.raises(nokv.Closed):
+            call()
+
+
+@on_a_cluster
+async def test_a_transaction_scans_its_own_writes_until_it_ends(t):
+    await t.write(dict.fromkeys([b"a", b"b", b"c", b"y", b"z"], b"old"))
+    async with t.db.transaction() as txn:
+        txn.delete_range(b"b", b"z")
+        txn.put_many({b"c": b"new", b"d": b"new"})
+        txn.delete(b"a")
+        assert [pair async for pair in txn.scan()] == [(b"c", b"new"), (b"d", b"new"), (b"z", b"old")]
+        assert [value async for value in txn.scan(reverse=True, limit=2, keys=False)] == [b"old", b"new"]
+        assert await txn.scan(limit=0).fetch(9) == await txn.scan(b"c", b"c").fetch(9) == []
+        begun, unread = txn.scan(), txn.scan()
+        await anext(begun)
+    for scan in (begun, unread):
+        with pytest.raises(nokv.Closed):
+            await anext(scan)
+    assert [key async for key in t.db] == [b"c", b"d", b"z"]
+
+
+@on_a_cluster
+async def test_a_batch_counts_and_discards_its_writes_and_takes_no_timestamp_before_its_commit(t):
+    async with t.db.write_batch() as batch:
+        batch.put(b"a", b"")
+        batch.put_many({b"b": b"", b"c": b""})
+        batch.delete_range(b"x", b"y")
+        batch.delete(b"d")
+        assert len(batch) == 5 and t.lines == []
+        batch.clear()
+        assert len(batch) == 0
+        batch.put(b"e", b"")
+    assert [key async for key in t.db] == [b"e"]
+
+
+@on_a_cluster
+async def test_families_in_a_transaction(t):
+    users = await t.db.family("users", create=True)
+    async with t.db.transaction() as txn:
+        assert txn.knows(users.id) and not txn.knows(999) and not txn.knows("users")
+        txn.put(b"a", b"by name", "users")
+        assert not txn.knows("users") and await txn.get(b"a", family="users") == b"by name" and txn.knows("users")
+        txn.put(b"b", b"by id", users.id)
+        assert await txn.get(b"b") is None
+    assert [value async for value in users.scan(keys=False)] == [b"by name", b"by id"]
+    async with t.db.snapshot() as snapshot:
+        assert await snapshot.family("users").contains(b"a") and not await snapshot.contains(b"a")
+    with pytest.raises(nokv.UsageError):
+        async with t.db.transaction() as txn:
+            txn.put(bytes(nokv.client.arguments.WRITE_KEY_MAX), b"", users)
+    txn = t.db.transaction()
+    txn.put(b"k", b"", users)
+    await t.db.drop_family("users")
+    with pytest.raises(nokv.NotFound, match="dropped"):
+        txn.put(b"k", b"", await t.db.family("users", create=True))
+
+
+@on_a_cluster
+async def test_a_time_to_live_counts_from_its_put(t):
+    async def function(txn):
+        began_ms = txn.snapshot_ms()
+        await asyncio.sleep(3)
+        assert 3000 <= txn.now_ms() - began_ms < 3010
+        txn.put(b"a", b"", ttl=10_000)
+        txn.put_many({b"b": b""}, ttl=20_000)
+        await asyncio.sleep(1)
+
+    for attempts_max in (1, 2):  # with a timestamp, and without
+        await asyncio.sleep(1)
+        await t.db.run(function, attempts_max=attempts_max)
+        assert 8950 < await t.other.ttl(b"a") <= 9010 and 18_950 < await t.other.ttl(b"b") <= 19_010
+
+
+@on_a_cluster
+async def test_scans_and_snapshots_do_not_see_the_later_writes_of_their_client(t):
+    snapshot, scan, txn = t.db.snapshot(), t.db.scan(), t.db.transaction()
+    with pytest.raises(nokv.UsageError):
+        snapshot.timestamp  # noqa: B018
+    async with t.db.write_batch() as batch:
+        batch.put(b"a", b"")
+    assert (await snapshot.get(b"a", 7), await scan.fetch(9), await txn.get(b"a")) == (7, [], None)
+    assert not t.db.backend.unfixed and snapshot.timestamp < t.db.seen_ts
+    await snapshot.close()
+    assert snapshot.closed and snapshot.timestamp < t.db.seen_ts
+
+
+@on_a_cluster
+async def test_a_scan_goes_on_after_an_error_unless_it_had_no_timestamp(t):
+    async def fail(*_):
+        raise NotTrusted("certificate")
+
+    await t.write(dict.fromkeys([b"a", b"b", b"y", b"z"], b""))
+    scan = t.db.scan(values=False)
+    t.once("scan [m", fail)
+    with pytest.raises(NotTrusted):
+        await scan.fetch(3)
+    assert await scan.fetch(3) == [b"a", b"b", b"y"]
+    await scan.close()
+    assert await scan.fetch(9) == []
+    control, ask = t.db.backend.sender.control, t.db.backend.sender.control.timestamps
+    control.timestamps, snapshot = fail, t.db.snapshot()
+    await asyncio.sleep(0.1)
+    control.timestamps = ask
+    with pytest.raises(NotTrusted):
+        await snapshot.get(b"a")
+
+
+@on_a_cluster
+async def test_a_commit_keeps_its_hold_while_it_is_repeated_and_releases_it_at_its_end(t):
+    async def function(txn, reads, writes):
+        await txn.get_many(reads)
+        txn.put_many(dict.fromkeys(writes, b""))
+
+    async def note(send):
+        in_use.append(held())
+        return await send()
+
+    def held():
+        return sum(not hold.released for hold in t.db.backend.oracle._holds._holds)
+
+    in_use, kept = [], []
+    keep = t.db.backend.oracle._holds.keep
+    t.db.backend.oracle._holds.keep = lambda hold: (kept.append(hold), keep(hold))
+    for word, call in (
+        ("AT_ONCE", lambda: t.db.run(lambda txn: function(txn, [b"a"], [b"a"]))),
+        ("PREWRITE", lambda: t.db.run(lambda txn: function(txn, [b"a", b"z"], [b"a", b"z"]))),
+        ("PREWRITE", lambda: t.db.run(lambda txn: function(txn, [b"z"], [b"a"]))),
+        ("IF_VERSION", lambda: t.db.put(b"new", b"", expect=0)),
+    ):
+        t.lose(word, arrives=False)
+        t.once(word, note)
+        await call()
+        in_use.append(held())
+    async with t.db.transaction() as txn:
+        await txn.rollback()
+    assert [*in_use, held()] == [1, 0] * 4 + [0]
+
+
+@on_a_cluster
+async def test_conflicts_name_the_key_within_its_family(t):
+    async def function(txn):
+        await txn.get(b"k", family=users)
+        await theirs.put(b"k", b"%d" % len(t.lines))
+        await txn.get(b"l", family=users)
+        txn.put(b"k", b"", users)
+
+    users, theirs = await t.db.family("users", create=True), await t.other.family("users")
+    with pytest.raises(Conflict) as error:
+        await t.db.run(function, attempts_max=1)
+    assert (error.value.first, error.value.end) == (b"k", b"k\0")
+    for lazy in (True, False):
+        txn = AsyncClusterTransaction(t.db.backend, None, lazy=lazy)
+        txn.gives_way_on = [Keyspace("users", users.id).wrap(b"k")]
+        with pytest.raises(Conflict, match="has changed" if lazy else "earlier calls") as error:
+            await function(txn)
+            await txn.commit()
+        assert (error.value.first, error.value.end) == (b"k", b"k\0")
+
+
+@on_a_cluster
+async def test_what_a_client_remembers_of_other_transactions_is_bounded(t):
+    steps, task = t.db.backend.steps, asyncio.current_task()
+    for start_ts in range(UNLOCKING_MAX + 1):
+        steps.unlocks(start_ts, task)
+    assert list(steps._unlocking) == list(range(1, UNLOCKING_MAX + 1))
+    for more in (0, 1):
+        steps._met = dict.fromkeys(range(LOCKS_MET_MAX + more), 0.0)
+        steps._later = dict.fromkeys(range(PASSING_MAX + more), 9)
+        assert not await steps.clear([], now() + 1, 0)
+        assert (not steps._met, not steps._later) == (more, more)
+    steps._later = {5: 9}
+    assert [steps.passing(ts) for ts in (4, 5, 8, 9)] == [[], [5], [5], []]
+
+
+@on_a_cluster
+async def test_only_some_backends_check_reads(t):
+    t.db.transaction(isolation="serializable").forget()
+    t.db.backend.checks_reads = False
+    t.db.transaction(isolation="snapshot").forget()
+    with pytest.raises(nokv.NotSupported):
+        t.db.transaction(isolation="serializable")
