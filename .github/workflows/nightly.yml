@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [seeds, full, asan_full, pythons]
+        stage: [seeds, mutants, full, asan_full, pythons]
     uses: ./.github/workflows/stages.yml
     with:
       stages: ${{ matrix.stage }}
