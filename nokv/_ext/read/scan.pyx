@@ -39,7 +39,6 @@ from nokv._ext.base.skipcache cimport (
     watch_begin,
     watch_end,
 )
-from nokv._ext.base.guard cimport check_read
 from nokv._ext.read.rangetombstones cimport use_skip_cache
 from nokv._ext.base.merge cimport merge_alone
 from nokv._ext.read.view cimport STATE_OPEN, Store, View, Walker
@@ -457,7 +456,6 @@ cdef class Scan:
                 last_size = size
                 if (packed & 255) == KIND_PUT and pairs:
                     item = make_pair(self.count, key + 1, size - 1, c.value.data, c.value.size)
-                    check_read(c.value.data, c.value.size)      # the value may be in a mapped file
                     last = <const uint8_t*>PyBytes_AS_STRING(<object>PyTuple_GET_ITEM(item, 0))
                     self.chunk_bytes += c.value.size
                     self._keep(item)
@@ -489,6 +487,7 @@ cdef class Scan:
         cdef size_t size
         cdef uint64_t packed
         cdef int versions
+        cdef bint pairs = self.keys and self.values
         cdef Passage* passage = &self.walker.passage
         cdef object candidate
         self.c = c = merge_alone(c)
@@ -513,7 +512,12 @@ cdef class Scan:
                     break
                 packed = read_trailer(key + size)
                 if (packed >> 8) <= self.sequence:
-                    candidate = None if (packed & 255) == KIND_DELETE else self._item(key, size, <int>(packed & 255), &c.value)
+                    candidate = None            # so that its objects can be filled again
+                    if (packed & 255) == KIND_PUT and pairs:
+                        candidate = make_pair(self.count, key + 1, size - 1, c.value.data, c.value.size)
+                        self.chunk_bytes += c.value.size
+                    elif (packed & 255) != KIND_DELETE:
+                        candidate = self._item(key, size, <int>(packed & 255), &c.value)
                 c.ops.prev(c)
                 if not c.valid:
                     break

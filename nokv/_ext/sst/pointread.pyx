@@ -56,6 +56,7 @@ from nokv._ext.sst.records cimport (
     common_prefix,
     find_group,
     home_slot,
+    prefetch_lines,
     slot_tag,
     walk_key,
     walk_seek,
@@ -171,9 +172,7 @@ cdef inline uint64_t next_candidate(const TableData* t, uint64_t hash, uint32_t*
 
 
 cdef inline void prefetch_at(const TableData* t, uint64_t offset) noexcept nogil:
-    cdef uint64_t line
-    for line in range(max(<uint64_t>GROUP_LINES_MIN, min(t.group_bytes // 64 + 1, <uint64_t>GROUP_LINES_MAX))):
-        nokv_ask_for(t.base + offset + 64 * line)
+    prefetch_lines(t.base + offset, max(<uint64_t>GROUP_LINES_MIN, min(t.group_bytes // 64 + 1, <uint64_t>GROUP_LINES_MAX)))
 
 
 cdef inline uint64_t slots_offset(const TableData* t, uint64_t hash) noexcept nogil:
@@ -191,9 +190,8 @@ cdef inline bint uses_hash(const TableData* t, uint64_t hash) noexcept nogil:
 cdef inline uint64_t guess_group(const TableData* t, const IndexEntry* block, Slice key) noexcept nogil:
     """Return the offset of the group that a directory of format 4 names for `key`, or of any other bytes of the data."""
     cdef const uint8_t* end = t.base + block.offset + block.stored_size
-    cdef uint32_t line
-    for line in range(1, min(<uint32_t>4, block.stored_size // 64)):
-        nokv_ask_for(end - 64 * line)
+    cdef uint32_t lines = min(<uint32_t>3, block.stored_size // 64)
+    prefetch_lines(end - 64 * lines, lines)
     cdef size_t size = get_fixed32(end + 1)
     if size == 0 or size > block.stored_size:
         return block.offset

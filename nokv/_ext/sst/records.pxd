@@ -28,6 +28,16 @@ from nokv._ext.sst.groups cimport (
     unpacked_size,
 )
 
+cdef extern from *:
+    """
+    /* GCC takes a function that only prefetches for one without effect, and removes its calls. The empty statement prevents that. */
+    static inline void nokv_prefetch_lines(const uint8_t* start, size_t count) {
+        for (size_t line = 0; line < count; line++) __builtin_prefetch(start + 64 * line, 0, 3);
+        __asm__ volatile("");
+    }
+    """
+    void prefetch_lines "nokv_prefetch_lines"(const uint8_t* start, size_t count) noexcept nogil
+
 cdef enum:
     GROUPS_MAX = 32                     # in one block
     PREFIX_MAX = 255                    # bytes of the common prefix that a directory of format 3 holds

@@ -65,9 +65,8 @@ cdef inline int stop(Walk* w, int status) noexcept nogil:
 # -- blocks -----------------------------------------------------------------------------------------------------------
 cdef void prefetch_directory(const TableData* t, uint32_t block) noexcept nogil:
     cdef const uint8_t* end = t.base + t.index[block].offset + t.index[block].stored_size + 8
-    cdef size_t line
-    for line in range(min(<size_t>5, <size_t>t.index[block].stored_size // 64 + 1)):
-        nokv_ask_for(end - 64 * line)
+    cdef size_t more = min(<size_t>4, <size_t>t.index[block].stored_size // 64)
+    prefetch_lines(end - 64 * more, more + 1)
     nokv_ask_for(t.base + t.index[block].offset)        # these two load the addresses of the block's other pages into the TLB
     nokv_ask_for(end - t.index[block].stored_size // 2)
 
@@ -249,10 +248,9 @@ cdef int walk_last(Walk* w) noexcept nogil:
 
 cdef inline void prefetch_beyond(const Walk* w, uint32_t group, bint backward) noexcept nogil:
     """Prefetch as many bytes as a group has, so far beyond it that they arrive while it is read."""
-    cdef size_t line, size = w.offsets[group + 1] - w.offsets[group], distance = max(size, <size_t>(64 * GROUP_LINES))
+    cdef size_t size = w.offsets[group + 1] - w.offsets[group], distance = max(size, <size_t>(64 * GROUP_LINES))
     cdef uint64_t start = w.offsets[group] - min(distance, w.offsets[group]) if backward else w.offsets[group] + distance
-    for line in range(min(size, <size_t>AHEAD_BYTES) // 64 + 1):
-        nokv_ask_for(w.table.base + start + 64 * line)
+    prefetch_lines(w.table.base + start, min(size, <size_t>AHEAD_BYTES) // 64 + 1)
 
 
 cdef int walk_next(Walk* w) noexcept nogil:
@@ -308,14 +306,12 @@ cdef inline void find_groups(const Walk* w, Slice key, uint32_t* below, uint32_t
 cdef void prefetch_group(Walk* w, uint32_t block, Slice key) noexcept nogil:
     cdef const IndexEntry* entry = &w.table.index[block]
     cdef uint32_t low = 0, high = 0
-    cdef int line
     w.valid = False
     if w.holds_gil and not is_known(w.table, entry.offset, entry.stored_size + BLOCK_TRAILER_SIZE):
         return
     if read_directory(w, block) == CURSOR_OK:   # otherwise the seek reports the damage
         find_groups(w, key, &low, &high)
-        for line in range(SEEK_LINES):
-            nokv_ask_for(w.table.base + w.offsets[low - 1 if low else 0] + 64 * line)
+        prefetch_lines(w.table.base + w.offsets[low - 1 if low else 0], SEEK_LINES)
 
 
 cdef inline bint is_below(const Walk* w, Slice key, const uint8_t* trailer) noexcept nogil:
