@@ -3,7 +3,7 @@
     python -m bench.report artifacts/bench.json
     python -m bench.report artifacts/bench.json --publish
 
-`--publish` also rewrites the embedded tables in docs/performance.md and README.md, and draws the chart.
+`--publish` also rewrites the tables of generated data in docs/performance.md, and draws the chart.
 """
 
 from __future__ import annotations
@@ -21,13 +21,8 @@ from bench.measures import Shape
 OURS = "nokv"
 ROOT = Path(__file__).resolve().parent.parent
 CHART = "docs/images/gets-by-size.svg"
-GROWN_INTRO = "Small and grown stores, read by a fresh process from a warm page cache. A ratio below 1 is a loss."
 RATE = " (ops/s)"
 GET = "get, random keys" + RATE
-README_ROWS = ("load", "get, random keys", "get_many, 100 a call", "seek + 10", "scan")
-README_SMALL_ROWS = ("put, random keys", "put, sync", "put_many, 1000 a batch", "delete, random keys", *README_ROWS[1:])
-README_SMALL_COSTS = ("reopen (ms)", "size, compacted and closed (MB)", "peak memory of the process (MB)")
-README_SHAPES = ("100000x100-json", "4000000x100-json", "40000000x100-json", "2000000x1000-json", "2000000x1000-random")
 
 Table = dict[str, dict[str, float]]
 """Maps "row (unit)" and an engine to a figure. Higher is better for a rate, and lower for everything else."""
@@ -96,28 +91,6 @@ def full_table(name: str, table: Table) -> str:
     return markdown([title(name), *engines, "ours / best peer"], rows)
 
 
-def small_summary(table: Table) -> str:
-    """Return the README's table of the small store: our figure beside the best peer's."""
-    rows = []
-    for row in (*(row + RATE for row in README_SMALL_ROWS), *README_SMALL_COSTS):
-        peers = [figure for engine, figure in table[row].items() if engine != OURS]
-        best = max(peers) if row.endswith(RATE) else min(peers)
-        rows.append([row, shown(row, table[row][OURS]), shown(row, best), ratio(row, table[row])])
-    return markdown(["a small store", "NoKV", "best peer", "ratio (below 1 is a loss)"], rows)
-
-
-def summary(tables: dict[str, Table]) -> str:
-    """Return the README's table: our rate and its ratio to the best peer, for small and grown stores side by side."""
-    names = [name for name in README_SHAPES if name in tables]
-
-    def cells(row: str) -> list[str]:
-        found = [(shown(row, tables[name][row][OURS]), ratio(row, tables[name][row])) for name in names]
-        return [ours if times == "-" else f"{ours} ({times}x)" for ours, times in found]
-
-    rows = [[row, *cells(row + RATE)] for row in README_ROWS] + [["disk, MB", *cells("disk (MB)")]]
-    return markdown(["operations per second (ratio to the best peer)", *map(title, names)], rows)
-
-
 def draw_chart(tables: dict[str, Table], path: Path) -> None:
     """Draw gets per second against the size of the data, with one panel for each kind of value."""
     from matplotlib import rc_context
@@ -163,17 +136,15 @@ def publish(tables: dict[str, Table], machine: str) -> None:
     page, chart = ROOT / "docs" / "performance.md", "![Random gets per second against the size of the data]"
     if "small" in tables:
         replace_part(page, "small", f"{full_table('small', tables['small'])}\n\n{machine}")
-        replace_part(ROOT / "README.md", "small", small_summary(tables["small"]))
     if grown := [full_table(name, table) for name, table in tables.items() if name not in ("small", "other")]:
         draw_chart(tables, ROOT / CHART)
         replace_part(page, "grown", "\n\n".join([f"{chart}({CHART.removeprefix('docs/')})", *grown, machine]))
-        replace_part(ROOT / "README.md", "summary", f"{GROWN_INTRO}\n\n{summary(tables)}\n\n{chart}({CHART})")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("files", type=Path, nargs="+", help="saved runs; a later one replaces rows of an earlier one")
-    parser.add_argument("--publish", action="store_true", help="update the manual, the README and the chart")
+    parser.add_argument("--publish", action="store_true", help="update the manual and the chart")
     arguments = parser.parse_args()
     runs = [json.loads(file.read_text()) for file in arguments.files]
     tables = tables_of(entry for run in runs for entry in run["benchmarks"])

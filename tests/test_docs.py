@@ -70,12 +70,5 @@ def test_the_picture_of_the_layers_is_that_of_the_layer_test() -> None:
 
 
 def test_the_figures_of_the_readme_are_those_of_the_performance_page() -> None:
-    measured = {}
-    for line in (ROOT / "docs" / "performance.md").read_text().split("### ")[0].splitlines():
-        cells = [cell.strip() for cell in line.strip("|").split("|")]
-        measured[cells[0]] = cells[1:]
-    table = (ROOT / "README.md").read_text().partition("<!-- bench: small -->")[2].partition("<!-- /bench -->")[0]
-    shown = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.strip().splitlines()[2:]]
-    assert shown
-    for row, ours, best, ratio in shown:
-        assert (measured[row][0], measured[row][-1]) == (ours, ratio) and best in measured[row][1:-1], row
+    table = (ROOT / "README.md").read_text().partition("<!-- bench: real -->")[2].partition("<!-- /bench -->")[0]
+    assert "geometric mean" in table and table.strip() in (ROOT / "docs" / "performance.md").read_text()
