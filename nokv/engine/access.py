@@ -29,7 +29,7 @@ from nokv._ext.threads.process import QuietLock, collector_paused
 from nokv.env.executor import DaemonThread, Undisturbed
 from nokv.errors import Closed, Forked, ReadOnly, UsageError
 
-__all__ = ["Access", "is_held", "may_pass", "without_tracebacks"]
+__all__ = ["Access", "is_held", "lacks_space", "may_pass", "without_tracebacks"]
 
 T = TypeVar("T")
 
@@ -177,6 +177,11 @@ def without_tracebacks(error: BaseException) -> BaseException:
     """Prepare an error for being kept. The frames of its traceback would keep tables, and so their files, alive."""
     error.__cause__ = error.__context__ = None
     return error.with_traceback(None)
+
+
+def lacks_space(error: BaseException | None) -> bool:
+    """Return True for the error of a full disk or an exhausted quota."""
+    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def may_pass(error: BaseException) -> bool:

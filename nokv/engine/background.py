@@ -17,6 +17,8 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import Store, View
 from nokv.engine.access import Access
+from nokv.engine.compaction import survey
+from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.compactor import Compactor
 from nokv.engine.flusher import ENGINE, Flusher
 from nokv.engine.load import Load
@@ -74,7 +76,7 @@ class Background:
         autonomous = executor is None and not options.wal_retainers  # a server decides by itself when to flush
         factor = options.l0_load_factor if autonomous else 1  # only the reclaimer notices that a load has ended
         load = Load(self.versions, clock, factor, partial(free_bytes, files, access.path))
-        self.compactor = Compactor(access, self.versions, load, compactions, clock)
+        self.compactor = Compactor(access, self.versions, self.wal, load, compactions, clock)
         self._l0_files_slow = options.l0_files_slow
         self.flusher = Flusher(access, self.versions, self.wal, self.compactor, flushes, clock, options, on_flush)
         self.pacer = Pacer(
@@ -127,7 +129,11 @@ class Background:
             self.reclaimer.start()
 
     def _may_hold_garbage(self) -> bool:
-        tables = (table.properties for level in self.versions.current.levels for table in level)
+        version = self.versions.current
+        runs = len(version.levels[0]) + sum(map(bool, version.levels[1:]))
+        if (runs > 1 or version.values) and stored_bytes(version) >= survey.STORED_BYTES_MIN:
+            return True
+        tables = (table.properties for level in version.levels for table in level)
         return any(each["deletes"] or each["range_deletes"] or each["expiring"] for each in tables)
 
     def shorten_log(self, store: WritableStore) -> None:

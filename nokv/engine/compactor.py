@@ -13,10 +13,12 @@ from functools import partial
 
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.read.view import Store, View
-from nokv.engine.access import Access
+from nokv.engine.access import Access, lacks_space, without_tracebacks
+from nokv.engine.compaction.garbage import covered_tables
 from nokv.engine.load import Load
 from nokv.engine.steps import StepQueue
 from nokv.engine.versions import VersionSet
+from nokv.engine.wal import Wal
 from nokv.env.ports import Clock, Executor
 from nokv.errors import NoKVError
 
@@ -42,7 +44,10 @@ class LiveSequences:
 
 
 class Compactor:
-    def __init__(self, access: Access, versions: VersionSet, load: Load, executor: Executor, clock: Clock) -> None:
+    def __init__(
+        self, access: Access, versions: VersionSet, wal: Wal, load: Load, executor: Executor, clock: Clock
+    ) -> None:
+        self._wal = wal
         self._access = access
         self._versions = versions
         self._steps = StepQueue(executor)
@@ -92,7 +97,7 @@ class Compactor:
                 if self.load.tables_for_writers < self._awaited_l0_files:
                     return
                 with self._turn():
-                    more = self._step(store)
+                    more = self._with_space(store, partial(self._step, store))
         except (OSError, NoKVError, MemoryError) as error:
             self._access.step_failed(store, "compaction", error)
 
@@ -122,7 +127,8 @@ class Compactor:
         """Run a manual compaction on this thread. The caller has flushed."""
         with self._access.compaction:
             try:
-                if merge(LiveSequences(store), store._expired_ms(), partial(self._after_manual_step, store)):
+                after_step = partial(self._after_manual_step, store)
+                if self._with_space(store, partial(merge, LiveSequences(store), store._expired_ms(), after_step)):
                     self.show(store)
                 self._versions.remove_inputs()  # until `show`, the view kept the replaced tables alive
             except OSError as error:
@@ -138,6 +144,36 @@ class Compactor:
             with self._next_in_line:
                 self._access.compaction.acquire()
             self._access.check_writable(store)
+
+    def _with_space(self, store: WritableStore, step: Callable[[], bool]) -> bool:
+        """Run a compaction. If the disk is full and `drop_deleted` frees something, run it once more."""
+        try:
+            return step()
+        except OSError as error:
+            if not lacks_space(error) or self._versions.failure:
+                raise
+            failure = without_tracebacks(error)  # its frames would keep the dropped tables mapped
+        if not self.drop_deleted(store):
+            raise failure
+        return step()
+
+    def drop_deleted(self, store: WritableStore) -> bool:
+        """Remove the tables that range deletes cover wholly, which needs no room for a new table. Return True if there
+        were any."""
+        if len(self._wal.retainers) > 1:  # the deletes of a replicated store are not in the log that is synced here
+            return False
+        with self._access.compaction:
+            ranges = [part for mem in (store.view.mem, *store.view.immutables) for part in mem.ranges()]
+            covered = covered_tables(self._versions.current, ranges, min(store.snapshot_sequences(), default=None))
+            if not covered:
+                return False
+            self._wal.release_reserve()  # for the manifest
+            self._wal.sync()  # otherwise a power loss could keep a part of the deleted keys, or older values
+            self._versions.drop_tables(covered)
+            del covered
+            self.show(store)
+            self._versions.remove_inputs()
+            return True
 
     def show(self, store: WritableStore) -> None:
         """Make the current set of tables visible to readers."""

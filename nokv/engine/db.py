@@ -33,6 +33,7 @@ from nokv.api.derived import run_transaction
 from nokv.api.types import Isolation
 from nokv.engine.access import Access, is_held
 from nokv.engine.background import Background
+from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.compactor import Merge
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
@@ -243,7 +244,7 @@ class DB(Core, DirectoryMapping):
         background = self._writable()
         if deletes_much(self, background.versions):
             self.flush()
-        background.compactor.submit(self)
+        background.compactor.submit_idle(self)
         background.versions.remove_obsolete()
 
     def enable_table_format(self) -> None:
@@ -455,9 +456,7 @@ class DB(Core, DirectoryMapping):
 
     def table_bytes(self) -> int:
         """Return the size on disk of the tables and value files."""
-        version = self._versions.current
-        tables = sum(int(table.meta.size) for tables in version.levels for table in tables)
-        return tables + sum(int(value.size) for value in version.values.values())
+        return stored_bytes(self._versions.current)
 
     def outline(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]], pieces: int = 1) -> list[Piece]:
         """Estimate the size and key distribution of the tables in each (family, start, end).

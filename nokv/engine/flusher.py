@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from nokv._ext.base.merge import OwnedCursor
+from nokv._ext.base.merge import OwnedCursor, merge
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.read.view import View
 from nokv._ext.sst.packqueue import PackQueue
-from nokv.engine.access import Access
+from nokv.engine.access import Access, lacks_space
+from nokv.engine.compaction.garbage import frees_space
 from nokv.engine.compactor import Compactor
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
@@ -88,41 +89,65 @@ class Flusher:
     def flush_oldest(self, store: WritableStore) -> bool:
         """Write the oldest waiting memtable to level 0. Return False if there is none."""
         with self._access.flush:
-            immutables = store.view.immutables
-            if not immutables:
+            if not store.view.immutables:
                 return False
-            mem = immutables[-1]
-            following = immutables[-2] if len(immutables) > 1 else store.view.mem
-            edit = VersionEdit(log_number=following.first_segment, last_sequence=mem.largest_sequence)
-            self.began_ns = self._clock.monotonic_ns()
-            source = store._memtable_cursor(mem)
-            try:
-                meta = self._versions.write_level0(
-                    source,
-                    ranges=mem.ranges(),
-                    snapshots=store.snapshot_sequences(),
-                    expired_ms=store._expired_ms(),
-                    edit=edit,
-                    encoding=self._encoding(source),
-                )
-            finally:
-                self._queue = None
-            if meta is not None:
-                edit.added = [meta]
-            self._versions.apply(edit)
-            used, log_number = mem.used_bytes, following.first_segment
-            self._compactor.load.observe(store, source, meta, full=used > self._buffer_bytes // 2)
-            with self._access.view:
-                view = store.view
-                store.view = View(view.mem, view.immutables[:-1], self._versions.current)
-            del immutables, mem, source, following, view  # the pool has its memory before a writer asks for more
-            self._count(store, used)
-            self._wal.retain(ENGINE, log_number)
+            if not self._try_oldest(store):
+                self._compactor.drop_deleted(store)
+                if any(map(frees_space, store.view.immutables)):
+                    self._wal.release_reserve()
+                self._help_offered = False
+                # In one table, the deletes of the newer memtables drop what they have deleted from the older ones.
+                self._write(store, len(store.view.immutables))
         self._compactor.submit(store)
         self.on_table()
         for callback in list(self._on_flush):
             callback()
         return True
+
+    def _try_oldest(self, store: WritableStore) -> bool:
+        """Flush the oldest memtable. Return False if the disk is full and deletes may make room."""
+        waiting = len(store.view.immutables)
+        try:
+            self._write(store, 1)
+        except OSError as error:
+            unchanged = len(store.view.immutables) >= waiting and not self._versions.failure
+            if lacks_space(error) and unchanged and any(map(frees_space, (store.view.mem, *store.view.immutables))):
+                return False
+            raise
+        return True
+
+    def _write(self, store: WritableStore, count: int) -> None:
+        """Write the `count` oldest memtables to one table. The caller holds the flush lock."""
+        view = store.view
+        following = (view.mem, *view.immutables)[-count - 1]
+        mems = view.immutables[-count:]
+        last_sequence = max(mem.largest_sequence for mem in mems)
+        edit = VersionEdit(log_number=following.first_segment, last_sequence=last_sequence)
+        self.began_ns = self._clock.monotonic_ns()
+        source = store._memtable_cursor(mems[0]) if count == 1 else merge([*map(store._memtable_cursor, mems)])
+        del view  # it would keep tables alive that a compaction replaces meanwhile
+        try:
+            meta = self._versions.write_level0(
+                source,
+                ranges=[part for mem in mems for part in mem.ranges()],
+                snapshots=store.snapshot_sequences(),
+                expired_ms=store._expired_ms(),
+                edit=edit,
+                encoding=self._encoding(source),
+            )
+        finally:
+            self._queue = None
+        if meta is not None:
+            edit.added = [meta]
+        self._versions.apply(edit)
+        used, log_number = sum(mem.used_bytes for mem in mems), following.first_segment
+        self._compactor.load.observe(store, source, meta, full=used > self._buffer_bytes // 2)
+        with self._access.view:
+            view = store.view
+            store.view = View(view.mem, view.immutables[:-count], self._versions.current)
+        del mems, source, following, view  # the pool has its memory before a writer asks for more
+        self._count(store, used)
+        self._wal.retain(ENGINE, log_number)
 
     def _encoding(self, source: OwnedCursor) -> Encoding | None:
         """Choose the encoding of the flush, and share its values if a writer has offered help."""

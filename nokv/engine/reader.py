@@ -79,7 +79,7 @@ class Refusal:
     def __init__(self, access: Access) -> None:
         self._access = access
 
-    def make_room(self, store: WritableStore, _size: int) -> None:
+    def make_room(self, store: WritableStore, _size: int, _deletes: bool) -> None:
         self._access.check_writable(store)
 
 

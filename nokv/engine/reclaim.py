@@ -17,6 +17,7 @@ from nokv._ext.threads.process import QuietLock
 from nokv.engine.access import Access, without_tracebacks
 from nokv.engine.compaction.garbage import partly_hidden
 from nokv.engine.compaction.picker import pick_idle
+from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.compactor import Compactor
 from nokv.engine.versions import VersionSet
 from nokv.env.executor import DaemonThread
@@ -27,6 +28,7 @@ __all__ = ["Reclaimer", "deletes_much"]
 TICK_S = 1.0
 IDLE_CHECKS = 5  # per tick, while the store is being written
 FLUSH_PART = 4  # an idle memtable is flushed if its deletes may hide this part of the tables' entries
+FLUSH_BYTES_PART = 16  # or if its writes hide this part of the stored bytes
 
 
 class Reclaimer:
@@ -102,10 +104,15 @@ class Reclaimer:
         try:
             if judged != self._judged and deletes_much(store, versions):
                 self._flush(store)
-            state = (versions.compactions, versions.last_sequence, min(store.snapshot_sequences(), default=None))
+            state = (
+                sequence,
+                versions.compactions,
+                versions.last_sequence,
+                min(store.snapshot_sequences(), default=None),
+            )
             if state != self._state or versions.expiring:
                 self._state = state
-                self._compactor.submit(store)
+                self._compactor.submit_idle(store)
             versions.remove_obsolete()
         except (OSError, NoKVError, MemoryError, RuntimeError) as error:
             if store.state == 0:
@@ -113,7 +120,7 @@ class Reclaimer:
 
 
 def deletes_much(store: WritableStore, versions: VersionSet) -> bool:
-    """Return True if the memtable's deletes may hide enough of the tables to be worth a flush."""
+    """Return True if the memtable's deletes and overwrites may hide enough of the tables to be worth a flush."""
     mem, version = store.view.mem, versions.current
     tables = [table for level in version.levels for table in level]
     entries = sum(table.meta.entries for table in tables)
@@ -124,4 +131,6 @@ def deletes_much(store: WritableStore, versions: VersionSet) -> bool:
             meta = table.meta
             whole = part.cover(meta.smallest) and part.cover(meta.largest)
             hidden += meta.entries if whole else partly_hidden(table, fragments)
-    return bool(entries) and hidden * FLUSH_PART >= entries
+    if entries and hidden * FLUSH_PART >= entries:
+        return True
+    return versions.survey.hidden_by_memtable(version, mem) * FLUSH_BYTES_PART > stored_bytes(version)

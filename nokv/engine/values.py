@@ -8,7 +8,7 @@ Until then it is in the write-ahead log, so value files need no log of their own
 - A compaction moves references, not values. The values that it drops are counted as garbage of their file, in the same
   edit.
 - A file with too much garbage is rewritten by a compaction of the tables that refer to it. A very small file is also
-  rewritten when a compaction meets it.
+  rewritten when a compaction meets it, and the worst file when an idle database has too much garbage in all.
 - A file is removed by the edit that removes the last table that refers to it.
 
 The files that a table refers to are among its properties, so removal never depends on the counters. A reader keeps the
@@ -19,6 +19,7 @@ are those of VersionSet.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 from nokv._ext.read.version import Version
@@ -208,6 +209,13 @@ class ValueFiles:
                 if garbage & table.properties["value_files"].keys():
                     return Compaction((table.meta,), level, False, False, level >= 2, "garbage in a value file")
         return None
+
+    def pick_worst(self, version: Version) -> Compaction | None:
+        """Return a step of rewriting the file with the largest share of garbage."""
+        metas = self.metas
+        worst = max(metas, key=lambda number: metas[number].dead_bytes / max(metas[number].value_bytes, 1))
+        step = self.pick(version, [worst])
+        return step and replace(step, rewrite=(worst,))
 
     # -- inspection ---------------------------------------------------------------------------------------------------
     def verify(self, version: Version) -> tuple[int, int, list[Corruption]]:

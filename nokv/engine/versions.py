@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import threading
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -22,6 +23,7 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import FORMAT_VERSION, Table
 from nokv._ext.sst.valuefile import ValueSink
 from nokv._ext.sst.versionfilter import VersionFilter
+from nokv.engine.compaction import survey
 from nokv.engine.compaction.garbage import tables_garbage
 from nokv.engine.compaction.picker import (
     Compaction,
@@ -30,10 +32,13 @@ from nokv.engine.compaction.picker import (
     pick_compaction,
     pick_everything,
     pick_garbage,
+    pick_hidden,
     pick_idle,
+    pick_oversized,
     pick_range,
 )
 from nokv.engine.compaction.run import CompactionRunner
+from nokv.engine.compaction.survey import Survey, stored_bytes
 from nokv.engine.contents import is_own, refuse_other_store
 from nokv.engine.manifest.edit import FAMILIES_MAX, FileMeta, VersionEdit
 from nokv.engine.manifest.leftovers import file_numbers, find_leftovers
@@ -63,6 +68,7 @@ __all__ = ["RESERVED_FAMILIES", "VersionSet"]
 RESERVED_FAMILIES = {"plain": 0, "default": 1, "lock": 2, "write": 3, "local": 4}
 """The families that have the same id in every directory, so that tables can be copied between directories."""
 FIRST_FREE_FAMILY = 16
+IDLE_GARBAGE_SHARE = 0.3  # an idle database tolerates this share of `table_garbage_percent`
 STEP_LEVELS = 2  # one step of a manual compaction reads about this many times `level_base_bytes`
 
 
@@ -88,6 +94,8 @@ class VersionSet:
         self._flush_encodings = FlushEncodings(self.options)
         self.values = ValueFiles(path, files, self.options)
         self.runner = CompactionRunner(path, files, self.options, self.values)
+        self.survey = Survey()
+        self._surveyed = 0  # the number of compactions at the last survey
         self.current = Version([[] for _ in range(self.options.levels_max)])
         self.families: dict[str, int] = {"plain": 0}
         self.current.families = self.families
@@ -513,12 +521,37 @@ class VersionSet:
         if compaction is None:
             garbage = tables_garbage(self.current, expired_ms)
             compaction = pick_garbage(levels, self.options, garbage, min(snapshots, default=None)) if garbage else None
-        compaction = compaction or self.values.pick(self.current) or (pick_idle(levels) if idle else None)
+        compaction = (
+            compaction
+            or self.values.pick(self.current)
+            or (pick_idle(levels) if idle else None)
+            or pick_oversized(levels, self.options)
+            or self._pick_by_survey(min(snapshots, default=None), expired_ms, idle=idle)
+        )
         if compaction is not None and loaded is not None:
             compaction = deepen(levels, compaction, self.options)
         if compaction is not None and any(meta.number in self._damaged for meta in compaction.inputs):
             return pick_around(levels, self.options, self._damaged)
         return compaction
+
+    def _pick_by_survey(self, oldest: int | None, expired_ms: int, *, idle: bool) -> Compaction | None:
+        """Return a step if too many of the stored bytes are garbage.
+
+        While writes go on, the bounds of the levels limit the garbage in tables. Value files do not count towards these
+        bounds, so a database that has some is surveyed after each compaction."""
+        version, options = self.current, self.options
+        surveyed, self._surveyed = self._surveyed, self.compactions
+        if options.table_garbage_percent == 100 or not (idle or (version.values and surveyed != self.compactions)):
+            return None
+        stored = stored_bytes(version)
+        allowed = stored * options.table_garbage_percent / 100 * (IDLE_GARBAGE_SHARE if idle else 1)
+        hidden = self.survey.hidden(version, oldest, expired_ms)
+        rewrites = idle and stored >= survey.STORED_BYTES_MIN and options.value_garbage_percent < 100
+        dead = self.values.stats()["dead_bytes"] if rewrites else 0
+        if hidden.total() + dead <= allowed:
+            return None
+        # Merges come first, because a rewrite would copy the values that are hidden and not yet counted as dead.
+        return pick_hidden(version.files(), hidden) if hidden.total() > allowed / 3 else self.values.pick_worst(version)
 
     def maybe_compact(
         self, snapshots: Iterable[int] = (), expired_ms: int = 0, *, idle: bool = False, loaded: float | None = None
@@ -614,7 +647,7 @@ class VersionSet:
         resumable: bool = False,
     ) -> VersionEdit:
         """Run a compaction and return the edit that was applied. It is empty if a resumable compaction was stopped."""
-        garbage = [*self.values.garbage(), *rewrite]
+        garbage = [*self.values.garbage(), *rewrite, *compaction.rewrite]
         in_place = compaction.inputs[0].level == compaction.output_level
         sink = self.values.sink(
             self._new_number, self.table_format, rewrite=garbage if in_place else [*garbage, *self.values.small()]
@@ -641,6 +674,15 @@ class VersionSet:
             self.compacted_bytes_read += sum(f.size for f in compaction.inputs)
             self.compacted_bytes_written += sum(f.size for f in edit.added)
         return edit
+
+    def drop_tables(self, tables: Sequence[Table]) -> None:
+        """Remove tables of which nothing is visible, without writing any. No compaction may be running."""
+        self.runner.abandon()
+        dead: Counter[int] = Counter()
+        for table in tables:
+            dead.update(table.properties["value_files"])
+        counted = {number: self.values.metas[number].dead_bytes + size for number, size in dead.items()}
+        self.apply(VersionEdit(removed=[table.meta.number for table in tables], values_dead=counted))
 
     def _count(self, versions: VersionFilter, sink: ValueSink | None) -> None:
         self.values.count(sink)

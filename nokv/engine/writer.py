@@ -18,7 +18,8 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import View
 from nokv._ext.threads import gilhandoff
-from nokv.engine.access import Access
+from nokv.engine.access import Access, lacks_space
+from nokv.engine.compaction.garbage import frees_space
 from nokv.engine.compactor import Compactor
 from nokv.engine.flusher import Flusher
 from nokv.engine.options import DURABILITY_INTERVAL, DURABILITY_SYNC, EngineOptions
@@ -42,8 +43,9 @@ LOG_BUFFERS_MAX = 3  # write buffers' worth of log, after which a memtable is fl
 class RoomPort(Protocol):
     """The first call of the compiled write path when it cannot continue. A read-only directory needs only this."""
 
-    def make_room(self, store: WritableStore, size: int, /) -> bool | None:
-        """Wait until a record of `size` bytes and its operations fit. `size` is 0 if nothing is logged.
+    def make_room(self, store: WritableStore, size: int, deletes: bool, /) -> bool | None:
+        """Wait until a record of `size` bytes and its operations fit. `size` is 0 if nothing is logged. `deletes` says
+        that it only deletes.
 
         Raises if nothing may be written. Return True for a nested write (see access.py), which continues although the
         memtable is full.
@@ -100,7 +102,7 @@ class Writer(WritePort):
         self.waits = 0  # the number of times a writer has stalled for a flush or a compaction
 
     # -- room for the next record -------------------------------------------------------------------------------------
-    def make_room(self, store: WritableStore, size: int) -> bool:
+    def make_room(self, store: WritableStore, size: int, deletes: bool) -> bool:
         """Rotate the log, replace the memtable, or wait, until a record of `size` bytes fits."""
         if self.is_nested():
             self._room_for_nested(store, size)
@@ -110,7 +112,7 @@ class Writer(WritePort):
             # A thread that held this lock has cleared it, and an interrupt may have kept it from setting it again.
             store._exclusive = False
             store.ready = True
-        self._room_for(store, size)
+        (self._room_for_deletes if deletes else self._room_for)(store, size)
         return False
 
     def is_nested(self) -> bool:
@@ -134,6 +136,31 @@ class Writer(WritePort):
         if full or not fits:
             self._access.undisturbed(partial(self._renew, store, full, size))
         gilhandoff.hold_on()
+
+    def _room_for_deletes(self, store: WritableStore, size: int) -> None:
+        """Like `_room_for`, but on a full disk use the log's reserve and a memtable that is full already.
+
+        The memtable cannot grow without bound, because the log does not."""
+        segment = self._wal.active
+        failing = store.view.immutables and lacks_space(self._access.last_error)
+        if not (failing and size and segment is not None and segment.fits(size)):  # the flush is tried once a segment
+            try:
+                return self._room_for(store, size)
+            except ReadOnly as error:
+                if not size or not lacks_space(error.__cause__):
+                    raise
+        self._access.undisturbed(partial(self._admit_deletes, store, size))
+
+    def _admit_deletes(self, store: WritableStore, size: int) -> None:
+        with self._access.write:
+            self._access.check_writable(store)
+            try:
+                self._room_in_log(size)
+            except ReadOnly as error:
+                if not (lacks_space(error.__cause__) and self._wal.release_reserve()):
+                    raise
+                self._room_in_log(size)
+            store.room_bytes = max(store.room_bytes, store.view.mem.used_bytes + 1)
 
     def _renew(self, store: WritableStore, full: bool, size: int) -> None:
         """Replace the memtable if it is still `full` or retains too much log, and make room for `size` bytes."""
@@ -187,12 +214,9 @@ class Writer(WritePort):
         self._flusher.submit(store)
         self._flusher.executor.drain()
         self._access.check_writable(store)
-        if self._access.last_error is not None:
-            raise ReadOnly(
-                f"{self._access.path}: flush failed: {self._access.last_error}",
-                cause=str(self._access.last_error),
-                hint="reads go on; free some space, then retry",
-            )
+        if (error := self._access.last_error) is not None:
+            hint = "reads go on; free some space, then retry"
+            raise ReadOnly(f"{self._access.path}: flush failed: {error}", cause=str(error), hint=hint) from error
 
     def _begin_memtable(self, store: WritableStore, slots: int = 0) -> None:
         fresh = MemTable(self._flusher.count + 2, slots, self._arena)
@@ -205,9 +229,23 @@ class Writer(WritePort):
         """Write all that is in memory to tables. The caller holds the write lock, or lets others write meanwhile."""
         with self._access.write:
             self._access.check_writable(store)
-            if len(store.view.mem):
-                self.replace_memtable(store)
+            if len(store.view.mem) and not self._queue_deletes(store):
+                try:
+                    self.replace_memtable(store)
+                except ReadOnly:
+                    if not self._queue_deletes(store):
+                        raise
         self._flusher.flush_all(store)
+
+    def _queue_deletes(self, store: WritableStore) -> bool:
+        """Queue the memtable behind those that the disk has no room for, if it may have deleted their data. Return True
+        if it did."""
+        if not (store.view.immutables and lacks_space(self._access.last_error) and frees_space(store.view.mem)):
+            return False
+        self._access.check_writable(store)
+        self._begin_memtable(store)
+        self._pacer.begin(store)
+        return True
 
     def flush_soon(self, store: WritableStore) -> None:
         """Hand the memtable to the flush thread, unless that would have to wait for anything."""
@@ -218,6 +256,8 @@ class Writer(WritePort):
             crowded = self._compactor.load.tables_for_writers >= self._options.l0_files_slow
             if len(store.view.mem) and not store.view.immutables and not crowded:
                 self.replace_memtable(store)
+            elif self._queue_deletes(store):
+                self._flusher.submit(store)
         finally:
             self._access.write.release()
 
@@ -226,12 +266,14 @@ class Writer(WritePort):
         view = store.view
         if self._access.refusal or self._wal.failure is not None:
             return
-        if not view.immutables and view.mem.used_bytes < CLOSE_FLUSH_BYTES and not self._wal.grown:
-            return
         try:
+            self._wal.trim()
+            if not view.immutables and view.mem.used_bytes < CLOSE_FLUSH_BYTES and not self._wal.grown:
+                return
             self._wal.shrink()
             self._begin_memtable(store)  # an empty one moves the log number on
             self._flusher.flush_all(store)
+            self._wal.trim()  # the flush may have kept a segment for recycling
             # A program that never fills a memtable starts no compaction, and each of its runs adds a table here.
             self._compactor.relieve_level0(store, self._options.l0_files_slow)
         except (OSError, NoKVError, MemoryError) as error:
@@ -268,7 +310,7 @@ class Writer(WritePort):
             if written is not None:
                 return written
             if not nested:
-                self._room_for(store, size)
+                (self._room_for_deletes if batch._only_deletes else self._room_for)(store, size)
 
     def commit(self, store: WritableStore, batch: WriteBatch, check: Callable[[], None]) -> None:
         """Write the batch right after `check` has returned.
@@ -334,6 +376,8 @@ class Writer(WritePort):
         # the next write.
         with contextlib.suppress(OSError, ReadOnly):
             self._wal.attend()
+            if not self._options.wal_retainers:  # the deletes of a replicated store do not come through this path
+                self._wal.keep_reserve()
 
     def sync_log(self, _store: WritableStore) -> None:
         self._wal.sync()

@@ -24,6 +24,7 @@ class ForeignFamily(FamilyRef):
 
 class WriteBatch:
     size_bytes: int
+    _only_deletes: bool
     def __init__(
         self,
         *,

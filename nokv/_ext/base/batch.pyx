@@ -341,6 +341,10 @@ cdef class WriteBatch:
     def size_bytes(self):
         return self.size
 
+    @property
+    def _only_deletes(self):
+        return self.count == self.deletes + self.range_deletes
+
     def payload(self, uint64_t first_sequence):
         """Return the WAL payload for a write of this batch at `first_sequence`."""
         cdef bytes made = PyBytes_FromStringAndSize(<const char*>self.data, <Py_ssize_t>self.size)

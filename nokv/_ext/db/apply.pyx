@@ -266,7 +266,7 @@ cdef class WritableStore(Store):
                 if writer.has_room(need):
                     break
             mem, writer = None, None            # see the top of the file
-            nested = self._port.make_room(self, need)
+            nested = self._port.make_room(self, need, kind == KIND_DELETE)
         hash = key_hash(family, <const uint8_t*>PyBytes_AS_STRING(key), key_size)
         prefetch_slot(&mem.t, hash)
         payload = writer.reserve()
@@ -395,7 +395,7 @@ cdef class WritableStore(Store):
                     if writer.has_room(batch.size) and self.write_payload(batch, True) == 0:
                         break
                 writer = None                   # see the top of the file
-                nested = self._port.make_room(self, batch.size if logged else 0)
+                nested = self._port.make_room(self, batch.size if logged else 0, batch._only_deletes)
         finally:
             batch.frozen = False
         if logged:
@@ -439,7 +439,7 @@ cdef class WritableStore(Store):
                         self._port.prepare_segment(self)
                     return self.after_log(sync)
             writer = None                       # see the top of the file
-            nested = self._port.make_room(self, need)
+            nested = self._port.make_room(self, need, False)
         batch = WriteBatch()
         batch.put_many(pairs, family if handle is None else handle)
         self.write(batch, sync=sync)

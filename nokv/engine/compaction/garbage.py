@@ -7,16 +7,23 @@ covered by newer ranges. For other tables it counts the blocks that are within s
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterable
+from itertools import islice
 from typing import Any
 
+from nokv._ext.base.ranges import Ranges
+from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.version import Version
+from nokv._ext.read.view import SEQUENCE_MAX
 from nokv._ext.sst.table import Table
 from nokv.engine.compaction.picker import Garbage, overlapping
+from nokv.engine.manifest.edit import FileMeta
 
-__all__ = ["partly_hidden", "tables_garbage"]
+__all__ = ["covered_tables", "frees_space", "partly_hidden", "tables_garbage"]
 
 FRAGMENTS_MAX = 64  # maximum number of a table's range deletes that are compared with other tables' indexes
+DELETES_PART = 4
 
 
 def tables_garbage(version: Version, expired_ms: int) -> dict[int, Garbage]:
@@ -71,3 +78,29 @@ def partly_hidden(table: Table, fragments: list[tuple[bytes, bytes, tuple[int, .
         for _, part in table.outline(start, end, 1)
     )
     return int(meta.entries * size // meta.size)
+
+
+def frees_space(mem: MemTable) -> bool:
+    """Return True if a memtable has range deletes, or if a good part of its entries are deletes."""
+    return bool(mem.ranges()) or mem.deletes * DELETES_PART > len(mem)
+
+
+def covered_tables(version: Version, newer: Iterable[Ranges], oldest: int | None) -> list[Table]:
+    """Return the tables whose whole key range has been deleted, for every snapshot. This is exact, not an estimate.
+
+    `newer` are the range deletes of the memtables, and `oldest` is the sequence of the oldest snapshot."""
+    visible = SEQUENCE_MAX if oldest is None else oldest
+    fragments = Ranges.merged([*newer, *version.ranges()], [visible]).fragments()
+    starts = [start for start, _, _ in fragments]
+
+    def is_covered(meta: FileMeta) -> bool:
+        reached = meta.smallest
+        for start, end, sequences in islice(fragments, max(bisect_right(starts, reached) - 1, 0), None):
+            if not start <= reached < end or not any(meta.max_sequence < each <= visible for each in sequences):
+                return False
+            if end > meta.largest:
+                return True
+            reached = end
+        return False
+
+    return [table for level in version.levels for table in level if is_covered(table.meta)]

@@ -9,11 +9,16 @@ A level within its bound may still be mostly garbage: deletes, the entries that 
 `pick_garbage` takes a step that would drop more than `table_garbage_percent` of its input. It compares the tables'
 properties with the cost of the step, so a delete pays for a bounded number of rewritten entries per level. It cannot
 pick a table forever: a step moves deletes down, and at the bottom it is taken only if no snapshot keeps any of them.
+`pick_hidden` does the same for the bytes of garbage that a survey has measured.
+
+The upper levels hold newer versions of the deepest one's keys, so their size is wasted space. When nothing is more
+urgent, `pick_oversized` therefore sizes them from the bottom, each at a `level_growth`th of the one below.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -30,7 +35,9 @@ __all__ = [
     "pick_compaction",
     "pick_everything",
     "pick_garbage",
+    "pick_hidden",
     "pick_idle",
+    "pick_oversized",
     "pick_range",
     "touching",
 ]
@@ -40,6 +47,7 @@ Levels = Sequence[Sequence[FileMeta]]
 IDLE_BYTES_MIN = 8 << 20  # a smaller level 0 stays in the processor's caches, and its tables cost a reader little
 IDLE_REWRITE_MAX = 8  # bytes of level 1 that an idle merge may rewrite for each byte of level 0
 DEEP_REWRITE_MAX = 2  # bytes of other levels that a merge past level 1 may rewrite for each byte of level 0
+HIDDEN = "deleted, overwritten or expired"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +55,8 @@ class Compaction:
     """A merge of `inputs` into level `output_level`.
 
     `bottom` says that nothing below the output overlaps it, so deletes can be dropped. `move` says that the only input
-    can change its level without being rewritten. `compress` selects `compression` instead of `upper_compression`."""
+    can change its level without being rewritten. `compress` selects `compression` instead of `upper_compression`.
+    `rewrite` names value files whose values are moved, in addition to those with much garbage."""
 
     inputs: tuple[FileMeta, ...]
     output_level: int
@@ -55,6 +64,7 @@ class Compaction:
     move: bool
     compress: bool
     reason: str
+    rewrite: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,9 +131,43 @@ def pick_compaction(levels: Levels, options: LsmOptions, l0_tables: float | None
         return None
     if best == 0:
         return _merge(levels, levels[0], 1, f"level 0 holds {len(levels[0])} tables")
-    below = levels[best + 1] if best + 1 < len(levels) else ()
-    chosen = min(levels[best], key=lambda f: (_overlap_ratio(f, below), f.max_sequence))
-    return _merge(levels, [chosen], best + 1, f"level {best} is at {best_score:.2f} of its bound")
+    return _relieve(levels, best, f"level {best} is at {best_score:.2f} of its bound")
+
+
+def _relieve(levels: Levels, level: int, reason: str) -> Compaction:
+    below = levels[level + 1] if level + 1 < len(levels) else ()
+    chosen = min(levels[level], key=lambda f: (_overlap_ratio(f, below), f.max_sequence))
+    return _merge(levels, [chosen], level + 1, reason)
+
+
+def pick_oversized(levels: Levels, options: LsmOptions) -> Compaction | None:
+    """Return a step that shrinks a level which exceeds both `level_base_bytes` and its share of the deepest one."""
+    sizes = [sum(f.size for f in level) for level in levels]
+    bottom = max((level for level, size in enumerate(sizes) if size), default=0)
+    for level in range(bottom - 1, 0, -1):
+        if sizes[level] > max(options.level_base_bytes, sizes[bottom] // options.level_growth ** (bottom - level)):
+            return _relieve(levels, level, f"level {level} is too large for level {bottom}")
+    return None
+
+
+def pick_hidden(levels: Levels, hidden: Mapping[tuple[int, bool], int]) -> Compaction | None:
+    """Return the step that brings the most garbage nearer to its removal, for the bytes that it reads.
+
+    `hidden` has bytes by (table number, in place), as `Survey.hidden` returns them."""
+    tables = {f.number: f for level in levels for f in level}
+    gains: Counter[Compaction] = Counter()
+    for (number, in_place), size in hidden.items():
+        table = tables[number]
+        if table.level == 0:
+            step = _merge(levels, levels[0], 1, HIDDEN)
+        elif in_place:
+            step = Compaction(
+                (table,), table.level, _is_bottom(levels, table.level, [table]), False, table.level >= 2, HIDDEN
+            )
+        else:
+            step = _merge(levels, [table], table.level + 1, HIDDEN)
+        gains[step] += size
+    return max(gains, key=lambda step: gains[step] / sum(f.size for f in step.inputs), default=None)
 
 
 def pick_around(levels: Levels, options: LsmOptions, damaged: Container[int]) -> Compaction | None:

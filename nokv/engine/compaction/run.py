@@ -141,12 +141,17 @@ class CompactionRunner:
         with contextlib.suppress(OSError):  # the file no longer fits the directory, and the next open removes it
             self._file.remove()
 
-    def _start(self, compaction: Compaction) -> Progress:
+    def abandon(self) -> None:
+        """Remove the files of the compaction that an earlier process has left unfinished, if there is one."""
         left, self.unfinished = self.unfinished, None
         if left is not None:
-            if left.compaction == compaction:
-                return left
             self._discard(left)
+
+    def _start(self, compaction: Compaction) -> Progress:
+        if (left := self.unfinished) is not None and left.compaction == compaction:
+            self.unfinished = None
+            return left
+        self.abandon()
         return Progress(compaction, None, VersionEdit(removed=[meta.number for meta in compaction.inputs]))
 
     def _begin(self, versions: VersionFilter) -> None:

@@ -39,7 +39,7 @@ RETIRED_BUFFERS_MAX = 3  # the memory that snapshots may keep in earlier tails, 
 class _NoWrites:
     """The WritePort of a tail."""
 
-    def make_room(self, _store: object, _size: int) -> None:
+    def make_room(self, _store: object, _size: int, _deletes: bool) -> None:
         raise InvariantError("a tail is only written by following the log")
 
     def refuse_writes(self, _store: object, _reason: str) -> None:

@@ -36,6 +36,7 @@ from nokv.engine.wal.found import NO_SPACE, FoundSegment, renew, store_again
 from nokv.engine.wal.recovery import (
     FREE_SUFFIX,
     LINK_RECORD_BYTES,
+    SEGMENT_SUFFIX,
     RecoveredLog,
     SegmentInfo,
     Walk,
@@ -49,7 +50,7 @@ from nokv.engine.wal.recovery import (
     skip,
 )
 from nokv.engine.wal.replay import LogPosition, replay_segments
-from nokv.env.files import file_mode
+from nokv.env.files import file_mode, free_bytes
 from nokv.env.ports import Files
 from nokv.errors import Closed, Corruption, InvariantError, ReadOnly, UsageError
 
@@ -72,6 +73,9 @@ RAPID_BYTES = 1 << 20  # if this much is appended between syncs, the whole next 
 SUSTAINED_SEGMENTS = 2  # RAPID_BYTES applies once this many segments' worth has been appended in total
 LINK_SYNCS = 64  # check every this many foreground syncs whether the active segment has been hard-linked
 WATCHED_SEGMENTS = 4  # how many full-size segments a watcher may lag behind
+RESERVE_BYTES = 4 << 20  # a log keeps this reserve once its segments are as large
+RESERVE_TIMES = 4  # and only if this many times as much is free
+RESERVE_NAME = segment_name(0).replace(SEGMENT_SUFFIX, FREE_SUFFIX)  # no segment has this number; an open removes it
 NEVER = (1 << 64) - 1
 
 _SYNCED = struct.Struct("<QQ")
@@ -143,6 +147,7 @@ class Wal(WalCore):
         self._retained: dict[str, int | None] = dict.fromkeys(retainers, 0)  # 0 means unknown, and keeps all
         self._spare: SegmentWriter | None = None
         self._free: list[str] = []
+        self._reserved = False
         self._closed = False
         self._rotations = 0
         self._freed = 0
@@ -299,6 +304,31 @@ class Wal(WalCore):
         if spare is not None:
             spare.close()
             self._files.remove(f"{self._directory}/{segment_name(spare.number)}")
+
+    def trim(self) -> None:
+        """Remove the files that are only kept for later appends."""
+        with self._freeing, self._making, self._lock:
+            self._drop_spare()
+            while self._free:
+                self._files.remove(self._free.pop())
+        self.release_reserve()
+
+    def keep_reserve(self) -> None:
+        """Set disk space aside, so that deletes can be logged and flushed when the disk is full. Raises OSError."""
+        with self._making:
+            wanted = not (self._reserved or self._closed) and self._segments[-1].capacity >= RESERVE_BYTES
+            # After a release, the space must not be taken back while it is still needed.
+            if wanted and free_bytes(self._files, self._directory) >= RESERVE_TIMES * RESERVE_BYTES:
+                self._files.open_log(f"{self._directory}/{RESERVE_NAME}", RESERVE_BYTES).close()
+                self._reserved = True
+
+    def release_reserve(self) -> bool:
+        """Free the space of `keep_reserve`. Return False if there is none."""
+        with self._making:
+            reserved, self._reserved = self._reserved, False
+            if reserved:
+                self._files.remove(f"{self._directory}/{RESERVE_NAME}")
+            return reserved
 
     def attend(self) -> None:
         """Prepare the next segment. This runs in the background when the active segment has been filled up to

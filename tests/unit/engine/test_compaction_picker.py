@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nokv.engine.compaction.picker import deepen, level_bytes_max, pick_compaction, pick_everything
+from nokv.engine.compaction.picker import deepen, level_bytes_max, pick_compaction, pick_everything, pick_oversized
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.options import LsmOptions
 
@@ -120,3 +120,19 @@ def test_the_merge_of_a_load_goes_past_level_1(rows, expected):
     step = deepen(found, pick_compaction(found, OPTIONS, l0_tables=4), OPTIONS)
     assert ([f.number for f in step.inputs], step.output_level, step.bottom) == expected
     assert not step.move or step.inputs[0].level
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        (("1:a-z*50", "2:a-z*10"), None),
+        (("", "1:a-z*10", "2:a-z*20"), None),  # a level may always hold `level_base_bytes`
+        (("", "1:a-z*10", "2:a-z*30", "3:a-z*300"), None),
+        (("", "1:a-z*10", "2:a-m*20 4:n-z*20", "3:a-m*100 5:n-z*200"), ([2, 3], 3)),
+        (("", "", "2:a-m*50 4:n-z*50", "3:a-m*5"), ([4], 3)),  # a new deepest level gets the rest by moves
+    ],
+)
+def test_levels_are_sized_from_the_bottom(rows, expected):
+    assert pick_compaction(levels(*rows), OPTIONS) is None
+    step = pick_oversized(levels(*rows), OPTIONS)
+    assert (step and ([f.number for f in step.inputs], step.output_level)) == expected

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import given, settings
@@ -341,11 +343,28 @@ CHANGES = st.lists(
 )
 
 
+@pytest.fixture(scope="module")
+def tiny_surveys() -> Iterator[None]:
+    with mock.patch("nokv.engine.compaction.survey.STORED_BYTES_MIN", 1):
+        yield
+
+
 @settings(deadline=None, max_examples=count(40, 300, 2000))
-@given(CHANGES, st.sampled_from([1, 30, 50, 99]))
+@given(changes=CHANGES, percent=st.sampled_from([1, 30, 50, 99]), idle=st.booleans())
 @pytest.mark.counted
-def test_picking_ends_and_changes_nothing_that_anyone_reads(changes: list[tuple[Any, ...]], percent: int) -> None:
-    store = Store(table_garbage_percent=percent, table_bytes=200, block_bytes=64, levels_max=3, l0_files_trigger=4)
+@pytest.mark.usefixtures("tiny_surveys")
+def test_picking_ends_and_changes_nothing_that_anyone_reads(
+    changes: list[tuple[Any, ...]], percent: int, idle: bool
+) -> None:
+    options = {
+        "table_bytes": 200,
+        "block_bytes": 64,
+        "levels_max": 3,
+        "l0_files_trigger": 4,
+        "value_file_threshold": 20,
+    }
+    store = Store(table_garbage_percent=percent, **options)
+    compactor = store.db._writable().compactor
     expected: dict[bytes, bytes] = {}
     expiry: dict[bytes, int] = {}
     held: list[Any] = []
@@ -368,13 +387,13 @@ def test_picking_ends_and_changes_nothing_that_anyone_reads(changes: list[tuple[
         elif verb == "flush":
             store.clock.advance_ms(a)
             store.db.flush()
-            store.db._writable().compactor.submit(store.db)  # a flush of nothing does not ask for one
+            (compactor.submit_idle if idle else compactor.submit)(store.db)  # a flush of nothing does not ask for one
             before = store.db.stats()["compaction"]["count"]
             while store.executor.run_one():
                 steps = store.db.stats()["compaction"]["count"] - before
                 assert steps <= 10 * (store.tables() + 10), "the picker does not end"
             versions = store.db._versions
-            assert versions.pick(store.db.snapshot_sequences(), store.db._expired_ms()) is None
+            assert versions.pick(store.db.snapshot_sequences(), store.db._expired_ms(), idle=idle) is None
             versions.check()
         elif held and a == 0:
             snapshot, seen = held.pop(0)

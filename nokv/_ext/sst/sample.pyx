@@ -1,0 +1,159 @@
+"""Reads a sample of a table's entries without the GIL, for the estimate of garbage (nokv/engine/compaction/survey.py).
+
+An entry is returned as (family || user key, sequence, expiry in Unix ms or 0).
+"""
+
+from libc.stdint cimport UINT64_MAX, uint8_t, uint32_t, uint64_t
+from libc.stdlib cimport free
+
+from nokv._ext.base.buffer cimport Buffer, append
+from nokv._ext.base.codec cimport get_fixed32, get_fixed64, put_fixed32, put_fixed64
+from nokv._ext.base.cursor cimport (
+    EXPIRY_SIZE,
+    TRAILER_SIZE,
+    Cursor,
+    Slice,
+    compare_internal,
+    kind_expires,
+    kind_is_reference,
+    put_trailer,
+    read_expiry,
+    read_trailer,
+)
+from nokv._ext.base.merge cimport OwnedCursor
+from nokv._ext.sst.valuefile cimport Reference, read_reference
+
+cdef enum:
+    HEAD = 20                   # of a recorded entry: sequence (8) | expiry (8) | size of the key (4)
+    PARTS = 1 << 16             # the resolution of a share
+
+
+def sample_references(OwnedCursor source not None, uint64_t step):
+    """Return one entry for each `step` bytes that the entries refer to in value files. A larger value comes repeatedly."""
+    cdef Cursor* c = source.c
+    cdef Buffer out = Buffer(NULL, 0, 0)
+    cdef uint64_t passed = step // 2
+    cdef bint enough_memory = True
+    if step == 0:
+        raise ValueError("the step must be positive")
+    source.check()
+    with nogil:
+        c.ops.seek_first(c)
+        while c.valid and enough_memory:
+            passed += referenced_bytes(c)
+            while passed >= step and enough_memory:
+                passed -= step
+                enough_memory = record(&out, c)
+            c.ops.next(c)
+    return finish(source, &out, enough_memory)
+
+
+def sample_ranges(OwnedCursor source not None, list places not None):
+    """Return for each (low, high, share) the entry that lies at this share of the bytes with low <= key < high.
+
+    For a range without entries, the result is the next entry, or None."""
+    cdef Cursor* c = source.c
+    cdef Buffer out = Buffer(NULL, 0, 0)
+    cdef bint enough_memory = True
+    cdef bytes targets = b"".join(
+        [counted(low + bytes(TRAILER_SIZE)) + counted(high + bytes(TRAILER_SIZE)) + int(share * PARTS).to_bytes(4, "little")
+         for low, high, share in places]
+    )
+    cdef const uint8_t* at = <const uint8_t*><const char*>targets
+    cdef const uint8_t* end = at + len(targets)
+    cdef Slice first, last
+    source.check()
+    with nogil:
+        while at < end and enough_memory and not c.status:
+            at = take(take(at, &first), &last)
+            walk(c, first, last, walk(c, first, last, UINT64_MAX) * get_fixed32(at) // PARTS)
+            at += 4
+            enough_memory = record(&out, c)
+    return finish(source, &out, enough_memory)
+
+
+def seek_each(OwnedCursor source not None, list keys not None, uint64_t sequence):
+    """Return for each key the first entry at or after its version `sequence`, or None if there is none."""
+    cdef Cursor* c = source.c
+    cdef Buffer out = Buffer(NULL, 0, 0)
+    cdef bint enough_memory = True
+    cdef uint8_t[TRAILER_SIZE] trailer
+    put_trailer(trailer, sequence, 255)         # no kind sorts before it
+    cdef bytes suffix = (<const char*>trailer)[:TRAILER_SIZE]
+    cdef bytes targets = b"".join([counted(key + suffix) for key in keys])
+    cdef const uint8_t* at = <const uint8_t*><const char*>targets
+    cdef const uint8_t* end = at + len(targets)
+    cdef Slice target
+    source.check()
+    with nogil:
+        while at < end and enough_memory and not c.status:
+            at = take(at, &target)
+            c.ops.seek(c, target)
+            enough_memory = record(&out, c)
+    return finish(source, &out, enough_memory)
+
+
+cdef bytes counted(bytes key):
+    return len(key).to_bytes(4, "little") + key
+
+
+cdef const uint8_t* take(const uint8_t* at, Slice* key) noexcept nogil:
+    """Read a key that `counted` has written, and return the position after it."""
+    key.size = get_fixed32(at)
+    key.data = at + 4
+    return key.data + key.size
+
+
+cdef uint64_t walk(Cursor* c, Slice first, Slice last, uint64_t stop) noexcept nogil:
+    """Move from `first` to the entry that holds byte `stop`, but not past `last`. Return the bytes that were passed."""
+    cdef uint64_t passed = 0
+    c.ops.seek(c, first)
+    while c.valid and compare_internal(c.key, last) < 0:
+        passed += c.key.size + c.value.size
+        if passed > stop:
+            break
+        c.ops.next(c)
+    return passed
+
+
+cdef uint64_t referenced_bytes(Cursor* c) noexcept nogil:
+    """Return the size of the value that the current entry refers to, or 0 if it is no sound reference."""
+    cdef int kind = <int>(read_trailer(c.key.data + c.key.size - TRAILER_SIZE) & 255)
+    cdef size_t head = EXPIRY_SIZE if kind_expires(kind) else 0
+    cdef Slice stored = c.value
+    cdef Reference ref
+    if not kind_is_reference(kind) or stored.size < head:
+        return 0
+    stored.data += head
+    stored.size -= head
+    return ref.size if read_reference(&stored, &ref) else 0
+
+
+cdef bint record(Buffer* out, Cursor* c) noexcept nogil:
+    """Append the current entry, or an empty key if there is none. Return False if there is no memory."""
+    cdef uint8_t[HEAD] head
+    cdef size_t size = c.key.size - TRAILER_SIZE if c.valid else 0
+    cdef uint64_t packed = read_trailer(c.key.data + size) if c.valid else 0
+    cdef bint expires = c.valid and kind_expires(<int>(packed & 255)) and c.value.size >= EXPIRY_SIZE
+    put_fixed64(head, packed >> 8)
+    put_fixed64(&head[8], read_expiry(c.value.data) if expires else 0)
+    put_fixed32(&head[16], <uint32_t>size)
+    return append(out, head, HEAD) and append(out, c.key.data, size)
+
+
+cdef list finish(OwnedCursor source, Buffer* out, bint enough_memory):
+    """Free `out` and return its entries, or raise the error of the walk."""
+    cdef list found = []
+    cdef size_t at = 0, size
+    try:
+        source.check()
+        if not enough_memory:
+            raise MemoryError
+        while at < out.size:
+            size = get_fixed32(out.data + at + 16)
+            key = (<const char*>out.data)[at + HEAD:at + HEAD + size]
+            found.append((key, get_fixed64(out.data + at), get_fixed64(out.data + at + 8)) if size else None)
+            at += HEAD + size
+        return found
+    finally:
+        free(out.data)

@@ -1,0 +1,250 @@
+"""Disk space: an idle database keeps little garbage, a closed one little log, and deletes work on a full disk."""
+
+import contextlib
+import errno
+import os
+import random
+
+import pytest
+
+import nokv
+from nokv.env.files import OsFiles
+from nokv.testing.executor import StepExecutor
+from nokv.testing.faults import FaultFiles
+from nokv.testing.files import CrashFiles
+from tests.support.waiting import until
+from tests.unit.engine.test_garbage_compaction import Store
+
+MB = 1 << 20
+
+
+@pytest.fixture
+def small_surveys(monkeypatch):
+    monkeypatch.setattr("nokv.engine.compaction.survey.STORED_BYTES_MIN", 100_000)
+
+
+def rest(store):
+    """Do what the timer of an idle database does, and return the size of the tables and value files."""
+    store.db.reclaim()
+    store.executor.drain()
+    store.db._versions.check()
+    return store.size()
+
+
+def with_files(size, ttl=None):
+    """Return a store with many small records, and 100 large values among them in a deep level."""
+    store, rng = (
+        Store(value_file_threshold=20_000, level_base_bytes=20_000, compressed_block_bytes=4096),
+        random.Random(1),
+    )
+    store.db.put_many((b"%05d" % number, rng.randbytes(60)) for number in range(10_000))
+    names = [b"%05d:file" % number for number in range(0, 10_000, 100)]
+    for name in names:
+        store.db.put(name, rng.randbytes(size), ttl=ttl)
+    store.settle()
+    return store, names
+
+
+@pytest.mark.usefixtures("small_surveys")
+@pytest.mark.parametrize("size", [10_000, 30_000], ids=["in tables", "in value files"])
+@pytest.mark.parametrize("share", [1, 0.4])
+@pytest.mark.parametrize("how", ["delete", "delete_range", "overwrite", "ttl"])
+def test_the_space_of_a_few_large_values_comes_back(how, share, size):
+    store, names = with_files(size, ttl=1000 if how == "ttl" else None)
+    gone = random.Random(2).sample(names, int(share * len(names)))
+    for name in names:
+        if name not in gone:
+            store.db.put(name, store.db[name]) if how == "ttl" else None
+        elif how == "delete":
+            store.db.delete(name)
+        elif how == "delete_range":
+            store.db.delete_range(prefix=name)
+        elif how == "overwrite":
+            store.db.put(name, b"small")
+    store.clock.advance_ms(2000)
+    expected, at_rest = dict(store.db), rest(store)
+    assert dict(store.db) == expected
+    store.db.compact()
+    assert at_rest <= 1.3 * store.size()
+
+
+@pytest.mark.usefixtures("small_surveys")
+def test_overwritten_small_values_go_when_the_database_is_idle():
+    store, rng = Store(write_buffer_bytes=200_000, level_base_bytes=MB, table_bytes=200_000), random.Random(1)
+    for _ in range(12):
+        store.db.put_many((b"%04d" % rng.randrange(3000), rng.randbytes(400)) for _ in range(1000))
+        store.settle()
+    busy, at_rest = store.size(), rest(store)
+    store.db.compact()
+    assert at_rest <= 1.3 * store.size() < busy
+
+
+@pytest.mark.usefixtures("small_surveys")
+def test_nothing_is_rewritten_for_little_garbage_or_for_what_a_snapshot_sees():
+    store, names = with_files(30_000)
+
+    def compactions():
+        rest(store)
+        return store.db.stats()["compaction"]["count"] - before
+
+    before = store.db.stats()["compaction"]["count"]
+    for name in names[::20]:
+        store.db.delete(name)
+    store.db.flush()
+    assert compactions() == 0
+    with store.db.snapshot():
+        store.db.put_many(dict.fromkeys(names, b"small"))
+        assert compactions() == 0
+    assert rest(store) < 900_000
+
+
+@pytest.mark.usefixtures("small_surveys")
+def test_large_values_are_freed_while_writes_go_on():
+    store, names = with_files(30_000)
+    store.db.put_many(dict.fromkeys(names, b"small"))
+    for number in range(16):  # until level 0 is merged
+        store.db.put(b"%05d" % number, b"y")
+        store.settle()
+    assert store.size() < 900_000
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_a_reopened_database_frees_space_by_itself(tmp_path, shared):
+    for value in (os.urandom(100_000), b"small"):
+        with nokv.open(tmp_path, table_garbage_percent=100) as db:
+            db.put_many((b"%03d" % number, value) for number in range(100))
+            db.flush()
+    with nokv.open(tmp_path, shared=shared) as db:
+        if shared:
+            db.flush()  # starts the helper
+        until(lambda: not list(tmp_path.glob("*.val")))
+
+
+def disk_bytes(path):
+    total = 0
+    for each in path.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            total += each.stat().st_size
+    return total
+
+
+@pytest.mark.parametrize("records", [10, 1000, 1900, 60_000])
+def test_a_closed_database_keeps_one_small_segment(tmp_path, records):
+    with nokv.open(tmp_path, executor=StepExecutor(inline=True), durability="process", wal_segment_bytes=4 * MB) as db:
+        for number in range(records):
+            db.put(b"%09d" % number, bytes(90))
+        db.flush()
+    assert disk_bytes(tmp_path / "wal") == 256 << 10
+
+
+class SmallDisk(OsFiles):
+    """A disk of `capacity` bytes that holds only the directory `path`."""
+
+    def __init__(self, path=None, capacity=0):
+        self.path, self.capacity = path, capacity
+
+    def free_bytes(self, _directory=None):
+        return self.capacity - disk_bytes(self.path)
+
+    def take(self, size):
+        if size > self.free_bytes():
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def open_log(self, path, capacity, *, recycle=None):
+        self.take(0 if recycle else capacity)
+        return super().open_log(path, capacity, recycle=recycle)
+
+    def create(self, path):
+        disk, file = self, super().create(path)
+
+        class Counted:
+            sync, close = file.sync, file.close
+
+            def write(self, data):
+                disk.take(memoryview(data).nbytes)
+                return file.write(data)
+
+        return Counted()
+
+
+def fill_the_disk(db, size):
+    """Write until the disk is full to the last byte, and return the keys."""
+    keys = []
+    for capacity in (0, 1):
+        for executor in db._writable().threads:
+            executor.drain()  # a manifest that cannot be written would end all writes until the next open
+        db._files.capacity -= capacity * db._files.free_bytes()  # another program takes the rest
+        with pytest.raises(nokv.ReadOnly, match="No space"):
+            while True:
+                db.put(key := b"%06d" % len(keys), os.urandom(size))
+                keys.append(key)
+    return keys
+
+
+def delete_in_a_transaction(db, keys):
+    with db.transaction() as txn:
+        for key in keys:
+            txn.delete(key)
+
+
+DELETES = {
+    "clear": lambda db, _: db.clear(),
+    "the older half": lambda db, keys: db.delete_range(None, keys[len(keys) // 2]),
+    "each key": lambda db, keys: [db.delete(key) for key in keys],
+    "transaction": delete_in_a_transaction,
+}
+
+
+@pytest.mark.parametrize(("size", "then"), [(30_000, "compact"), (100_000, "wait")])
+@pytest.mark.parametrize("how", DELETES)
+def test_deleting_on_a_full_disk_frees_space(tmp_path, monkeypatch, how, size, then):
+    monkeypatch.setattr("nokv.engine.reclaim.TICK_S", 0.02)
+    options = {"write_buffer_bytes": 6 * MB, "wal_segment_bytes": 4 * MB, "durability": "process"}
+    with nokv.open(tmp_path, files=SmallDisk(tmp_path, 50 * MB), **options) as db:
+        keys = fill_the_disk(db, size)
+        full = disk_bytes(tmp_path)
+        DELETES[how](db, keys)
+        left = keys[len(keys) // 2 :] if how == "the older half" else []
+        if then == "compact" and left:
+            db.flush()  # a compaction of the rest would need as much room as it has
+        elif then == "compact":
+            db.compact()
+        until(lambda: disk_bytes(tmp_path) < full - 12 * MB)
+        db.put(b"later", bytes(size))
+    with nokv.open(tmp_path) as db:
+        assert list(db) == [*left, b"later"] and not db.verify().damaged
+
+
+def test_a_family_is_dropped_on_a_full_disk(tmp_path):
+    with nokv.open(
+        tmp_path, files=SmallDisk(tmp_path, 50 * MB), write_buffer_bytes=6 * MB, wal_segment_bytes=4 * MB
+    ) as db:
+        family = db.family("large", create=True)
+        with pytest.raises(nokv.ReadOnly):
+            while True:
+                family.put(os.urandom(8), os.urandom(30_000))
+        db.drop_family("large")
+        until(lambda: db.table_bytes() < MB)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_covered_tables_go_only_after_their_delete_is_durable_and_no_snapshot_sees_them(seed):
+    disk = CrashFiles(seed=seed)
+    files = FaultFiles(disk)
+    db = nokv.open("db", files=files, executor=StepExecutor(), durability="process", value_file_threshold=50)
+    for keys in ((b"a", b"z"), (b"b", b"c"), (b"c", b"n")):
+        db.put_many(dict.fromkeys(keys, keys[0] * 100))
+        db.flush()
+    files.fail("write", error=errno.ENOSPC, times=None, path=".sst")
+    with db.snapshot():
+        db.delete_range(b"b", b"c")
+        db.delete_range(b"c", b"n")
+        with pytest.raises(nokv.ReadOnly):
+            db.flush()
+        assert db.stats()["lsm"]["l0_files"] == 3
+    with pytest.raises(nokv.ReadOnly):
+        db.flush()
+    assert db.stats()["lsm"]["l0_files"] == 2
+    db._versions.check()
+    with nokv.open("db", files=disk.crash_clone(), executor=StepExecutor()) as crashed:
+        assert list(crashed) == list(db) == [b"a", b"n", b"z"]
