@@ -289,7 +289,7 @@ def all_at_once(trial: Trial, kind: str) -> None:
         names = [name for name in names if name not in mentioned]
 
 
-@pytest.mark.parametrize("name", [*(name for name in QUICK if name != "prune"), "reopen shared", "etcd"])
+@pytest.mark.parametrize("name", [*QUICK, "reopen shared", "etcd"])
 def test_foreign_files_stay(tmp_path, name):
     all_at_once(Trial(tmp_path, name), "file")
 
