@@ -51,27 +51,55 @@ cdef void parts_init(TableData* t) noexcept nogil:
 
 
 cdef void parts_free(TableData* t) noexcept nogil:
-    free_index(t)
-    free(t.filter_copy)
-    zstd_dictionary_free(t.zstd_dictionary)
+    free_part(t, PART_FILTER)
+    free_part(t, PART_INDEX)
+    free_part(t, PART_DICTIONARY)
     pthread_mutex_destroy(&t.checking)
 
 
 cdef int check_part(TableData* t, int part) noexcept nogil:
+    """Load a part into a copy of `t`, and move it over unless another thread was faster.
+
+    Loading may wait for the disk, so it holds no lock. Otherwise the child of a fork could find that lock taken forever."""
+    cdef TableData loaded
     cdef int status
     pthread_mutex_lock(&t.checking)
-    if t.parts & part:
-        status = CURSOR_OK
-    elif t.bad_parts & part:
-        status = CURSOR_CORRUPT
-    else:
-        status = check_filter(t) if part == PART_FILTER else check_index(t) if part == PART_INDEX else check_dictionary(t)
-        if status == CURSOR_OK:
-            nokv_set_parts(&t.parts, t.parts | part)
-        elif status == CURSOR_CORRUPT:
-            t.bad_parts |= part
+    loaded = t[0]
+    pthread_mutex_unlock(&t.checking)
+    if (loaded.parts | loaded.bad_parts) & part:
+        return CURSOR_OK if loaded.parts & part else CURSOR_CORRUPT
+    loaded.error_offset = -1
+    status = check_filter(&loaded) if part == PART_FILTER else check_index(&loaded) if part == PART_INDEX else check_dictionary(&loaded)
+    pthread_mutex_lock(&t.checking)
+    if status == CURSOR_CORRUPT:
+        damage(t, loaded.error_offset, loaded.error_reason)
+        t.bad_parts |= part
+    elif status == CURSOR_OK and not t.parts & part:
+        move_part(t, &loaded, part)
+        nokv_set_parts(&t.parts, t.parts | part)
+    elif status == CURSOR_OK:
+        free_part(&loaded, part)
     pthread_mutex_unlock(&t.checking)
     return status
+
+
+cdef void move_part(TableData* t, const TableData* loaded, int part) noexcept nogil:
+    if part == PART_FILTER:
+        t.filter, t.filter_copy = loaded.filter, loaded.filter_copy
+    elif part == PART_INDEX:
+        t.index, t.index_copy, t.heads, t.homes = loaded.index, loaded.index_copy, loaded.heads, loaded.homes
+        t.common, t.common_bytes = loaded.common, loaded.common_bytes
+    else:
+        t.symbols, t.zstd_dictionary = loaded.symbols, loaded.zstd_dictionary
+
+
+cdef void free_part(TableData* t, int part) noexcept nogil:
+    if part == PART_FILTER:
+        free(t.filter_copy)
+    elif part == PART_INDEX:
+        free_index(t)
+    else:
+        zstd_dictionary_free(t.zstd_dictionary)
 
 
 cdef void load_without_gil(TableData* t, int parts) noexcept nogil:
