@@ -12,7 +12,17 @@ from nokv.engine.compaction.picker import due_bytes
 from nokv.engine.compactor import Compactor
 from nokv.engine.flusher import Flusher
 from nokv.engine.options import EngineOptions
-from nokv.engine.pacing import FLUSH_RATE_GUESS, OVERSHOOT, SLICES, due_s, level0_pause_s, longest_pause_s, pause_s
+from nokv.engine.pacing import (
+    FLUSH_RATE_GUESS,
+    OVERSHOOT,
+    RARE_PAUSE_S,
+    SLICES,
+    due_s,
+    level0_pause_s,
+    overshoot_pause_s,
+    pause_s,
+    slice_bytes,
+)
 from nokv.engine.signal import Signal
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.versions import VersionSet
@@ -50,6 +60,9 @@ class Pacer:
         self._beside = beside
         self._slice_ns = 0  # when the slice that is being written was handed out
         self._slice_bytes = 0  # the size of the memtable at that time
+        self._slice_counts = (0, 0)  # the store's sequence and number of batches at that time
+        self._next_bytes = self._least_bytes = max(options.write_buffer_bytes // SLICES, 1)  # the size of a slice
+        self._overshoots = 0  # the pauses since the memtable has been full
         self._owed_s = 0.0  # pauses that have not been made yet
         self._timer = Signal()  # never set
         self._due = (0, 0.0)  # the numbers of flushes and compactions so far, and the result of `due_bytes` then
@@ -58,7 +71,7 @@ class Pacer:
 
     def begin(self, store: WritableStore) -> None:
         """Start pacing a fresh memtable."""
-        self._owed_s = 0.0
+        self._owed_s, self._overshoots = 0.0, 0
         self._hand_out(store)
 
     def pace(self, store: WritableStore) -> None:
@@ -87,6 +100,15 @@ class Pacer:
                 compaction_s=self._due_bytes() / self._compactor.rate,
             )
         pause = max(for_flush, for_level0)
+        writes, batches = store.sequence - self._slice_counts[0], store.batches - self._slice_counts[1]
+        joined = not batches and self._next_bytes > self._least_bytes
+        self._next_bytes = slice_bytes(
+            capacity=capacity,
+            write_bytes=0 if batches else written / max(writes, 1),
+            pause_s_per_byte=pause / max(written, 1),
+        )
+        if joined:  # if more is needed, the next slices are smaller
+            pause = min(pause, RARE_PAUSE_S)
         self._owed_s += pause
         if pause and (pause := due_s(self._owed_s, pause)):
             self._owed_s -= pause
@@ -120,7 +142,8 @@ class Pacer:
         most = capacity + capacity // OVERSHOOT
         if not self._beside or used >= most or not self.backlog_is_full(store):
             return False
-        self._pause(longest_pause_s(capacity, used - self._slice_bytes), self._flusher.idle)
+        self._pause(overshoot_pause_s(capacity, used - self._slice_bytes, self._overshoots), self._flusher.idle)
+        self._overshoots += 1
         if not self.backlog_is_full(store):
             return False
         self._hand_out(store, most - capacity)
@@ -130,7 +153,8 @@ class Pacer:
         capacity = self._options.write_buffer_bytes
         used = store.view.mem.used_bytes
         if (store.view.immutables and self._beside) or self._level0_is_due():
-            store.room_bytes = min(capacity + more, used + max(capacity // SLICES, 1))
+            store.room_bytes = min(capacity + more, used + (self._least_bytes if more else self._next_bytes))
+            self._slice_counts = store.sequence, store.batches
             self._slice_ns = self._clock.monotonic_ns()
             self._slice_bytes = used
         else:

@@ -2,7 +2,10 @@
 
 While a flush or a compaction of level 0 is behind, a writer gets the memtable in slices. After each slice it pauses for
 a share of the time that it would otherwise wait later in one piece. RocksDB's delayed write rate has the same purpose.
-If a flush takes longer than estimated, the writer continues past the memtable's size at the slowest pace.
+If a flush takes longer than estimated, the writer continues past the memtable's size, with ever longer pauses.
+
+A pause takes a hundred times as long as a put. Slices are therefore made large enough that fewer than one put in a
+thousand pauses, as long as that keeps each pause below `RARE_PAUSE_S`.
 """
 
 from __future__ import annotations
@@ -14,19 +17,24 @@ __all__ = [
     "PAUSE_S_MAX",
     "PAUSE_S_MIN",
     "PAUSE_S_SHORT",
+    "RARE_PAUSE_S",
     "SLICES",
     "due_s",
     "level0_pause_s",
     "longest_pause_s",
+    "overshoot_pause_s",
     "pause_s",
+    "slice_bytes",
 ]
 
-SLICES = 96  # per memtable; with small values, fewer than one put in a thousand ends a slice
+SLICES = 96  # per memtable, unless `slice_bytes` joins them
+RARE_WRITES = 1800  # the single writes between two pauses, if their size allows it
+RARE_PAUSE_S = 0.02  # the longest pause that is accepted for making pauses rare
 PAUSE_S_MAX = 0.002  # the longest pause for a flush after one slice, whatever the estimate says
 PAUSE_S_SHORT = 0.001  # the limit while pauses of this length are enough to outlast the flush
 PAUSE_S_MIN = 0.00015  # shorter pauses are accumulated
 LEVEL0_PAUSE_S_MAX = 0.05  # the longest pause for compaction after one slice
-SLICES_AT_ONCE = 8  # the most that one pause makes up for, so that a put does not pay for the growth of an index
+SLICES_AT_ONCE = 10  # the most that one pause makes up for, so that a put does not pay for the growth of an index
 OVERSHOOT = 8  # a memtable may exceed its size by one part in this many while the one before it is being flushed
 FLUSH_RATE_GUESS = 150e6  # bytes per second, until a flush has been measured
 
@@ -34,6 +42,21 @@ FLUSH_RATE_GUESS = 150e6  # bytes per second, until a flush has been measured
 def longest_pause_s(capacity: int, written: int) -> float:
     """Return the longest pause for a flush after `written` bytes."""
     return PAUSE_S_MAX * _slices(capacity, written)
+
+
+def overshoot_pause_s(capacity: int, written: int, earlier: int) -> float:
+    """Return the pause in a full memtable, after `earlier` such pauses. The end of the flush ends it."""
+    return min(longest_pause_s(capacity, written) * 2.0 ** min(earlier, SLICES), RARE_PAUSE_S)
+
+
+def slice_bytes(*, capacity: int, write_bytes: float, pause_s_per_byte: float) -> int:
+    """Return the size of the next slice, for single writes of `write_bytes` each, or 0 for batches."""
+    least = max(capacity // SLICES, 1)
+    wanted = min(RARE_WRITES * write_bytes, SLICES_AT_ONCE * least)
+    # If the pauses cannot be rare, they should be short.
+    if wanted < 1000 * write_bytes or 1000 * write_bytes * pause_s_per_byte > RARE_PAUSE_S:
+        return least
+    return int(max(least, min(wanted, RARE_PAUSE_S / pause_s_per_byte if pause_s_per_byte else wanted)))
 
 
 def due_s(owed_s: float, pause_s: float) -> float:
@@ -45,11 +68,11 @@ def pause_s(*, capacity: int, used: int, written: int, took_s: float, flush_left
     """Return the pause for a flush after `written` bytes, which took `took_s`. That is a slice, or one larger batch.
 
     The running flush needs about `flush_left_s` more, and `capacity - used` bytes can be written in that time."""
-    slice_bytes = max(capacity / SLICES, 1.0)
-    left = max(capacity - used, slice_bytes)
+    least = max(capacity / SLICES, 1.0)
+    left = max(capacity - used, least)
     pause = flush_left_s * min(written / left, 1.0) - took_s
     longest = longest_pause_s(capacity, written)
-    if flush_left_s <= (left / slice_bytes + SLICES / OVERSHOOT) * PAUSE_S_SHORT:
+    if flush_left_s <= (left / least + SLICES / OVERSHOOT) * PAUSE_S_SHORT:
         longest *= PAUSE_S_SHORT / PAUSE_S_MAX
     return min(max(pause, 0.0), longest)
 

@@ -16,10 +16,13 @@ from nokv.engine.pacing import (
     PAUSE_S_MAX,
     PAUSE_S_MIN,
     PAUSE_S_SHORT,
+    RARE_PAUSE_S,
     SLICES,
     due_s,
     level0_pause_s,
+    overshoot_pause_s,
     pause_s,
+    slice_bytes,
 )
 from nokv.engine.signal import Signal
 from nokv.engine.sst import encoding
@@ -103,7 +106,7 @@ def test_a_database_that_flushes_counts_its_pauses(tmp_path: object) -> None:
         for n in range(60_000):
             db.put(b"%08d" % (n * 7919 % 60_000), b"v" * 100)
         write = db.stats()["write"]
-        assert write["paused_ms"] <= 1000 * PAUSE_S_MAX * 8 * write["pauses"] + 1
+        assert write["paused_ms"] <= 1000 * RARE_PAUSE_S * write["pauses"] + 1
         assert len(db) == 60_000
 
 
@@ -237,3 +240,39 @@ def test_a_pausing_writer_does_not_keep_the_inputs_of_a_compaction(paced):
     paced.during_pause = compact
     paced.write_until(lambda: kept or paced.count > 10_000)
     assert versions.compactions > 0 and kept == [0]
+
+
+@pytest.mark.parametrize(
+    ("write_bytes", "pause_s_per_write", "writes"),
+    [
+        (100, 1e-6, 2184),  # the smallest slice holds enough of them
+        (1100, 0, 1800),
+        (1100, 5e-6, 1800),
+        (1100, 16e-6, 1250),  # the pause limits the slice
+        (1100, 50e-6, 198),  # rare pauses would be too long
+        (10_000, 5e-6, 21),  # or would need too much of the memtable
+    ],
+)
+def test_pauses_are_rare_or_else_short(write_bytes, pause_s_per_write, writes):
+    size = slice_bytes(capacity=20 << 20, write_bytes=write_bytes, pause_s_per_byte=pause_s_per_write / write_bytes)
+    assert size / write_bytes == pytest.approx(writes, abs=1)
+
+
+def test_a_flush_may_be_200_ms_late_before_a_writer_stalls():
+    pauses = [overshoot_pause_s(20 << 20, (20 << 20) // SLICES, earlier) for earlier in range(SLICES // OVERSHOOT + 1)]
+    assert pauses[0] == PAUSE_S_MAX and max(pauses) == RARE_PAUSE_S and sum(pauses) >= 0.2
+
+
+@pytest.mark.parametrize("batches", [False, True])
+def test_fewer_than_one_put_of_1_kb_in_a_thousand_pauses(tmp_path, monkeypatch, batches):
+    pauses = []
+    with nokv.open(tmp_path, clock=FakeClock(), executor=StepExecutor(), durability="process") as db:
+        pacer = db._writable().pacer
+        pacer._beside = True
+        monkeypatch.setattr(pacer, "_pause", lambda seconds, _until: pauses.append(seconds))
+        count = 0
+        while not db.view.immutables or db.view.mem.used_bytes < 19 << 20:
+            count += 1
+            db.put_many({b"%08d" % count: bytes(1000)}) if batches else db.put(b"%08d" % count, bytes(1000))
+        assert sum(pauses) > 0.1 and max(pauses) <= (PAUSE_S_MAX * 1.1 if batches else RARE_PAUSE_S)
+        assert batches or len(pauses) < len(db.view.mem) / 1000
