@@ -17,7 +17,7 @@ from nokv.backup.aws import Settings, s3_settings
 from nokv.backup.background import has_ended, in_background
 from nokv.backup.storage import PIECE_BYTES, Archived, Stored, identity_of
 from nokv.env.ports import Buffer
-from nokv.errors import Forked, NoKVError, NotAllowed, NotFound, NotTrusted, Unavailable, UsageError
+from nokv.errors import Corruption, Forked, NoKVError, NotAllowed, NotFound, NotTrusted, Unavailable, UsageError
 
 __all__ = ["ObjectStorage", "parse_url"]
 
@@ -109,26 +109,24 @@ class ObjectStorage:
 
     def read(self, path: str) -> Iterator[Buffer]:
         """Yield the content with one request per piece, so that little is repeated after a lost connection."""
-        size = self._call(path, lambda store: store.head(path))["size"]
-        for start in range(0, size, PIECE_BYTES):
-            yield memoryview(self._range(path, start, min(PIECE_BYTES, size - start)))
+        try:
+            first, size, _ = self._get(path, 0, PIECE_BYTES)
+        except _Empty:
+            return
+        yield first
+        for start in range(len(first), size, PIECE_BYTES):
+            yield self._get(path, start, min(PIECE_BYTES, size - start))[0]
 
     def read_part(self, path: str, offset: int, size: int) -> bytes:
-        return bytes(self._range(path, offset, size))
+        return bytes(self._get(path, offset, size)[0])
 
     def etag(self, path: str) -> str | None:
         """Read one byte, because a HEAD also succeeds for an archived object."""
-
-        def probe(store: Any) -> str | None:
-            answer = store.get(path, options={"range": (0, 1)})
-            etag, size = answer.meta["e_tag"], answer.meta["size"]
-            answer.bytes()
-            return etag.strip('"') + f"/{size}" if etag else None
-
         try:
-            return self._call(path, probe)
+            _, size, etag = self._get(path, 0, 1)
         except _Empty:
             return None
+        return f"{etag}/{size}" if etag else None
 
     def write(self, path: str, data: Buffer, *, private: bool) -> None:
         """Send one request, which suffices for the largest value. A killed multipart upload would leave its parts
@@ -147,8 +145,15 @@ class ObjectStorage:
         except FileNotFoundError:
             return
 
-    def _range(self, path: str, offset: int, size: int) -> Any:
-        return self._call(path, lambda store: store.get_range(path, start=offset, end=offset + size), size)
+    def _get(self, path: str, offset: int, size: int) -> tuple[memoryview, int, str]:
+        """Return up to `size` bytes of an object, its whole size and its ETag."""
+
+        def get(store: Any) -> tuple[memoryview, int, str]:
+            answer = store.get(path, options={"range": (offset, offset + size)})
+            about = answer.meta
+            return memoryview(answer.bytes()), about["size"], (about["e_tag"] or "").strip('"')
+
+        return self._call(path, get, size)
 
     def _store(self, timeout_s: float) -> Any:
         """Return the client whose requests have this timeout."""
@@ -199,8 +204,8 @@ class _Transient(Unavailable):
     timed_out = False
 
 
-class _Empty(Unavailable):
-    """A request for a range has found a shorter object."""
+class _Empty(Corruption):
+    """An object ends before the range that was asked for begins."""
 
 
 def _is_endpoint(text: str) -> bool:

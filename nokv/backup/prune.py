@@ -116,7 +116,7 @@ def _listed(catalog: Catalog, without: set[str]) -> list[Backup]:
 
 
 def _check_intact(storage: Storage, backup: Backup) -> None:
-    for file in backup.files:
+    for file in sorted(set(backup.files) - set(backup.links), key=lambda file: file.name):  # the catalog has read these
         with contextlib.suppress(Archived):  # it is there, and cannot be checked
             if not holds(storage, file):
                 hint = f"make a new backup with --full, or remove this one with --backup {backup.id}"

@@ -34,7 +34,7 @@ TABLE_BYTES_MIN = 4 << 20
 TABLE_BYTES_MORE = 4 << 20  # on average, before the next end
 TABLE_BYTES_MAX = 16 << 20
 KEYS_FILE_BYTES = 4 << 20
-BLOCK_ENTRIES = 256
+BLOCK_ENTRIES = 256  # in a base. Later runs have half as many, because one changed key needs a block of each run
 RANGE_DELETE_KEYS_MIN = 3
 READ_AHEAD_BYTES_MAX = 1 << 20
 READ_GAP_BYTES = 64 << 10  # blocks that are closer than this count as a sequential read
@@ -115,7 +115,7 @@ class RunWriter:
     def _end_blocks(self, entries_min: int) -> None:
         keys, items = self._keys, self._items
         while len(keys) >= entries_min:
-            count = BLOCK_ENTRIES
+            count = max(BLOCK_ENTRIES // 2, 1) if self._run else BLOCK_ENTRIES
             while sum(map(len, keys[:count] + items[:count])) > FRAME_BYTES:
                 count //= 2
             frame = encode_frame(keys[:count], items[:count])

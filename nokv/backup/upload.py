@@ -23,7 +23,7 @@ from nokv.backup.changes import Run, is_too_large, runs_to_keep, store_run
 from nokv.backup.listing import BACKUP_FILE, FORMAT, Backup, BackupFile, encode_backup, run_file
 from nokv.backup.storage import Archived, Storage, holds, read_checked
 from nokv.env.ports import Buffer
-from nokv.errors import Corruption, PreconditionFailed, UsageError
+from nokv.errors import Corruption, NotAllowed, PreconditionFailed, UsageError
 
 __all__ = ["Created", "Progress", "Say", "Upload", "process_space"]
 
@@ -154,14 +154,14 @@ class Upload:
             batch = files[start : start + PROBES_MAX]
             for file, probe in [(file, in_background(partial(self._is_usable, file))) for file in batch]:
                 if not result_of(probe):
-                    self._say(f"{file.path} is damaged or archived, so its rows are stored again")
+                    self._say(f"{file.path} is damaged or cannot be read, so its rows are stored again")
                     return chain[: file.run]
         return chain
 
     def _is_usable(self, file: BackupFile) -> bool:
         try:
             return file.path.endswith(BACKUP_FILE) or holds(self._storage, file)  # the catalog has checked the lists
-        except (OSError, Archived):
+        except (OSError, Archived, NotAllowed):  # for example, it is encrypted with a key that has been disabled
             return False
 
     def _add_changes(

@@ -52,6 +52,9 @@ class Handler(BaseHTTPRequestHandler):
             self.refuse(404, "NoSuchKey")
         elif span := re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", "")):
             part = data[int(span[1]) : int(span[2]) + 1]
+            if not part:
+                self.refuse(416, "InvalidRange")
+                return
             where = f"bytes {span[1]}-{int(span[1]) + len(part) - 1}/{len(data)}"
             self.reply(206, part, ETag=f'"{hashlib.sha1(data).hexdigest()}"', **{"Content-Range": where})
         else:

@@ -66,7 +66,7 @@ def test_every_request_is_repeated(bucket, data, fault):
     bucket.fault = fail_every_other
     ids = [create_from_open_directory(changed(data, n), bucket.url).backup.id for n in range(2)]
     assert "DELETE" not in methods
-    assert prune(bucket.url, keep_last=1).removed == ids[:1] and methods == {"GET", "HEAD", "PUT", "DELETE"}
+    assert prune(bucket.url, keep_last=1).removed == ids[:1] and methods == {"GET", "PUT", "DELETE"}
     check_restore(bucket.url, data)
 
 
@@ -101,6 +101,20 @@ def test_archived_objects_are_stored_again(bucket, data, ending):
     assert prune(bucket.url, keep_last=1, remove=ids[1:]).kept == [newest]
     assert any(key.endswith(f"{ids[0]}/run00-000001.sst") for key in bucket.objects) == (ending == "")
     check_restore(bucket.url, data)
+
+
+def test_an_object_that_may_no_longer_be_read_is_stored_again(bucket, data):
+    create_from_open_directory(data, bucket.url)
+    closed = {key for key in bucket.objects if key.endswith(".sst")}
+    bucket.fault = lambda request: request.key in closed and request.refuse(403, "AccessDenied")
+    create_from_open_directory(data, bucket.url)
+    check_restore(bucket.url, data)
+
+
+def test_an_empty_object_is_damage(bucket, data):
+    made = create_from_open_directory(data, bucket.url).backup
+    bucket.objects[f"/backups/nokv/{made.id}/BACKUP.json"] = b""
+    assert list(verify(bucket.url).damaged) == [made.id]
 
 
 def test_an_object_that_was_overwritten_is_not_built_upon(bucket, data):
