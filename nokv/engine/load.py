@@ -11,7 +11,7 @@ for writers, who would otherwise have to wait for the whole merge.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.read.view import Store
@@ -72,9 +72,8 @@ class Load:
             return False
         overwrites = 0
         try:
-            for key, _ in table.outline(b"", b"", SAMPLE_KEYS):
-                source.seek(key + bytes(8))  # no trailer is smaller
-                overwrites += source.valid and version.lookup(source.entry[0], meta.min_sequence - 1) is not None
+            for key in _sample_keys(table, source):
+                overwrites += version.lookup(key, meta.min_sequence - 1) is not None
                 if overwrites > OVERWRITES_MAX:
                     return False
         except Corruption:  # the flush has succeeded; the read or the compaction that needs the damaged part reports it
@@ -116,3 +115,15 @@ class Load:
     def _count_loaded(self, level0: Sequence[Table]) -> int:
         last = self._last_table
         return sum(table.meta.number <= last for table in level0) if last else 0
+
+
+def _sample_keys(table: Table, source: OwnedCursor) -> Iterator[bytes]:
+    """Yield about `SAMPLE_KEYS` keys of a new table, from its memtable `source`. A table of references to large values
+    may have only one block, so several keys in a row are taken if there are few."""
+    starts = [b"", *(key for key, _ in table.outline(b"", b"", SAMPLE_KEYS))][:-1]
+    for start in starts:
+        source.seek(start + bytes(8))  # no trailer is smaller
+        for _ in range(max(SAMPLE_KEYS // len(starts), 1)):
+            if source.valid:
+                yield source.entry[0]
+                source.next()

@@ -159,3 +159,13 @@ def test_a_program_that_sets_the_bounds_of_level_0_keeps_them():
 def test_the_free_space_is_that_of_the_directory(tmp_path):
     assert 0 < OsFiles().free_bytes(str(tmp_path)) <= shutil.disk_usage(tmp_path).total
     assert OsFiles().free_bytes(str(tmp_path / "absent")) == 0
+
+
+def test_overwrites_of_large_values_are_no_load(tmp_path, monkeypatch):
+    """Their tables hold only references, and have a single block."""
+    monkeypatch.setattr(OsFiles, "free_bytes", lambda *_: 1 << 40)
+    loader = Loader(tmp_path / "db", value_file_threshold=100)
+    with loader.db:
+        for _ in range(6):
+            loader.table([b"%03d" % number for number in range(300)])
+        assert loader.files()[0] < 2
