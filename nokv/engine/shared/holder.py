@@ -18,6 +18,7 @@ from typing import Any
 
 from nokv._ext.read.view import View
 from nokv._ext.shared.controlpage import ControlPage
+from nokv.engine.access import lacks_space
 from nokv.engine.contents import SHARED_DIRECTORY
 from nokv.engine.db import DB, _open_databases
 from nokv.engine.directory import check_new, typed_os_errors
@@ -156,13 +157,22 @@ class Holder:
         with contextlib.suppress(OSError, ReadOnly):  # as above
             self._wal.prepare(rapid=True)
 
-    def _read_log(self, *, sealed_only: bool = False) -> None:
+    def _read_log_for_deletes(self) -> None:
+        """Like `_read_log`, but overfill the memtable if the disk is full. The log may end in deletes that free it."""
+        try:
+            self._read_log()
+        except ReadOnly as error:
+            if not lacks_space(error.__cause__):
+                raise
+            self._read_log(flushes=False)
+
+    def _read_log(self, *, sealed_only: bool = False, flushes: bool = True) -> None:
         """Replay the members' records into the engine's memtables. Like a writer, this may wait for flushes."""
         engine, buffer_bytes = self._engine, self._setup.options.write_buffer_bytes
         with self._log_lock, engine._access.write:
             writer = engine._writable().writer
             for reader, end, path in self._wal.unread(sealed_only=sealed_only):
-                if len(engine.view.mem) and writer._log_is_long(engine.view.mem):
+                if flushes and len(engine.view.mem) and writer._log_is_long(engine.view.mem):
                     writer.replace_memtable(engine)
                 while reader.offset < end:
                     stop = min(end, reader.offset + min(READ_BYTES, buffer_bytes))
@@ -173,7 +183,7 @@ class Holder:
                     except (Corruption, MemoryError) as error:
                         engine._access.refuse_writes(engine, f"the log cannot be read: {error!r}")
                         engine._writable()
-                    if engine.view.mem.used_bytes >= buffer_bytes:
+                    if flushes and engine.view.mem.used_bytes >= buffer_bytes:
                         writer.replace_memtable(engine)
 
     @contextlib.contextmanager
@@ -244,15 +254,15 @@ class Holder:
         self._wal.sync_all(background=False)
 
     def on_flush(self) -> None:
-        self._read_log()
+        self._read_log_for_deletes()
         self._engine.flush()
 
     def on_compact(self) -> None:
-        self._read_log()
+        self._read_log_for_deletes()
         self._engine.compact()
 
     def on_compact_range(self, family: int, *bounds: str | None) -> None:
-        self._read_log()
+        self._read_log_for_deletes()
         self._engine._compact_family(family, *(None if key is None else bytes.fromhex(key) for key in bounds))
 
     def on_make_families(self, names: list[str]) -> None:

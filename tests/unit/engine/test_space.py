@@ -8,6 +8,7 @@ import random
 import pytest
 
 import nokv
+from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles
@@ -248,3 +249,23 @@ def test_covered_tables_go_only_after_their_delete_is_durable_and_no_snapshot_se
     db._versions.check()
     with nokv.open("db", files=disk.crash_clone(), executor=StepExecutor()) as crashed:
         assert list(crashed) == list(db) == [b"a", b"n", b"z"]
+
+
+def test_a_clear_frees_the_full_disk_of_a_shared_directory(tmp_path, monkeypatch):
+    create = OsFiles.create
+
+    def create_unless_full(files, path):
+        if path.endswith(".sst") and list(tmp_path.glob("0*.sst")):  # one table fills the disk
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return create(files, path)
+
+    monkeypatch.setattr(OsFiles, "create", create_unless_full)
+    # With a clock of the caller's, the holder runs in this process.
+    with nokv.open(tmp_path, shared=True, clock=SystemClock(), write_buffer_bytes=64 << 10) as db:
+        for number in range(1000):
+            db.put(b"%04d" % number, bytes(1000))
+        with pytest.raises(nokv.ReadOnly):
+            db.flush()
+        db.clear()
+        db.compact()
+        assert not list(db) and not db.table_bytes()
