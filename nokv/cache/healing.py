@@ -28,9 +28,11 @@ from nokv.engine.contents import WAL_DIRECTORY
 from nokv.engine.directory import typed_os_errors
 from nokv.engine.manifest.log import CURRENT, manifest_number
 from nokv.engine.mode import STANDALONE, check_open, read_mode
+from nokv.engine.prefix import successor
 from nokv.engine.shared.folder import Folder, retire, try_lock
 from nokv.engine.sst.table import table_number
 from nokv.engine.tools.destroy import remove_database
+from nokv.engine.tools.repair import LostRange, RepairReport
 from nokv.engine.values import value_number
 from nokv.engine.wal.recovery import segment_number
 from nokv.env.files import OsFiles
@@ -40,6 +42,7 @@ from nokv.errors import Busy, Corruption, NoKVError
 __all__ = ["replace_generation"]
 
 LOCK_S, PAUSE_S = 60.0, 0.01
+MORE_RANGES = "more ranges have lost keys"  # the note of a repair that stands for the rest of its `lost_ranges`
 NOTICE_S = 0.05  # a process whose control page has been removed notices that before it writes after this time
 
 
@@ -50,15 +53,14 @@ def replace_generation(location: str, number: int, namespace: str, label: Label)
     with typed_os_errors(location, "written"), _workshop(f"{new}.new", location) as copy:
         if generations(location)[-1] != number:
             return "another process has replaced its database"
-        if not label.limits:  # nothing says that this is a cache, so look at it before any process is disturbed
-            _repaired_copy(old, copy, files)
-            if not _is_disposable(copy, namespace, label, old):
-                return None
+        # If nothing says that this is a cache, look at it before any process is disturbed.
+        if not label.limits and not _is_disposable(old, copy, _repair_copy(old, copy, files), namespace, label):
+            return None
         with _retired(old, files):
-            outcome = _repaired_copy(old, copy, files)
-            if not _is_disposable(copy, namespace, label, old):
+            report = _repair_copy(old, copy, files)
+            if not _is_disposable(old, copy, report, namespace, label):
                 return None
-            if outcome is None:
+            if not (kept := report is not None and _delete_doubtful(old, copy, report)):
                 _make_folder(copy, location, files)
                 nokv.open(copy, durability="sync").close()
             label.save()
@@ -68,7 +70,7 @@ def replace_generation(location: str, number: int, namespace: str, label: Label)
                 if earlier <= number and (earlier or not (number or label.foreign_top)):
                     _remove(generation_path(location, earlier), files, ours=earlier > 0)
             label.save()  # it has gone with the files of generation 0
-    return outcome or "it is empty now"
+    return "it keeps the entries that are intact" if kept else "it is empty now"
 
 
 @contextlib.contextmanager
@@ -116,32 +118,52 @@ def _retired(path: str, files: OsFiles) -> Iterator[None]:
         yield
 
 
-def _repaired_copy(old: str, copy: str, files: OsFiles) -> str | None:
-    """Make a repaired copy of a database. Return what it has kept, or None if it might show an older value of a key."""
+def _repair_copy(old: str, copy: str, files: OsFiles) -> RepairReport | None:
+    """Make a repaired copy of a database. Return None if too little is left for that."""
     check_open(old, STANDALONE, read_mode(old, files))
     _make_folder(copy, os.path.dirname(copy), files)
     try:
         _copy_files(old, copy, files)
         report = nokv.repair(copy)
-        shutil.rmtree(f"{copy}/lost", ignore_errors=True)
-        if report.notes:  # something is lost, and an older value may have taken its place
-            _delete_differences(old, copy)
     except (NoKVError, OSError):
         return None
-    return "it keeps the entries that are intact"
+    shutil.rmtree(f"{copy}/lost", ignore_errors=True)
+    return report
 
 
-def _delete_differences(old: str, copy: str) -> None:
-    """Delete the keys of the copy for which the damaged database has another answer, or none. Raises Corruption if that
-    database cannot be opened."""
-    with nokv.open(old, read_only=True) as damaged, nokv.open(copy) as repaired:
-        for key, value in repaired.scan():
+def _delete_doubtful(old: str, copy: str, report: RepairReport) -> bool:
+    """Delete the entries of the copy that might show an older value. Return False if any entry might.
+
+    If the damaged database can still be opened, it confirms each entry that it can read."""
+    described = set(map(str, report.lost_ranges))
+    doubtful = [(lost.start, lost.end) for lost in report.lost_ranges if lost.stale]
+    if anywhere := any(note not in described and MORE_RANGES not in note for note in report.notes):
+        doubtful = [(b"", None)]
+    if not doubtful:
+        return True
+    try:
+        with contextlib.ExitStack() as stack:
             try:
-                confirmed = damaged.get(key) == value
-            except Corruption:
-                confirmed = False
-            if not confirmed and is_entry(key):
-                repaired.delete(key)
+                damaged = stack.enter_context(nokv.open(old, read_only=True))
+            except NoKVError:
+                if anywhere:
+                    return False
+                damaged = None
+            repaired = stack.enter_context(nokv.open(copy))
+            for start, end in doubtful:
+                for key, value in repaired.scan(start, end):
+                    if is_entry(key) and not _confirms(damaged, key, value):
+                        repaired.delete(key)
+    except NoKVError:  # the copy has been damaged too
+        return False
+    return True
+
+
+def _confirms(damaged: nokv.DB | None, key: bytes, value: bytes) -> bool:
+    try:
+        return damaged is not None and damaged.get(key) == value
+    except Corruption:
+        return False
 
 
 def _copy_files(old: str, copy: str, files: OsFiles) -> None:
@@ -170,7 +192,7 @@ def _data_files(path: str) -> list[str]:
     return [name for name in os.listdir(path) if table_number(name) is not None or value_number(name) is not None]
 
 
-def _is_disposable(copy: str, namespace: str, label: Label, old: str) -> bool:
+def _is_disposable(old: str, copy: str, report: RepairReport | None, namespace: str, label: Label) -> bool:
     """Return False if the repaired copy holds anything but caches that evict, or if nothing says what the old database
     holds. Otherwise add its caches to the label."""
     try:
@@ -182,6 +204,9 @@ def _is_disposable(copy: str, namespace: str, label: Label, old: str) -> bool:
     known = {name: settings for name, settings in caches.items() if settings is not None}
     if other_data or unknown - {namespace} or any(limit_of(settings) is None for settings in known.values()):
         return False
+    prefixes = sorted(f"{name}/".encode() for name in {namespace, *label.limits, *known})
+    if report is not None and any(_reaches_beyond(lost, prefixes) for lost in report.lost_ranges):
+        return False
     if not label.limits and not known and old == label.location:
         if not caches and _data_files(old):
             return False
@@ -189,6 +214,11 @@ def _is_disposable(copy: str, namespace: str, label: Label, old: str) -> bool:
     for name, settings in known.items():
         label.note(name, settings)
     return True
+
+
+def _reaches_beyond(lost: LostRange, prefixes: list[bytes]) -> bool:
+    """Return True if the bounds of lost keys show that some of them belonged to no cache."""
+    return b"" < lost.start < prefixes[0] or (lost.end or b"") > (successor(prefixes[-1]) or b"")
 
 
 def _remove(path: str, files: OsFiles, *, ours: bool) -> None:

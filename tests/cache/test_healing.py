@@ -106,6 +106,21 @@ def test_an_older_value_does_not_replace_a_damaged_one(path):
         assert cache.get(0) is None and hits(cache) == 199
 
 
+def test_a_lost_value_file_costs_only_its_entries(path):
+    next(file for file in path.glob("*.val") if value(0) in file.read_bytes()).unlink()
+    with nokv.Cache(path) as cache:
+        assert cache.get(0) is None and 100 < hits(cache) < 200
+
+
+def test_a_lost_table_with_other_keys_is_not_taken_for_the_caches(path):
+    with nokv.open(path) as db:
+        db.put(b"users/eve", b"1")
+        db.flush()
+    max(path.glob("*.sst")).unlink()
+    with pytest.raises(nokv.Corruption):
+        nokv.Cache(path)
+
+
 @pytest.mark.parametrize("first", ["newcomer", "member"])
 @pytest.mark.parametrize("remove", [empty, shutil.rmtree, lambda path: path.rename(path.with_name("moved"))])
 def test_all_handles_meet_again_after_the_directory_was_removed(path, remove, first, monkeypatch):
