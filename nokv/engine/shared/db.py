@@ -65,7 +65,7 @@ CHECK_NS = 50_000_000  # a process that writes checks this often that a holder e
 # Without a holder, a process may spend this much time on its own syncs at once, and this share of its time in the long
 # run. Beyond that, starting a helper is cheaper. A sync counts as at least SYNC_S_MIN.
 OWN_SYNCS_S, OWN_SYNCS_SHARE, SYNC_S_MIN = 0.05, 0.01, 0.001
-START_RETRY_S = 2.0
+START_RETRY_S = 3.0
 RESERVED_PAUSE_S = 0.001
 LEGACY_POLL_S = 0.02  # writers of release 0.2.0 do not wake watchers
 
@@ -267,8 +267,7 @@ class SharedDB(SharedCore, DB):
                 if not (alone and affordable and self._may_sync_alone()) and now >= self._start_at:
                     self._start_at = now + START_RETRY_S
                     with contextlib.suppress(NoKVError):
-                        member.provide_holder()
-                        self._start_at = 0.0
+                        member.provide_holder_soon()
                 if not (member.in_process or (page[Word.HOLDER] and page.has_holder())):
                     self.dirty = False  # first, because another thread may write during the sync
                     if not self._sync_alone(page):
@@ -276,7 +275,7 @@ class SharedDB(SharedCore, DB):
                     cost_s = max(time.monotonic() - now, SYNC_S_MIN)
                     self._own_syncs_paid_at = max(self._own_syncs_paid_at, now) + cost_s / OWN_SYNCS_SHARE
                     return
-            self._check_at_ns = time.monotonic_ns() + CHECK_NS
+            self._start_at, self._check_at_ns = 0.0, time.monotonic_ns() + CHECK_NS
 
     def _may_sync_alone(self) -> bool:
         """Return False if the segment has been hard-linked, which makes it part of a backup. A holder moves on."""

@@ -23,7 +23,7 @@ from nokv.engine.shared.folder import TIMEOUT_S
 from nokv.engine.shared.orphans import reap_helpers
 from nokv.engine.shared.requests import BEAT_S, outcome, read_message
 
-__all__ = ["LIMITS", "is_limited", "start_helper"]
+__all__ = ["LIMITS", "is_limited", "spawn_helper", "start_helper"]
 
 ATTEMPTS = 2  # the first helper may have been killed while it started
 FILES_MIN = 1024
@@ -68,7 +68,19 @@ def start_helper(setup: Setup, waiting: Callable[[], object] = bool, slot: int =
     return False
 
 
-def _run(python: str, setup: Setup, waiting: Callable[[], object], slot: int) -> list[object]:
+def spawn_helper(setup: Setup, slot: int) -> bool:
+    """Start a helper without waiting for it. Return False if that is not possible."""
+    reap_helpers()
+    if (python := _interpreter()) is None:
+        return False
+    try:
+        _run(python, setup, None, slot)
+    except (OSError, RuntimeError):  # `start_helper` reports it
+        return False
+    return True
+
+
+def _run(python: str, setup: Setup, waiting: Callable[[], object] | None, slot: int) -> list[object]:
     options = dataclasses.asdict(setup.options) | dataclasses.asdict(setup.lsm_options)
     settings = json.dumps({"path": setup.path, "options": options, "slot": slot})
     paths = [os.path.dirname(nokv.__path__[0]), *(path for path in sys.path if os.path.isabs(path))]
@@ -90,6 +102,8 @@ def _run(python: str, setup: Setup, waiting: Callable[[], object], slot: int) ->
                     start_new_session=True,  # Ctrl-C and Ctrl-Z are for the member
                 )
         process.wait()
+        if waiting is None:
+            return []
         ours.settimeout(BEAT_S)
         read_message(partial(_receive, ours, waiting, TIMEOUT_S))  # the helper has started
         return read_message(partial(_receive, ours, waiting, math.inf))  # a recovery takes as long as the log is

@@ -58,6 +58,7 @@ class Member:
         self._on_wake = on_wake
         self._wakes: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._leaving = False
+        self._spawned_in = -1  # the term in which this member last started a helper without waiting
         self._error: Exception | None = None  # the error that ended the thread
         self._refusal: Exception | None = None  # the error of the last takeover
         self._stepped, self._left = Signal(), Signal()
@@ -238,13 +239,33 @@ class Member:
             self._start_thread()
             self._wake()
 
+    def provide_holder_soon(self) -> None:
+        """Like `provide_holder`, but do not wait for the helper, unless the last one that was started so never came."""
+        page = self.folder.page
+        if self.in_process or self.folder.is_legacy or self._spawned_in == page[Word.TERM]:
+            self.provide_holder()
+        elif not page.has_holder() and not self._is_starting():
+            from nokv.engine.shared.launch import spawn_helper
+
+            self._spawned_in = page[Word.TERM]
+            self._announce_start()
+            if spawn_helper(self._setup, page.slot):
+                page[Word.STARTING] = time.monotonic_ns() // 1_000_000 + START_MS - 1  # nothing will renew it
+            else:
+                page[Word.STARTING] = 0
+                self.provide_holder()
+
+    def _is_starting(self) -> bool:
+        since = self.folder.page[Word.STARTING]
+        return bool(since) and abs(time.monotonic_ns() // 1_000_000 - since) < START_MS
+
     def _start_helper(self) -> None:
         """Start a helper unless another member is doing so. Members coordinate through a timestamp, because a stopped
         member would keep a lock. If two helpers start at once, one of them exits."""
         from nokv.engine.shared.launch import start_helper
 
         page = self.folder.page
-        if not page[Word.STARTING] or abs(time.monotonic_ns() // 1_000_000 - page[Word.STARTING]) >= START_MS:
+        if not self._is_starting():
             self._announce_start()
             try:
                 self.in_process = not start_helper(self._setup, self._announce_start, page.slot)
