@@ -29,7 +29,7 @@ from nokv.cache.codec import (
 from nokv.cache.directory import DirectoryStore
 from nokv.cache.memoize import MISSING, Leases, Memo, memoized
 from nokv.cache.objects import UnknownClass
-from nokv.cache.store import SIZE_LIMIT_MIN, Batch, Settings, Store, scan
+from nokv.cache.store import FALLBACK, SIZE_LIMIT_MIN, Batch, Settings, Store, scan
 from nokv.cache.sweeper import ENTRY_OVERHEAD
 from nokv.env.paths import local_path
 from nokv.errors import NoKVError, NotFound, UsageError
@@ -409,7 +409,8 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
     def __reduce__(self) -> Any:
         store, serializer = self._store, _portable(self._given_serializer)
-        return _reopen, (type(self), self.location, store.pending, serializer, store.namespace, self._options)
+        options = self._options | {FALLBACK: store.settings}
+        return _reopen, (type(self), self.location, store.pending, serializer, store.namespace, options)
 
     def __eq__(self, other: object) -> bool:
         return self is other

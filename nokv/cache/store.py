@@ -43,6 +43,7 @@ NOTE_S = 0.02  # a process collects the keys that it reads for this long, and th
 STAMP_S = 0.25  # a process that only writes fetches the stamp and the settings this rarely, as that reads the log
 LOG_S = 60.0  # a failure that lasts is logged this often
 ATTEMPTS_MAX = 8
+FALLBACK = "_fallback"  # the option of an unpickled cache: its settings, in case none are stored where it arrives
 
 _stores: weakref.WeakSet[Store] = weakref.WeakSet()
 
@@ -99,7 +100,7 @@ class Store(StoreCore):
         self.options = dict(options)
         self.read_only = bool(self.options.pop("read_only", False))
         self.db = UNOPENED
-        self.settings: Settings = {"size_limit": SIZE_LIMIT_DEFAULT} | changes
+        self.settings: Settings = {"size_limit": SIZE_LIMIT_DEFAULT} | self.options.pop(FALLBACK, {}) | changes
         self.size_limit = limit_of(self.settings)
         self.sweeper: Sweeper | None = None
         self.lists_expired = False  # the key of an entry that expires is kept until diskcache's `expire` removes it

@@ -143,6 +143,15 @@ async def test_a_wait_has_a_limit(cache, wait):
     assert double(1) == 2 and await asyncio.wait_for(triple(1), 30) == 3
 
 
+@pytest.mark.parametrize("kind", [nokv.Cache, diskcache.Cache])
+def test_a_cache_that_is_sent_to_another_machine_keeps_its_limit(tmp_path, kind):
+    with kind(tmp_path, size_limit=None) as cache:
+        sent = pickle.dumps(cache)
+    nokv.destroy(tmp_path)
+    with pickle.loads(sent) as cache:
+        assert cache.size_limit is None
+
+
 @pytest.mark.parametrize("kind", [nokv.Cache, diskcache.Cache, diskcache.FanoutCache])
 def test_a_memoized_function_is_sent_to_workers(tmp_path, kind):
     with kind(tmp_path) as cache:

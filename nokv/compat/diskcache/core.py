@@ -19,7 +19,7 @@ from nokv.cache import cache as native
 from nokv.cache.codec import PICKLE, Pickled, Record, encode_key, make_serializer, stable_repr
 from nokv.cache.directory import DirectoryStore
 from nokv.cache.memoize import MISSING, Memo, memoized
-from nokv.cache.store import scan
+from nokv.cache.store import FALLBACK, scan
 from nokv.compat.diskcache.disk import (
     ENOVAL,
     MODE_BINARY,
@@ -137,6 +137,7 @@ class Cache:
         arguments = {name: settings.pop(name) for name in list(settings) if _is_own_argument(name)}
         self._arguments = {"serializer": self.serializer} | self._arguments | arguments
         options = dict(self._arguments)
+        self._arguments.pop(FALLBACK, None)
         serializer, namespace = options.pop("serializer"), options.pop("namespace", "cache")
         self._serializer = make_serializer(serializer)
         self._pickles = self._serializer is not None and self._serializer.kind == PICKLE
@@ -647,7 +648,7 @@ class Cache:
 
     def __reduce__(self) -> Any:
         arguments = self._arguments | {"serializer": native._portable(self._arguments["serializer"])}
-        return _restore, (type(self), arguments, self.__getstate__())
+        return _restore, (type(self), arguments | {FALLBACK: self._store.settings}, self.__getstate__())
 
 
 for _name in (*DEFAULT_SETTINGS, "hits", "misses", "count", "size"):
