@@ -1,9 +1,9 @@
 """Compare `nokv.Cache` with diskcache: python -m bench.cache [--seconds 1] [--processes 1 4 16] [--rows get]
 
 The rates are totals over all processes, on 20,000 text keys with values of 100 bytes, with default settings. "set,
-full" writes values of 1,000 bytes to random keys, ten times as many as fit into the size limit of 32 MiB. Reads are
-measured after a warm-up in which each process maps the files. "short program" is the processor time
-of a process that imports the package, opens a cache, gets and sets one entry, and closes.
+full" writes values of 1,000 bytes to random keys, ten times as many as fit into the size limit of 32 MiB. All are
+measured after a warm-up, in which each process maps the files and writers start the helper. "short program" is the
+processor time of a process that imports the package, opens a cache, gets and sets one entry, and closes.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def work(store: str, path: str, row: str, seconds: float, barrier: Any, results:
         items = numbers if row == "memoized call" else [f"key:{number}" for number in numbers]
         call = {"get": cache.get, "memoized call": cache.memoize()(compute)}.get(row, lambda key: cache.set(key, value))
         call(items[0])
-        warm = time.thread_time() + (0 if row.startswith("set") else WARM_UP_S)
+        warm = time.thread_time() + WARM_UP_S
         while time.thread_time() < warm:
             for item in random.sample(items, 50):
                 call(item)
