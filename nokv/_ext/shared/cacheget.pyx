@@ -1,4 +1,4 @@
-# cython: embedsignature.format=clinic
+# cython: binding=True, embedsignature=False
 """The common case of a cache's `get`: a short text key, and a store that has no other work due. nokv/cache has the rest."""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
