@@ -255,7 +255,8 @@ def test_a_clear_frees_the_full_disk_of_a_shared_directory(tmp_path, monkeypatch
     create = OsFiles.create
 
     def create_unless_full(files, path):
-        if path.endswith(".sst") and list(tmp_path.glob("0*.sst")):  # one table fills the disk
+        """The first table fills the disk."""
+        if path.endswith(".sst") and sum(map(os.path.getsize, tmp_path.glob("0*.sst"))) > 20_000:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return create(files, path)
 
@@ -263,7 +264,7 @@ def test_a_clear_frees_the_full_disk_of_a_shared_directory(tmp_path, monkeypatch
     # With a clock of the caller's, the holder runs in this process.
     with nokv.open(tmp_path, shared=True, clock=SystemClock(), write_buffer_bytes=64 << 10) as db:
         for number in range(1000):
-            db.put(b"%04d" % number, bytes(1000))
+            db.put(b"%04d" % number, os.urandom(1000))
         with pytest.raises(nokv.ReadOnly):
             db.flush()
         db.clear()
