@@ -109,7 +109,7 @@ class CoordinatorCalls:
         self.addresses: Mapping[int, str] = {}
         self.views: dict[str, str] = {}
         self._membership_epoch = 0
-        self._standbys = 0
+        self._standbys, self._missed_holder = 0, False
         self._timeout_s = timeout_s
         self._coordinators = dispatcher
         self._dating = DatingStream()
@@ -139,7 +139,8 @@ class CoordinatorCalls:
         Raises MemberRefused if any coordinator knows of a later start of this store, even if the others do not yet.
         """
         request = report_to_pb(report, self._membership_epoch)
-        request.standbys = self._standbys
+        request.standbys, request.missed_holder = self._standbys, self._missed_holder
+        self._missed_holder = True  # unless the holder answers
         found: dict[str, pb.StoreHeartbeatResponse] = await self._everywhere("StoreHeartbeat", request)
         answers = list(found.values())
         self._standbys = sum(not answer.timestamp for answer in answers) if len(self._coordinators.addresses) > 1 else 0
@@ -152,7 +153,7 @@ class CoordinatorCalls:
             self.addresses = {store.store_id: store.address for store in newest.stores}
             self._membership_epoch = newest.membership_epoch
         holder = max(answers, key=lambda answer: answer.timestamp)
-        self.timestamp_fence = holder.timestamp_fence
+        self.timestamp_fence, self._missed_holder = holder.timestamp_fence, not holder.timestamp
         return holder.timestamp, operations
 
     async def store_identity(self, store_id: int) -> StoreRecord:

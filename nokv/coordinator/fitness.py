@@ -25,25 +25,27 @@ class Fitness:
         self._rest_ns = rest_ns
         self._checked_ns = now_ns
         self._stalls = 0
-        self._silent_ns = 0  # how long this process has run without a heartbeat of a store
+        self._silent_ns = 0  # how long this process has served without contact to a store
         self._has_standby = False
         self._rests_until_ns = 0
 
-    def heard_store(self, *, standbys: int) -> None:
-        """Note the heartbeat of a store, which has just heard from this many coordinators without the lease."""
-        self._silent_ns, self._has_standby = 0, standbys > 0
+    def heard_store(self, *, standbys: int, missed_holder: bool) -> None:
+        """Note the heartbeat of a store, which says who has answered its previous one."""
+        self._has_standby = standbys > 0
+        if not missed_holder:
+            self._silent_ns = 0
 
-    def check(self, now_ns: int, *, holds_lease: bool) -> str:
+    def check(self, now_ns: int, *, holds_lease: bool, serves: bool) -> str:
         """Return the reason if the coordinator begins to rest now, and otherwise ""."""
         passed_ns, self._checked_ns = now_ns - self._checked_ns, now_ns
         self._stalls = self._stalls + 1 if passed_ns > CHECK_NS + STALL_NS else 0
-        self._silent_ns += min(passed_ns, CHECK_NS)
+        self._silent_ns = self._silent_ns + min(passed_ns, CHECK_NS) if serves else 0
         if not (holds_lease and self._has_standby) or self.rests(now_ns):
             return ""
         if self._stalls < STALLS_MAX and self._silent_ns < STORES_SILENT_NS:
             return ""
         self._has_standby, self._rests_until_ns = False, now_ns + self._rest_ns
-        return "its process keeps stalling" if self._stalls >= STALLS_MAX else "it hears no store"
+        return "its process keeps stalling" if self._stalls >= STALLS_MAX else "it has no contact with any store"
 
     def rests(self, now_ns: int) -> bool:
         """Return True while the coordinator must neither renew the lease nor ask for it."""

@@ -269,7 +269,8 @@ class CoordinatorNode:
             await asyncio.sleep(CHECK_NS / 1e9)
             lease = self.view.truth.lease
             holds_lease = lease is not None and lease.holder == self.coordinator_id
-            if reason := self.fitness.check(self._clock.monotonic_ns(), holds_lease=holds_lease):
+            now = self._clock.monotonic_ns()
+            if reason := self.fitness.check(now, holds_lease=holds_lease, serves=self.holds_lease()):
                 log.warning("this coordinator leaves the lease to a standby, because %s", reason)
 
     def _may_compete(self, now: int) -> bool:

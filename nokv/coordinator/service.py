@@ -131,7 +131,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     async def StoreHeartbeat(self, request: pb.StoreHeartbeatRequest, context: Context) -> pb.StoreHeartbeatResponse:
-        self._node.fitness.heard_store(standbys=request.standbys)
+        self._node.fitness.heard_store(standbys=request.standbys, missed_holder=request.missed_holder)
         try:
             timestamp, operations = self._node.store_heartbeat(report_from_pb(request))
         except NoKVError as error:

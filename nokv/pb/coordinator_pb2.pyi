@@ -139,7 +139,7 @@ class ReplicaProblem(_message.Message):
     def __init__(self, region_id: _Optional[int] = ..., peer_id: _Optional[int] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class StoreHeartbeatRequest(_message.Message):
-    __slots__ = ("store", "stats", "outcomes", "incarnation", "membership_epoch", "problems", "labels", "drains", "cpu_percent", "standbys")
+    __slots__ = ("store", "stats", "outcomes", "incarnation", "membership_epoch", "problems", "labels", "drains", "cpu_percent", "standbys", "missed_holder")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -157,6 +157,7 @@ class StoreHeartbeatRequest(_message.Message):
     DRAINS_FIELD_NUMBER: _ClassVar[int]
     CPU_PERCENT_FIELD_NUMBER: _ClassVar[int]
     STANDBYS_FIELD_NUMBER: _ClassVar[int]
+    MISSED_HOLDER_FIELD_NUMBER: _ClassVar[int]
     store: _meta_pb2.Store
     stats: StoreStats
     outcomes: _containers.RepeatedCompositeFieldContainer[OperationOutcome]
@@ -167,7 +168,8 @@ class StoreHeartbeatRequest(_message.Message):
     drains: bool
     cpu_percent: int
     standbys: int
-    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., standbys: _Optional[int] = ...) -> None: ...
+    missed_holder: bool
+    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., standbys: _Optional[int] = ..., missed_holder: bool = ...) -> None: ...
 
 class Operation(_message.Message):
     __slots__ = ("operation_id", "kind", "region_id", "target_peer_id", "deadline_ms", "era", "target_store_id", "reason")

@@ -114,12 +114,14 @@ def test_a_coordinator_that_cannot_reach_the_leading_meta_root_gets_the_lease() 
     in_cluster(script)
 
 
-@pytest.mark.parametrize("trouble", ["deaf", "cut off from the stores", "stalling"])
+@pytest.mark.parametrize("trouble", ["deaf", "cut off from the stores", "unheard by the stores", "stalling"])
 def test_a_lease_holder_that_can_only_renew_is_replaced(trouble: str) -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
         if trouble == "deaf":
             sim.links.blocked |= {(root.node_id, holder.node_id) for root in sim.roots}
+        elif trouble == "unheard by the stores":
+            sim.links.blocked |= {(holder.node_id, store.node_id) for store in sim.stores}
         elif trouble == "stalling":
             stutter(holder, 2.0, sim.random)
         else:
