@@ -12,6 +12,7 @@ from nokv.client.txn import timestamps
 from nokv.client.txn.contention import STALL_S, KeyQueues
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.holds import SNAPSHOT_HOLD_MS, Hold, Holds
+from nokv.client.txn.locks import scan_locks
 from nokv.client.txn.merging import PutMerger
 from nokv.client.txn.oracle import IDS_MAX, IDS_MIN, IDS_S, Oracle
 from nokv.client.txn.readset import RangeRead, ReadSet
@@ -526,3 +527,37 @@ async def test_only_some_backends_check_reads(t):
     t.db.transaction(isolation="snapshot").forget()
     with pytest.raises(nokv.NotSupported):
         t.db.transaction(isolation="serializable")
+
+
+@on_a_cluster
+async def test_a_commit_in_two_phases_is_later_than_a_snapshot_that_was_taken_before_it(t):
+    await t.write({b"a": b""})
+    snapshots = []
+
+    async def take():
+        snapshots.append(await t.other.snapshot())
+
+    t.before("PREWRITE", take)
+    await t.db.put_many({b"%c%02d" % (b"az"[number % 2], number): b"" for number in range(70)})
+    assert await snapshots[0].count() == 1
+
+
+@on_a_cluster
+async def test_a_client_has_seen_the_timestamp_of_a_repeated_conditional_write(t):
+    t.lose("IF_VERSION", arrives=True)
+    assert (await t.db.put(b"a", b"", expect=0)).stamp == t.db.seen_ts
+
+
+@on_a_cluster
+async def test_locks_are_listed_over_several_answers(t):
+    await t.lock(b"a", b"b", b"z")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("nokv.raftstore.kv.scans.ANSWER_BYTES_MAX", 1)
+        assert [key for key, _ in await scan_locks(t.db.backend.sender, 9)] == [b"a", b"b", b"z"]
+
+
+@on_a_cluster
+async def test_a_bound_of_a_deleted_range_may_be_as_long_as_a_key(t):
+    await t.write({b"a": b"", b"c": b""})
+    await t.db.delete_range(b"a", b"b" * nokv.client.arguments.WRITE_KEY_MAX)
+    assert [key async for key in t.db] == [b"c"]
