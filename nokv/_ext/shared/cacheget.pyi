@@ -9,3 +9,18 @@ class CacheCore:
     _store: Any
     _texts: bytes
     def get(self, key: Any, default: Any = None) -> Any: ...
+
+class FrontCore:
+    _cache: Any
+    _plain_disk: Any
+    _record_type: Any
+    _views: set[object]
+    def get(
+        self,
+        key: Any,
+        default: Any = None,
+        read: bool = False,
+        expire_time: bool = False,
+        tag: bool = False,
+        retry: bool = False,
+    ) -> Any: ...

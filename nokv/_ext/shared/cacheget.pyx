@@ -29,6 +29,10 @@ cdef class CacheCore:
 
     def get(self, key, default=None):
         """Return the value of `key`, or `default` if it is missing or has expired."""
+        return self.lookup(key, default)
+
+    @cython.final
+    cdef object lookup(self, key, default):
         cdef StoreCore store
         cdef bytes name, entry
         if type(key) is not str or len(<str>key) > SHORT_TEXT or not isinstance(self._store, StoreCore):
@@ -51,3 +55,20 @@ cdef class CacheCore:
         if PyBytes_AS_STRING(entry)[0] == KIND_BYTES and PyBytes_GET_SIZE(entry) >= HEAD_BYTES:
             return PyBytes_AS_STRING(entry)[HEAD_BYTES:PyBytes_GET_SIZE(entry)]
         return self._value(entry, default)
+
+
+@cython.auto_pickle(False)
+cdef class FrontCore:
+    """The `get` of nokv.compat.diskcache, which goes straight to `_cache` if nothing has to be done on the way."""
+
+    cdef public CacheCore _cache
+    cdef public object _plain_disk  # the Disk that changes nothing, or None if statistics or a subclass need each call
+    cdef public object _record_type
+    cdef public set _views          # an item for each open transaction of any thread
+
+    def get(self, key, default=None, read=False, expire_time=False, tag=False, retry=False):
+        """Return the value of `key`, or `default`. `expire_time` and `tag` add these to the result, which is then a tuple."""
+        if read or expire_time or tag or self._views or self._plain_disk is not self._disk:
+            return self._get(key, default, read, expire_time, tag)
+        value = self._cache.lookup(key, default)
+        return value if type(value) is not self._record_type else self._load(value)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterator
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
+from nokv._ext.shared.cacheget import FrontCore
 from nokv.cache import cache as native
 from nokv.cache.codec import PICKLE, Pickled, Record, encode_key, make_serializer, stable_repr
 from nokv.cache.directory import DirectoryStore
@@ -116,11 +117,12 @@ class _Setting:
         return self if cache is None else cache.reset(self._name)
 
 
-class Cache:
+class Cache(FrontCore):
     """As `diskcache.Cache`, but objects are pickled only with `serializer="pickle"`. Setting the class attribute
     `serializer` does that for all caches of a process, including those that a library opens."""
 
     serializer: Any = "json"
+    _cache: native.Cache
     _patient = False  # whether every write acts as with `retry=True`
     _arguments: dict[str, Any] = {}  # noqa: RUF012 - those of `nokv.Cache`; an instance replaces the dict
 
@@ -153,7 +155,7 @@ class Cache:
         self._cache = native._reopen(native.Cache, path, _checked(settings), serializer, namespace, options)
         self._store = cast(DirectoryStore, self._cache._store)
         self._store.set_timeout(timeout)
-        self._current = _Current(self._cache)
+        self._current, self._views, self._record_type = _Current(self._cache), set(), Record
         self.read_only = self._cache.read_only
         known = DEFAULT_SETTINGS | (self._store.settings if self._hooked else {}) | settings
         self._disk = disk(self._directory, **{key[5:]: known[key] for key in known if key.startswith("disk_")})
@@ -175,18 +177,8 @@ class Cache:
         return self._disk
 
     # -- single keys --------------------------------------------------------------------------------------------------
-    def get(
-        self,
-        key: Any,
-        default: Any = None,
-        read: bool = False,
-        expire_time: bool = False,
-        tag: bool = False,
-        retry: bool = False,
-    ) -> Any:
-        if type(self._disk) is Disk and not (read or expire_time or tag or self._statistics):
-            value = self._current.cache.get(key, default)
-            return value if type(value) is not Record else self._load(value)
+    def _get(self, key: Any, default: Any, read: bool, expire_time: bool, tag: bool) -> Any:
+        """Do the work of `get` in the cases that the compiled method leaves."""
         cache, stored = self._current.cache, self._stored_key(key)
         found: Found = None if (value := cache.get(stored, MISSING)) is MISSING else (value, None, None)
         found = self._fetched(cache.peek(stored) if found and (expire_time or tag) else found, read)
@@ -529,6 +521,7 @@ class Cache:
 
     def _follow_settings(self) -> None:
         self._statistics = bool(self._store.settings.get("statistics")) and not self.read_only
+        self._plain_disk = None if self._hooked or self._statistics else self._disk
         if self._statistics:
             _counting.add(self)
 
@@ -578,11 +571,13 @@ class Cache:
 
     @contextlib.contextmanager
     def _through(self, view: native.Cache) -> Iterator[None]:
-        self._current.cache = view
         try:
+            self._views.add(view)
+            self._current.cache = view
             yield
         finally:
             self._current.cache = self._cache
+            self._views.discard(view)
 
     def _outside_transact(self, what: str) -> None:
         if self._current.cache is not self._cache:
@@ -752,7 +747,7 @@ def _item(key: Any, found: Found, default: Any, expire_time: bool, tag: bool) ->
 
 
 def _restore(kind: type[Cache], arguments: dict[str, Any], state: tuple[Any, ...]) -> Cache:
-    cache = object.__new__(kind)
+    cache = kind.__new__(kind)
     cache._arguments = arguments
     cache.__setstate__(state)
     return cache
