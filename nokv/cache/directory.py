@@ -94,6 +94,8 @@ class DirectoryStore(Store):
                 except NoKVError as error:
                     if attempt == ATTEMPTS_MAX - 1:
                         raise
+                    if not attempt and _caused_by(error, (errno.ENOENT,)):
+                        continue  # the directory was removed during the open, and a new one may be intact
                     if generations(self.location)[-1] == self._generation and not self._heal(error):
                         raise
             raise Busy(f"the cache {self.location} is replaced faster than it can be opened", hint="try again")

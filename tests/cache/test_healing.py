@@ -13,6 +13,7 @@ import pytest
 import nokv
 from nokv.cache import layout
 from nokv.compat import diskcache
+from nokv.engine.shared.folder import Folder
 from tests.counts import count
 from tests.shared.processes import ENVIRONMENT
 from tests.support.waiting import until
@@ -188,6 +189,15 @@ def test_a_process_follows_a_generation_that_is_not_the_next_one(path, filled):
         cache["only here"] = 1
         shutil.copytree(filled, layout.generation_path(str(path), 4))
         until(lambda: "only here" not in cache)
+
+
+def test_the_directory_is_removed_during_the_open(path, monkeypatch):
+    make, removals = Folder._make_folder, [path]
+    monkeypatch.setattr(
+        Folder, "_make_folder", lambda folder: (removals and shutil.rmtree(removals.pop()), make(folder))
+    )
+    with nokv.Cache(path) as cache:
+        assert cache.incr("n") == 1 and not removals
 
 
 def test_destroy_removes_the_label(path):

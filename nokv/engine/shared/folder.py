@@ -244,7 +244,7 @@ class Folder:
                         os.fstat(gate.fileno()), self._own_folder()
                     )
                 except FileNotFoundError:  # the last member has just removed it
-                    if self._helper:
+                    if self._helper or not os.fstat(at).st_nlink:  # or the whole directory is gone
                         raise
                     continue
                 if passed:
