@@ -145,6 +145,7 @@ bench: build $(VENV)/.bench
 	$(PY) -m pytest bench -p no:cacheprovider --benchmark-only --benchmark-autosave --benchmark-json $(ARTIFACTS)/bench.json --timeout 900 $(BENCH_ARGS)
 	$(PY) -m bench.report $(ARTIFACTS)/bench.json | tee $(ARTIFACTS)/bench.md
 	$(PY) -m bench.real_data | tee -a $(ARTIFACTS)/bench.md
+	$(PY) -m bench.steady | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.cold_reads | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.cluster | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.rpc | tee -a $(ARTIFACTS)/bench.md
