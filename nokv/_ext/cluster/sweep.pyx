@@ -18,11 +18,12 @@ from nokv._ext.cluster.mvcc cimport (
     is_write_record, put_timestamp, write_expires_ms,
 )
 from nokv._ext.base.batch cimport WriteBatch
+from nokv._ext.base.codec cimport get_fixed32
 from nokv._ext.base.cursor cimport (
     CURSOR_OK, EXPIRY_SIZE, KIND_DELETE, KIND_PUT, TRAILER_SIZE, Cursor, Slice, compare_bytes, kind_expires, kind_is_reference,
     put_trailer, read_trailer,
 )
-from nokv._ext.sst.valuefile cimport Reference, read_reference
+from nokv._ext.sst.valuefile cimport FORM_PLAIN, Reference, ValueFile, read_reference
 from nokv._ext.read.view cimport Store, View
 
 from nokv.errors import Corruption
@@ -415,16 +416,27 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     return go_on, floor, s.seen, 0 if s.next_ms == NEVER else s.next_ms
 
 
-cdef uint64_t _value_size(const Cursor* c, int kind) noexcept nogil:
+cdef const uint8_t* _stored_value(View view, const Reference* reference) noexcept with gil:
+    """Return the address of a compressed value, which begins with its size, or NULL if the reference is wrong."""
+    cdef ValueFile file = view.version.values.get(reference.number)
+    return NULL if file is None or reference.offset > file.size - 4 else file.base + reference.offset
+
+
+cdef uint64_t _value_size(View view, const Cursor* c, int kind) noexcept nogil:
     """Return the size of the user's value, without reading it from a value file."""
     cdef Slice stored = c.value
     cdef Reference reference
     if kind_expires(kind):
         stored.data += EXPIRY_SIZE
         stored.size -= EXPIRY_SIZE
-    if kind_is_reference(kind):
-        return reference.size if read_reference(&stored, &reference) else 0
-    return stored.size
+    if not kind_is_reference(kind):
+        return stored.size
+    if not read_reference(&stored, &reference):
+        return 0
+    if reference.form == FORM_PLAIN:
+        return reference.size
+    stored.data = _stored_value(view, &reference)
+    return 0 if stored.data == NULL else get_fixed32(stored.data)
 
 
 def find_larger(Store core not None, uint64_t sequence, *, uint64_t key_max, uint64_t value_max, Py_ssize_t limit, uint8_t family=0):
@@ -458,7 +470,7 @@ def find_larger(Store core not None, uint64_t sequence, *, uint64_t key_max, uin
                             failed = True
                             break
                         if (packed & 255) != KIND_DELETE:
-                            size = _value_size(c, packed & 255)
+                            size = _value_size(view, c, packed & 255)
                             if size > value_max or n - 1 > key_max:
                                 break
                     c.ops.next(c)
