@@ -112,7 +112,10 @@ class MemberNode:
     async def _announce(self) -> None:
         """Tell every other member this incarnation. It is a task of its own, because a silent member takes long."""
         while True:
-            await self._ask(self._driver.uninformed(self._known_nodes(), asyncio.get_running_loop().time()))
+            try:
+                await self._ask(self._driver.uninformed(self._known_nodes(), asyncio.get_running_loop().time()))
+            except NoKVError as error:  # for example, no address of these members is known yet
+                log.debug("the announcement has to wait: %s", error)
             await asyncio.sleep(ANNOUNCE_S)
 
     def waits_for(self) -> str:
