@@ -344,7 +344,7 @@ class DirectoryStore(Store):
             return False
         try:
             outcome = replace_generation(self.location, self._generation, self.namespace, label)
-        except (Unavailable, Corruption) as failure:
+        except (Unavailable, Corruption, ReadOnly, NotFound) as failure:
             if _caused_by(failure, NOT_DAMAGE):
                 raise
             return True  # more files were removed meanwhile, so look at the directory again
@@ -357,7 +357,7 @@ class DirectoryStore(Store):
         if isinstance(error, Locked):  # by processes whose control page has been removed
             return not os.path.lexists(f"{path}/{PAGE_FILE}") and has_shared_lock(path)
         if isinstance(error, NotFound):
-            return self._generation > 0 or not opening
+            return self._generation > 0 or not opening or bool(self.options.get("create", True))
         if isinstance(error, (ReadOnly, Unavailable, InvariantError)):
             return not _caused_by(error, NOT_DAMAGE)
         return isinstance(error, Corruption) or error.hint == in_the_way("").hint

@@ -11,7 +11,8 @@ import time
 import pytest
 
 import nokv
-from nokv.cache import layout
+from nokv.cache import healing, layout
+from nokv.cache.directory import DirectoryStore
 from nokv.compat import diskcache
 from nokv.engine.shared.folder import Folder
 from tests.counts import count
@@ -198,6 +199,23 @@ def test_the_directory_is_removed_during_the_open(path, monkeypatch):
     )
     with nokv.Cache(path) as cache:
         assert cache.incr("n") == 1 and not removals
+
+
+@pytest.mark.parametrize("failure", [nokv.ReadOnly, nokv.NotFound, nokv.Unavailable, nokv.Corruption])
+@pytest.mark.parametrize("step", ["load_settings", "replace_generation"])
+def test_files_vanish_during_an_open_or_a_repair(path, monkeypatch, step, failure):
+    owner = healing if step == "replace_generation" else DirectoryStore
+    real, failures = getattr(owner, step), [failure("a file is gone")]
+
+    def fail_once(*arguments):
+        if failures:
+            raise failures.pop()
+        return real(*arguments)
+
+    monkeypatch.setattr(owner, step, fail_once)
+    min(path.glob("*.val")).unlink()
+    with nokv.Cache(path) as cache:
+        assert hits(cache) and not failures
 
 
 def test_destroy_removes_the_label(path):
