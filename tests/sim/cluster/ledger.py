@@ -300,7 +300,7 @@ class LedgerSim(ClusterSim):
 
     def _root(self, number: int) -> Any:
         process = super()._root(number)
-        process.config = replace(process.config, tick_interval_s=0.4, tail_heartbeat_s=2.0)
+        process.config = replace(process.config, tick_interval_s=0.4, tail_heartbeat_s=1.0)
         return process
 
     def _coordinator(self, number: int) -> Any:
