@@ -10,6 +10,8 @@ import json
 import shlex
 from dataclasses import dataclass
 
+from nokv.env.files import file_mode
+from nokv.env.ownership import in_the_way
 from nokv.env.ports import Files
 from nokv.env.whole import json_checksum, replace_file
 from nokv.errors import Corruption, ModeError, NotSupported, PreconditionFailed
@@ -62,7 +64,12 @@ def read_mode(path: str, files: Files) -> ModeRecord:
     name = f"{path}/{MODE_FILE}"
     if not files.exists(name):
         return ModeRecord()
-    data = files.read_file(name)
+    try:
+        data = files.read_file(name)
+    except (IsADirectoryError, FileNotFoundError):  # a folder, or a broken link
+        if not file_mode(files, name):  # a rollback has just removed it
+            return ModeRecord()
+        raise in_the_way(name) from None
     if len(data) > MODE_BYTES_MAX:
         raise Corruption(
             "mode file is too large", path=name, offset=0, expected=f"<= {MODE_BYTES_MAX}", found=len(data)

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import json
 import os
+import stat
 from collections.abc import Iterator, Mapping
 from typing import BinaryIO
 
@@ -27,8 +28,11 @@ def replace_file(path: str, data: bytes, files: Files, *, sync: bool = True) -> 
     """Replace a file atomically, by way of `path`.tmp. The caller keeps other writers of this file out.
 
     The new content is durable when this returns. Without `sync`, it only survives the death of the process."""
-    if file_mode(files, path) and not files.exists(path):  # a broken link, which the caller has taken for no file
-        raise in_the_way(path)
+    if stat.S_ISLNK(file_mode(files, path)):
+        try:
+            files.size(path)
+        except FileNotFoundError:  # a broken link, which the caller has taken for no file
+            raise in_the_way(path) from None
     temporary = f"{path}.tmp"
     if file_mode(files, temporary) and not begins_with(files, temporary, data[:MAGIC_BYTES]):
         temporary = partial_path(path)  # that one is a user's file, and not what an earlier call has left

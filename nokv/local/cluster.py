@@ -32,6 +32,7 @@ from typing import Any
 
 import nokv
 from nokv.env.files import OsFiles
+from nokv.env.ownership import in_the_way
 from nokv.env.paths import local_path
 from nokv.env.text import decode_text
 from nokv.env.whole import replace_file
@@ -376,7 +377,10 @@ class LocalCluster:
 
         If another process holds it, raise PreconditionFailed with a message that starts with `otherwise`.
         """
-        with open(self.directory / lock_file, "a", encoding="ascii") as file:
+        path = self.directory / lock_file
+        if path.is_symlink():
+            raise in_the_way(str(path))
+        with open(path, "a", encoding="ascii") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
