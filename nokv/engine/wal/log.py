@@ -148,6 +148,7 @@ class Wal(WalCore):
         self._spare: SegmentWriter | None = None
         self._free: list[str] = []
         self._reserved = False
+        self._released = False  # the reserve was given up for a full disk, and has not been taken again
         self._closed = False
         self._rotations = 0
         self._freed = 0
@@ -320,13 +321,14 @@ class Wal(WalCore):
             # After a release, the space must not be taken back while it is still needed.
             if wanted and free_bytes(self._files, self._directory) >= RESERVE_TIMES * RESERVE_BYTES:
                 self._files.open_log(f"{self._directory}/{RESERVE_NAME}", RESERVE_BYTES).close()
-                self._reserved = True
+                self._reserved, self._released = True, False
 
     def release_reserve(self) -> bool:
         """Free the space of `keep_reserve`. Return False if there is none."""
         with self._making:
             reserved, self._reserved = self._reserved, False
             if reserved:
+                self._released = True
                 self._files.remove(f"{self._directory}/{RESERVE_NAME}")
             return reserved
 
@@ -374,6 +376,8 @@ class Wal(WalCore):
         growth = RAPID_GROWTH if rapid and last.capacity == FIRST_SEGMENT_BYTES else GROWTH
         capacity = self._next_capacity(payload_size, growth)
         least = max(min(FIRST_SEGMENT_BYTES, capacity), _whole_pages(OVERHEAD + payload_size))
+        if self._released and free_bytes(self._files, self._directory) < RESERVE_TIMES * RESERVE_BYTES:
+            capacity = least  # the flush of the deletes needs the rest of the reserve
         try:
             return self._create(capacity, last)
         except OSError as error:

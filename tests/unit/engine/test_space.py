@@ -216,6 +216,18 @@ def test_deleting_on_a_full_disk_frees_space(tmp_path, monkeypatch, how, size, t
         assert list(db) == [*left, b"later"] and not db.verify().damaged
 
 
+def test_deletes_that_need_a_new_log_segment_leave_the_reserve_to_their_flush(tmp_path):
+    options = {"write_buffer_bytes": 6 * MB, "wal_segment_bytes": 4 * MB, "durability": "process"}
+    with nokv.open(tmp_path, files=SmallDisk(tmp_path, 50 * MB), **options) as db:
+        keys, segment = fill_the_disk(db, 30_000), db.wal.active_segment
+        while db.wal.active_segment == segment:
+            db.delete(b"missing")
+        assert db._files.free_bytes() > 3 * MB
+        DELETES["each key"](db, keys)
+        db.compact()
+        assert db.table_bytes() < MB
+
+
 def test_a_family_is_dropped_on_a_full_disk(tmp_path):
     with nokv.open(
         tmp_path, files=SmallDisk(tmp_path, 50 * MB), write_buffer_bytes=6 * MB, wal_segment_bytes=4 * MB
