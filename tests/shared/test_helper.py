@@ -142,7 +142,7 @@ def test_handles_reach_spawned_workers(join, path, tmp_path):
 @pytest.mark.long
 def test_others_keep_writing_while_the_first_member_is_stopped_for_a_minute(start, join):
     """The minute is twice the time after which a call that waits for another process raises Busy."""
-    first, db = start(helper=True, **SMALL), join(helper=True)
+    first, db = start(helper=True, **SMALL), join(helper=True, **SMALL)
     first.run("db[b'first'] = b'1'; snapshot = db.snapshot(); txn = db.transaction(); txn.get(b'n')")
     first.stop()
     end, rounds = time.monotonic() + 60, 0

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from nokv.client.cluster import ClusterBackend
+from nokv.client.txn import versions as versions_module
 from nokv.client.txn.commit import Committer
 from nokv.client.txn.timestamps import UNREAD_MS
 from nokv.coordinator.write_leases import WriteLeases
@@ -373,7 +374,10 @@ COMMIT_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "expect_skips_locks": ((steps_module, "put_if_version", _expect_skips_locks),),
     "expect_undated": ((Step, "is_dated", _expect_undated),),
     "expect_passes_writes": ((Step, "keys", _expect_passes_writes),),
-    "repeated_expect_conflicts": ((steps_module, "put_if_version", _repeated_expect_conflicts),),
+    "repeated_expect_conflicts": (
+        (steps_module, "put_if_version", _repeated_expect_conflicts),
+        (versions_module, "commit_ts_of", _returning(0)),  # otherwise, the client's rollback finds the first attempt
+    ),
 }
 """Bugs of parallel commits, of reads without a timestamp, and of writes that expect a version.
 
