@@ -177,6 +177,8 @@ class RegionStore(StoreContext):
         for region in held:
             own = region.peer_on(self.store_id)
             if region.region_id in gone and own is not None:
+                if self.lost.find(region.region_id) is None:  # an older copy may not know what was created in its range
+                    self.children.leaves(region)
                 self.replicas.leave(LostReplica(region.region_id, own.peer_id, LossReason.OLDER))
             else:
                 self.replicas.open_peer(region)

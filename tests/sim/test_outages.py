@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 
 from nokv.etcd.member import snapshots
+from nokv.pb.admin_pb2 import RemovePeerRequest
 from nokv.rpc.http2.status import RpcError
+from nokv.testing.faults import FaultFiles
 from nokv.testing.network import SimNetwork
 from tests.sim import etcd_liveness
 from tests.sim.cluster.clients import connect
@@ -196,6 +198,35 @@ def test_a_store_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_bef
         assert "it is catching up in 1 of its regions" in waited and not late.node.waits_for()
         assert late.node.store.snapshots.installs == 1
         assert peer.log.last_index() - peer.log.first_index() < 40
+
+    in_cluster(script)
+
+
+@pytest.mark.parametrize("older_copy", [False, True])
+def test_a_store_that_missed_a_split_and_its_removal_keeps_its_vote_in_the_other_half(older_copy: bool) -> None:
+    """A needless rebuild would leave the new region with two voters. Only an older copy may have forgotten a vote."""
+
+    async def script(sim: LivenessSim, db: Any) -> None:
+        leader, peer = next(pair for pair in sim.operator.leaders() if pair[1].region.contains(b"0-a"))
+        late = next(each for each in sim.stores if each is not leader and peer.region.peer_on(each.node_id))
+        late.kill()
+        if older_copy:
+            disk = copied(late.disk, 1)
+            late.start()
+            await asyncio.sleep(3)
+            late.kill()
+            late.disk, late.files = disk, FaultFiles(disk)
+        await sim.operator.split(leader, peer.region, b"0-a")
+        removal = RemovePeerRequest(region_id=peer.region_id, peer_id=peer.region.peer_on(late.node_id).peer_id)
+        await sim.operator.call(leader, "RemovePeer", removal)
+        await db.put(b"0-a", b"2")
+        await asyncio.sleep(1)
+        child = next(each for _, each in sim.operator.leaders() if each.region.contains(b"0-a"))
+        before = child.region.peer_on(late.node_id)
+        late.start()
+        await asyncio.sleep(20)
+        (own,) = [each for each in late.hosted() if each.region.contains(b"0-a")]
+        assert (own.peer_id == before.peer_id) != older_copy
 
     in_cluster(script)
 
