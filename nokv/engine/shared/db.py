@@ -38,6 +38,7 @@ from nokv.api.arguments import check_isolation
 from nokv.api.types import Isolation
 from nokv.engine.access import Access
 from nokv.engine.checkpoint import write_checkpoint
+from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.contents import SHARED_DIRECTORY, WAL_DIRECTORY
 from nokv.engine.db import DB
 from nokv.engine.directory import directory_name, typed_os_errors
@@ -152,7 +153,7 @@ class SharedDB(SharedCore, DB):
             self._check_open()
             member.folder.check_page()
             tail = self._tails.newest(self._tail, page, self._flush_for_reading)
-            if not member.has_thread and tail.file_bytes() >= WATCHED_BYTES:
+            if not member.has_thread and stored_bytes(tail.versions.current) >= WATCHED_BYTES:
                 member.watch()
             self._set_tail(tail)
             self._tails.spill(tail)

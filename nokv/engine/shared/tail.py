@@ -80,11 +80,6 @@ class Tail(TailCore):
                 break
         return self.sequence >= target
 
-    def file_bytes(self) -> int:
-        """Return the size of the tables and value files that this tail keeps mapped."""
-        tables = sum(table.meta.size for level in self.versions.current.levels for table in level)
-        return int(tables) + sum(meta.size for meta in self.versions.values.metas.values())
-
     def adopt(self, versions: VersionSet) -> bool:
         """Switch to the tables of a compaction, which hold the same data, so that the log need not be read again.
         Return False if that is not possible."""
