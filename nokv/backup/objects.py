@@ -103,9 +103,7 @@ class ObjectStorage:
         try:
             return iter(self._call(folder, lambda store: [*pages(store)]))
         except FileNotFoundError:
-            raise NotFound(
-                f"the bucket of {self.name} does not exist", hint="check its name and the endpoint"
-            ) from None
+            raise self._no_bucket() from None
 
     def read(self, path: str) -> Iterator[Buffer]:
         """Yield the content with one request per piece, so that little is repeated after a lost connection."""
@@ -135,15 +133,16 @@ class ObjectStorage:
         try:
             self._call(path, lambda store: store.put(path, content, use_multipart=False), len(content))
         except FileNotFoundError:
-            raise NotFound(
-                f"the bucket of {self.name} does not exist", hint="check its name and the endpoint"
-            ) from None
+            raise self._no_bucket() from None
 
     def delete(self, path: str) -> None:
         try:
             self._call(path, lambda store: store.delete(path))
         except FileNotFoundError:
             return
+
+    def _no_bucket(self) -> NotFound:
+        return NotFound(f"the bucket of {self.name} does not exist", hint="check its name and the endpoint")
 
     def _get(self, path: str, offset: int, size: int) -> tuple[memoryview, int, str]:
         """Return up to `size` bytes of an object, its whole size and its ETag."""

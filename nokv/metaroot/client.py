@@ -40,8 +40,9 @@ __all__ = ["CHANGE_S", "Appended", "RootCalls", "RootClient", "RootStatus", "Tai
 CHANGE_S = 10.0
 """Timeout of a membership change, which takes several log entries."""
 JOIN_S = 3.0
-IDLE_UPDATES_MAX = 5
 """Timeout of one attempt to join. It is short so that an unreachable member does not delay the next attempt."""
+IDLE_UPDATES_MAX = 5
+"""A client that follows the log switches to another replica after this many updates without an event."""
 END_OF_STREAM: Any = EOF
 
 

@@ -195,7 +195,7 @@ class Cache(FrontCore):
     ) -> bool:
         if self._hooked or read:
             key, value = self._stored_key(key), self._stored_value(value, read, key)
-        while True:
+        while True:  # this is `_write` without its two calls, because `set` is the most frequent write
             try:
                 return self._current.cache.set(key, value, expire, tag=tag)
             except Timeout:

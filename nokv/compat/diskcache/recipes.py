@@ -10,6 +10,7 @@ import math
 import os
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -55,16 +56,17 @@ class Averager(_Recipe):
         return total / count if count else None
 
 
-class _Mutex(_Recipe):
+class _Mutex(_Recipe, ABC):
     def acquire(self) -> None:
         while not self._try():
             time.sleep(PAUSE_S)
 
+    @abstractmethod
     def _try(self) -> bool:
-        raise NotImplementedError
+        """Acquire the lock and return True, or return False at once."""
 
-    def release(self) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    def release(self) -> None: ...
 
     def __enter__(self) -> None:
         self.acquire()
