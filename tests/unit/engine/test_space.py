@@ -220,6 +220,10 @@ def test_deletes_that_need_a_new_log_segment_leave_the_reserve_to_their_flush(tm
     options = {"write_buffer_bytes": 6 * MB, "wal_segment_bytes": 4 * MB, "durability": "process"}
     with nokv.open(tmp_path, files=SmallDisk(tmp_path, 50 * MB), **options) as db:
         keys, segment = fill_the_disk(db, 30_000), db.wal.active_segment
+        for executor in db._writable().threads:
+            executor.drain()
+        db.wal._drop_spare()  # with a segment that was prepared in time, the reserve would not be needed
+        db._files.capacity -= db._files.free_bytes()
         while db.wal.active_segment == segment:
             db.delete(b"missing")
         assert db._files.free_bytes() > 3 * MB
