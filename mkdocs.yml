@@ -62,6 +62,7 @@ nav:
           - reference/commands.md
           - docs/shell.md
       - docs/guarantees.md
+      - docs/upgrading.md
       - docs/performance.md
       - docs/metrics.md
       - docs/glossary.md

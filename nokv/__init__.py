@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from nokv.cache import Cache
     from nokv.client import connect
     from nokv.engine.db import DB
-    from nokv.engine.mapping import Family, Snapshot
+    from nokv.engine.handles import Family, Snapshot
     from nokv.engine.opening import open_db as open
     from nokv.engine.tools.repair import check, destroy, repair
     from nokv.engine.transaction import Transaction
@@ -117,9 +117,9 @@ __all__ = [
 _HOMES = {
     "Cache": ("nokv.cache", "Cache"),
     "DB": ("nokv.engine.db", "DB"),
-    "Family": ("nokv.engine.mapping", "Family"),
+    "Family": ("nokv.engine.handles", "Family"),
     "Iterator": ("nokv._ext.read.iterator", "Iterator"),
-    "Snapshot": ("nokv.engine.mapping", "Snapshot"),
+    "Snapshot": ("nokv.engine.handles", "Snapshot"),
     "Transaction": ("nokv.engine.transaction", "Transaction"),
     "WriteBatch": ("nokv._ext.base.batch", "WriteBatch"),
     "aio": ("nokv.aio", ""),

@@ -19,7 +19,7 @@ from nokv.api.derived import run_async_transaction
 from nokv.api.types import Isolation
 from nokv.engine.db import DB
 from nokv.engine.sst.external import ExportedFile
-from nokv.engine.verify import VerifyReport
+from nokv.engine.tree.verify import VerifyReport
 
 __all__ = ["AsyncDB"]
 

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from shlex import quote
 
-from nokv.engine.directory import STAGE, STAGE_MARK, directory_name
+from nokv.engine.directory.checks import STAGE, STAGE_MARK, directory_name
 from nokv.engine.manifest.log import CURRENT
 from nokv.env.ports import Files
 from nokv.env.whole import write_synced

@@ -6,8 +6,8 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 
 from nokv._ext.sst.tablebuilder import TableBuilder
-from nokv.engine.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
-from nokv.engine.contents import WAL_DIRECTORY
+from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
+from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import WrittenTable, table_name, write_table
 from nokv.env.ports import Files

@@ -13,7 +13,7 @@ from nokv.admin.blocking import CoordinatorAdmin, RootAdmin, first_answer
 from nokv.backup.bulk import FamilyRow
 from nokv.client.loop_thread import LoopThread
 from nokv.client.txn.holds import HOLD_MS
-from nokv.engine.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
+from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
 from nokv.errors import NoKVError, PreconditionFailed, UsageError
 from nokv.keyspace import PLAIN_NAME, Catalog, Keyspace, in_area
 from nokv.rpc.tls import load_tls

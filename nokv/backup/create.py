@@ -22,11 +22,11 @@ from nokv.backup.listing import ID
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Storage
 from nokv.backup.upload import Created, Progress, Say, Upload
-from nokv.engine.contents import require_directory
-from nokv.engine.directory import directory_name
-from nokv.engine.mode import MODE_FILE, PREPARING, SEEDED, STANDALONE, read_mode
+from nokv.engine.directory.checks import directory_name
+from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.mode import MODE_FILE, PREPARING, SEEDED, STANDALONE, read_mode
 from nokv.engine.reader import Reader
-from nokv.engine.versions import FIRST_FREE_FAMILY
+from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import ModeError, NotFound, NotSupported

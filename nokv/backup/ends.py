@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nokv.client.address import directory_of, parse_address
-from nokv.engine.directory import directory_name
+from nokv.engine.directory.checks import directory_name
 from nokv.errors import NotFound, UsageError
 from nokv.transfer.bulk import BulkRows
 from nokv.transfer.cluster import ClusterRows

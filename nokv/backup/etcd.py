@@ -11,9 +11,9 @@ import os
 import shutil
 from collections.abc import Iterator
 
-from nokv.engine.contents import WAL_DIRECTORY
+from nokv.engine.directory.contents import WAL_DIRECTORY
+from nokv.engine.directory.mode import MODE_FILE
 from nokv.engine.manifest.log import CURRENT
-from nokv.engine.mode import MODE_FILE
 from nokv.engine.tools.destroy import is_ours
 from nokv.errors import Busy, Corruption
 from nokv.etcd.core.dump import Change, Dump

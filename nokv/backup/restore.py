@@ -21,15 +21,15 @@ from nokv.backup.listing import Backup, BackupFile
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, read_checked, write_new
 from nokv.backup.upload import Progress, Say
-from nokv.engine.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
-from nokv.engine.contents import WAL_DIRECTORY
+from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
+from nokv.engine.directory.contents import WAL_DIRECTORY
+from nokv.engine.directory.mode import MODE_FILE, read_mode
 from nokv.engine.keyversions import write_origin
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_manifest
-from nokv.engine.mode import MODE_FILE, read_mode
 from nokv.engine.sst.table import WrittenTable, open_table, table_name
-from nokv.engine.values import value_name
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.values import value_name
+from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, NotFound, UsageError
 

@@ -17,8 +17,8 @@ from nokv.cache.codec import Malformed
 from nokv.cache.layout import Label, generation_path, generations, survey
 from nokv.cache.store import ATTEMPTS_MAX, NOTE_S, UNOPENED, Batch, Settings, Store, cull_limit_of, limit_of, log
 from nokv.cache.sweeper import Sweeper, engine_options
-from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES
-from nokv.engine.holder import has_shared_lock
+from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
+from nokv.engine.directory.holder import has_shared_lock
 from nokv.env.ownership import in_the_way
 from nokv.errors import (
     Busy,

@@ -22,18 +22,18 @@ from collections.abc import Iterator
 
 import nokv
 from nokv._ext.shared.controlpage import Descriptor
+from nokv.api.arguments import successor
 from nokv.cache.layout import Label, generation_path, generations, is_entry, survey
 from nokv.cache.store import limit_of
-from nokv.engine.contents import WAL_DIRECTORY
-from nokv.engine.directory import typed_os_errors
+from nokv.engine.directory.checks import typed_os_errors
+from nokv.engine.directory.contents import WAL_DIRECTORY
+from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.manifest.log import CURRENT, manifest_number
-from nokv.engine.mode import STANDALONE, check_open, read_mode
-from nokv.engine.prefix import successor
 from nokv.engine.shared.folder import Folder, retire, try_lock
 from nokv.engine.sst.table import table_number
 from nokv.engine.tools.destroy import remove_database
 from nokv.engine.tools.repair import LostRange, RepairReport
-from nokv.engine.values import value_number
+from nokv.engine.tree.values import value_number
 from nokv.engine.wal.recovery import segment_number
 from nokv.env.files import OsFiles
 from nokv.env.whole import write_synced

@@ -12,11 +12,11 @@ import os
 from typing import Any
 
 from nokv._ext.base.crc32c import crc32c
+from nokv.api.arguments import successor
 from nokv.cache.codec import Malformed, decode_value, encode_entry
 from nokv.cache.store import Settings, decode_settings, limit_of
 from nokv.cache.sweeper import is_state
-from nokv.engine.contents import CACHE_LABEL, CACHE_LABEL_MAGIC
-from nokv.engine.prefix import successor
+from nokv.engine.directory.contents import CACHE_LABEL, CACHE_LABEL_MAGIC
 from nokv.env.files import OsFiles
 
 __all__ = ["Label", "generation_path", "generations", "is_entry", "survey"]

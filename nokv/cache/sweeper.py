@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from nokv._ext.shared.sweep import select_victims, take_slice
-from nokv.engine.prefix import successor
+from nokv.api.arguments import successor
 from nokv.eviction import Census, Cutoff
 
 __all__ = ["Sweeper", "engine_options", "is_state"]

@@ -23,7 +23,7 @@ from nokv.client.txn.attempts import Attempts
 from nokv.client.txn.scans import AsyncClusterIterator, AsyncClusterScan
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.client.txn.transaction import AsyncClusterBatch, AsyncClusterTransaction
-from nokv.engine.mapping import ReadMapping, StoredMapping, refuse_copy
+from nokv.engine.handles import ReadMapping, StoredMapping, refuse_copy
 
 if TYPE_CHECKING:
     from nokv.engine.typed import Typed

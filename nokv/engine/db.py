@@ -1,8 +1,8 @@
 """The public methods of a database, which consists of one directory with one LSM tree and one log.
 
 - `put`, `get` and `scan` are compiled (_ext/db/db.pyx), and take one call into C. A write that the compiled code cannot
-  finish goes to `Writer` (writer.py).
-- All other methods are here, and use the parts of `Background` (background.py).
+  finish goes to `Writer` (write/writer.py).
+- All other methods are here, and use the parts of `Background` (background/parts.py).
 - A read-only database has the same methods, with a `Reader` (reader.py) instead of the `Background`.
 
 An open database becomes read-only if a sync fails, or if memory runs out in the middle of a write. Reads then continue,
@@ -32,21 +32,21 @@ from nokv.api.arguments import as_bytes, check_isolation
 from nokv.api.derived import run_transaction
 from nokv.api.types import Isolation
 from nokv.engine.access import Access, is_held
-from nokv.engine.background import Background
+from nokv.engine.background.compactor import Merge
+from nokv.engine.background.parts import Background
+from nokv.engine.background.reclaim import deletes_much
 from nokv.engine.compaction.survey import stored_bytes
-from nokv.engine.compactor import Merge
+from nokv.engine.directory.mode import STANDALONE, read_mode
+from nokv.engine.handles import DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
-from nokv.engine.mapping import DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
-from nokv.engine.mode import STANDALONE, read_mode
 from nokv.engine.options import DURABILITIES, EngineOptions
-from nokv.engine.outline import Piece, outline
-from nokv.engine.reclaim import deletes_much
 from nokv.engine.sst.external import ExportedFile
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.transfer import export_tables, ingest_tables, link_tables
-from nokv.engine.verify import VerifyReport, verify
-from nokv.engine.versions import FIRST_FREE_FAMILY, VersionSet
+from nokv.engine.tree.ingest import export_tables, ingest_tables, link_tables
+from nokv.engine.tree.size_estimates import Piece, outline
+from nokv.engine.tree.verify import VerifyReport, verify
+from nokv.engine.tree.versions import FIRST_FREE_FAMILY, VersionSet
 from nokv.engine.wal import Wal
 from nokv.env.executor import Undisturbed
 from nokv.env.exit import after_atexit
@@ -300,7 +300,7 @@ class DB(Core, DirectoryMapping):
 
         It raises FellBehind if it lags by more than four times `wal_segment_bytes` of log, and NotFound after the
         family has been dropped. Expiry is not a change."""
-        from nokv.engine.contents import WAL_DIRECTORY
+        from nokv.engine.directory.contents import WAL_DIRECTORY
         from nokv.engine.watch import Watcher
 
         self._check_open()
@@ -485,7 +485,7 @@ class DB(Core, DirectoryMapping):
         for an unknown family. Raises Unavailable, and leaves no table behind, if the directory's disk fails or is full.
         Also raises ReadOnly and Closed.
         """
-        from nokv.engine.directory import directory_name, typed_os_errors
+        from nokv.engine.directory.checks import directory_name, typed_os_errors
 
         self._check_open()
         directory = directory_name(directory)
@@ -516,7 +516,7 @@ class DB(Core, DirectoryMapping):
 
     def link_tables(self, directory: str) -> list[ExportedFile]:
         """Flush, and hard-link every live table into `directory`. The errors are those of `export_sst`."""
-        from nokv.engine.directory import directory_name, typed_os_errors
+        from nokv.engine.directory.checks import directory_name, typed_os_errors
 
         directory = directory_name(directory)
         self._access.check_not_inside(self._access.compaction)
@@ -585,7 +585,7 @@ class DB(Core, DirectoryMapping):
 
         Damage is listed in the report instead of being raised. Raises Unavailable if the system cannot read a file.
         """
-        from nokv.engine.directory import typed_os_errors
+        from nokv.engine.directory.checks import typed_os_errors
 
         self._check_open()
         with typed_os_errors(self.path, "read"):
@@ -608,7 +608,7 @@ class DB(Core, DirectoryMapping):
         a cluster. Raises Unavailable, and leaves nothing behind, if the directory's disk fails or is full. Also raises
         ReadOnly and Closed.
         """
-        from nokv.engine.directory import directory_name, typed_os_errors
+        from nokv.engine.directory.checks import directory_name, typed_os_errors
 
         self._check_open()
         target = directory_name(directory)
@@ -622,7 +622,7 @@ class DB(Core, DirectoryMapping):
             self._access.undisturbed(partial(self._write_checkpoint, target))
 
     def _write_checkpoint(self, target: str) -> None:
-        from nokv.engine.checkpoint import write_checkpoint
+        from nokv.engine.directory.checkpoint import write_checkpoint
 
         self.flush()
         # No table may be dropped between listing and linking.

@@ -28,12 +28,12 @@ from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import Store, View
 from nokv._ext.sst.table import Table
 from nokv.engine.access import Access
-from nokv.engine.contents import WAL_DIRECTORY
-from nokv.engine.directory import typed_os_errors
+from nokv.engine.directory.checks import typed_os_errors
+from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.manifest.log import CURRENT, DecodedPrefix, read_current
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.stats import Work, engine_stats
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import ReadOnlyWal
 from nokv.engine.wal.follow import Follower
 from nokv.env.files import let_go

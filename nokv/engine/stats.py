@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from nokv._ext.db.apply import WritableStore
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import ReadOnlyWal, Wal
 
 __all__ = ["Work", "engine_stats"]

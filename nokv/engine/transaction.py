@@ -30,8 +30,8 @@ from nokv.api.buffer import ABSENT, PendingWrites, Walk, merge
 from nokv.api.derived import TransactionMethods
 from nokv.api.scans import WrappedScan
 from nokv.api.types import Ttl
-from nokv.engine.mapping import Snapshot, refuse_copy
-from nokv.engine.versions import FIRST_FREE_FAMILY
+from nokv.engine.handles import Snapshot, refuse_copy
+from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.ports import Buffer
 from nokv.errors import Closed, Conflict, UsageError
 

@@ -15,7 +15,7 @@ from typing import Any, Generic, Protocol, TypeVar, cast, overload
 
 from nokv.api.derived import MISSING
 from nokv.api.scans import WrappedScan
-from nokv.engine.views import keys_of, merged_pair
+from nokv.engine.mapping_views import keys_of, merged_pair
 from nokv.errors import Corruption, NotFound, UsageError
 
 __all__ = ["Codec", "Typed", "codec_of"]

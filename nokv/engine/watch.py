@@ -17,11 +17,11 @@ from typing import Protocol, Self
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.shared.db import read_changes
 from nokv._ext.wal.segment import LiveSegmentReader
-from nokv.engine.prefix import successor
-from nokv.engine.signal import Signal
+from nokv.api.arguments import successor
+from nokv.engine.background.signal import Signal
 from nokv.engine.wal import Wal
 from nokv.engine.wal.follow import Follower
-from nokv.engine.writer import Writer
+from nokv.engine.write.writer import Writer
 from nokv.env.ports import Files
 from nokv.errors import Corruption, FellBehind, NotFound
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from nokv.engine.mode import read_mode
+from nokv.engine.directory.mode import read_mode
 from nokv.engine.wal import LogPosition, ReadOnlyWal
 from nokv.env.ports import Files
 from nokv.errors import Corruption, Locked, ModeError, NotFound, PreconditionFailed

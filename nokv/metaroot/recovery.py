@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from nokv.engine.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
+from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
 from nokv.env.ports import Files
 from nokv.errors import Locked, PreconditionFailed
 from nokv.metaroot.checkpoints import CheckpointFiles

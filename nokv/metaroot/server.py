@@ -365,7 +365,7 @@ class RootServer:
     # -- the directory ------------------------------------------------------------------------------------------------
     def _open_directory(self) -> None:
         import nokv
-        from nokv.engine.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
+        from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
 
         workdir, files = self.config.workdir, self._ports.files
         files.makedirs(workdir)

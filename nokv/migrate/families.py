@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 import nokv
-from nokv.engine.versions import RESERVED_FAMILIES
+from nokv.engine.tree.versions import RESERVED_FAMILIES
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.keyspace import PLAIN_NAME, check_family_name
 from nokv.migrate.plan import store_regions

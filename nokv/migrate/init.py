@@ -16,8 +16,16 @@ from shlex import quote
 from typing import Any
 
 import nokv
-from nokv.engine.contents import require_directory
-from nokv.engine.mode import PREPARING, SEEDED, STANDALONE, ModeRecord, check_transition, read_mode, write_mode
+from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.mode import (
+    PREPARING,
+    SEEDED,
+    STANDALONE,
+    ModeRecord,
+    check_transition,
+    read_mode,
+    write_mode,
+)
 from nokv.env.files import OsFiles
 from nokv.env.ports import Executor, Files
 from nokv.errors import Corruption, ModeError, PreconditionFailed

@@ -19,9 +19,9 @@ from collections.abc import Container, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from nokv.engine.contents import require_directory
-from nokv.engine.holder import is_shared
-from nokv.engine.mode import read_mode
+from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.holder import is_shared
+from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import Busy, Corruption, Locked, ModeError, NoKVError, NotFound, UsageError

@@ -14,8 +14,8 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 import nokv
-from nokv.engine.contents import require_directory
-from nokv.engine.mode import PREPARING, STANDALONE, ModeRecord, read_mode, remove_mode, write_mode
+from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.mode import PREPARING, STANDALONE, ModeRecord, read_mode, remove_mode, write_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Executor, Files
 from nokv.errors import PreconditionFailed

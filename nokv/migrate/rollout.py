@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 from nokv.admin.store import RegionStatus
-from nokv.engine.contents import require_directory
+from nokv.engine.directory.contents import require_directory
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError

@@ -12,7 +12,7 @@ import stat
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from nokv.engine.contents import foreign_names, remove_copies
+from nokv.engine.directory.contents import foreign_names, remove_copies
 from nokv.env.files import file_mode
 from nokv.env.ownership import in_the_way
 from nokv.env.ports import Files

@@ -10,8 +10,8 @@ from dataclasses import asdict, dataclass, field, replace
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
-from nokv.engine.contents import require_directory
-from nokv.engine.mode import read_mode
+from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import NoKVError

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import nokv
 from nokv.control import StoreOperation
-from nokv.engine.mode import CLUSTER, STANDALONE, ModeRecord, check_transition, read_mode, write_mode
+from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, check_transition, read_mode, write_mode
 from nokv.env import Clock, Files
 from nokv.env.clock import SystemClock, elapsed_ns
 from nokv.env.files import OsFiles

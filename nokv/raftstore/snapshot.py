@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from nokv._ext.base.crc32c import crc32c
-from nokv.engine.contents import remove_copies
+from nokv.engine.directory.contents import remove_copies
 from nokv.engine.sst.external import write_external
 from nokv.env import Files, WritableFile
 from nokv.env.ownership import PARTIAL

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import nokv
-from nokv.engine.contents import require_directory
-from nokv.engine.holder import is_shared
-from nokv.engine.mode import read_mode
+from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.holder import is_shared
+from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Locked, ModeError
 from nokv.keyspace import FIRST_PROMOTED_ID

@@ -9,8 +9,8 @@ from typing import Any
 import nokv
 from nokv.api import Store, Transaction
 from nokv.cli.output import note
-from nokv.engine.contents import require_directory
-from nokv.engine.mode import read_mode
+from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, NotFound, NotSupported
 from nokv.transfer.directory import open_directory

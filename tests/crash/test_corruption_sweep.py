@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import nokv
+from nokv.engine.directory.mode import STANDALONE, ModeRecord, write_mode
 from nokv.engine.manifest.log import read_manifest
-from nokv.engine.mode import STANDALONE, ModeRecord, write_mode
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.counts import count

@@ -16,7 +16,7 @@ import pytest
 
 import nokv
 from nokv.cli.main import run
-from nokv.engine.mode import read_mode
+from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.migrate.init import init

@@ -29,11 +29,11 @@ from nokv._ext.sst.valuefile import ValueFile, ValueSink, decode_reference, reso
 from nokv._ext.sst.versionfilter import VersionFilter
 from nokv._ext.wal.segment import TYPE_BATCH, LiveSegmentReader, SegmentReader
 from nokv.engine.compaction.progress import Record, decode_record, encode_record
+from nokv.engine.directory.mode import CLUSTER, ModeRecord, read_mode, write_mode
 from nokv.engine.manifest.edit import FileMeta, ValueFileMeta, VersionEdit, decode_edit, encode_edit
 from nokv.engine.manifest.log import HEADER as MANIFEST_HEADER
 from nokv.engine.manifest.log import RECORD as MANIFEST_RECORD
 from nokv.engine.manifest.log import ManifestWriter, read_current, read_manifest, write_current
-from nokv.engine.mode import CLUSTER, ModeRecord, read_mode, write_mode
 from nokv.engine.shared import requests
 from nokv.engine.shared.folder import HEADER, check_header
 from nokv.engine.sst.external import check_group, decode_families, write_external

@@ -16,7 +16,7 @@ from nokv.engine.options import EngineOptions
 from nokv.engine.shared.folder import Word
 from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from tests.machine_time import MachineTime
 from tests.shared.processes import SMALL
 from tests.support.waiting import until

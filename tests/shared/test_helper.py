@@ -98,7 +98,7 @@ def test_a_checkpoint_survives_a_compaction_of_its_tables(join, tmp_path):
     with db._flushed() as versions:
         db.clear()
         db.compact()
-        nokv.engine.transfer.link_tables(versions, str(tmp_path / "linked"))
+        nokv.engine.tree.ingest.link_tables(versions, str(tmp_path / "linked"))
     assert len(os.listdir(tmp_path / "linked")) == 2
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from nokv.engine.db import DB
-from nokv.engine.mapping import Family, Snapshot, SnapshotFamily
+from nokv.engine.handles import Family, Snapshot, SnapshotFamily
 from nokv.raftstore.kv import scans
 from nokv.raftstore.membership import removal
 from tests.sim.cluster.node import SimTasks

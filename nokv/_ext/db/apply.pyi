@@ -2,7 +2,7 @@ from nokv._ext.base.batch import WriteBatch
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import Store
 from nokv._ext.wal.segment import LiveSegmentReader, SegmentReader, WalCore
-from nokv.engine.writer import RoomPort
+from nokv.engine.write.writer import RoomPort
 
 def skip_batches(segment: SegmentReader, end: int, path: str) -> int: ...
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Any, Literal, NoReturn, Protocol
 
+from nokv.api.arguments import successor
 from nokv.compat.plyvel.arguments import checked_bytes, flag, read_flags
 from nokv.compat.plyvel.errors import ITERATOR_CLOSED, IteratorInvalidError, iterator_errors
 from nokv.compat.plyvel.owner import Owner
-from nokv.engine.prefix import successor
 
 
 class Position(Protocol):

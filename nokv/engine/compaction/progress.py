@@ -18,7 +18,7 @@ from nokv.engine.compaction.picker import Compaction, Levels
 from nokv.engine.manifest.edit import ValueFileMeta, VersionEdit, counted, decode_edit, encode_edit
 from nokv.engine.manifest.leftovers import PROGRESS_FILES, PROGRESS_MAGIC
 from nokv.engine.sst.table import join, table_name
-from nokv.engine.values import value_name
+from nokv.engine.tree.values import value_name
 from nokv.env.files import file_mode
 from nokv.env.ownership import begins_with
 from nokv.env.ports import Files

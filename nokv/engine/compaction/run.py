@@ -23,7 +23,7 @@ from nokv.engine.manifest.leftovers import PROGRESS
 from nokv.engine.sst.encoding import merge_encoding
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import EVERYTHING, WrittenTable, join, write_tables
-from nokv.engine.values import ValueFiles
+from nokv.engine.tree.values import ValueFiles
 from nokv.env.ports import Files
 
 __all__ = ["CompactionRunner"]

@@ -37,12 +37,12 @@ from nokv._ext.wal.segment import TYPE_SYNCED, SegmentWriter
 from nokv.api.arguments import check_isolation
 from nokv.api.types import Isolation
 from nokv.engine.access import Access
-from nokv.engine.checkpoint import write_checkpoint
 from nokv.engine.compaction.survey import stored_bytes
-from nokv.engine.contents import SHARED_DIRECTORY, WAL_DIRECTORY
 from nokv.engine.db import DB
-from nokv.engine.directory import directory_name, typed_os_errors
-from nokv.engine.mapping import Family, Snapshot, mark_dropped
+from nokv.engine.directory.checkpoint import write_checkpoint
+from nokv.engine.directory.checks import directory_name, typed_os_errors
+from nokv.engine.directory.contents import SHARED_DIRECTORY, WAL_DIRECTORY
+from nokv.engine.handles import Family, Snapshot, mark_dropped
 from nokv.engine.reader import LiveManifest
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.files import PinnedFiles, staged
@@ -51,8 +51,8 @@ from nokv.engine.shared.handles import SharedFamily, SharedTransaction
 from nokv.engine.shared.member import Member, sleep_on
 from nokv.engine.shared.tail import Tail, Tails
 from nokv.engine.sst.external import ExportedFile
-from nokv.engine.transfer import export_tables, link_tables
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.ingest import export_tables, link_tables
+from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal.recovery import segment_name
 from nokv.env.exit import after_atexit
 from nokv.env.ports import Buffer, Files

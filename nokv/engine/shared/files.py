@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from nokv._ext.sst.blockcache import BlockCache
-from nokv.engine.contents import SHARED_DIRECTORY
+from nokv.engine.directory.contents import SHARED_DIRECTORY
 from nokv.engine.sst.external import check_group, place
 from nokv.env.files import OsFiles
 from nokv.env.ports import Buffer

@@ -8,7 +8,7 @@ from typing import Any
 from nokv._ext.db import db as compiled
 from nokv._ext.read.iterator import changed
 from nokv._ext.shared.db import PointTransaction
-from nokv.engine.mapping import Family, Snapshot
+from nokv.engine.handles import Family, Snapshot
 from nokv.engine.transaction import Transaction
 
 __all__ = ["SharedFamily", "SharedTransaction"]

@@ -19,16 +19,16 @@ from typing import Any
 from nokv._ext.read.view import View
 from nokv._ext.shared.controlpage import ControlPage
 from nokv.engine.access import lacks_space
-from nokv.engine.contents import SHARED_DIRECTORY
+from nokv.engine.background.tasks import Step, StepQueue
 from nokv.engine.db import DB, _open_databases
-from nokv.engine.directory import check_new, typed_os_errors
-from nokv.engine.mode import STANDALONE, check_open, read_mode
+from nokv.engine.directory.checks import check_new, typed_os_errors
+from nokv.engine.directory.contents import SHARED_DIRECTORY
+from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.shared.arguments import HolderKind, Setup
 from nokv.engine.shared.folder import WATCHING_BYTE, Folder, Word
 from nokv.engine.shared.log import LentWal
 from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.shared.requests import Server
-from nokv.engine.steps import Step, StepQueue
 from nokv.env.executor import ThreadExecutor
 from nokv.errors import Corruption, NoKVError, NotSupported, ReadOnly
 

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any
 
 from nokv._ext.shared.controlpage import ControlPage
 from nokv._ext.threads.process import collector_paused
-from nokv.engine.directory import typed_os_errors
+from nokv.engine.background.signal import Signal
+from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.shared.arguments import HolderKind, Setup
 from nokv.engine.shared.folder import Folder, Word
 from nokv.engine.shared.resume import resume_log
-from nokv.engine.signal import Signal
 from nokv.env.hosts import threads_are_safe
 from nokv.env.signals import finish_first
 from nokv.errors import Busy, Closed, NoKVError, ReadOnly

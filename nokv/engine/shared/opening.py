@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import cast
 
-from nokv.engine.contents import refuse_other_store
-from nokv.engine.directory import check_new, held_files, typed_os_errors
-from nokv.engine.mode import STANDALONE, check_open, read_mode
+from nokv.engine.directory.checks import check_new, held_files, typed_os_errors
+from nokv.engine.directory.contents import refuse_other_store
+from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.options import EngineOptions
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.db import SharedDB

@@ -12,13 +12,13 @@ from typing import cast
 from nokv._ext.base.arena import ArenaPool
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.shared.controlpage import ControlPage
-from nokv.engine.directory import check_new
+from nokv.engine.directory.checks import check_new
+from nokv.engine.directory.recovery import recover
 from nokv.engine.options import DURABILITY_SYNC
-from nokv.engine.recovery import recover
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.folder import Word
 from nokv.engine.shared.log import LentWal
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 
 __all__ = ["resume_log"]
 

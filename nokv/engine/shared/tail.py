@@ -19,14 +19,14 @@ from nokv._ext.shared.controlpage import ControlPage
 from nokv._ext.shared.db import TailCore
 from nokv._ext.sst.versionfilter import VersionFilter
 from nokv._ext.wal.segment import LiveSegmentReader
-from nokv.engine.contents import WAL_DIRECTORY
+from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.reader import ATTEMPTS_MAX, ATTEMPTS_SURE, LiveManifest
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.files import scratch_path
 from nokv.engine.shared.folder import Word
 from nokv.engine.sst.encoding import Encoding
 from nokv.engine.sst.table import open_table, write_tables
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal.follow import Follower
 from nokv.errors import Busy, Corruption, InvariantError, NoKVError, NotFound
 

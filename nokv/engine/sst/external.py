@@ -91,7 +91,7 @@ def export(
     expired_ms: int = 0,
     tombstones: bool = False,
 ) -> list[ExportedFile]:
-    """Write the external tables for `export_tables` in transfer.py.
+    """Write the external tables for `export_tables` in tree/ingest.py.
 
     The files and their names are synced when this returns. If it raises, no file is left.
     """

@@ -8,7 +8,8 @@ import os
 import stat
 from collections.abc import Iterator
 
-from nokv.engine.contents import (
+from nokv.engine.directory.checks import LOCK_FILE, directory_name, typed_os_errors
+from nokv.engine.directory.contents import (
     SHARED_DIRECTORY,
     SHARED_MODES,
     WAL_DIRECTORY,
@@ -16,13 +17,12 @@ from nokv.engine.contents import (
     own_shared_files,
     require_database,
 )
-from nokv.engine.directory import LOCK_FILE, directory_name, typed_os_errors
-from nokv.engine.holder import is_shared
+from nokv.engine.directory.holder import is_shared
+from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.keyversions import origin_number
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest
-from nokv.engine.mode import STANDALONE, check_open, read_mode
 from nokv.engine.sst.table import table_name, table_number
-from nokv.engine.values import value_name, value_number
+from nokv.engine.tree.values import value_name, value_number
 from nokv.engine.wal.recovery import is_log_file
 from nokv.env.files import OsFiles, file_mode, hold
 from nokv.env.ownership import read_part

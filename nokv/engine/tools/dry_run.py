@@ -11,10 +11,10 @@ import shutil
 import tempfile
 from dataclasses import replace
 
-from nokv.engine.contents import WAL_DIRECTORY
-from nokv.engine.directory import directory_name, typed_os_errors
+from nokv.engine.directory.checks import directory_name, typed_os_errors
+from nokv.engine.directory.contents import WAL_DIRECTORY
+from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.manifest.log import CURRENT
-from nokv.engine.mode import STANDALONE, check_open, read_mode
 from nokv.engine.tools.destroy import is_ours, locked
 from nokv.engine.tools.repair import LOST, RepairReport, repair
 from nokv.env.files import OsFiles

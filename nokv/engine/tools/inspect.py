@@ -1,8 +1,8 @@
 """Describes the files of a directory as dicts of numbers, text and bytes. Nothing is changed.
 
 There are functions for each kind of file: the write-ahead log, the manifest, tables and value files. They work on a
-stopped or a running database, and raise Corruption with the position of damaged bytes. `contents.py` decides whether a
-directory is a database.
+stopped or a running database, and raise Corruption with the position of damaged bytes. `directory/contents.py` decides
+whether a directory is a database.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueFile, decode_reference
 from nokv._ext.wal.segment import DATA_START, SegmentReader
-from nokv.engine.contents import require_directory
+from nokv.engine.directory.contents import require_directory
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest
 from nokv.engine.wal.recovery import RecoveredLog, recover, segment_number
 from nokv.errors import Corruption, NotFound, UsageError

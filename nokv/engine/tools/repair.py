@@ -34,13 +34,13 @@ from nokv._ext.sst.valuefile import (
     resolve_reference,
 )
 from nokv._ext.sst.versionfilter import VersionFilter
-from nokv.engine.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
-from nokv.engine.contents import WAL_DIRECTORY, resembles_own
-from nokv.engine.directory import directory_name, typed_os_errors
+from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
+from nokv.engine.directory.checks import directory_name, typed_os_errors
+from nokv.engine.directory.contents import WAL_DIRECTORY, resembles_own
+from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.keyversions import VERSIONS_FAMILY, write_origin
 from nokv.engine.manifest.edit import FileMeta, ValueFileMeta
 from nokv.engine.manifest.log import CURRENT, manifest_name, manifest_number, read_current
-from nokv.engine.mode import STANDALONE, check_open, read_mode
 from nokv.engine.opening import open_db
 from nokv.engine.sst.encoding import Encoding
 from nokv.engine.sst.options import LsmOptions
@@ -48,8 +48,8 @@ from nokv.engine.sst.table import WrittenTable, open_table, table_name, table_nu
 from nokv.engine.tools.damage import Findings, find_damage, read_batches, readable_segments
 from nokv.engine.tools.destroy import destroy, is_ours, locked
 from nokv.engine.tools.salvage import Entry, Gap, Salvage
-from nokv.engine.values import value_name, value_number
-from nokv.engine.versions import RESERVED_FAMILIES
+from nokv.engine.tree.values import value_name, value_number
+from nokv.engine.tree.versions import RESERVED_FAMILIES
 from nokv.engine.wal.recovery import (
     recover,
 )

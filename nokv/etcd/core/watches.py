@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from nokv.engine.prefix import successor
+from nokv.api.arguments import successor
 from nokv.etcd.core.encoding import nested, number
 from nokv.etcd.core.history import HistoryIndex
 from nokv.etcd.core.keyspace import OPEN_END, POSITION, Event, Keyspace, is_deletion

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from nokv.engine.mode import read_mode
+from nokv.engine.directory.mode import read_mode
 from nokv.env.ports import Files
 from nokv.errors import MemberRefused, UsageError
 from nokv.etcd.config import EtcdConfig, Urls

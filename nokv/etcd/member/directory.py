@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 import nokv
-from nokv.engine.mode import CLUSTER, MODE_FILE, STANDALONE, ModeRecord, read_mode, write_mode
+from nokv.engine.directory.mode import CLUSTER, MODE_FILE, STANDALONE, ModeRecord, read_mode, write_mode
 from nokv.engine.options import Options
 from nokv.engine.sst.external import write_external
 from nokv.env.files import OsFiles

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
-from nokv.engine.contents import remove_copies
+from nokv.engine.directory.contents import remove_copies
 from nokv.env.ownership import PARTIAL
 from nokv.env.ports import Files, WritableFile
 from nokv.env.whole import write_all

@@ -53,7 +53,7 @@ from nokv.rpc.release import formats_on, own_release
 from nokv.rpc.roles import Role
 
 if TYPE_CHECKING:
-    from nokv.engine.mapping import Snapshot
+    from nokv.engine.handles import Snapshot
     from nokv.env import Files
     from nokv.raftstore.control.link import ControlLink
     from nokv.raftstore.localmeta import ApplyState

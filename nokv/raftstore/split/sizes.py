@@ -18,7 +18,7 @@ from nokv.region import Region
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
-    from nokv.engine.outline import Piece
+    from nokv.engine.tree.size_estimates import Piece
     from nokv.raftstore.context import StoreContext
 
 __all__ = ["RegionSize", "RegionSizes", "middle_key", "region_size"]

@@ -12,7 +12,7 @@ from typing import TypeVar
 from msgspec import DecodeError, msgpack
 
 from nokv._ext.redis.keyspace import Space
-from nokv.engine.prefix import successor
+from nokv.api.arguments import successor
 from nokv.errors import Corruption, NotSupported
 
 _T = TypeVar("_T")

@@ -14,7 +14,7 @@ from typing import Any
 import nokv
 from nokv.client import AsyncClusterClient
 from nokv.client.backend import Commit, Scan
-from nokv.engine.mode import SEEDED, ModeRecord, write_mode
+from nokv.engine.directory.mode import SEEDED, ModeRecord, write_mode
 from nokv.errors import Indeterminate, NotFound
 from nokv.keyspace import PLAIN, Keyspace, family_prefix
 from nokv.mvcc.ranges import RangeDeletes

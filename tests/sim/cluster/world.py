@@ -27,7 +27,7 @@ from typing import Any
 
 import nokv
 from nokv.coordinator.server import CoordinatorConfig
-from nokv.engine.mode import SEEDED, ModeRecord, write_mode
+from nokv.engine.directory.mode import SEEDED, ModeRecord, write_mode
 from nokv.errors import NoKVError
 from nokv.metaroot.server import RootConfig
 from nokv.raftstore.lifecycle import bootstrap

@@ -11,7 +11,7 @@ import nokv
 from nokv.backup.building import MAGIC, building
 from nokv.backup.create import create_from_database, create_from_open_directory
 from nokv.backup.restore import restore
-from nokv.engine.mode import ModeRecord, write_mode
+from nokv.engine.directory.mode import ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.migrate.failpoints import FailpointHit, parse_failpoints
 from nokv.migrate.init import init

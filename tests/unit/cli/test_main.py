@@ -18,7 +18,7 @@ import pytest
 
 import nokv
 from nokv.cli.main import LazyGroup, cli, run, run_command
-from nokv.engine.mode import CLUSTER, ModeRecord, write_mode
+from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
 
 SUBCOMMANDS = {"--help", "-h"}

@@ -10,7 +10,7 @@ import pytest
 
 import nokv
 import nokv.compat.plyvel as plyvel
-from nokv.engine.contents import find_other_store
+from nokv.engine.directory.contents import find_other_store
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 

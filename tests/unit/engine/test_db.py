@@ -20,7 +20,8 @@ from hypothesis import strategies as st
 
 import nokv
 from nokv._ext.base.batch import decode_batch
-from nokv.engine.mode import (
+from nokv.engine.background.reclaim import Reclaimer
+from nokv.engine.directory.mode import (
     CLUSTER,
     MODES,
     PREPARING,
@@ -31,7 +32,6 @@ from nokv.engine.mode import (
     read_mode,
     write_mode,
 )
-from nokv.engine.reclaim import Reclaimer
 from nokv.env.files import OsFiles
 from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles

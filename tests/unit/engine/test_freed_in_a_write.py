@@ -18,7 +18,7 @@ def batch(db, key, value):
 
 
 WRITES = {"put": nokv.DB.put, "batch": batch, "put_many": lambda db, key, value: db.put_many([(key, value)])}
-FREED = {"nokv.engine.writer.MemTable": MemTable, "nokv.engine.wal.log.SegmentWriter": SegmentWriter}
+FREED = {"nokv.engine.write.writer.MemTable": MemTable, "nokv.engine.wal.log.SegmentWriter": SegmentWriter}
 
 
 @pytest.mark.parametrize("write", WRITES)

@@ -127,7 +127,7 @@ def test_the_space_of_a_deleted_range_comes_back(tmp_path, monkeypatch, idle):
     def size():
         return len(list(tmp_path.glob("*.sst"))), db.table_bytes() < 1_000_000
 
-    monkeypatch.setattr("nokv.engine.reclaim.TICK_S", 0.01)
+    monkeypatch.setattr("nokv.engine.background.reclaim.TICK_S", 0.01)
     with nokv.open(tmp_path, durability="process") as db:
         db.put_many((b"%04d" % number, os.urandom(1000)) for number in range(2000))
         db.compact()

@@ -11,7 +11,7 @@ import pytest
 
 import nokv
 from nokv._ext.base.arena import ArenaPool
-from nokv.engine.syncer import IntervalSyncer
+from nokv.engine.write.syncer import IntervalSyncer
 
 
 @pytest.mark.timeout(60)

@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 import nokv
-from nokv.engine.load import FLUSH_GAP_NS
+from nokv.engine.background.reclaim import Reclaimer
 from nokv.engine.options import make_options
-from nokv.engine.reclaim import Reclaimer
+from nokv.engine.write.bulk_load import FLUSH_GAP_NS
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from tests.support.waiting import until

@@ -17,7 +17,7 @@ import nokv
 from nokv._ext.base.arena import ARENA_CHUNK_BYTES
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch
 from nokv._ext.wal.segment import TYPE_BATCH
-from nokv.engine.syncer import IntervalSyncer
+from nokv.engine.write.syncer import IntervalSyncer
 from tests.sanitizer import own_allocator
 
 PAIRS = st.lists(st.tuples(st.binary(max_size=12), st.binary(max_size=300)), max_size=60)

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 import nokv
+from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.manifest.log import manifest_number, read_manifest
-from nokv.engine.mode import CLUSTER, ModeRecord, write_mode
 from nokv.engine.wal.recovery import recover, segment_number
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files

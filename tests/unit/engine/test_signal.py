@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from nokv.engine.signal import Signal
+from nokv.engine.background.signal import Signal
 
 
 def test_a_set_ends_a_wait_that_would_last_for_hours() -> None:

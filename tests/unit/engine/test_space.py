@@ -199,7 +199,7 @@ DELETES = {
 @pytest.mark.parametrize(("size", "then"), [(30_000, "compact"), (100_000, "wait")])
 @pytest.mark.parametrize("how", DELETES)
 def test_deleting_on_a_full_disk_frees_space(tmp_path, monkeypatch, how, size, then):
-    monkeypatch.setattr("nokv.engine.reclaim.TICK_S", 0.02)
+    monkeypatch.setattr("nokv.engine.background.reclaim.TICK_S", 0.02)
     options = {"write_buffer_bytes": 6 * MB, "wal_segment_bytes": 4 * MB, "durability": "process"}
     with nokv.open(tmp_path, files=SmallDisk(tmp_path, 50 * MB), **options) as db:
         keys = fill_the_disk(db, size)

@@ -21,8 +21,8 @@ from nokv._ext.sst.packqueue import PackQueue
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv._ext.sst.versionfilter import VersionFilter
-from nokv.engine.flusher import Flusher
-from nokv.engine.mode import CLUSTER, ModeRecord, write_mode
+from nokv.engine.background.flusher import Flusher
+from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.engine.tools.inspect import table_properties
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption

@@ -22,7 +22,7 @@ from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv._ext.sst.valuefile import ValueFile, ValueSink
 from nokv.engine.compaction.picker import pick_everything
 from nokv.engine.sst.external import check_group
-from nokv.engine.values import value_name
+from nokv.engine.tree.values import value_name
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles

@@ -21,9 +21,9 @@ from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.sst.external import write_external
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.transfer import export_tables, ingest_tables, link_tables
-from nokv.engine.verify import verify
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.ingest import export_tables, ingest_tables, link_tables
+from nokv.engine.tree.verify import verify
+from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import OsFiles
 from nokv.env.ports import Buffer, Files, WritableFile
 from nokv.errors import Corruption, NotFound, PreconditionFailed, ReadOnly, UsageError

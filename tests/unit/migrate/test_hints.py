@@ -12,7 +12,7 @@ import pytest
 
 import nokv
 from nokv.cli.main import run
-from nokv.engine.mode import ModeRecord, write_mode
+from nokv.engine.directory.mode import ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.migrate.checkpoint import MILESTONES
 

@@ -13,7 +13,7 @@ import pytest
 import nokv
 from nokv.cli.main import run
 from nokv.compat import plyvel
-from nokv.engine.mode import ModeRecord, write_mode
+from nokv.engine.directory.mode import ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import NotFound, PreconditionFailed, UsageError
 from nokv.migrate.families import rename_family

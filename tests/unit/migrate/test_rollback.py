@@ -12,7 +12,7 @@ import pytest
 
 import nokv
 from nokv.cli.main import run
-from nokv.engine.mode import CLUSTER, SEEDED, ModeRecord, read_mode, write_mode
+from nokv.engine.directory.mode import CLUSTER, SEEDED, ModeRecord, read_mode, write_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Executor, Files
 from nokv.errors import Locked, ModeError, NoKVError, PreconditionFailed

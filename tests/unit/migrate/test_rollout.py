@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nokv.admin.blocking import AdminClient
-from nokv.engine.mode import ModeRecord, write_mode
+from nokv.engine.directory.mode import ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import DeadlineExceeded, PreconditionFailed, UsageError
 from nokv.migrate.checkpoint import load_checkpoint

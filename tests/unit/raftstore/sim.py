@@ -9,7 +9,7 @@ from typing import Any
 
 import nokv
 from nokv._ext.cluster import command
-from nokv.engine.mode import CLUSTER, ModeRecord, write_mode
+from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import NoKVError
 from nokv.multiraft.host import MultiRaftHost

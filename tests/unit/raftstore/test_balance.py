@@ -12,7 +12,7 @@ import pytest
 import nokv
 from nokv.admin.coordinator import CoordinatorClient
 from nokv.coordinator.server import CoordinatorConfig, CoordinatorServer
-from nokv.engine.mode import CLUSTER, ModeRecord, write_mode
+from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.metaroot.events import RegionBootstrapped
 from nokv.multiraft.raftlog import RaftLog, WalPort

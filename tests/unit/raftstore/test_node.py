@@ -21,7 +21,7 @@ import nokv
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster import command
 from nokv.control import LeaderReport, StoreOperation, StoreReport
-from nokv.engine.mode import ModeRecord, read_mode, write_mode
+from nokv.engine.directory.mode import ModeRecord, read_mode, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import InvariantError, ModeError, PreconditionFailed, Unavailable
 from nokv.metaroot.changes import Transition, transitions

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nokv.control import StoreRecord
-from nokv.engine.mode import read_mode
+from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import MemberRefused
 from nokv.metaroot.events import ClusterNamed

@@ -246,8 +246,8 @@ def recover(workdir: str, region_ids: tuple[int, ...], confirm: str, dry_run: bo
     rebuilt from it.
     """
     import nokv
-    from nokv.engine.contents import require_directory
-    from nokv.engine.mode import read_mode
+    from nokv.engine.directory.contents import require_directory
+    from nokv.engine.directory.mode import read_mode
     from nokv.env.files import OsFiles
     from nokv.operator.leader import check_leaderless
     from nokv.raftstore.localmeta import LocalMeta

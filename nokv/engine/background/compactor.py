@@ -1,7 +1,7 @@
 """Schedules the compactions of an open directory: in the background when a level has grown, and on demand.
 
 This module decides when a step runs and shows its result to readers. compaction/picker.py chooses the tables of a
-step, and versions.py runs it.
+step, and tree/versions.py runs it.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from functools import partial
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.read.view import Store, View
 from nokv.engine.access import Access, lacks_space, without_tracebacks
+from nokv.engine.background.tasks import StepQueue
 from nokv.engine.compaction.garbage import covered_tables
-from nokv.engine.load import Load
-from nokv.engine.steps import StepQueue
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
+from nokv.engine.write.bulk_load import Load
 from nokv.env.ports import Clock, Executor
 from nokv.errors import NoKVError
 

@@ -8,10 +8,10 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import View
 from nokv._ext.wal.segment import SegmentReader
-from nokv.engine.contents import WAL_DIRECTORY
-from nokv.engine.flusher import ENGINE
+from nokv.engine.background.flusher import ENGINE
+from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.options import DURABILITY_SYNC, EngineOptions
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.env.ports import Files
 

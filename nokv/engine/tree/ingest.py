@@ -13,8 +13,8 @@ from nokv.engine.manifest.edit import FileMeta, VersionEdit
 from nokv.engine.sst import external
 from nokv.engine.sst.external import ExportedFile
 from nokv.engine.sst.table import join, table_name
-from nokv.engine.values import value_name
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.values import value_name
+from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import may_link
 from nokv.errors import InvariantError, NotFound, PreconditionFailed, UsageError
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from nokv._ext.sst.table import Table
-    from nokv.engine.versions import VersionSet
+    from nokv.engine.tree.versions import VersionSet
 
 __all__ = ["Piece", "outline"]
 

@@ -7,8 +7,8 @@ import errno
 import os
 from collections.abc import Iterator
 
-from nokv.engine.contents import refuse_foreign_files, refuse_other_store
-from nokv.engine.versions import VersionSet
+from nokv.engine.directory.contents import refuse_foreign_files, refuse_other_store
+from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import OsFiles, hold
 from nokv.env.paths import local_path
 from nokv.env.ports import Files

@@ -10,7 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import nokv
-from nokv.engine.pacing import (
+from nokv.engine.background.signal import Signal
+from nokv.engine.sst import encoding
+from nokv.engine.write.pause_policy import (
     LEVEL0_PAUSE_S_MAX,
     OVERSHOOT,
     PAUSE_S_MAX,
@@ -24,8 +26,6 @@ from nokv.engine.pacing import (
     pause_s,
     slice_bytes,
 )
-from nokv.engine.signal import Signal
-from nokv.engine.sst import encoding
 from nokv.env.files import OsFiles, OsWritableFile
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor

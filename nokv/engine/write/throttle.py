@@ -1,4 +1,4 @@
-"""Slows writers down while a flush or the compaction of level 0 is behind. `pacing.py` computes the pauses.
+"""Slows writers down while a flush or the compaction of level 0 is behind. `pause_policy.py` computes the pauses.
 
 A writer gets the memtable in slices, and the store's `room_bytes` is where the current slice ends. The caller of every
 method holds the write lock.
@@ -8,11 +8,14 @@ from __future__ import annotations
 
 from nokv._ext.base.prefault import Prefaulter
 from nokv._ext.db.apply import WritableStore
+from nokv.engine.background.compactor import Compactor
+from nokv.engine.background.flusher import Flusher
+from nokv.engine.background.signal import Signal
 from nokv.engine.compaction.picker import due_bytes
-from nokv.engine.compactor import Compactor
-from nokv.engine.flusher import Flusher
 from nokv.engine.options import EngineOptions
-from nokv.engine.pacing import (
+from nokv.engine.sst.options import LsmOptions
+from nokv.engine.tree.versions import VersionSet
+from nokv.engine.write.pause_policy import (
     FLUSH_RATE_GUESS,
     OVERSHOOT,
     RARE_PAUSE_S,
@@ -23,9 +26,6 @@ from nokv.engine.pacing import (
     pause_s,
     slice_bytes,
 )
-from nokv.engine.signal import Signal
-from nokv.engine.sst.options import LsmOptions
-from nokv.engine.versions import VersionSet
 from nokv.env.ports import Clock
 
 __all__ = ["Pacer"]

@@ -10,14 +10,14 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.read.view import View
 from nokv._ext.sst.packqueue import PackQueue
 from nokv.engine.access import Access, lacks_space
+from nokv.engine.background.compactor import Compactor
+from nokv.engine.background.signal import Signal
+from nokv.engine.background.tasks import StepQueue
 from nokv.engine.compaction.garbage import frees_space
-from nokv.engine.compactor import Compactor
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
-from nokv.engine.signal import Signal
 from nokv.engine.sst.encoding import Encoding
-from nokv.engine.steps import StepQueue
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.env.ports import Clock, Executor
 from nokv.errors import NoKVError

@@ -19,17 +19,17 @@ from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import View
 from nokv._ext.threads import gilhandoff
 from nokv.engine.access import Access, lacks_space
+from nokv.engine.background.compactor import Compactor
+from nokv.engine.background.flusher import Flusher
+from nokv.engine.background.signal import Signal
+from nokv.engine.background.tasks import submit
 from nokv.engine.compaction.garbage import frees_space
-from nokv.engine.compactor import Compactor
-from nokv.engine.flusher import Flusher
 from nokv.engine.options import DURABILITY_INTERVAL, DURABILITY_SYNC, EngineOptions
-from nokv.engine.pacer import Pacer
-from nokv.engine.signal import Signal
-from nokv.engine.steps import submit
-from nokv.engine.syncer import IntervalSyncer, sync_interval
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.engine.wal.log import NEVER
+from nokv.engine.write.syncer import IntervalSyncer, sync_interval
+from nokv.engine.write.throttle import Pacer
 from nokv.env.ports import Executor
 from nokv.errors import Conflict, NoKVError, ReadOnly
 

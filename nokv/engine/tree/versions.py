@@ -39,7 +39,8 @@ from nokv.engine.compaction.picker import (
 )
 from nokv.engine.compaction.run import CompactionRunner
 from nokv.engine.compaction.survey import Survey, stored_bytes
-from nokv.engine.contents import is_own, refuse_other_store
+from nokv.engine.directory.contents import is_own, refuse_other_store
+from nokv.engine.directory.mode import MODE_FILE
 from nokv.engine.manifest.edit import FAMILIES_MAX, FileMeta, VersionEdit
 from nokv.engine.manifest.leftovers import file_numbers, find_leftovers
 from nokv.engine.manifest.log import (
@@ -54,11 +55,10 @@ from nokv.engine.manifest.log import (
     read_manifest,
     write_current,
 )
-from nokv.engine.mode import MODE_FILE
 from nokv.engine.sst.encoding import Encoding, FlushEncodings
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import join, open_table, table_name, table_number, write_tables
-from nokv.engine.values import ValueFiles
+from nokv.engine.tree.values import ValueFiles
 from nokv.engine.wal.found import NO_SPACE, store_again
 from nokv.env.ports import Clock, Files
 from nokv.errors import Corruption, InvariantError, NotFound, ReadOnly, UsageError

@@ -2,7 +2,7 @@
 and threads.
 
 Each part receives the parts that it calls in its constructor. None of them refers to the database, which is passed as
-an argument (`steps.py` explains why).
+an argument (`tasks.py` explains why).
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import Store, View
 from nokv.engine.access import Access
+from nokv.engine.background.compactor import Compactor
+from nokv.engine.background.flusher import ENGINE, Flusher
+from nokv.engine.background.reclaim import Reclaimer
 from nokv.engine.compaction import survey
 from nokv.engine.compaction.survey import stored_bytes
-from nokv.engine.compactor import Compactor
-from nokv.engine.flusher import ENGINE, Flusher
-from nokv.engine.load import Load
+from nokv.engine.directory.recovery import recover
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
-from nokv.engine.pacer import Pacer
-from nokv.engine.reclaim import Reclaimer
-from nokv.engine.recovery import recover
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.stats import Work, engine_stats
-from nokv.engine.syncer import IntervalSyncer
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
-from nokv.engine.writer import Writer
+from nokv.engine.write.bulk_load import Load
+from nokv.engine.write.syncer import IntervalSyncer
+from nokv.engine.write.throttle import Pacer
+from nokv.engine.write.writer import Writer
 from nokv.env.executor import ThreadExecutor
 from nokv.env.files import free_bytes
 from nokv.env.ports import Clock, Executor, Files

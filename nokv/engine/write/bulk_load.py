@@ -17,7 +17,7 @@ from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.read.view import Store
 from nokv._ext.sst.table import Table
 from nokv.engine.manifest.edit import FileMeta
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from nokv.env.ports import Clock
 from nokv.errors import Corruption
 

@@ -7,7 +7,7 @@ import fcntl
 import os
 from time import sleep
 
-from nokv.engine.contents import SHARED_DIRECTORY, SHARED_FILES
+from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.errors import Locked
 
 __all__ = ["DYING_S", "has_shared_lock", "is_shared", "refusal", "wait_for_helper"]

@@ -12,7 +12,7 @@ from nokv.api.arguments import as_bytes, missing_key
 from nokv.api.derived import MISSING, count_rows, update_batches
 from nokv.api.types import Pairs, Ttl
 from nokv.engine.keyversions import get_versioned, write_expecting
-from nokv.engine.views import Items, Values, begin_walk, keys_of, known_length, merged_pair
+from nokv.engine.mapping_views import Items, Values, begin_walk, keys_of, known_length, merged_pair
 from nokv.errors import Conflict, NotFound
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from nokv._ext.base.crc32c import crc32c
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest
 from nokv.engine.sst.table import join
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from nokv.errors import Corruption
 
 __all__ = ["VerifyReport", "verify"]

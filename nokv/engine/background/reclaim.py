@@ -15,11 +15,11 @@ from collections.abc import Callable
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.threads.process import QuietLock
 from nokv.engine.access import Access, without_tracebacks
+from nokv.engine.background.compactor import Compactor
 from nokv.engine.compaction.garbage import partly_hidden
 from nokv.engine.compaction.picker import pick_idle
 from nokv.engine.compaction.survey import stored_bytes
-from nokv.engine.compactor import Compactor
-from nokv.engine.versions import VersionSet
+from nokv.engine.tree.versions import VersionSet
 from nokv.env.executor import DaemonThread
 from nokv.errors import NoKVError
 
