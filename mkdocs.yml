@@ -64,10 +64,12 @@ nav:
       - docs/guarantees.md
       - docs/upgrading.md
       - docs/performance.md
+      - docs/benchmarks.md
       - docs/metrics.md
       - docs/glossary.md
   - Internals:
       - docs/architecture.md
+      - docs/engine_design.md
       - docs/control_plane.md
       - docs/execution.md
       - docs/transactions.md

@@ -1,7 +1,7 @@
 """Compares reads that have to wait for the disk with LMDB's: one thread, eight threads, and batches of 100 keys.
 
     python -m bench.cold_reads
-    python -m bench.cold_reads --directory /mnt/slow --publish     # also rewrites the table in docs/performance.md
+    python -m bench.cold_reads --directory /mnt/slow --publish     # also rewrites the table in the manual
 
 The files are dropped from the page cache before each round. The stores take turns, and each figure is a median.
 """
@@ -23,8 +23,9 @@ from typing import Any
 import lmdb
 
 import nokv
+from bench.manual import markdown, publish
 from bench.real_data import machine
-from bench.report import ROOT, human, markdown, replace_part
+from bench.report import human
 
 KEYS = [b"%08d" % number for number in range(400_000)]
 VALUE_BYTES = 1000
@@ -107,7 +108,7 @@ def main() -> None:
     text = f"{markdown([title, *STORES], rows)}\n\n{machine()}"
     print(text)
     if arguments.publish:
-        replace_part(ROOT / "docs" / "performance.md", "cold", text)
+        publish("cold", text)
 
 
 if __name__ == "__main__":

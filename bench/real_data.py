@@ -1,7 +1,7 @@
 """Compares disk size and speed on real data with LMDB and with a RocksDB that compresses.
 
     python -m bench.real_data
-    python -m bench.real_data --publish     # also rewrites the tables in README.md and docs/performance.md
+    python -m bench.real_data --publish     # also rewrites the tables in the manual
 
 The data comes from this machine. The two sets of JSON need Debian's package list, and are left out without it. The
 stores take turns, and each figure is the median of the rounds. Times are processor times of all threads, so
@@ -38,7 +38,8 @@ import lmdb
 import rocksdict
 
 import nokv
-from bench.report import ROOT, human, markdown, replace_part
+from bench.manual import markdown, publish
+from bench.report import human
 
 Rows = list[tuple[bytes, bytes]]
 Figures = dict[str, dict[str, float]]
@@ -272,8 +273,7 @@ def main() -> None:
     text = "\n\n".join([ratio_table(found), *(figure_table(found, what) for what in TITLES), machine()])
     print(text)
     if arguments.publish:
-        replace_part(ROOT / "README.md", "real", ratio_table(found))
-        replace_part(ROOT / "docs" / "performance.md", "real", text)
+        publish("real", text)
 
 
 if __name__ == "__main__":

@@ -3,23 +3,22 @@
     python -m bench.report artifacts/bench.json
     python -m bench.report artifacts/bench.json --publish
 
-`--publish` also rewrites the tables of generated data in docs/performance.md, and draws the chart.
+`--publish` also rewrites the tables of generated data in docs/benchmarks.md, and draws the chart.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import re
 import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from bench.manual import ROOT, markdown, publish
 from bench.measures import Shape
 
 OURS = "nokv"
-ROOT = Path(__file__).resolve().parent.parent
 CHART = "docs/images/gets-by-size.svg"
 RATE = " (ops/s)"
 GET = "get, random keys" + RATE
@@ -74,11 +73,6 @@ def title(name: str) -> str:
     return f"{shape.records:,} records of {shape.value_bytes:,} bytes, {'JSON' if shape.values == 'json' else 'random'}"
 
 
-def markdown(header: list[str], rows: Iterable[list[str]]) -> str:
-    lines = [f"| {' | '.join(cells)} |" for cells in (header, *rows)]
-    return "\n".join([lines[0], "|---|" + "--:|" * (len(header) - 1), *lines[1:]])
-
-
 def ours_first(engines: Iterable[str]) -> list[str]:
     return sorted(engines, key=lambda engine: (not engine.startswith(OURS), engine))
 
@@ -123,22 +117,12 @@ def draw_chart(tables: dict[str, Table], path: Path) -> None:
         figure.savefig(path, metadata={"Date": None, "Creator": None, "Format": None, "Type": None})
 
 
-def replace_part(path: Path, name: str, text: str) -> None:
-    """Replace the text between the comments `<!-- bench: NAME -->` and `<!-- /bench -->`."""
-    pattern = re.compile(rf"(<!-- bench: {name} -->\n).*?(<!-- /bench -->)", re.DOTALL)
-    page, count = pattern.subn(lambda match: f"{match[1]}\n{text}\n\n{match[2]}", path.read_text())
-    if not count:
-        raise SystemExit(f"{path} has no comment <!-- bench: {name} -->")
-    path.write_text(page)
-
-
-def publish(tables: dict[str, Table], machine: str) -> None:
-    page, chart = ROOT / "docs" / "performance.md", "![Random gets per second against the size of the data]"
+def publish_tables(tables: dict[str, Table], machine: str) -> None:
     if "small" in tables:
-        replace_part(page, "small", f"{full_table('small', tables['small'])}\n\n{machine}")
+        publish("small", f"{full_table('small', tables['small'])}\n\n{machine}")
     if grown := [full_table(name, table) for name, table in tables.items() if name not in ("small", "other")]:
         draw_chart(tables, ROOT / CHART)
-        replace_part(page, "grown", "\n\n".join([f"{chart}({CHART.removeprefix('docs/')})", *grown, machine]))
+        publish("grown", "\n\n".join([*grown, machine]))
 
 
 def main() -> int:
@@ -155,7 +139,7 @@ def main() -> int:
     )
     print("\n\n".join([*(full_table(name, table) for name, table in tables.items()), machine]))
     if arguments.publish:
-        publish(tables, machine)
+        publish_tables(tables, machine)
     return 0
 
 

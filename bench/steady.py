@@ -2,7 +2,7 @@
 
     python -m bench.steady
     python -m bench.steady --scale 0.1      # a tenth of the data
-    python -m bench.steady --publish        # also rewrites the table in docs/performance.md
+    python -m bench.steady --publish        # also rewrites the table in the manual
 
 The stores run one after the other, and nothing waits for their compactions. Times are real times.
 """
@@ -24,8 +24,9 @@ import lmdb
 import rocksdict
 
 import nokv
+from bench.manual import markdown, publish
 from bench.real_data import machine, source_files
-from bench.report import ROOT, human, markdown, replace_part
+from bench.report import human
 
 RECORDS, VALUE_BYTES = 1_000_000, 1000
 LARGE_RECORDS, LARGE_VALUE_BYTES = 4000, 100_000
@@ -162,7 +163,7 @@ def main() -> None:
     text = f"{markdown([title, *STORES], ([row, *(each[row] for each in found)] for row in found[0]))}\n\n{machine()}"
     print(text)
     if arguments.publish:
-        replace_part(ROOT / "docs" / "performance.md", "steady", text)
+        publish("steady", text)
 
 
 if __name__ == "__main__":

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 
+from bench import manual
 from tests.test_layers import ROWS
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -69,6 +71,25 @@ def test_the_picture_of_the_layers_is_that_of_the_layer_test() -> None:
     assert drawn == [set(row & packages) for row in reversed(ROWS)]
 
 
-def test_the_figures_of_the_readme_are_those_of_the_performance_page() -> None:
-    table = (ROOT / "README.md").read_text().partition("<!-- bench: real -->")[2].partition("<!-- /bench -->")[0]
-    assert "geometric mean" in table and table.strip() in (ROOT / "docs" / "performance.md").read_text()
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_each_table_has_one_header_and_rows_of_its_width(page: Path) -> None:
+    manual.tables_in(_CODE.sub("code", page.read_text()))
+
+
+def test_the_excerpts_and_charts_are_those_of_the_appendix() -> None:
+    for path, content in manual.derived((ROOT / manual.APPENDIX).read_text()).items():
+        assert (ROOT / path).read_text() == content, "run: python -m bench.manual"
+
+
+def test_publishing_replaces_one_part_and_refuses_tables_that_run_into_each_other(tmp_path: Path) -> None:
+    (tmp_path / "docs" / "images").mkdir(parents=True)
+    for name in (*manual.PAGES, manual.APPENDIX):
+        shutil.copy(ROOT / name, tmp_path / name)
+    table = "| keys per second | NoKV |\n|---|--:|\n| get | 12345 |"
+    for wrong in (f"{table}\n{table}", f"{table}\n| a | b | c |", "Traceback"):
+        with pytest.raises(ValueError, match=r"one header|3 cells|no table"):
+            manual.publish("cold", wrong, tmp_path)
+    assert (tmp_path / manual.APPENDIX).read_text() == (ROOT / manual.APPENDIX).read_text()
+    for _ in range(2):
+        manual.publish("cold", table, tmp_path)
+    assert [(tmp_path / name).read_text().count(table) for name in (*manual.PAGES, manual.APPENDIX)] == [0, 1, 1]

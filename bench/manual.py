@@ -1,0 +1,185 @@
+"""Puts measured tables into the manual.
+
+    python -m bench.shared | python -m bench.manual shared    # replace one part of the appendix
+    python -m bench.manual                                    # only derive the excerpts and charts again
+
+Every figure is stored once, in the appendix docs/benchmarks.md, between `<!-- bench: NAME -->` and `<!-- /bench -->`.
+The tables and charts of README.md and docs/performance.md are derived from it, between `<!-- excerpt: NAME -->` and
+`<!-- /excerpt -->`. `tests/test_docs.py` checks that they are up to date.
+"""
+
+from __future__ import annotations
+
+import argparse
+import html
+import math
+import re
+import sys
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+APPENDIX = "docs/benchmarks.md"
+PAGES = ("README.md", "docs/performance.md")
+RULE = re.compile(r"(\|\s*:?-+:?\s*)+\|")
+
+Rows = list[list[str]]
+"""A table, beginning with its header."""
+
+
+@dataclass(frozen=True)
+class Excerpt:
+    """Some rows and columns of the first table of a part whose header matches `table`. All three are patterns."""
+
+    part: str
+    rows: str = ""  # matched against the start of the row, with " | " between its cells
+    columns: str = ".*"  # the first column is always kept
+    table: str = ""
+
+
+@dataclass(frozen=True)
+class Chart:
+    """The ratios in the last column of an excerpt, as bars. The other columns label them."""
+
+    title: str
+    label: str  # a format string that takes the cells of a row
+    excerpt: Excerpt
+
+
+EXCERPTS = {
+    "real": Excerpt("real", columns=r"(?!both).*"),
+    "steady": Excerpt("steady", r"put p99|longest put|scans of|values of"),
+    "cold": Excerpt("cold"),
+    "grown": Excerpt("grown", r"load|scan|get, (random|larger)|seek|disk \(", r"(?!nokv, ).*", "40,000,000"),
+    "shared": Excerpt("shared", r"(get|put|put, synced|read and write.*) \| 16 ", r"(?!processes).*"),
+    "cache": Excerpt("cache", r".* \| 4 ", r"nokv.Cache|diskcache|ratio"),
+    "cluster": Excerpt(
+        "cluster",
+        r"1 \| (put|get|txn) \| (1 caller|32 tasks)|1 \| put \| 16 processes|8 \| txn2|64 \| put \| 32",
+        r"work|callers|per second|nokv / etcd",
+    ),
+    "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of .*"),
+    "redis-settings": Excerpt("redis-settings", r".* \| (GET|SET) \| 1 ", r"command|NoKV, 1000/s|ratio"),
+    "etcd-lists": Excerpt("etcd-lists"),
+}
+CHARTS = {
+    "docs/images/cluster-beside-etcd.svg": Chart(
+        "Operations per second with 32 tasks, as a multiple of etcd's",
+        "{1}, regions: {0}",
+        Excerpt("cluster", r"\d+ \| \w+ \| 32 tasks", r"work|nokv / etcd"),
+    ),
+    "docs/images/redis-beside-redis.svg": Chart(
+        "Requests per second at pipeline 16, as a multiple of Redis's",
+        "{0}",
+        Excerpt("redis", r"[^|]* \| 16 ", r"of Redis"),
+    ),
+}
+
+
+def markdown(header: list[str], rows: Iterable[list[str]]) -> str:
+    lines = [f"| {' | '.join(cells)} |" for cells in (header, *rows)]
+    return "\n".join([lines[0], "|---|" + "--:|" * (len(header) - 1), *lines[1:]])
+
+
+def tables_in(text: str) -> list[Rows]:
+    """Return the tables of Markdown text. Raise ValueError if one runs into the next, or has a row of another width."""
+    tables = []
+    for block in re.findall(r"(?m)(?:^\|.*\n?)+", text):
+        lines = block.splitlines()
+        if [number for number, line in enumerate(lines) if RULE.fullmatch(line)] != [1]:
+            raise ValueError(f"a table must have exactly one header, and an empty line after it: {lines[0]}")
+        rows = [[cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]] for line in lines]
+        for row, line in zip(rows, lines, strict=True):
+            if len(row) != len(rows[0]):
+                raise ValueError(f"a row has {len(row)} cells, and its header {len(rows[0])}: {line}")
+        tables.append([rows[0], *rows[2:]])
+    return tables
+
+
+def _block(kind: str, name: str) -> re.Pattern[str]:
+    return re.compile(rf"(<!-- {kind}: {re.escape(name)} -->\n)(.*?)(<!-- /{kind} -->)", re.DOTALL)
+
+
+def _replaced(page: str, kind: str, name: str, text: str) -> str:
+    body = f"\n{text}\n\n" if text else ""
+    return _block(kind, name).sub(lambda found: found[1] + body + found[3], page)
+
+
+def select(appendix: str, excerpt: Excerpt) -> Rows:
+    """Return the rows of an excerpt, or none if its part has not been measured."""
+    part = _block("bench", excerpt.part).search(appendix)
+    for header, *rows in tables_in(part[2] if part else ""):
+        if re.match(excerpt.table, header[0]):
+            kept = [0, *(n for n in range(1, len(header)) if re.fullmatch(excerpt.columns, header[n]))]
+            rows = [row for row in rows if re.match(excerpt.rows, " | ".join(row))]
+            if not rows:
+                raise ValueError(f"no row of the part {excerpt.part!r} matches {excerpt.rows!r}: see bench/manual.py")
+            return [[row[n] for n in kept] for row in (header, *rows)]
+    return []
+
+
+def draw(chart: Chart, rows: Rows) -> str:
+    """Return an SVG image with a bar for each row. The bars start at the ratio 1, on a logarithmic scale."""
+    ratios = [float(row[-1].rstrip("x")) for row in rows]
+    low, high = math.log(min(1, *ratios) / 1.25), math.log(max(1, *ratios) * 1.25)
+
+    def x(ratio: float) -> int:
+        return 170 + round(450 * (math.log(ratio) - low) / (high - low))
+
+    height = 44 + 22 * len(rows)
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="640" height="{height}" viewBox="0 0 640 {height}" '
+        'font-family="sans-serif" font-size="13">',
+        f'<rect width="640" height="{height}" fill="white"/>',
+        f'<text x="320" y="20" text-anchor="middle" font-weight="bold">{html.escape(chart.title)}</text>',
+    ]
+    for number, (row, ratio) in enumerate(zip(rows, ratios, strict=True)):
+        y, (left, right) = 34 + 22 * number, sorted((x(1), x(ratio)))
+        colour, at, anchor = ("#1f77b4", right + 5, "start") if ratio >= 1 else ("#d95f02", left - 5, "end")
+        parts += [
+            f'<text x="160" y="{y + 13}" text-anchor="end">{html.escape(chart.label.format(*row))}</text>',
+            f'<rect x="{left}" y="{y}" width="{right - left}" height="16" fill="{colour}"/>',
+            f'<text x="{at}" y="{y + 13}" text-anchor="{anchor}">{ratio:.2f}</text>',
+        ]
+    return "\n".join([*parts, f'<path d="M{x(1)} 30V{height - 10}" stroke="black"/>', "</svg>", ""])
+
+
+def derived(appendix: str, root: Path = ROOT) -> dict[str, str]:
+    """Return the content that the pages and charts must have for this appendix, by their paths."""
+    files = {name: (root / name).read_text("utf-8") for name in PAGES}
+    for name, excerpt in EXCERPTS.items():
+        rows = select(appendix, excerpt)
+        for page in PAGES:
+            files[page] = _replaced(files[page], "excerpt", name, markdown(rows[0], rows[1:]) if rows else "")
+    for path, chart in CHARTS.items():
+        if rows := select(appendix, chart.excerpt):
+            files[path] = draw(chart, rows[1:])
+    return files
+
+
+def publish(name: str | None = None, text: str = "", root: Path = ROOT) -> None:
+    """Replace the part `name` of the appendix, and derive the excerpts. Nothing is written if a table is malformed."""
+    appendix = (root / APPENDIX).read_text("utf-8")
+    if name is not None:
+        if not _block("bench", name).search(appendix):
+            raise ValueError(f"{APPENDIX} has no comment <!-- bench: {name} -->")
+        if not tables_in(text):
+            raise ValueError(f"the text for {name!r} has no table")
+        appendix = _replaced(appendix, "bench", name, text.strip())
+    for path, content in (derived(appendix, root) | {APPENDIX: appendix}).items():
+        (root / path).write_text(content, "utf-8")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("part", nargs="?", help="the part of the appendix that standard input replaces")
+    part = parser.parse_args().part
+    try:
+        publish(part, sys.stdin.read() if part else "")
+    except ValueError as error:
+        raise SystemExit(str(error)) from None
+
+
+if __name__ == "__main__":
+    main()
