@@ -146,7 +146,6 @@ NETWORK_FILES = frozenset(
         "nokv/redis/server/gateway.py",
         "nokv/redis/server/listener.py",
         "nokv/redis/server/peers.py",
-        "nokv/redis/server/prefetch.py",
         "nokv/redis/server/quota.py",
         "nokv/redis/server/space.py",
         "nokv/redis/server/sweeper.py",
@@ -163,6 +162,7 @@ NETWORK_FILES = frozenset(
         "nokv/rpc/http2/connection.py",
         "nokv/rpc/transport.py",
         "nokv/server/partition.py",
+        "nokv/server/cold_reads.py",
         "nokv/server/daemon.py",
         "nokv/transfer/cluster.py",
     }

@@ -36,10 +36,12 @@ if TYPE_CHECKING:
     from nokv.multiraft.host import MultiRaftHost
     from nokv.raftstore.kv.dating import TimestampGate
 
-__all__ = ["Background", "StoreContext"]
+__all__ = ["Background", "LoadPages", "StoreContext"]
 
 Background = Callable[[Callable[[], Any], Callable[[Any, BaseException | None], None]], None]
 """`background(work, done)`: run `work()` on another thread, then `done(result, error)` on the store's thread."""
+LoadPages = Callable[[Callable[[], object], Callable[[], None]], None]
+"""See `QueueStore.load_pages`. Without one, a store uses its background thread."""
 
 
 class StoreContext:
@@ -59,6 +61,7 @@ class StoreContext:
         randrange: Randrange,
         schedule: Callable[[Callable[[], None]], object],
         background: Background,
+        load_pages: LoadPages | None,
         options: StoreOptions,
         failpoint: Callable[[str], None],
         successor_of: Callable[[int], int],
@@ -70,6 +73,7 @@ class StoreContext:
         self.clock = clock
         self.options = options
         self.background = background
+        self.load_pages = load_pages or (lambda read, retry: background(read, lambda _result, _error: retry()))
         self.failpoint = failpoint
         self.tracers: list[Tracer] = []
         self.gate: TimestampGate | None = None

@@ -379,6 +379,7 @@ class StoreNode:
             randrange=self._rng.randrange,
             schedule=loop.call_soon,
             background=self._tasks.background,
+            load_pages=self._tasks.cold_reads.load,
             options=options,
             failpoint=self._failpoint,
             lease_clock=self._ports.lease_clock,

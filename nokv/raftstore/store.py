@@ -24,7 +24,7 @@ from nokv.errors import (
 from nokv.multiraft.raftlog import RaftLog
 from nokv.raftstore.admission import Admission
 from nokv.raftstore.checked_reads import CheckedReads
-from nokv.raftstore.context import Background, StoreContext
+from nokv.raftstore.context import Background, LoadPages, StoreContext
 from nokv.raftstore.control.loads import RegionLoads
 from nokv.raftstore.control.topology import RegionTopology
 from nokv.raftstore.kv.cleanup import CommitCleanup
@@ -69,6 +69,7 @@ class RegionStore(StoreContext):
         randrange: Randrange,
         schedule: Callable[[Callable[[], None]], object],
         background: Background,
+        load_pages: LoadPages | None = None,
         options: StoreOptions | None = None,
         failpoint: Callable[[str], None] = lambda name: None,
         lease_clock: Callable[[], int] = lambda: 0,
@@ -88,6 +89,7 @@ class RegionStore(StoreContext):
             randrange=randrange,
             schedule=schedule,
             background=background,
+            load_pages=load_pages,
             options=options or StoreOptions(),
             failpoint=failpoint,
             successor_of=lambda region_id: self.merges.successor_of(region_id),

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from nokv.env import Clock
 from nokv.errors import DeadlineExceeded, InvariantError
+from nokv.server.cold_reads import ColdReads
 
 __all__ = ["StoreTasks", "wait_until"]
 
@@ -39,6 +40,7 @@ class StoreTasks:
     def __init__(self, thread_name: str, on_failure: Callable[[BaseException], None]) -> None:
         self._on_failure = on_failure
         self._thread = ThreadPoolExecutor(1, thread_name_prefix=thread_name)
+        self.cold_reads = ColdReads()
         self._running: set[asyncio.Task[None]] = set()
         self._stopped = False
 
@@ -95,7 +97,7 @@ class StoreTasks:
         running = list(self._running)
         for task in running:
             task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await asyncio.gather(*running, self.cold_reads.close(), return_exceptions=True)
 
     async def join_thread(self) -> None:
         """Wait until the worker thread has finished all submitted work."""

@@ -26,7 +26,6 @@ from nokv.redis.core.table import COMMANDS
 from nokv.redis.server.database import DirectoryDatabase
 from nokv.redis.server.gateway import Gateway
 from nokv.redis.server.listener import RedisServer
-from nokv.redis.server.prefetch import Prefetcher
 from nokv.redis.server.sweeper import Sweeper
 from nokv.redis.storage import layout
 from nokv.testing.files import CrashFiles
@@ -230,29 +229,7 @@ async def test_a_script_that_takes_too_much_memory_fails_and_the_next_one_runs(s
     assert await command(database, "STRLEN k") == 20_001
 
 
-@pytest.mark.parametrize("compacted", [False, True])
-async def test_the_disk_is_asked_for_just_the_blocks_that_gets_will_need(tmp_path, compacted):
-    space, random = Space(0), Random(1)
-    with nokv.open(tmp_path, compression="lz4", table_bytes=1 << 16) as db:
-        db.put_many({space.heads + b"%03d" % number: random.randbytes(1000) for number in range(500)})
-        db.compact() if compacted else db.flush()
-    with nokv.open(tmp_path) as db:
-        prefetcher = Prefetcher(db)
-
-        async def blocks(*messages):
-            before, resumed = prefetcher.fetcher.posted, asyncio.Queue()
-            for data in messages:
-                prefetcher.ask(space, data, lambda data=data: resumed.put_nowait(data))
-            assert [await resumed.get() for _ in messages] == list(messages)
-            return prefetcher.fetcher.posted - before
-
-        assert await blocks(*(request("GET", b"%03d" % number) for number in range(500))) == 500
-        for key in (b"%03d" % number for number in range(0, 500, 20)):
-            assert await blocks(request("PING") + request("GET", key)) == 1
-        assert await blocks(request("GET", "none"), b"*x\r\n", b"*2\r\n$3") == 0
-
-
-async def test_writes_that_wait_for_their_blocks_share_one_sync(tmp_path):
+async def test_the_writes_of_several_clients_share_one_sync(tmp_path):
     db = nokv.open(tmp_path)
     server = RedisServer(DirectoryDatabase(db), "127.0.0.1:0", Settings(appendfsync="always"))
     await server.start()
@@ -312,7 +289,6 @@ class FailsOnce:
 async def test_the_clients_of_one_iteration_share_a_commit_and_each_request_runs_once(tmp_path, failures):
     server = RedisServer(DirectoryDatabase(disk := FailsOnce(nokv.open(tmp_path))), "127.0.0.1:0", Settings(slow_us=-1))
     await server.start()
-    server.prefetcher = None  # it takes only a real directory
     clients = [await asyncio.open_connection("127.0.0.1", server.settings.port) for _ in range(4)]
     try:
         for reader, writer in clients:
@@ -467,7 +443,6 @@ async def test_on_a_full_disk_a_pipeline_can_delete_but_not_add(tmp_path, monkey
     monkeypatch.setattr("shutil.disk_usage", lambda _: namedtuple("Usage", "total used free")(1 << 30, 0, free))
     server = RedisServer(DirectoryDatabase(disk := FullDisk(nokv.open(tmp_path))), "127.0.0.1:0", Settings())
     await server.start()
-    server.prefetcher = None  # it takes only a real directory
     try:
         with Wire(server.settings.port) as wire:
             assert await asyncio.to_thread(wire, "MSET a 1 b 1") == "+OK"

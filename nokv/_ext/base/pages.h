@@ -34,14 +34,6 @@ static inline void nokv_advise(const struct iovec* ranges, int count, int advice
 
 static inline void nokv_will_need(const struct iovec* ranges, int count) { nokv_advise(ranges, count, MADV_WILLNEED); }
 
-static inline void nokv_map_pages(const struct iovec* ranges, int count) {
-#if defined(MADV_POPULATE_READ)
-    nokv_advise(ranges, count, MADV_POPULATE_READ);
-#else
-    (void)ranges; (void)count;
-#endif
-}
-
 /* Start writeback with SYNC_FILE_RANGE_WRITE, which is only a hint. The system call is made by number, because its
  * declaration depends on feature macros that Python's headers set. */
 static inline void nokv_start_writing(int fd, int64_t offset, int64_t size) {

@@ -26,10 +26,12 @@ from nokv._ext.base.filter cimport filter_ask_for, filter_hash, filter_may_hold
 from nokv._ext.base.merge cimport OwnedCursor, merge_cursors
 from nokv._ext.sst.pointread cimport prefetch_slots, table_get
 from nokv._ext.base.ranges cimport RangeList, RangeSource, Ranges, ranges_retain
+from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY
 from nokv._ext.sst.table cimport Table
 from nokv._ext.sst.tablecursor cimport table_cursor, table_cursor_keep_packed, table_cursor_reset
 from nokv._ext.sst.tableparts cimport PART_FILTER, nokv_parts
 
+from nokv._ext.sst.residency import NotInMemory
 from nokv.errors import Corruption, InvariantError
 
 
@@ -385,6 +387,8 @@ cdef class Version:
             return
         if status == CURSOR_NO_MEMORY:
             raise MemoryError
+        if status == CURSOR_NOT_IN_MEMORY:
+            raise NotInMemory
         for tables in self.levels:
             for table in tables:
                 if status == CURSOR_CORRUPT:

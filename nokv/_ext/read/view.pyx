@@ -41,7 +41,7 @@ from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.base.merge cimport OwnedCursor, merge_cursors
 from nokv._ext.sst.block cimport TableData
 from nokv._ext.sst.pointread cimport missing_extent, prefetch_records
-from nokv._ext.sst.residency cimport EXTENTS_MAX, Extent, is_missing_pages, wait_for_all
+from nokv._ext.sst.residency cimport EXTENTS_MAX, Extent, is_missing_pages, may_wait, wait_for_all
 from nokv._ext.base.ranges cimport RangeList, RangeSource, ranges_written
 from nokv._ext.sst.valuefile cimport read_value
 from nokv._ext.read.version cimport Hint, Version
@@ -402,7 +402,7 @@ cdef class Store:
                     if asks[j].size == 0:
                         results[i + j] = self.read_in(view, family, items[i + j], sequence, None, now_ms)
                         continue
-                    if asks[j].table != NULL and is_missing_pages(asks[j].table) and fetched <= i + j < count - 1:
+                    if asks[j].table != NULL and is_missing_pages(asks[j].table) and fetched <= i + j < count - 1 and may_wait():
                         fetched = i + j + EXTENTS_MAX
                         _fetch_together(view.version, family, items[i + j:fetched])
                     if self.state != STATE_OPEN:

@@ -17,6 +17,7 @@ from nokv._ext.redis.parser cimport Parser
 from nokv._ext.redis.replies cimport Output
 from nokv._ext.redis.rows cimport monotonic_ns
 from nokv._ext.redis.step cimport Step
+from nokv._ext.sst.residency cimport allow_waits
 
 from nokv._ext.redis.parser import ProtocolError
 from nokv._ext.redis.replies import CommandError
@@ -242,8 +243,8 @@ cdef class FastPath:
             return False
         if client.queued is not None or client.topics or client.ahead:
             return False
-        if not self.ready and not self.observer.schedule_fast_path():
-            return False
+        if not self.ready:
+            self.observer.schedule_fast_path()
         client.busy = True
         self.ready.append(client)
         return True
@@ -337,12 +338,15 @@ cdef class FastPath:
         cdef Executor call = self.call
         cdef Py_ssize_t writes = len(call.step.undo), changed = len(call.changed)
         cdef tuple spaces = call.spaces
+        cdef bint could_wait = allow_waits(False)
         call.step.moved_bytes = 0
         try:
             reply = call.execute(command, words)
-        except Exception:               # the general path runs it again, and either moves it to a thread or reports it
+        except Exception:               # the general path runs it again, and loads its rows, moves it to a thread or reports it
             call.roll_back((writes, changed, 0, 0, spaces, client.db))
             return False
+        finally:
+            allow_waits(could_wait)
         if type(reply) is error_type:
             self.observer.count_error(reply)
         client.output.add(reply)

@@ -21,6 +21,7 @@ cdef enum:
     REQUEST_BYTES_MAX = 134217728
     WORDS_BEFORE_LOGIN_MAX = 10
     WORD_BYTES_BEFORE_LOGIN_MAX = 16384
+    PEEK_BYTES_MAX = 262144
     IDLE_BYTES_MAX = 16384
 
 WORD_BYTES_LIMIT = WORD_BYTES_MAX
@@ -69,6 +70,21 @@ cdef class Parser:
             words, self.words = self.words, None
             if words:
                 return words
+
+    def peek(self, Py_ssize_t most):
+        """Return up to `most` of the next complete requests, without taking them. Stop at invalid input."""
+        cdef Parser copy = Parser.__new__(Parser)
+        cdef list words, found = []
+        if self.words is not None or self.at == self.buffer.size:
+            return found
+        copy.logged_in = self.logged_in
+        copy.feed(self.buffer.data[self.at:min(self.buffer.size, self.at + PEEK_BYTES_MAX)])
+        try:
+            while len(found) < most and (words := copy.take()) is not None:
+                found.append(words)
+        except ProtocolError:           # `take` raises it when its turn has come
+            pass
+        return found
 
     cdef void release(self) noexcept:
         if self.at == self.buffer.size and self.buffer.room > IDLE_BYTES_MAX:
@@ -141,26 +157,6 @@ cdef class Parser:
         self.word_bytes = -1
         self.words_left -= 1
         return True
-
-
-def second_words(bytes data not None, bytes prefix not None, Py_ssize_t most):
-    """Return `prefix` plus the second word of each of the first requests in `data`. Stop at invalid input."""
-    cdef Parser parser = Parser.__new__(Parser)
-    cdef list words, found = []
-    if not data.startswith(b"*"):
-        return found
-    parser.logged_in = True
-    parser.feed(data)
-    for _ in range(most):
-        try:
-            words = parser.take()
-        except ProtocolError:  # `data` begins inside a request, or the client's own parser will report the error
-            break
-        if words is None:
-            break
-        if len(words) > 1:
-            found.append(prefix + <bytes>words[1])
-    return found
 
 
 def _unescaped(found):

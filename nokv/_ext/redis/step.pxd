@@ -16,9 +16,12 @@ cdef class Step:
     cdef readonly int64_t now_us, now_ms
     cdef int64_t began_ns
     cdef public int64_t moved_bytes
+    cdef readonly list missed_rows
+    cdef readonly tuple missed_scan
     cdef void set_time(self, int64_t now_us, int64_t began_ns) noexcept
     cdef int clear(self) except -1
     cpdef bytes get(self, bytes key)
+    cdef bytes stored_value(self, bytes key)
     cpdef list get_many(self, keys)
     cpdef list scan(self, bytes start, bytes end, bint reverse=*, limit=*)
     cdef list scan_names(self, bytes start, bytes end, bint reverse, limit, Py_ssize_t skip)

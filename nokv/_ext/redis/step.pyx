@@ -14,6 +14,7 @@ from libc.stdint cimport int64_t
 
 from nokv._ext.redis.rows cimport after, monotonic_ns
 
+from nokv._ext.sst.residency import NotInMemory
 from nokv.errors import Corruption, UsageError
 
 cdef enum:
@@ -58,6 +59,9 @@ cdef class Step:
     `source` has `get`, `get_many` and `scan`, and does not change while the step runs. A remote one also has `prefetch`.
     `moved_bytes` counts the values that were read and written. Past 1 GiB the step raises UsageError, so a caller that
     streams what it reads resets the count.
+
+    If a directory raises NotInMemory, the step notes what it was reading: `missed_rows` is a list of stored keys, and
+    `missed_scan` is (start, end, reverse, limit).
     """
 
     def __cinit__(self, source, int64_t now_us):
@@ -66,6 +70,7 @@ cdef class Step:
         self.writes, self.undo, self.ordered = {}, [], []
         # Ranges without rows, by the bound at which a scan began. Many pops of one queue skip the earlier ones.
         self.empty_ranges = {}
+        self.missed_rows = []
         self.set_time(now_us, monotonic_ns())
 
     cdef void set_time(self, int64_t now_us, int64_t began_ns) noexcept:
@@ -93,19 +98,30 @@ cdef class Step:
         if written is not UNWRITTEN:
             value = written
         elif len(key) <= KEY_BYTES_MAX:
-            value = self.decoded(self.source_get(key))
+            value = self.decoded(self.stored_value(key))
         else:
-            value = self.decoded(self.source_get(stored_key(key)))
+            value = self.decoded(self.stored_value(stored_key(key)))
             value = None if value is None else value[tail_end(value):]
         if value is not None:
             self.count_bytes(len(value))
         return value
 
+    cdef bytes stored_value(self, bytes key):
+        try:
+            return self.source_get(key)
+        except NotInMemory:
+            self.missed_rows = [key]
+            raise
+
     cpdef list get_many(self, keys):
         """Return the values of these keys. A cluster is asked for all of them at once."""
         if self.source_prefetch is not None and len(keys) > 1:
             self.prefetch(keys)
-        return [self.get(key) for key in keys]
+        try:
+            return [self.get(key) for key in keys]
+        except NotInMemory:
+            self.missed_rows += [stored_key(key) for key in keys]
+            raise
 
     def prefetch(self, keys):
         """Tell the source that these keys are about to be read."""
@@ -119,7 +135,12 @@ cdef class Step:
         if count > MOVED_BYTES_MAX // PART_BYTES + 1:
             raise Corruption("a large Redis value has an impossible number of parts")
         cdef bytes prefix = PARTS + stored[16:28]
-        cdef list parts = self.source.get_many([prefix + number.to_bytes(4, "big") for number in list(range(count))])
+        cdef list parts, rows = [prefix + number.to_bytes(4, "big") for number in list(range(count))]
+        try:
+            parts = self.source.get_many(rows)
+        except NotInMemory:
+            self.missed_rows = rows
+            raise
         if None in parts:
             raise Corruption("a part of a large Redis value is missing")
         return b"".join(parts)
@@ -132,7 +153,7 @@ cdef class Step:
             return rows
         cdef Pages pages = Pages.__new__(Pages)
         pages.open(self, start, end, reverse, most if 0 < most < PAGE_ROWS else PAGE_ROWS)
-        while (page := pages.next_page()) is not None:
+        while (page := pages.next_page(most - len(rows) if most > 0 else None)) is not None:
             self.count_bytes(pages.page_bytes)
             if rows:
                 rows += page
@@ -148,12 +169,16 @@ cdef class Step:
         cdef list names = []
         cdef bytes key
         if self.scans_directly(start, end):
-            for key in self.source_scan(start, end, reverse=reverse, limit=limit, values=False):
-                if len(key) >= KEY_BYTES_MAX:
-                    break
-                names.append(after(key, skip))
-            else:
-                return names
+            try:
+                for key in self.source_scan(start, end, reverse=reverse, limit=limit, values=False):
+                    if len(key) >= KEY_BYTES_MAX:
+                        break
+                    names.append(after(key, skip))
+                else:
+                    return names
+            except NotInMemory:
+                self.missed_scan = start, end, reverse, limit
+                raise
         return [after((<tuple?>pair)[0], skip) for pair in self.scan(start, end, reverse, limit)]
 
     cdef list scan_values(self, bytes start, bytes end):
@@ -162,9 +187,13 @@ cdef class Step:
         cdef bytes value
         if not self.scans_directly(start, end):
             return [(<tuple?>pair)[1] for pair in self.scan(start, end)]
-        for value in self.source_scan(start, end, keys=False):
-            values.append(value := self.decoded(value))
-            self.count_bytes(len(value))
+        try:
+            for value in self.source_scan(start, end, keys=False):
+                values.append(value := self.decoded(value))
+                self.count_bytes(len(value))
+        except NotInMemory:
+            self.missed_scan = start, end, False, None
+            raise
         return values
 
     cdef bint scans_directly(self, bytes start, bytes end) except -1:
@@ -177,7 +206,7 @@ cdef class Step:
         """Iterate like `scan`, with one page in memory at a time. The caller may change rows that it has received."""
         cdef Pages pages = Pages.__new__(Pages)
         pages.open(self, start, end, reverse, 16)
-        while (page := pages.next_page()) is not None:
+        while (page := pages.next_page(PAGE_ROWS)) is not None:
             yield from page
 
     cdef list written_keys(self, bytes start, bytes end, bint reverse, Py_ssize_t limit):
@@ -284,11 +313,16 @@ cdef class Pages:
             self.start, self.end = (start, empty[0]) if reverse else (empty[1], end)
         return 0
 
-    cdef list next_page(self):
-        """Return the next page, which may be empty, or None at the end."""
+    cdef list next_page(self, rows_wanted):
+        """Return the next page, which may be empty, or None at the end. `rows_wanted` counts later pages too; None means all."""
+        cdef list page
         if self.start >= self.end:
             return None
-        cdef list page = self.stored_page()
+        try:
+            page = self.stored_page()
+        except NotInMemory:
+            self.step.missed_scan = self.start, self.end, self.reverse, None if rows_wanted is None else max(rows_wanted, self.rows)
+            raise
         if self.step.undo:
             page = self.with_own_writes(page)
         self.found |= len(page) > 0

@@ -20,6 +20,3 @@ cdef void prefetch_records(const TableData* t, uint64_t hash) noexcept nogil
 
 # Return the next bytes for which table_get would wait. The extent is empty if there are none.
 cdef Extent missing_extent(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil
-
-# Estimate which bytes of the file table_get will read, without touching them. The result is empty if it will read none.
-cdef Slice bytes_to_read(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil

@@ -86,8 +86,7 @@ cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t ha
                    Slice* value, int* kind, CachedBlock** pin) noexcept nogil:
     cdef uint64_t deleted_at = 0 if t.ranges == NULL else ranges_cover(t.ranges, prefix, size, sequence)
     cdef Get get = Get(Slice(prefix, size), sequence, Slice(NULL, 0), 0, NULL)
-    preload(t, PART_FILTER)
-    cdef int found = need(t, PART_FILTER)
+    cdef int found = load(t, PART_FILTER)
     pin[0] = NULL
     if found != CURSOR_OK:
         return found
@@ -102,6 +101,12 @@ cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t ha
     return found
 
 
+cdef inline int load(TableData* t, int part) noexcept nogil:
+    """Load and check a part of the table. Return a CursorStatus."""
+    cdef int status = preload(t, part)
+    return need(t, part) if status == CURSOR_OK else status
+
+
 cdef inline uint32_t block_for(const TableData* t, Slice key, uint64_t sequence, uint8_t* trailer) noexcept nogil:
     """Return the block in which a read at `sequence` begins, and fill in the trailer that it seeks."""
     put_trailer(trailer, sequence, 255)
@@ -113,28 +118,31 @@ cdef inline int get_record(TableData* t, Get* get, uint64_t hash) noexcept nogil
     cdef uint8_t[TRAILER_SIZE] trailer
     cdef uint32_t number, probes = 0
     cdef uint64_t place
-    cdef int status = UNDECIDED
-    preload(t, PART_DICTIONARY)
+    cdef int status = preload(t, PART_DICTIONARY)
+    if status != CURSOR_OK:
+        return status
     begin_read(t)
     cdef bint hashed = uses_hash(t, hash)
     if hashed:
-        fetch(t, slots_offset(t, hash), 4 * SLOT_WINDOW)
+        status = fetch(t, slots_offset(t, hash), 4 * SLOT_WINDOW)
+        if status != CURSOR_OK:
+            return status
         place = next_candidate(t, hash, &probes)
         while place:
             status = get_from_group(t, get, place - 1)
             if status != UNDECIDED:
                 return status
             place = next_candidate(t, hash, &probes)
-    preload(t, PART_INDEX)
-    status = need(t, PART_INDEX)
+    status = load(t, PART_INDEX)
     if status != CURSOR_OK:
         return status
     number = block_for(t, get.key, get.sequence, trailer)
     if number == t.blocks:
         return 0
     if t.has_format_4 and not hashed:
-        fetch_block(t, number, 0)
-        status = get_from_group(t, get, guess_group(t, &t.index[number], get.key))
+        status = fetch_block(t, number, 0)
+        if status == CURSOR_OK:
+            status = get_from_group(t, get, guess_group(t, &t.index[number], get.key))
         if status != UNDECIDED:
             return status
     return get_by_seek(t, get, number, trailer)
@@ -212,14 +220,16 @@ cdef inline int get_from_group(TableData* t, Get* get, uint64_t offset) noexcept
     cdef Group group
     cdef Record record
     cdef size_t size, decompressed = 0
-    cdef int status
     prefetch_at(t, offset)
-    if not is_known(t, offset, GROUP_HEADER_MAX):
-        wait_for(t, offset, likely_group_bytes(t, offset), 0)
+    cdef int status = CURSOR_OK if is_known(t, offset, GROUP_HEADER_MAX) else wait_for(t, offset, likely_group_bytes(t, offset), 0)
+    if status != CURSOR_OK:
+        return status
     size = read_header(t, t.base + offset, t.data_end - offset, offset, &group)
     if size == 0:
         return UNDECIDED
-    fetch(t, offset, size + GROUP_SLACK)
+    status = fetch(t, offset, size + GROUP_SLACK)
+    if status != CURSOR_OK:
+        return status
     if not checksum_matches(t.base + offset, &group):
         return UNDECIDED
     if group.flags & GROUP_ZSTD:
@@ -337,15 +347,15 @@ cdef int get_from_block(TableData* t, Get* get) noexcept nogil:
     cdef const uint8_t* entry
     cdef uint32_t number, ordinal
     cdef Slice key = get.key
-    preload(t, PART_INDEX)
-    cdef int status = need(t, PART_INDEX)
+    cdef int status = load(t, PART_INDEX)
     if status != CURSOR_OK:
         return status
     for number in range(block_for(t, key, get.sequence, trailer), t.blocks):
         if t.homes[number].block == NULL:
             begin_read(t)
-            fetch_block(t, number, 0)
-        status = cached_block(t, number, &get.pin)
+            status = fetch_block(t, number, 0)
+        if status == CURSOR_OK:
+            status = cached_block(t, number, &get.pin)
         if status != CURSOR_OK:
             return status
         ordinal = find_in_block(get.pin, key.data, key.size, trailer)
@@ -376,8 +386,7 @@ cdef void prefetch_records(const TableData* t, uint64_t hash) noexcept nogil:
 
 cdef Extent missing_extent(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil:
     cdef Extent extent = Extent(t, 0, 0)
-    preload(t, PART_FILTER)
-    if need(t, PART_FILTER) != CURSOR_OK or not filter_may_hold(t.filter, t.filter_lines, hash):
+    if load(t, PART_FILTER) != CURSOR_OK or not filter_may_hold(t.filter, t.filter_lines, hash):
         return extent
     if not uses_hash(t, hash):
         extent = block_to_read(t, Slice(prefix, size))
@@ -388,13 +397,6 @@ cdef Extent missing_extent(TableData* t, const uint8_t* prefix, size_t size, uin
     return extent if extent.size and not is_known(t, extent.offset, extent.size) else Extent(t, 0, 0)
 
 
-cdef Slice bytes_to_read(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil:
-    if t.slots != NULL:
-        fetch(t, slots_offset(t, hash), 4 * SLOT_WINDOW)
-    cdef Extent extent = group_to_read(t, Slice(prefix, size), hash)
-    return Slice(t.base + extent.offset, extent.size)
-
-
 cdef Extent group_to_read(TableData* t, Slice key, uint64_t hash) noexcept nogil:
     cdef uint32_t probes = 0
     cdef uint64_t place = next_candidate(t, hash, &probes)
@@ -403,8 +405,7 @@ cdef Extent group_to_read(TableData* t, Slice key, uint64_t hash) noexcept nogil
 
 cdef Extent block_to_read(TableData* t, Slice key) noexcept nogil:
     cdef uint8_t[TRAILER_SIZE] trailer
-    preload(t, PART_INDEX)
-    if need(t, PART_INDEX) != CURSOR_OK:
+    if load(t, PART_INDEX) != CURSOR_OK:
         return Extent(t, 0, 0)
     cdef uint32_t number = block_for(t, key, (<uint64_t>1 << 56) - 2, trailer)       # one below the sequence of the keys in the index
     if number == t.blocks or (t.homes != NULL and t.homes[number].block != NULL):

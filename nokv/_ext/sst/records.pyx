@@ -72,10 +72,12 @@ cdef void prefetch_directory(const TableData* t, uint32_t block) noexcept nogil:
 
 
 cdef inline int enter_block(Walk* w, uint32_t block) noexcept nogil:
+    cdef int status = CURSOR_OK
     if w.holds_gil:
         begin_read(w.table)
-        fetch_block(w.table, block, w.run)
-    cdef int status = read_directory(w, block)
+        status = fetch_block(w.table, block, w.run)
+    if status == CURSOR_OK:
+        status = read_directory(w, block)
     return status if status == CURSOR_OK else stop(w, status)
 
 

@@ -2,11 +2,13 @@
 
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
+from nokv._ext.base.cursor cimport CURSOR_OK
 from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, TableData
 
 cdef enum:
     PAGE_BITS = 12                      # a bit stands for 4 KiB, also where pages are larger
     EXTENTS_MAX = 256
+    CURSOR_NOT_IN_MEMORY = -4           # a further CursorStatus, for a thread that must not wait
 
 cdef struct Extent:                     # bytes of a table's file
     TableData* table
@@ -17,6 +19,15 @@ cdef int track_pages(TableData* t) except -1            # once, for a mapped tab
 
 # Call this before a get and before a cursor enters a block. It forgets what is known if pages have been evicted.
 cdef void begin_read(TableData* t) noexcept nogil
+
+cdef uint64_t current_epoch() noexcept nogil            # it rises when an eviction is noticed
+# Call these before and after touching pages that were not known, so that their faults do not count as evictions.
+cdef void notice_evictions() noexcept nogil
+cdef void forget_faults() noexcept nogil
+
+# A thread may wait for the disk unless it has changed that. allow_waits returns the previous setting.
+cdef bint may_wait() noexcept nogil
+cdef bint allow_waits(bint allowed) noexcept nogil
 
 cdef inline bint is_missing_pages(const TableData* t) noexcept nogil:
     """Return True if a recent read of the table's directory had to wait for the disk."""
@@ -34,19 +45,19 @@ cdef inline bint is_known(const TableData* t, uint64_t offset, uint64_t size) no
     return False
 
 # These two release the GIL, and return when the bytes are in memory. A scan also asks for `ahead` bytes after them, or before
-# them if that is negative.
-cdef void wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) noexcept nogil
-cdef void wait_for_all(const Extent* extents, int count) noexcept nogil
+# them if that is negative. Every function here that returns an int returns CURSOR_OK or CURSOR_NOT_IN_MEMORY.
+cdef int wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) noexcept nogil
+cdef void wait_for_all(const Extent* extents, int count) noexcept nogil         # only for a thread that may wait
 
-cdef inline void fetch(TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
-    if not is_known(t, offset, size):
-        wait_for(t, offset, size, 0)
+cdef inline int fetch(TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
+    return CURSOR_OK if is_known(t, offset, size) else wait_for(t, offset, size, 0)
 
 cdef inline Extent block_extent(TableData* t, uint32_t block) noexcept nogil:
     return Extent(t, t.index[block].offset, <uint64_t>t.index[block].stored_size + BLOCK_TRAILER_SIZE)
 
-cdef inline void fetch_block(TableData* t, uint32_t block, int64_t run) noexcept nogil:
+cdef inline int fetch_block(TableData* t, uint32_t block, int64_t run) noexcept nogil:
     """Fetch a data block. `run` counts the blocks that a scan has passed since its seek, and is negative going backward."""
     cdef Extent extent = block_extent(t, block)
-    if not is_known(t, extent.offset, extent.size):
-        wait_for(t, extent.offset, extent.size, 0 if -2 < run < 2 else max(-16, min(run, 16)) * 32768)
+    if is_known(t, extent.offset, extent.size):
+        return CURSOR_OK
+    return wait_for(t, extent.offset, extent.size, 0 if -2 < run < 2 else max(-16, min(run, 16)) * 32768)

@@ -12,6 +12,9 @@ Two rules handle whole pieces of a table. If many waits in a row did not need th
 whole piece, so that few reads release the GIL. In a cold store, a piece is requested once its misses have taken about as long as
 that will. A later miss in such a piece shows that memory is short, and then no more pieces are requested for a while.
 
+An event loop must not wait at all. Inside `without_waiting`, a read whose bits are not set raises NotInMemory instead. A server
+then repeats that read on another thread, which sets the bits, and tries again (nokv/server/cold_reads.py).
+
 MADV_RANDOM would also prevent read-ahead. But it needs two reads for a record that crosses a page boundary, and makes Linux
 ignore which pages were used recently when it evicts some.
 """
@@ -22,6 +25,7 @@ from libc.stdlib cimport calloc
 from libc.string cimport memset
 from posix.uio cimport iovec
 
+from nokv._ext.base.cursor cimport CURSOR_OK
 from nokv._ext.sst.blockcache cimport Residency, nokv_assert_gil
 
 import mmap
@@ -41,6 +45,7 @@ cdef extern from *:
 
     typedef struct nokv_usage { uint64_t faults, waits; } nokv_usage;
     static __thread struct { uint64_t tick, faults; } nokv_seen;
+    static __thread int nokv_must_not_wait;
 
     /* Return 1 about every 4 ms on each thread. */
     static inline int nokv_has_ticked(void) {
@@ -74,6 +79,7 @@ cdef extern from *:
     ctypedef struct Usage "nokv_usage":
         uint64_t faults
         uint64_t waits
+    bint nokv_must_not_wait
     bint nokv_has_ticked() noexcept nogil
     Usage nokv_look() noexcept nogil
     void nokv_touch(const uint8_t* p) noexcept nogil
@@ -92,6 +98,45 @@ cdef uint64_t PAGE_BYTES = mmap.PAGESIZE
 cdef uint64_t epoch = 0                 # rises when an eviction is noticed; the GIL guards it
 
 
+class NotInMemory(Exception):
+    """A read inside `without_waiting` may need the disk. A scan or an iterator that has raised this cannot be continued."""
+
+
+def without_waiting(function, /, *arguments):
+    """Return function(*arguments). Meanwhile, this thread's reads raise NotInMemory rather than wait for the disk."""
+    cdef bint before = allow_waits(False)
+    try:
+        return function(*arguments)
+    finally:
+        allow_waits(before)
+
+
+cdef bint may_wait() noexcept nogil:
+    return not nokv_must_not_wait
+
+
+cdef bint allow_waits(bint allowed) noexcept nogil:
+    global nokv_must_not_wait
+    cdef bint before = not nokv_must_not_wait
+    nokv_must_not_wait = not allowed
+    return before
+
+
+cdef uint64_t current_epoch() noexcept nogil:
+    if nokv_has_ticked():
+        notice_evictions()
+    return epoch
+
+
+cdef void notice_evictions() noexcept nogil:
+    global epoch
+    epoch += nokv_look().faults != 0
+
+
+cdef void forget_faults() noexcept nogil:
+    nokv_look()
+
+
 cdef inline size_t known_words(const TableData* t) noexcept nogil:
     return (t.size >> PAGE_BITS >> 6) + 1
 
@@ -106,14 +151,11 @@ cdef int track_pages(TableData* t) except -1:
 
 
 cdef void begin_read(TableData* t) noexcept nogil:
-    global epoch
     cdef Residency* state = &t.cache.residency
     if t.known == NULL:
         return
     state.cold_reads_left -= state.cold_reads_left != 0
-    if nokv_has_ticked() and nokv_look().faults:
-        epoch += 1
-    if t.known_epoch != epoch:
+    if t.known_epoch != current_epoch():
         memset(t.known, 0, known_words(t) * sizeof(uint64_t))
         t.known_epoch = epoch
         state.hits_needed = WARM_HITS
@@ -126,8 +168,10 @@ cdef inline Extent widened(Extent extent, int64_t more) noexcept nogil:
     return Extent(extent.table, extent.offset - before, min(size, extent.table.size - (extent.offset - before)))
 
 
-cdef void wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) noexcept nogil:
+cdef int wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) noexcept nogil:
     cdef Extent extent = Extent(t, offset, size), requested
+    if nokv_must_not_wait:
+        return CURSOR_NOT_IN_MEMORY
     if t.cache.residency.hits_needed == 0:
         extent = widened(extent, -<int64_t>(offset % PIECE_BYTES))
         extent = widened(extent, PIECE_BYTES - 1 - <int64_t>((offset + size - 1) % PIECE_BYTES))
@@ -135,6 +179,7 @@ cdef void wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) 
     extent = widened(extent, ahead)
     if bring_in(&requested, &extent, 1) and ahead == 0:
         count_miss(extent)
+    return CURSOR_OK
 
 
 cdef void wait_for_all(const Extent* extents, int count) noexcept nogil:

@@ -135,7 +135,7 @@ cdef void ask_ahead(TableCursor* tc, uint64_t offset) noexcept nogil:
 cdef bint enter_block(TableCursor* tc, uint32_t number) noexcept nogil:
     cdef TableData* t = tc.table
     cdef CachedBlock* block = NULL
-    cdef int status
+    cdef int status = CURSOR_OK
     if tc.block != NULL and tc.number == number:
         return True
     unload(tc)
@@ -144,8 +144,9 @@ cdef bint enter_block(TableCursor* tc, uint32_t number) noexcept nogil:
         ask_for_block(&t.homes[number])
         if t.homes[number].block == NULL:
             begin_read(t)
-            fetch_block(t, number, tc.run)
-        status = cached_block(t, number, &block)
+            status = fetch_block(t, number, tc.run)
+        if status == CURSOR_OK:
+            status = cached_block(t, number, &block)
         if status == CURSOR_OK:
             hold_block(block)
             if number + 1 < t.blocks:
@@ -245,9 +246,9 @@ cdef uint32_t find_block(const TableData* t, const uint8_t* prefix, size_t size,
 # -- formats 1 and 2 --------------------------------------------------------------------------------------------------
 cdef inline bint ready(TableCursor* tc) noexcept nogil:
     tc.run = 0
-    if tc.cached:
-        preload(tc.table, PART_INDEX | PART_DICTIONARY)
-    cdef int status = need(tc.table, PART_INDEX)
+    cdef int status = preload(tc.table, PART_INDEX | PART_DICTIONARY) if tc.cached else CURSOR_OK
+    if status == CURSOR_OK:
+        status = need(tc.table, PART_INDEX)
     if status != CURSOR_OK:
         fail(tc, status)
     return status == CURSOR_OK

@@ -29,6 +29,7 @@ from nokv._ext.base.cursor cimport CURSOR_CORRUPT, CURSOR_NO_MEMORY, CURSOR_OK, 
 from nokv._ext.base.filter cimport LINE
 from nokv._ext.base.symbols cimport Symbols
 from nokv._ext.sst.dictionary cimport load_symbols, loaded_symbols
+from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY, may_wait
 from nokv._ext.sst.zstd cimport zstd_dictionary_free, zstd_dictionary_new
 
 cdef extern from "Python.h" nogil:
@@ -102,7 +103,9 @@ cdef void free_part(TableData* t, int part) noexcept nogil:
         zstd_dictionary_free(t.zstd_dictionary)
 
 
-cdef void load_without_gil(TableData* t, int parts) noexcept nogil:
+cdef int load_without_gil(TableData* t, int parts) noexcept nogil:
+    if t.mapped and not may_wait():
+        return CURSOR_NOT_IN_MEMORY
     cdef PyThreadState* thread = PyEval_SaveThread() if t.mapped else NULL
     cdef int part = PART_FILTER
     while part <= parts:
@@ -111,6 +114,7 @@ cdef void load_without_gil(TableData* t, int parts) noexcept nogil:
         part <<= 1
     if thread != NULL:
         PyEval_RestoreThread(thread)
+    return CURSOR_OK
 
 
 cdef int copy_block(TableData* t, uint64_t offset, uint64_t size, void** copy, const uint8_t** payload,

@@ -47,6 +47,8 @@ cdef class ValueFile:
     cdef readonly uint64_t number
     cdef readonly str path
     cdef uint8_t form                   # of the values in it that are not plain
+    cdef uint8_t* known                 # a byte for each page, like the bits of a table (residency.pyx); NULL if it is not mapped
+    cdef uint64_t known_epoch
     cdef object __weakref__
     cdef _damaged(self, uint64_t offset, str reason, expected=*, found=*)
 

@@ -17,7 +17,7 @@ from cpython.buffer cimport PyBUF_READ
 from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
-from libc.string cimport memcmp, memcpy
+from libc.string cimport memchr, memcmp, memcpy, memset
 
 from nokv._ext.base.batch cimport VALUE_BYTES_MAX
 from nokv._ext.base.buffer cimport reserve
@@ -44,8 +44,11 @@ from nokv._ext.base.cursor cimport (
 from nokv._ext.base.guard cimport check_read, is_lost
 from nokv._ext.base.lz4 cimport lz4_compress, lz4_decompress
 from nokv._ext.base.merge cimport OwnedCursor
+from nokv._ext.sst.residency cimport PAGE_BITS, current_epoch, forget_faults, may_wait, notice_evictions
 from nokv._ext.sst.zstd cimport load_zstd, zstd_decompress, zstd_raw_size
 
+from nokv._ext.base.disk import FileMap
+from nokv._ext.sst.residency import NotInMemory
 from nokv.errors import Corruption, NotSupported, UsageError
 
 cdef enum:
@@ -145,6 +148,20 @@ cdef inline int decompress(const Reference* ref, const uint8_t* stored, uint8_t*
     return CURSOR_CORRUPT if is_lost(stored, ref.size) else status
 
 
+cdef inline size_t page_count(const Reference* ref) noexcept:
+    return ((ref.offset + ref.size) >> PAGE_BITS) - (ref.offset >> PAGE_BITS) + 1
+
+
+cdef inline bint is_in_memory(ValueFile file, const Reference* ref) noexcept:
+    if file.known == NULL:
+        return True
+    cdef uint64_t epoch = current_epoch()
+    if file.known_epoch != epoch:
+        memset(file.known, 0, (file.size >> PAGE_BITS) + 1)
+        file.known_epoch = epoch
+    return memchr(file.known + (ref.offset >> PAGE_BITS), 0, page_count(ref)) == NULL
+
+
 cdef bytes read_value(dict values, const Slice* stored):
     """This releases the GIL, because the value may be on the disk."""
     cdef Reference ref
@@ -157,6 +174,11 @@ cdef bytes read_value(dict values, const Slice* stored):
         raise Corruption("a reference to a value file is malformed")
     cdef ValueFile file = file_of(values, &ref)
     cdef const uint8_t* data = file.base + ref.offset
+    cdef bint in_memory = is_in_memory(file, &ref)
+    if not in_memory:
+        if not may_wait():
+            raise NotInMemory
+        notice_evictions()
     if ref.form == FORM_PLAIN:
         value = PyBytes_FromStringAndSize(NULL, ref.size)
         out = <uint8_t*>PyBytes_AS_STRING(value)
@@ -168,6 +190,9 @@ cdef bytes read_value(dict values, const Slice* stored):
             size = expanded_size(&ref, data, file.form)
     if found != ref.crc:
         raise file._damaged(ref.offset, "the checksum of a value does not match", ref.crc, found)
+    if not in_memory:
+        forget_faults()
+        memset(file.known + (ref.offset >> PAGE_BITS), 1, page_count(&ref))
     if ref.form == FORM_PLAIN:
         return value
     value = PyBytes_FromStringAndSize(NULL, size)
@@ -224,6 +249,10 @@ cdef class ValueFile:
         self.data = buffer
         self.base = &self.data[0]
         self.size = total
+        if type(getattr(buffer, "obj", None)) is FileMap:
+            self.known = <uint8_t*>calloc((total >> PAGE_BITS) + 1, 1)
+            if self.known == NULL:
+                raise MemoryError
         if bytes(self.data[:8]) != MAGIC or crc32c(0, self.base, 28) != get_fixed32(self.base + 28):
             raise self._damaged(0, "the header of the value file is damaged")
         version = get_fixed32(self.base + 8)
@@ -242,6 +271,9 @@ cdef class ValueFile:
             raise self._damaged(12, "the value file has another number", number, self.number)
         if size is not None and total != size:
             raise self._damaged(min(total, size), "the value file has another size", size, total)
+
+    def __dealloc__(self):
+        free(self.known)
 
     @property
     def compression(self):

@@ -207,7 +207,7 @@ class Keyspace:
         if at <= self.revision:
             self._counts[following, end, at] = count - limit
             if len(self._counts) > COUNTS_MAX:
-                del self._counts[next(iter(self._counts))]
+                self._counts.pop(next(iter(self._counts.copy())), None)  # a read on another thread may change it too
         return found, count
 
     def record(self, head: bytes) -> bytes:

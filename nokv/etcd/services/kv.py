@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.etcd.calls import Caller, Reply
 from nokv.etcd.core.checks import DELETE, PUT, RANGE, check_key, check_put, check_range, check_txn, walk
 from nokv.etcd.core.commands import Op
@@ -23,7 +24,7 @@ class KvService:
     def __init__(self, gate: Gate) -> None:
         self._gate = gate
         self._node = gate.node
-        self._long_reads = LongReads()
+        self._long_reads = LongReads(gate.cold_reads)
 
     def register(self) -> None:
         self._gate.add_direct("Range", Role.READER, self.range)
@@ -38,10 +39,13 @@ class KvService:
         def read() -> bytes | None:
             if node.machine.guarded:
                 node.machine.check(user, [(RANGE, request)])
-            if request.range_end:
-                return self._read_in_slices(lambda kv: kv.range(request), reply)
-            kv = KeyValues(node.directory.keyspace, ()) if node.applying else node.machine.kv
-            return node.header() + kv.get(request)
+            if not request.range_end:
+                kv = KeyValues(node.directory.keyspace, ()) if node.applying else node.machine.kv
+                try:
+                    return node.header() + without_waiting(kv.get, request)
+                except NotInMemory:
+                    pass  # a read in slices goes on from the disk
+            return self._read_in_slices(lambda kv: kv.range(request), reply)
 
         check_range(request)
         node.ranges += 1
@@ -53,10 +57,19 @@ class KvService:
     def _read_in_slices(self, read: Callable[[KeyValues], Steps[list[bytes]]], reply: Reply) -> bytes | None:
         """Return the response if the read fits into one slice. Otherwise return None, and reply from the background."""
         directory, header = self._node.directory, self._node.header()
-        steps = read(KeyValues(directory.keyspace.on(directory.snapshot()), ()))
-        if (parts := advance(steps, SLICE_COST)) is not None:
-            return b"".join([header, *parts])
-        self._gate.spawn(self._long_reads.finish(header, steps, reply), reply)
+        keyspace, snapshot = directory.keyspace, directory.snapshot()
+
+        def begin() -> Steps[list[bytes]]:
+            return (yield from read(KeyValues(keyspace.on(snapshot), ())))
+
+        steps = begin()
+        try:
+            if (parts := without_waiting(advance, steps, SLICE_COST)) is not None:
+                return b"".join([header, *parts])
+        except NotInMemory:
+            self._gate.spawn(self._long_reads.finish(header, None, begin, reply), reply)
+            return None
+        self._gate.spawn(self._long_reads.finish(header, steps, begin, reply), reply)
         return None
 
     def put(self, request: pb.PutRequest, data: bytes, caller: Caller, user: str, reply: Reply) -> None:

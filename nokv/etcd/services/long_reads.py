@@ -1,13 +1,20 @@
-"""Schedules reads that need several slices. They run in rotation, one slice per event-loop iteration."""
+"""Schedules reads that need several slices. They run in rotation, one slice per event-loop iteration.
+
+A read that needs the disk begins again on its snapshot, and its slices then run on other threads.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import AsyncExitStack, closing
+from functools import partial
 
+from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.etcd.calls import Reply, is_abandoned
 from nokv.etcd.core.steps import Steps, advance
 from nokv.rpc.http2.status import RpcError, StatusCode
+from nokv.server.cold_reads import ColdReads
 
 __all__ = ["SLICE_COST", "LongReads"]
 
@@ -21,24 +28,41 @@ INLINE_BYTES_MAX = 1 << 20
 
 
 class LongReads:
-    def __init__(self) -> None:
+    def __init__(self, cold_reads: ColdReads) -> None:
+        self._cold_reads = cold_reads
         self._slice_lock = asyncio.Lock()
         self._large = asyncio.Semaphore(LARGE_READS_MAX)
 
-    async def finish(self, header: bytes, steps: Steps[list[bytes]], reply: Reply) -> bytes:
-        """Finish a read that was started on a snapshot, and return its response. Abort if the client has gone."""
+    async def finish(
+        self, header: bytes, steps: Steps[list[bytes]] | None, begin: Callable[[], Steps[list[bytes]]], reply: Reply
+    ) -> bytes:
+        """Finish a read that was started on a snapshot, and return its response. Abort if the client has gone.
+
+        `steps` is None if the read has needed the disk already. `begin()` starts it again."""
         async with AsyncExitStack() as stack:
-            stack.enter_context(closing(steps))
-            parts, slices = None, 0
+            if steps is not None:
+                stack.enter_context(closing(steps))
+            parts, slices, on_threads = None, 0, begin()
             while parts is None:
                 slices += 1
                 if slices == LARGE_SLICES:
                     await stack.enter_async_context(self._large)
+                if steps is None:
+                    _check_caller(reply)
+                    parts = await self._cold_reads.on_thread(partial(advance, on_threads, SLICE_COST))
+                    continue
                 async with self._slice_lock:
                     await asyncio.sleep(0)
-                    if is_abandoned(reply):
-                        raise RpcError(StatusCode.CANCELLED, "context canceled")
-                    parts = advance(steps, SLICE_COST)
+                    _check_caller(reply)
+                    try:
+                        parts = without_waiting(advance, steps, SLICE_COST)
+                    except NotInMemory:
+                        steps = None
             if sum(map(len, parts)) <= INLINE_BYTES_MAX:
                 return b"".join([header, *parts])
             return await asyncio.to_thread(b"".join, [header, *parts])
+
+
+def _check_caller(reply: Reply) -> None:
+    if is_abandoned(reply):
+        raise RpcError(StatusCode.CANCELLED, "context canceled")

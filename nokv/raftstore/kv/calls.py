@@ -75,6 +75,10 @@ class KvRequest:
     """The writes that must be settled before this read runs."""
     lock_wait: tuple[int, int] = (0, 0)
     """The start_ts of the lock that this write last met, and until when it waits for that lock."""
+    missed: bool = False
+    """True once it has met data that was not in memory. Its next attempt may wait for the disk, so it always ends."""
+    loading: bool = False
+    """True while another thread reads the keys of this step from the disk."""
 
     @property
     def is_dated(self) -> bool:

@@ -35,6 +35,10 @@ class QueueStore(Protocol):
         """Call `step` in later event-loop iterations until it returns False."""
         ...
 
+    def load_pages(self, read: Callable[[], object], retry: Callable[[], None], /) -> None:
+        """Call `read` on a thread that may wait for the disk, and then `retry` on the store's thread."""
+        ...
+
     # -- time ---------------------------------------------------------------------------------------------------------
     @property
     def gate(self) -> TimestampGate | None:

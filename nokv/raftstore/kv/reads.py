@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, cast
 
 from nokv._ext.cluster.command import pack_results
 from nokv._ext.cluster.mvcc import Lifetimes
+from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import (
     AmbiguousTimestamp,
     Busy,
@@ -209,13 +210,18 @@ class ReadQueue:
                 self._answer(reader, request)
 
     def _resume(self, request: KvRequest) -> None:
-        """Run a read that waited for its client. Its read index is applied, so it does not matter who leads now."""
+        self._replies.outstanding += 1
+        self._retry(request, has_room=True)
+
+    def _retry(self, request: KvRequest, *, has_room: bool = False) -> None:
+        """Run a read that waited for its client or the disk. Its read index is applied, so any replica may answer."""
         replies = self._replies
-        replies.outstanding += 1
         if self.closed:
             replies.send(request, RegionNotFound(f"region {self._region_id} has left", region_id=self._region_id))
         elif request.deadline_ns <= self._store.now_ns():
-            replies.send(request, DeadlineExceeded("the deadline passed before the client had taken other answers"))
+            replies.send(request, DeadlineExceeded("the deadline passed while waiting for the client or the disk"))
+        elif not has_room:
+            self.run([request])  # its client may have fallen behind meanwhile
         else:
             self._answer(self._applier.reader, request)
 
@@ -223,7 +229,10 @@ class ReadQueue:
         lifetimes = Lifetimes(physical_ms(request.read_ts or self._applier.state.max_ts))
         try:
             self._check(request)
-            results = self._read(reader, request, lifetimes)
+            if request.missed:
+                results = self._read(reader, request, lifetimes)
+            else:
+                results = without_waiting(self._read, reader, request, lifetimes)
         except Exception as error:
             self._failed(request, error)
         else:
@@ -237,6 +246,8 @@ class ReadQueue:
             self._replies.send(request, None, results, request.commit_ts)
 
     def _failed(self, request: KvRequest, error: Exception) -> None:
+        if isinstance(error, NotInMemory):
+            return self._load(request)
         if isinstance(error, InvariantError):
             raise error  # the state of the store is wrong, so it must not write again
         if not isinstance(error, NoKVError):
@@ -244,6 +255,29 @@ class ReadQueue:
             logger.error("region %d: a read failed", self._region_id, exc_info=error)
             error = Unavailable(f"region {self._region_id}: a read failed: {type(error).__name__}: {error}")
         self._replies.send(request, error)
+
+    def _load(self, request: KvRequest) -> None:
+        """Repeat the read on another thread, which brings its data into memory, and then run it again."""
+        store, ts = self._store, request.read_ts or TS_MAX
+        snapshot = store.db.snapshot()
+        view = self._applier.view.at(snapshot)
+        reader = MvccReader(view, LockedKeys(store.locked_keys))
+        lifetimes = Lifetimes(physical_ms(request.read_ts or self._applier.state.max_ts))
+
+        def read() -> None:
+            with snapshot:
+                if request.deadline_ns <= store.now_ns():
+                    return
+                if request.all_gets:
+                    keys = cast("Sequence[bytes]", request.reads)
+                    reader.get_many(keys, ts, bytes_max=_answer_bytes_max(request), lifetimes=lifetimes)
+                    return
+                for _ in _run_commands(view, reader, request, lifetimes):
+                    if request.deadline_ns <= store.now_ns():
+                        return
+
+        request.missed = True
+        store.load_pages(read, partial(self._retry, request))
 
     def _begin_long(self, request: KvRequest, lifetimes: Lifetimes) -> None:
         """Read again in steps, from a snapshot of the current state, which later changes of the region do not touch."""
@@ -258,7 +292,7 @@ class ReadQueue:
                     raise RegionNotFound(f"region {self._region_id} has left", region_id=self._region_id)
                 if request.deadline_ns <= self._store.now_ns():
                     raise DeadlineExceeded("the deadline passed while a scan stepped over deleted keys")
-                next(steps)
+                next(steps) if request.missed else without_waiting(next, steps)
                 return True
             except StopIteration as end:
                 self._send(request, end.value, lifetimes)
@@ -320,7 +354,7 @@ class ReadQueue:
         """Return the packed results, or None if a scan needs more than one step."""
         ts = request.read_ts or TS_MAX
         if request.all_gets:
-            bytes_max = min(request.answer_bytes_max, ANSWER_BYTES_MAX) or UNDIVIDED_BYTES_MAX
+            bytes_max = _answer_bytes_max(request)
             keys = cast("Sequence[bytes]", request.reads)
             values = reader.get_many(keys, ts, bytes_max=bytes_max, passing=request.passing, lifetimes=lifetimes)
             if len(values) < len(request.reads):
@@ -339,6 +373,10 @@ class ReadQueue:
         except StopIteration as end:
             return cast("bytes", end.value)
         return None
+
+
+def _answer_bytes_max(request: KvRequest) -> int:
+    return min(request.answer_bytes_max, ANSWER_BYTES_MAX) or UNDIVIDED_BYTES_MAX
 
 
 def _run_commands(

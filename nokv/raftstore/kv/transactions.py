@@ -17,6 +17,7 @@ from typing import Any
 from nokv._ext.cluster.command import pack_results
 from nokv._ext.cluster.mvcc import TS_MAX, encode_key, lock_start_ts
 from nokv._ext.cluster.steps import GroupRun
+from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import KeyLocked, NoKVError, NotFound, UsageError
 from nokv.mvcc.locks import LockedKeys
 from nokv.mvcc.requests import (
@@ -76,6 +77,8 @@ class Decisions:
     unchanged: list[KvRequest] = field(default_factory=list)
     """The requests that wrote nothing. Their `results` may be sent once a quorum has confirmed the leader."""
     failed: list[tuple[KvRequest, NoKVError]] = field(default_factory=list)
+    missed: list[KvRequest] = field(default_factory=list)
+    """The steps that need data from the disk. Each waits until its `loading` is cleared."""
 
 
 class StepQueue:
@@ -181,11 +184,21 @@ class StepQueue:
                     and step.kind in _NEW_WRITES
                     and any(first_plain.get(key, request.arrival) < request.arrival for key in keys)
                 )
-                if behind_plain or (in_flight and _overlap(in_flight, keys)) or (reserved and _overlap(reserved, keys)):
+                blocked = request.loading or behind_plain
+                if blocked or (in_flight and _overlap(in_flight, keys)) or (reserved and _overlap(reserved, keys)):
                     self.waiting.append(request)
                     reserved |= keys
-                elif self._carry_out(request, step, decided, now_ns):
+                elif (
+                    self._carry_out(request, step, decided, now_ns)
+                    if request.missed
+                    else without_waiting(self._carry_out, request, step, decided, now_ns)
+                ):
                     in_flight |= keys
+            except NotInMemory:
+                request.missed = request.loading = True
+                decided.missed.append(request)
+                self.waiting.append(request)
+                reserved |= request.touched_keys()
             except NoKVError as error:
                 decided.failed.append((request, error))
 

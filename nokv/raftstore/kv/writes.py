@@ -16,6 +16,8 @@ from itertools import chain
 from nokv._ext.cluster.command import batch_proposal_id, pack_batch, pack_done
 from nokv._ext.cluster.transaction import COUNTS_VERSIONS, pack_records
 from nokv.errors import Indeterminate, NoKVError
+from nokv.mvcc import MvccReader
+from nokv.mvcc.locks import LockedKeys
 from nokv.raftstore.applier import Applied, Applier
 from nokv.raftstore.kv import undated
 from nokv.raftstore.kv.calls import KvRequest, Replies
@@ -205,7 +207,26 @@ class WriteQueue:
             self._wake()  # a step may have waited for a plain write that has now met a lock
         for request, error in decided.failed:
             self._replies.send(request, error)
+        for request in decided.missed:
+            self._load(request)
         return decided.unchanged
+
+    def _load(self, request: KvRequest) -> None:
+        """Read the keys of a step on another thread, which brings them into memory, and then flush again."""
+        keys = [key for key in request.touched_keys() if isinstance(key, bytes)]
+        snapshot = self._store.db.snapshot()
+        reader = MvccReader(self._applier.view.at(snapshot), LockedKeys())
+
+        def read() -> None:
+            with snapshot:
+                for key in keys:
+                    reader.get_many([key])
+
+        def retry() -> None:
+            request.loading = False
+            self._wake()
+
+        self._store.load_pages(read, retry)
 
     def _propose_plain(self, floor: int, floor_reads: list[KvRequest]) -> None:
         store = self._store

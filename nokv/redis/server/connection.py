@@ -74,12 +74,7 @@ class Connection(Session, asyncio.Protocol):
 
     def handle_input(self, data: bytes) -> None:
         self.heard_s = self.server.now_s
-        disk = self.server.prefetcher
-        if disk is not None and disk.active and self.parser.logged_in and not self.busy:
-            self.busy = True
-            disk.ask(self.server.state.spaces[self.db], data, self.resume_guarded)
-        else:
-            self._serve()
+        self._serve()
 
     def eof_received(self) -> bool:
         self.ended = True
@@ -307,7 +302,12 @@ class Connection(Session, asyncio.Protocol):
             writes, keys = _needs(requests)
         self.busy = True
         job = Job(partial(self._run, requests), self.db, writes, keys, partial(self._done, requests), may_refuse=True)
+        job.likely_keys = partial(self._likely_keys, requests)
         self.server.database.submit(job)
+
+    def _likely_keys(self, requests: Sequence[Request]) -> list[bytes]:
+        """Return the keys of these requests, and the second word of each request that follows them."""
+        return _needs(requests)[1] + [words[1] for words in self.parser.peek(PIPELINE_MAX) if len(words) > 1]
 
     def _next_on_data(self) -> Request | None:
         if (words := self._next()) is None:
@@ -365,7 +365,8 @@ class Connection(Session, asyncio.Protocol):
             self._finish(reply)
 
         self.busy = True
-        self.server.database.submit(Job(run, self.db, *_needs(deferred.requests), done))
+        likely_keys = partial(self._likely_keys, deferred.requests)
+        self.server.database.submit(Job(run, self.db, *_needs(deferred.requests), done, likely_keys=likely_keys))
 
     # -- replies ------------------------------------------------------------------------------------------------------
     def _reply(self, reply: Reply) -> None:

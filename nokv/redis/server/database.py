@@ -3,31 +3,39 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from nokv._ext.redis.dispatch import NeedsThread
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.step import Step
+from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import ReadOnly
 from nokv.redis.commands.registry import install_commands
 from nokv.redis.core.call import Call
 from nokv.redis.core.state import GatewayState
 from nokv.redis.storage import layout
+from nokv.server.cold_reads import ColdReads
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
 _T = TypeVar("_T")
 
+logger = logging.getLogger("nokv.redis")
+
 BUSY = "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE."
 DELETED_ONE_BY_ONE_MAX = 1000
+LOADS_MAX = 32
+ROWS_PER_LOAD = 256
 
 
 @dataclass(slots=True)
@@ -42,6 +50,10 @@ class Job:
     """Receives the function's result or an exception, and the database that is selected afterwards."""
     may_refuse: bool = False
     """The job fails with BUSY rather than wait for a slow script."""
+    loads_left: int = LOADS_MAX
+    """How often a directory may still put the job off to read from the disk. After that, the event loop waits."""
+    likely_keys: Callable[[], list[bytes]] = list
+    """Returns keys that a directory should load together with the first row that the job misses."""
 
 
 class SnapshotReader(Protocol):
@@ -109,7 +121,8 @@ class Database(ABC):
 class DirectoryDatabase(Database):
     """Each job runs at once on the event loop, so this must be the directory's only writer.
 
-    A job with a slow script runs on a thread instead, and later jobs wait for it."""
+    A job with a slow script runs on a thread instead, and later jobs wait for it. A job that needs the disk
+    is discarded, and runs again when another thread has loaded its rows. Other jobs do not wait for that."""
 
     def __init__(self, db: DB) -> None:
         super().__init__(has_peers=False)
@@ -118,6 +131,11 @@ class DirectoryDatabase(Database):
         """Called when a commit has failed. Returns True if it has made room, so that the job should run again."""
         self.slow_job: asyncio.Task[None] | None = None
         self._queue: deque[Job] = deque()
+        self._cold_reads = ColdReads()
+        self._missed_rows: list[bytes] = []  # they are loaded together at the end of this loop iteration
+        self._missing_jobs: list[Job] = []
+        self._loading = 0  # the number of jobs that wait for the disk
+        self._loaded = asyncio.Event()
 
     def new_call(self) -> Call:
         return Call(self.state, Step(self.db, time.time_ns() // 1000))
@@ -129,13 +147,50 @@ class DirectoryDatabase(Database):
         call = self.new_call()
         call.select(job.db)
         try:
-            result = job.function(call)
+            result = without_waiting(job.function, call) if job.loads_left else job.function(call)
+        except NotInMemory:
+            self._load(job, call)
         except NeedsThread:
             self.slow_job = asyncio.create_task(self._run_on_thread(job))
         except Exception as error:  # the submitter of the job gets it
             job.done(error, job.db)
         else:
             self._commit(job, call, result)
+
+    def _load(self, job: Job, call: Call) -> None:
+        """Read what the job has missed on another thread, and then submit it again."""
+        # A job that reads the directory without its step leaves no note of what it has missed.
+        job.loads_left = job.loads_left - 1 if call.step.missed_rows or call.step.missed_scan else 0
+        self._loading += 1
+        if call.step.missed_scan is not None:
+            self._cold_reads.load(partial(self._load_range, *call.step.missed_scan), partial(self._retry, [job]))
+            return
+        if not self._missing_jobs:
+            asyncio.get_running_loop().call_soon(self._load_missed_rows)
+        self._missing_jobs.append(job)
+        self._missed_rows += call.step.missed_rows
+        self._missed_rows += map(call.space.heads.__add__, job.likely_keys())
+        job.likely_keys = list
+
+    def _load_missed_rows(self) -> None:
+        rows, jobs, self._missed_rows, self._missing_jobs = self._missed_rows, self._missing_jobs, [], []
+        self._cold_reads.load(partial(self._load_rows, list(dict.fromkeys(rows))), partial(self._retry, jobs))
+
+    def _load_rows(self, rows: list[bytes]) -> None:
+        for at in range(0, len(rows), ROWS_PER_LOAD):
+            self.db.get_many(rows[at : at + ROWS_PER_LOAD])
+
+    def _load_range(self, start: bytes, end: bytes, reverse: bool, limit: int | None) -> None:
+        Step(self.db, 0).scan(start, end, reverse, limit)  # a step also loads the parts of large values
+
+    def _retry(self, jobs: list[Job]) -> None:
+        for job in jobs:
+            try:
+                self.submit(job)
+            except Exception:  # the other jobs must still run
+                logger.exception("a job has failed after its rows were loaded")
+        self._loading -= len(jobs)
+        self._loaded.set()
 
     def _commit(self, job: Job, call: Call, result: Any) -> None:
         sequence = self.db.sequence
@@ -191,13 +246,17 @@ class DirectoryDatabase(Database):
     async def snapshot(self) -> AsyncIterator[SnapshotReader]:
         async def read(function: Callable[[Call], _T]) -> _T:
             await asyncio.sleep(0)
-            return function(Call(self.state, Step(snapshot, time.time_ns() // 1000)))
+            return await self._cold_reads.read(
+                lambda: function(Call(self.state, Step(snapshot, time.time_ns() // 1000)))
+            )
 
         with self.db.snapshot() as snapshot:
             yield read
 
     async def drop(self, prefix: bytes) -> None:
-        keys = list(self.db.scan(prefix=prefix, values=False, limit=DELETED_ONE_BY_ONE_MAX))
+        keys = await self._cold_reads.read(
+            lambda: list(self.db.scan(prefix=prefix, values=False, limit=DELETED_ONE_BY_ONE_MAX))
+        )
         if len(keys) == DELETED_ONE_BY_ONE_MAX:  # range deletes make reads slower, so few rows go one by one
             self.db.delete_range(prefix=prefix)
         else:
@@ -205,6 +264,8 @@ class DirectoryDatabase(Database):
                 self.db.delete(key)
 
     async def close(self) -> None:
-        while self.slow_job is not None:
-            await self.slow_job
+        while self.slow_job is not None or self._loading:
+            self._loaded.clear()
+            await (self.slow_job or self._loaded.wait())
+        await self._cold_reads.close()
         self.db.close()

@@ -24,7 +24,6 @@ from nokv.redis.rdb.writer import write_rdb
 from nokv.redis.server.cluster import ClusterDatabase
 from nokv.redis.server.database import Database, DirectoryDatabase
 from nokv.redis.server.peers import Peers
-from nokv.redis.server.prefetch import Prefetcher
 from nokv.redis.server.quota import ClusterQuota
 from nokv.redis.server.space import DiskSpace
 from nokv.redis.server.waiting import Waiting
@@ -54,7 +53,6 @@ class Gateway:
         self.directory = database if isinstance(database, DirectoryDatabase) else None
         self.peers: Peers | None = None
         self.fast_path: FastPath | None = None
-        self.prefetcher: Prefetcher | None = None
         self.space: DiskSpace | None = None
         self.quota: ClusterQuota | None = None
         if isinstance(database, ClusterDatabase):
@@ -62,7 +60,7 @@ class Gateway:
             self.peers = Peers(database, self.waiting, self._answer_peer, self._drop_subscribers)
         elif isinstance(database, DirectoryDatabase):
             self.fast_path = FastPath(database.new_call(), database.db, self, self.watchers, self.waiting.queues)
-            self.prefetcher, self.space = Prefetcher(database.db), DiskSpace(database, self._resume_throttled)
+            self.space = DiskSpace(database, self._resume_throttled)
         self._held: dict[Client, None] = {}
         self._synced = 0
         self.configure(settings)
@@ -99,12 +97,10 @@ class Gateway:
         self.totals["input_bytes"] += client.parser.fed_bytes
         self.totals["output_bytes"] += client.output.taken_bytes
 
-    def schedule_fast_path(self) -> bool:
-        """Have the fast path serve its clients after this loop iteration. Return False while requests need the disk."""
-        if self.fast_path is None or (self.prefetcher is not None and self.prefetcher.active):
-            return False
+    def schedule_fast_path(self) -> None:
+        """Have the fast path serve its clients after this loop iteration."""
+        assert self.fast_path is not None
         self.loop.call_soon(self.fast_path.serve_ready)
-        return True
 
     def _resume_throttled(self) -> None:
         clients, self.throttled_clients = self.throttled_clients, []
@@ -142,8 +138,7 @@ class Gateway:
         return True
 
     def _sync(self) -> None:
-        assert self.directory is not None and self.prefetcher is not None
-        self.prefetcher.run_waiting()  # so that they share this sync
+        assert self.directory is not None
         held, self._held, self._synced = self._held, {}, self.directory.db.sequence
         try:
             self.sync()

@@ -64,8 +64,7 @@ class RedisServer(Gateway):
             repeat(sweeper.empty_trash, 2.0 if peers else 0.5),
             repeat(sweeper.remove_unused_parts, 2.0 if peers else 0.5),
         ]
-        if self.prefetcher and self.space:
-            jobs += [repeat(self.prefetcher.watch_disk, 0.1), self.prefetcher.fetch()]
+        if self.space:
             jobs += [repeat(self.space.reclaim, 0), repeat(self.space.keep_reserve, 0.5)]
         if self.quota:
             jobs += [repeat(self.quota.report, 0), repeat(self.quota.reclaim, 0)]
@@ -82,8 +81,6 @@ class RedisServer(Gateway):
         """Finish and answer the commands that are under way, except slow scripts, which are undone."""
         if self._listener is not None:
             self._listener.close()
-        if self.prefetcher is not None:
-            self.prefetcher.run_waiting()
         for client in list(self.clients.values()):
             client.closing = True
             if client.wait is not None:

@@ -83,7 +83,9 @@ class Wait:
         if not self._running and self._last_reply is None:
             self._running = True
             keys = [key for _, key in self.places]
-            self._waiting.database.submit(Job(self._run, self._client.db, self._command.writes, keys, self._done))
+            # No other client may come first, so this job is not put off for the disk.
+            job = Job(self._run, self._client.db, self._command.writes, keys, self._done, loads_left=0)
+            self._waiting.database.submit(job)
 
     def end(self, reply: Reply = None) -> None:
         """Stop waiting. An attempt that is under way may have taken an element, so its result counts first."""

@@ -10,7 +10,9 @@ import resource
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from random import Random
 from threading import Event, Thread
@@ -18,8 +20,7 @@ from threading import Event, Thread
 import pytest
 
 import nokv
-from nokv._ext.read.fetcher import Fetcher
-from nokv._ext.read.readahead import read_ahead
+from nokv._ext.sst.residency import NotInMemory, without_waiting
 
 DATA = {b"%05d" % number: Random(number).randbytes(500) for number in range(8000)}
 KEYS = list(DATA)
@@ -33,73 +34,62 @@ def db(tmp_path):
         yield db
 
 
-@pytest.mark.parametrize("helped", [False, True])
-def test_hints_for_tables_that_go_away_harm_nothing(db, helped):
-    fetcher, random = Fetcher(), Random(1)
-    thread = Thread(target=fetcher.run if helped else None)
-    thread.start()
+def outcome_without_waiting(read):
     try:
-        for _ in range(5):
-            keys, before = random.sample(KEYS, 3000), fetcher.posted
-            read_ahead(db, [b"", b"\xff" * 70_000, *keys], fetcher)
-            assert 2700 < fetcher.posted - before <= 3002
-            db.put_many({key: DATA[key] for key in keys})
-            db.compact()
-            fetcher.hurry(fetcher.posted)
-            assert db.get_many(keys) == [DATA[key] for key in keys]
-    finally:
-        fetcher.stop()
-        thread.join()
+        return without_waiting(read)
+    except NotInMemory:
+        return NotInMemory
 
 
-@pytest.mark.parametrize("bloom_bits", [0, 2, 24])
-@pytest.mark.parametrize("seed", range(3))
-def test_hints_change_no_answer(tmp_path, seed, bloom_bits):
-    random, fetcher, model, past = Random(seed), Fetcher(), {}, []
-    keys = [b"", *(b"%03d" % number + b"x" * random.choice([0, 50, 100, 101]) for number in range(600))]
-    sizes = {"block_bytes": 128, "table_bytes": 4096, "level_base_bytes": 8192, "l0_files_trigger": 5}
-    with nokv.open(tmp_path, compression="lz4", bloom_bits=bloom_bits, block_cache_bytes=4096, **sizes) as db:
-        for _ in range(24):
-            for key in random.sample(keys, 100):
-                model[key] = db[key] = random.randbytes(20)
-            for key in random.sample(keys, 20):
-                db.delete(key)
-                model.pop(key, None)
-            past = [*past[-2:], (db.snapshot(), dict(model))]
-            at = random.randrange(len(keys) - 30)
-            db.delete_range(keys[at], keys[at + 30])
-            model = {key: value for key, value in model.items() if not keys[at] <= key < keys[at + 30]}
-            if random.random() < 0.8:
+@pytest.mark.parametrize("seed", range(6))
+def test_a_read_that_must_not_wait_gives_the_right_answer_or_none(tmp_path, seed):
+    """Reads are interrupted in every kind of table and cursor. That must not leave wrong skip caches behind."""
+    random, model, outcomes = Random(seed), {}, Counter()
+    keys = [b"%04d" % number + b"x" * random.choice([0, 50]) for number in range(3000)]
+    options = {"table_format": 2 + seed % 3, "compression": ["lz4", "zstd"][seed // 3], "value_file_threshold": 4000}
+    sizes = {
+        "table_bytes": 1 << 16,
+        "level_base_bytes": 1 << 17,
+        "compressed_block_bytes": 2048,
+        "block_cache_bytes": 0,
+    }
+
+    def scan(low, high, reverse):
+        return list(db.scan(low, high, reverse=reverse))
+
+    def pairs(low, high, reverse):
+        return sorted(((key, value) for key, value in model.items() if low <= key < high), reverse=reverse)
+
+    for _ in range(4):
+        with nokv.open(tmp_path, durability="process", l0_files_trigger=5, **options, **sizes) as db:
+            for _ in range(3):
+                written = {
+                    key: random.randbytes(random.choice([8] * 9 + [300, 5000])) for key in random.sample(keys, 500)
+                }
+                db.put_many(written)
+                first, second = random.sample(range(len(keys) - 200), 2)
+                db.delete_range(keys[first], keys[first + 50])
+                for key in keys[second : second + 200]:
+                    db.delete(key)
+                deleted = {*keys[first : first + 50], *keys[second : second + 200]}
+                model = {key: value for key, value in (model | written).items() if key not in deleted}
                 db.flush()
-            read_ahead(db, random.choices(keys, k=1500), fetcher)
-            for reader, expected in [(db, model), *past]:
-                assert [reader.get(key) for key in keys] == [expected.get(key) for key in keys]
-
-
-@pytest.mark.parametrize(("bloom_bits", "blocks"), [(10, 3), (24, 1)])
-def test_overwritten_values_are_not_fetched_if_the_filters_seldom_err(tmp_path, bloom_bits, blocks):
-    with nokv.open(tmp_path, bloom_bits=bloom_bits) as db:
-        for _ in range(3):
-            db.put_many(DATA)
-            db.flush()
-        fetcher = Fetcher()
-        read_ahead(db, KEYS, fetcher)
-        assert fetcher.posted == blocks * len(KEYS)
-
-
-def test_a_hint_does_not_lead_past_a_table_with_a_damaged_filter_or_index(tmp_path):
-    with nokv.open(tmp_path) as db:
-        for value in (b"old", b"new"):
-            db.put(b"key", value)
-            db.flush()
-    newer = max(tmp_path.glob("*.sst"))
-    whole = newer.read_bytes()
-    for at in range(0, len(whole), 3):
-        newer.write_bytes(whole[:at] + bytes([whole[at] ^ 255]) + whole[at + 1 :])
-        with pytest.raises(nokv.NoKVError, match=newer.name), nokv.open(tmp_path, read_only=True) as db:
-            read_ahead(db, [b"key"], Fetcher())
-            assert db.get(b"key") == b"new"
-            db.check()  # a get does not need every byte of the table
+                for _ in range(12):
+                    some, at, back = random.sample(keys, 3), random.randrange(len(keys) - 400), random.random() < 0.5
+                    for read, expected in (
+                        (partial(db.get, keys[at]), model.get(keys[at])),
+                        (partial(db.get_many, some), [model.get(key) for key in some]),
+                        (
+                            partial(scan, keys[at], keys[at + 400], back),
+                            pairs(keys[at], keys[at + 400], back),
+                        ),
+                    ):
+                        outcome = outcome_without_waiting(read)
+                        outcomes[outcome is NotInMemory] += 1
+                        assert outcome in (NotInMemory, expected)
+                        assert random.random() < 0.5 or read() == expected
+            assert dict(db.scan()) == model
+    assert outcomes[True] > 20 and outcomes[False] > 20
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="finds the maps of the tables in /proc, which only Linux has")
@@ -220,6 +210,16 @@ def test_other_threads_run_while_a_read_waits_for_the_disk(cold, tmp_path, read)
         if turns_during(READS[read](cold, key) for key in KEYS[turn:6000:20]):
             return
     pytest.fail("the reads hold the GIL after an eviction")
+
+
+@linux
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize("cold", [2, 3, 4], indirect=True)
+def test_a_read_that_must_not_wait_leaves_the_disk_alone_and_succeeds_after_another_has_waited(cold, read):
+    for key in KEYS[100:6000:1500]:
+        attempt = partial(READS[read], cold, key)
+        assert bytes_read_by(outcome_without_waiting(attempt) is NotInMemory for _ in range(2)) == 0
+        assert any(attempt() and outcome_without_waiting(attempt) is True for _ in range(3))  # a fault resets the bits
 
 
 @linux

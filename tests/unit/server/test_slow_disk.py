@@ -1,0 +1,254 @@
+"""Each server goes on serving while one of its reads waits for the disk.
+
+A table that has just been written or opened counts as being on the disk until a read has touched it. The tests stall
+the thread that takes over such a read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from random import Random
+from threading import Event
+
+import pytest
+
+import nokv
+from nokv.etcd.server import EtcdConfig, EtcdServer
+from nokv.mvcc.requests import StepKind
+from nokv.mvcc.steps import Outcome
+from nokv.pb import etcd_pb2 as pb
+from nokv.redis.core.settings import Settings
+from nokv.redis.server.database import DirectoryDatabase
+from nokv.redis.server.listener import RedisServer
+from nokv.server import cold_reads
+from tests.etcd_peer import connected
+from tests.redis_gateway.wire import Wire
+from tests.support.waiting import async_until
+from tests.unit.raftstore import test_node, test_queue
+
+LARGE = Random(1).randbytes(100_000)  # it goes to a value file
+cluster = test_node.cluster
+
+
+class SlowDisk:
+    def __init__(self):
+        self.reads, self.armed, self.waiting, self.answered = 0, False, Event(), Event()
+
+    def read(self, work):
+        self.reads += 1
+        if self.armed:
+            self.armed = False
+            self.waiting.set()
+            assert self.answered.wait(60)
+        return work()
+
+    async def stall(self, slow, meanwhile):
+        """Return the result of `slow`, whose first read from the disk waits until `meanwhile` has finished."""
+        self.waiting.clear(), self.answered.clear()
+        self.armed, task = True, asyncio.ensure_future(slow)
+        try:
+            await async_until(lambda: self.waiting.is_set() or task.done())
+            await meanwhile()
+            assert not task.done(), "the event loop has made the read itself"
+        finally:
+            self.answered.set()
+        return await task
+
+
+@pytest.fixture
+def disk(monkeypatch):
+    class Threads(ThreadPoolExecutor):
+        def submit(self, work):
+            return super().submit(slow.read, work)
+
+    slow = SlowDisk()
+    monkeypatch.setattr(cold_reads, "ThreadPoolExecutor", Threads)
+    return slow
+
+
+def rewrite(db):
+    db.flush()
+    db.compact()
+
+
+# -- a store of a cluster ---------------------------------------------------------------------------------------------
+async def test_a_store_serves_and_leads_while_a_read_waits(cluster, disk):
+    test_node.seed(cluster.directory / "store-1", test_node.PLAIN)
+    first = await cluster.start(1)
+    await cluster.leads(1)
+    await cluster.start(2)
+    await cluster.expand(2, 201)
+    client, peer = cluster.clients[1], first.store.router.hosted(1)
+    await client.put(1, {b"small": b"v", b"large": LARGE})
+    term = peer.raw.state.term
+
+    async def meanwhile():
+        assert not (await client.put(1, {b"hot": b"new"})).HasField("error")  # this needs the follower
+        assert await client.get(1, [b"hot", b"key-01999"]) == [b"new", b"value-1999"]
+
+    rewrite(first.db)
+    assert await disk.stall(client.get(1, [b"small", b"large", b"key-00007"]), meanwhile) == [b"v", LARGE, b"value-7"]
+    assert peer.serves_own_term and peer.raw.state.term == term
+
+
+@pytest.fixture
+def leader(tmp_path):
+    with nokv.open(tmp_path) as db:
+        leader = test_queue.Leader(db)
+        leader.loads = []
+        leader.load_pages = lambda read, retry: leader.loads.append((read, retry))
+        leader.put(b"a", b"b")
+        leader.settle()
+        rewrite(db)
+        yield leader
+
+
+def finish_load(leader):
+    ((read, retry),) = leader.loads
+    read()
+    retry()
+    leader.settle()
+    assert len(leader.loads) == 1 and not leader.db.snapshot_sequences()
+
+
+@pytest.mark.parametrize("then", ["nothing", "deadline", "removed"])
+def test_a_scan_of_a_region_runs_again_after_its_load(leader, then):
+    scan = leader.scan(b"a", b"z")
+    leader.settle()
+    assert scan.reply.outcome is None and leader.queue.outstanding == 1
+    if then == "deadline":
+        leader.expire(scan.deadline_ns)
+    elif then == "removed":
+        leader.queue.close("removed")
+    finish_load(leader)
+    if then == "nothing":
+        assert scan.reply.outcome[0][0] == [(b"a", b"v"), (b"b", b"v")]
+    else:
+        assert scan.reply.outcome is (
+            nokv.errors.DeadlineExceeded if then == "deadline" else nokv.errors.RegionNotFound
+        )
+    assert leader.queue.outstanding == 0
+
+
+def test_only_writes_of_the_same_key_wait_for_a_step_that_needs_the_disk(leader):
+    step = leader.step(StepKind.COMMIT_AT_ONCE, test_queue.NOW + 10, b"a", value=b"step")
+    same, other = leader.put(b"a", value=b"put"), leader.put(b"b")
+    leader.settle()
+    assert test_queue.outcomes(step, same, other) == [None, None, test_queue.DONE]
+    wakes = leader.wakes
+    finish_load(leader)
+    assert test_queue.outcomes(step, same) == [Outcome.DONE, test_queue.DONE] and leader.wakes > wakes
+    assert leader.applier.reader.get(b"a") == b"put"
+
+
+# -- etcd -------------------------------------------------------------------------------------------------------------
+async def test_etcd_serves_while_a_read_waits(tmp_path, disk):
+    server = EtcdServer(EtcdConfig(1, "127.0.0.1:0", str(tmp_path)))
+    await server.start()
+    pairs = {b"k%04d" % number: Random(number).randbytes(3000) for number in range(400)} | {b"large": LARGE}
+    puts = [pb.RequestOp(request_put=pb.PutRequest(key=key, value=value)) for key, value in pairs.items()]
+    everything = pb.RangeRequest(key=b"k", range_end=b"m")
+    try:
+        with connected(server.address) as stub:
+
+            async def meanwhile():
+                await asyncio.to_thread(stub.Put, pb.PutRequest(key=b"hot", value=b"new"))
+                assert (await asyncio.to_thread(stub.Range, pb.RangeRequest(key=b"hot"))).kvs[0].value == b"new"
+
+            async def stalled(call):
+                return {kv.key: kv.value for kv in (await disk.stall(asyncio.to_thread(call), meanwhile)).kvs}
+
+            for at in range(0, len(puts), 100):
+                await asyncio.to_thread(stub.Txn, pb.TxnRequest(success=puts[at : at + 100]))
+            db = server.node.directory.db
+            for request in (pb.RangeRequest(key=b"k0007"), pb.RangeRequest(key=b"k0007", serializable=True)):
+                rewrite(db)
+                assert await stalled(partial(stub.Range, request)) == {b"k0007": pairs[b"k0007"]}
+            rewrite(db)
+            txn = pb.TxnRequest(success=[pb.RequestOp(request_range=everything)])
+            assert await stalled(lambda: stub.Txn(txn).responses[0].response_range) == pairs
+            rewrite(db)
+            await asyncio.to_thread(stub.Range, pb.RangeRequest(key=b"k", range_end=b"k0300"))
+            assert await stalled(partial(stub.Range, everything)) == pairs  # its first slices are in memory
+    finally:
+        await server.stop()
+
+
+# -- Redis ------------------------------------------------------------------------------------------------------------
+FILL = [
+    ["MSET", *(word for number in range(300) for word in (f"k{number}", str(number) * 100))],
+    ["SET", "large", LARGE],
+    ["HSET", "hash", *range(2000)],
+    ["SADD", "set", *range(2000)],
+    ["ZADD", "zset", *range(2000)],
+    ["RPUSH", "list", *range(2000)],
+    "XADD stream 1-1 a b",
+    "SET n 5",
+]
+READS = [
+    ["GET k7"],
+    ["GET large"],
+    ["MGET k1 k299 none"],
+    [f"GET k{number}" for number in range(300)],
+    ["HGETALL hash"],
+    ["HMGET hash 2 1000"],
+    ["SMEMBERS set"],
+    ["ZRANK zset 1001"],
+    ["ZRANGE zset 500 510 REV"],
+    ["LRANGE list 0 -1"],
+    ["XRANGE stream - +"],
+    ["KEYS k29*"],
+    ["INCR n", "DECR n"],
+    ["MULTI", "INCR n", "HGET hash 2", "DECR n", "EXEC"],
+    [["EVAL", "return redis.pcall('hget', 'hash', '2')", 0]],
+    ["BLMOVE list list LEFT LEFT 0"],
+]
+
+
+@pytest.fixture
+async def redis(tmp_path, disk):
+    db = nokv.open(tmp_path)
+    server = RedisServer(DirectoryDatabase(db), "127.0.0.1:0", Settings())
+    await server.start()
+    for task in server._tasks:  # the sweepers would make reads of their own
+        task.cancel()
+    with Wire(server.settings.port) as first, Wire(server.settings.port) as second:
+        await asyncio.to_thread(first.many, *FILL)
+        yield server, first, second
+    await server.stop()
+
+
+async def test_redis_serves_other_clients_while_a_command_waits(redis, disk):
+    server, slow, other = redis
+
+    async def meanwhile():
+        assert await asyncio.to_thread(other.many, "SET hot new", "GET hot") == ["+OK", b"new"]
+
+    for requests in READS:
+        expected = await asyncio.to_thread(slow.many, *requests)
+        rewrite(server.database.db)
+        before = disk.reads
+        assert await disk.stall(asyncio.to_thread(slow.many, *requests), meanwhile) == expected, requests
+        assert disk.reads - before < 16, requests
+    assert await asyncio.to_thread(slow, "GET n") == b"5"
+
+
+async def test_a_redis_command_that_has_waited_sees_the_writes_that_overtook_it(redis, disk):
+    server, slow, other = redis
+    rewrite(server.database.db)
+    assert await disk.stall(asyncio.to_thread(slow, "INCR n"), partial(asyncio.to_thread, other, "INCRBY n 10")) == 16
+
+
+async def test_redis_finishes_a_waiting_write_before_it_stops(redis, disk, tmp_path):
+    server, slow, _ = redis
+    rewrite(server.database.db)
+    stopping = []
+
+    async def begin_to_stop():
+        stopping.append(asyncio.create_task(server.stop()))
+        await async_until(lambda: all(client.closing for client in server.clients.values()))
+
+    assert await disk.stall(asyncio.to_thread(slow, "INCR n"), begin_to_stop) == 6
+    await stopping[0]
