@@ -94,7 +94,7 @@ class Server:
         self._handshakes: dict[Connection, asyncio.Task[None]] = {}
         self._conns: set[Connection] = set()
         self._surplus: dict[Connection, bool] = {}  # oldest first; True if it has made a vital call
-        self._warned_at = -WARN_S
+        self._warned_at: dict[str, float] = {}  # by the warning's format
         self._stopping = False
         self._idle = asyncio.Event()  # set when the server is stopping and no call remains
 
@@ -183,10 +183,10 @@ class Server:
             if accepted % ACCEPTS_IN_A_ROW == 0 or self._surplus:
                 await asyncio.sleep(0)  # `sock_accept` does not yield while connections are waiting
             try:
-                connection, _ = await loop.sock_accept(listener)
+                connection, peer = await loop.sock_accept(listener)
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
-                    self._warn(f"no connection can be accepted: {error}")
+                    self._warn("no connection can be accepted: %s", error)
                     await asyncio.sleep(PAUSE_S)
                     continue
                 if error.errno in (errno.EBADF, errno.EINVAL, errno.ENOTSOCK):
@@ -198,12 +198,12 @@ class Server:
                 continue
             conn = self._new_connection(surplus=full)
             handshake_task = self._handshakes[conn] = loop.create_task(self._handshake(conn, connection, context))
-            handshake_task.add_done_callback(partial(self._handshake_done, conn, connection))
+            handshake_task.add_done_callback(partial(self._handshake_done, conn, connection, peer))
 
     def _make_surplus_room(self) -> bool:
         """Close the oldest surplus connection if that is needed. Return False if all of them are vital."""
         self.limits.refused_connections += 1
-        self._warn(f"the limit of {self.limits.connections_max} connections is reached (--max-connections, ulimit -n)")
+        self._warn("the limit of %d connections is reached (--max-connections, ulimit -n)", self.limits.connections_max)
         if len(self._surplus) < RESERVED_CONNECTIONS:
             return True
         oldest = next((conn for conn, vital in self._surplus.items() if not vital), None)
@@ -216,11 +216,11 @@ class Server:
                 self._handshakes[oldest].cancel()
         return oldest is not None
 
-    def _warn(self, message: str) -> None:
+    def _warn(self, message: str, *values: object) -> None:
         now = asyncio.get_running_loop().time()
-        if now >= self._warned_at + WARN_S:
-            self._warned_at = now
-            logger.warning("%s", message)
+        if now >= self._warned_at.get(message, -WARN_S) + WARN_S:
+            self._warned_at[message] = now
+            logger.warning(message, *values)
 
     async def _handshake(
         self, conn: Connection, connection: socket.socket, context: Callable[[], ssl.SSLContext] | None
@@ -235,14 +235,18 @@ class Server:
                     loop.connect_accepted_socket(lambda: TlsTransport(conn, context()), connection)
                 )
 
-    def _handshake_done(self, conn: Connection, connection: socket.socket, handshake_task: asyncio.Task[None]) -> None:
+    def _handshake_done(
+        self, conn: Connection, connection: socket.socket, peer: tuple[Any, ...], handshake_task: asyncio.Task[None]
+    ) -> None:
         del self._handshakes[conn]
         error = None if handshake_task.cancelled() else handshake_task.exception()
         if handshake_task.cancelled() or error is not None:
             self._forget(conn)
             connection.close()
-        if isinstance(error, OSError):
-            logger.debug("a connection was not accepted: %s", error)  # This includes TLS errors.
+        if isinstance(error, ssl.SSLError):
+            self._warn("the TLS handshake with %s port %d failed: %s", *peer[:2], error)
+        elif isinstance(error, OSError):
+            logger.debug("a connection was not accepted: %s", error)
         elif error is not None:
             raise error
 
