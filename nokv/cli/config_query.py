@@ -74,6 +74,7 @@ def _text(value: Any) -> str:
 
 def _print(rows: list[Row], form: str, field: str | None) -> None:
     if field is not None:
+        field = "work_dir" if field == "workdir" else field
         if rows and field not in rows[0]:
             raise UsageError(f"no field {field!r} here", hint=f"one of: {', '.join(rows[0])}")
         rows = [{field: row[field]} for row in rows]

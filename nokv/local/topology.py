@@ -7,8 +7,8 @@
       "regions":     [ { "id": 1, "start_key": "", "end_key": "-", "peers": [ { "store_id": 1, "peer_id": 101 } ] } ] }
 
 Addresses are read at every start. Regions are read only once, to bootstrap the cluster; after that, routes come from
-the coordinator. A key is text, `hex:...` or `base64:...`, and an empty key or `-` means unbounded. An unknown field is
-an error.
+the coordinator. A key is text, `hex:...` or `base64:...`, and an empty key or `-` means unbounded. "pd" is another name
+for "coordinator". An unknown field is an error.
 """
 
 from __future__ import annotations
@@ -125,7 +125,10 @@ def load_topology(path: str) -> Topology:
         raise NotFound(f"no topology file {path}", hint="start from raft_config.example.json") from None
     text = decode_text(data, path)
     try:
-        found = msgspec.convert(json.loads(text, object_pairs_hook=_object), Topology)
+        document = json.loads(text, object_pairs_hook=_object)
+        if isinstance(document, dict):
+            document = _object([("coordinator" if name == "pd" else name, value) for name, value in document.items()])
+        found = msgspec.convert(document, Topology)
     except json.JSONDecodeError as error:
         hint = _json_hint(text, error.pos)
         raise UsageError(f"{path}:{error.lineno}: {error.msg} at column {error.colno}", hint=hint) from None

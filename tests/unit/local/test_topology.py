@@ -166,3 +166,13 @@ def test_nokv_config_says_what_is_wrong(capsys: pytest.CaptureFixture[str]) -> N
     assert "one of: store_id, addr, work_dir" in capsys.readouterr().err
     assert config_query.run(["stores", "--config", "/nonexistent/x"]) == 3
     assert config_query.run(["nothing"]) == 2
+
+
+def test_pd_is_another_name_for_the_coordinator(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path, block = tmp_path / "topology.json", {"addr": "127.0.0.1:1", "work_dir": "here"}
+    path.write_text(json.dumps({"pd": block, "stores": []}))
+    assert config_query.run(["pd", "--field", "workdir", "--config", str(path)]) == 0
+    assert capsys.readouterr().out == "here\n"
+    path.write_text(json.dumps({"pd": block, "coordinator": block, "stores": []}))
+    with pytest.raises(UsageError, match="twice"):
+        load_topology(str(path))
