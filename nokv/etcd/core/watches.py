@@ -7,9 +7,11 @@ when its client has taken the queued responses. A slow client therefore uses bou
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from nokv.api.arguments import successor
@@ -31,7 +33,7 @@ FRAGMENT_BYTES = 1 << 20
 CATCH_UP_COST = 500
 """The approximate budget of one `catch_up` call (`steps.py`)."""
 PUBLISHED_EVENTS_MAX = 5000
-"""If there are more new events than this, the watchers read them gradually from the history instead."""
+"""Maximum number of events that one change hands to watchers. They read further ones gradually from the history."""
 WATCHERS_MAX = 100_000
 """Maximum number of watchers on one stream."""
 NO_WATCH = -1
@@ -162,11 +164,9 @@ class Watches:
         events, keyspace.events = keyspace.events, []
         if not events or not self.index.watchers:
             return
-        if len(events) > PUBLISHED_EVENTS_MAX:
-            self._all_fall_behind(events[0][0])
-            return
         header = self.header()
-        for span, matching in self.index.match(events).items():
+        matches = self._match_many(events) if len(events) > PUBLISHED_EVENTS_MAX else self.index.match(events)
+        for span, matching in matches.items():
             first = matching[0][0]
             encoded: dict[tuple[_Shape, int], list[bytes]] = {}
             for watcher in list(self.index.watchers[span]):
@@ -184,15 +184,33 @@ class Watches:
                     stream.send(header + watcher.id_field + body)
                 self.events_sent += len(matching)
 
+    def _match_many(self, events: list[Event]) -> dict[_Span, list[Event]]:
+        """Return the events of the spans that have few. Only the watchers of the other spans fall behind."""
+        keys = list(map(itemgetter(1), events))
+        order = sorted(range(len(keys)), key=keys.__getitem__)  # A deletion has its keys in order already.
+        places = []
+        for start, end in self.index.watchers:
+            first = bisect_left(order, start, key=keys.__getitem__)
+            last = len(keys) if end == OPEN_END else bisect_left(order, end or start + b"\0", key=keys.__getitem__)
+            if first < last:
+                places.append((last - first, first, (start, end)))
+        found, room = {}, PUBLISHED_EVENTS_MAX
+        for count, first, span in sorted(places):
+            if (room := room - count) >= 0:
+                found[span] = [events[at] for at in sorted(order[first : first + count])]
+            else:
+                self._fall_behind(span, events[0][0])
+        return found
+
     def replace(self, keyspace: Keyspace) -> None:
         """Switch to the state from a snapshot. Every watcher reads what it missed from the new history."""
-        self._all_fall_behind(self.keyspace.revision + 1)
+        for span in list(self.index.watchers):
+            self._fall_behind(span, self.keyspace.revision + 1)
         self.keyspace = keyspace
 
-    def _all_fall_behind(self, revision: int) -> None:
-        for watchers in list(self.index.watchers.values()):
-            for watcher in list(watchers):
-                watcher.stream.fall_behind(watcher, max(watcher.next_revision, revision))
+    def _fall_behind(self, span: _Span, revision: int) -> None:
+        for watcher in list(self.index.watchers[span]):
+            watcher.stream.fall_behind(watcher, max(watcher.next_revision, revision))
 
     def _encode_all(self, events: list[Event], shape: _Shape) -> list[bytes]:
         bodies = _Bodies(shape[3])

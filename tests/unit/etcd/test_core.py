@@ -282,3 +282,20 @@ def test_an_export_after_a_power_loss(tmp_path: Path, voters: tuple[int, ...], e
         store.directory.raftlog.save([(GROUP_ID, None, [entry], None)], sync=True)
     with dump_directory(str(tmp_path / "data")) as dump:
         assert [change.key for change in dump.changes] == exported
+
+
+def test_a_huge_change_leaves_the_watchers_of_few_of_its_keys_current(store: Store) -> None:
+    store.apply(*(put(b"%04d" % number) for number in range(limits.PUBLISHED_EVENTS_MAX + 1)))
+    wanted = {
+        (b"other", b""): [],
+        (b"0007", b""): [b"0007"],
+        (b"00070", b"00071"): [],
+        (b"4999", b"\0"): [b"4999", b"5000", b"z", b"a"],
+    }
+    streams = [WatchStream(store.watches, lambda: None) for _ in wanted]
+    for stream, (key, end) in zip(streams, wanted, strict=True):
+        stream.create(pb.WatchCreateRequest(key=key, range_end=end))
+    store.apply(delete(**ALL), put(b"z"), put(b"a"))
+    store.apply((Op.COMPACT, arguments(store.keyspace.revision)))
+    for stream, keys in zip(streams, wanted.values(), strict=True):
+        assert [event.kv.key for one in drain(stream) for event in one.events] == keys and stream.watchers
