@@ -68,6 +68,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Leaders change often on {{ $labels.instance }}."
+      - alert: NoKVEtcdAlarm
+        expr: etcd_debugging_server_alarms == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes because of the alarm {{ $labels.alarm_type }}."
+      - alert: NoKVEtcdNoLeader
+        expr: etcd_server_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} knows no leader. Run etcdctl endpoint status --cluster."
+      - alert: NoKVEtcdNearQuota
+        expr: etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses more than 80% of --quota-backend-bytes."
       # nokv backup metrics writes this metric. The limit suits one backup a day.
       # It looks back a week, because the metric disappears while the repository is not mounted.
       - alert: NoKVBackupStale

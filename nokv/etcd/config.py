@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from nokv.engine.options import Options
 from nokv.errors import UsageError
+from nokv.etcd.web_tokens import WebTokens
 from nokv.multiraft.endpoint import timeout_scale
 from nokv.multiraft.membership.decide import node_of
 from nokv.rpc.tls import Tls, split_address
@@ -38,6 +39,10 @@ class Urls:
     existing: bool
     keeps_address: bool = False
     """True if `peer_address` is only a default, so that a member of a cluster keeps the address that it has there."""
+    peer_tls: Tls | None = None
+    """The certificates for calls to https:// URLs, even if this member's own peer URL is http://."""
+    schemes: dict[str, str] = field(default_factory=dict)
+    """The scheme that --initial-cluster gives for each address."""
 
 
 @dataclass(slots=True)
@@ -55,12 +60,16 @@ class EtcdConfig:
     peers: Mapping[int, str] = field(default_factory=dict)
     joins: bool = False
     """True if it joins a running cluster, so that it never founds one."""
+    forces_new_cluster: bool = False
+    """True if it leaves its cluster at the start, and founds a new one with the same data."""
     name: str = ""
     quota_bytes: int = 2 << 30
     request_bytes_max: int = 1536 << 10
     txn_operations_max: int = 128
     keep_revisions: int = 0
     """The number of revisions that automatic compaction keeps, or 0 to turn it off."""
+    keep_revisions_interval_s: float = 0.0
+    """The time between these compactions. With 0, one begins whenever the history is a tenth too long."""
     progress_interval_s: float = 600.0
     tick_interval_s: float = 0.05
     election_ticks: int = 10
@@ -84,6 +93,8 @@ class EtcdConfig:
     """Whether a client without a token is treated as the user named in its certificate."""
     serves_json: bool = True
     token_idle_s: float = 300.0
+    web_tokens: WebTokens | None = None
+    """If set, this replaces the simple tokens."""
     bcrypt_cost: int = 10
 
     @property

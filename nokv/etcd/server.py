@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import logging
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, suppress
@@ -10,7 +12,7 @@ from typing import Any
 
 from prometheus_client import PROCESS_COLLECTOR, Metric
 
-from nokv.errors import UsageError
+from nokv.errors import Unavailable, UsageError
 from nokv.etcd.config import EtcdConfig, Listener, Urls
 from nokv.etcd.core.members import Roster
 from nokv.etcd.front.site import Pages, serve_clients
@@ -29,14 +31,17 @@ from nokv.rpc.http2.server import Server
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.http2.web import Site
 from nokv.rpc.limits import Limits
-from nokv.rpc.tls import split_address
+from nokv.rpc.tls import Tls, split_address
 from nokv.rpc.transport import bind
 from nokv.server.descriptors import room_for_monitors
 
 __all__ = ["EtcdConfig", "EtcdServer"]
 
+log = logging.getLogger("nokv.etcd")
+
 HAND_OVER_S = 1.0
 GRACE_S = 0.2
+WILDCARDS = "0.0.0.0", "::"
 
 
 class EtcdServer:
@@ -89,9 +94,10 @@ class EtcdServer:
         config, ports, parts, loop = self.config, self._ports, self._parts, asyncio.get_running_loop()
         ask_s = ASK_S * config.timeout_scale
         if config.urls is not None:
-            await identify(config, config.urls, ports.files, PeerCalls(ports.dial, ask_s).ask_at)
+            await identify(config, config.urls, ports.files, PeerCalls(ports, config.urls, ask_s).ask_at)
         directory = Directory(config.workdir, config.node_id, ports.files, ports.executor, config.engine_options)
         parts.callback(self._close, directory)
+        directory.refuse_ignored_restore()
         roster = directory.machine.roster
         listening = self._listen(roster) if config.urls is None else self._listen_at(config.urls)
         server, peer_server, peer_address, client_address = listening
@@ -99,9 +105,17 @@ class EtcdServer:
             if config.urls.keeps_address and config.node_id in roster.members:
                 peer_address = roster.members[config.node_id].peer_address
             config.peers = {config.node_id: peer_address}
-        peers = Peers(directory, config.peers, ports.dial, ask_s)
+        if config.forces_new_cluster:
+            config.peers, config.joins = {config.node_id: peer_address}, False
+            members = {*roster.members, *map(node_of, directory.machine.applied.membership.voters)}
+            if members - {config.node_id} or (roster.cluster_id and not directory.has_log):
+                log.warning("--force-new-cluster: member %d founds a new cluster with its data", config.node_id)
+                directory.leave_cluster(config.node_id)
+        peers = Peers(directory, config, ports, ask_s)
         transport = ports.open_transport(config.node_id, peers.resolve, config.timeout_scale)
         parts.push_async_callback(transport.close)
+        if config.urls is not None:
+            transport.endpoint.tls_for = peers.tls_for
         host = MultiRaftHost(
             directory.raftlog,
             transport,
@@ -162,7 +176,7 @@ class EtcdServer:
         config = self.config
         server, self.address = self._open_server(config.address)
         host, _, port = self.address.rpartition(":")
-        everywhere = split_address(self.address)[0] in ("0.0.0.0", "::")
+        everywhere = split_address(self.address)[0] in WILDCARDS
         if everywhere and not config.peers and len(roster.members) > 1:
             hint = f"add --peer {config.node_id}=HOST:PORT"
             raise UsageError(f"the other members cannot reach this one at {self.address}", hint=hint)
@@ -180,15 +194,14 @@ class EtcdServer:
         return server, peer_server, urls.peer_address, urls.client_urls[0].partition("://")[2]
 
     def _bind_all(self, server: Server, listeners: list[Listener]) -> str:
-        """Bind `listeners` and return the first address. One on 0.0.0.0 replaces others with the same port and TLS."""
+        """Bind `listeners` and return the first address. A wildcard replaces others with the same port and TLS."""
         self._parts.push_async_callback(server.stop, GRACE_S)
-        wide = {(one.address.rpartition(":")[2], one.tls) for one in listeners if one.address.startswith("0.0.0.0:")}
-        needed = [
-            one
-            for one in dict.fromkeys(listeners)
-            if one.address.startswith(("0.0.0.0:", "[")) or (one.address.rpartition(":")[2], one.tls) not in wide
-        ]
-        addresses = [bind(server, one.address, one.tls) for one in needed]
+        places = [(*split_address(one.address), one.tls) for one in listeners]
+        wide = dict.fromkeys((port, tls) for host, port, tls in places if host in WILDCARDS)
+        addresses = [_bind_everywhere(server, port, tls) for port, tls in wide]
+        for one in dict.fromkeys(listeners):
+            if (split_address(one.address)[1], one.tls) not in wide:
+                addresses.append(bind(server, one.address, one.tls))
         return addresses[0]
 
     def _open_server(self, address: str) -> tuple[Any, str]:
@@ -223,3 +236,14 @@ class EtcdServer:
 
     def stats(self) -> dict[str, Any]:
         return {"node_id": self.config.node_id, **self.node.stats(), "raft": self.node.host.stats()}
+
+
+def _bind_everywhere(server: Server, port: int, tls: Tls | None) -> str:
+    """Listen on all addresses of IPv4 and, if this machine has it, of IPv6. Either wildcard means that in etcd."""
+    address = bind(server, f"0.0.0.0:{port}", tls)
+    try:
+        bind(server, f"[::]:{split_address(address)[1]}", tls)
+    except Unavailable as error:
+        if getattr(error.__cause__, "errno", 0) not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+            raise
+    return address

@@ -127,7 +127,8 @@ class Endpoint:
             0,
         )
         self._resolve = resolve
-        self._tls = tls
+        self.tls_for: Callable[[str], Tls | None] = lambda _address: tls
+        """Returns the certificates for a new connection to an address, or None for plain text."""
         self.identity = identity
         self.accepts = accepts
 
@@ -135,7 +136,7 @@ class Endpoint:
         return self.addresses.get(node_id) or self._resolve(node_id)
 
     def open_channel(self, address: str) -> Channel:
-        return open_channel(address, self._tls, message_bytes_max=MESSAGE_BYTES_MAX)
+        return open_channel(address, self.tls_for(address), message_bytes_max=MESSAGE_BYTES_MAX)
 
     def introduction(self) -> tuple[tuple[str, str], ...]:
         """Return the gRPC metadata that identifies this process on each stream that it opens."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import tomllib
 from pathlib import Path
 
-EXTRAS = ("server", "shell", "redis", "dashboard", "tls", "s3")
+EXTRAS = ("server", "shell", "redis", "dashboard", "tls", "s3", "jwt")
 
 
 def main() -> None:

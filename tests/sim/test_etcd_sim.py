@@ -226,6 +226,16 @@ async def test_old_revisions_are_compacted_if_asked(world: World) -> None:
     await refused("compacted", value(world, 1, revision=19))
 
 
+@scenario(1, keep_revisions=10, keep_revisions_interval_s=30)
+async def test_compaction_by_revision_waits_for_its_interval(world: World) -> None:
+    await asyncio.gather(*(world.call(1, "Put", key=b"k", value=b"v") for _ in range(28)))
+    await asyncio.sleep(20)
+    assert await value(world, 1, revision=3) == b"v"
+    await asyncio.sleep(12)
+    assert await value(world, 1, revision=20) == b"v"
+    await refused("compacted", value(world, 1, revision=19))
+
+
 @scenario()
 async def test_tokens_hold_at_every_member_and_guard_watches(world: World) -> None:
     await world.call(1, "UserAdd", name="root", password="secret")

@@ -212,7 +212,8 @@ def find_other_store(files: Files, path: str) -> OtherStore | None:
         copy = f"nokv import --from-{option} {shlex.quote(path)} --db NEW  # copies what it holds"
         return OtherStore(what, hint=copy)
     for mark, what in MARKS.items():
-        if files.exists(f"{path}/{mark}"):
+        is_imported = mark == "member/snap" and MODE_FILE in names  # nokv etcd leaves a restored folder in place
+        if files.exists(f"{path}/{mark}") and not is_imported:
             return OtherStore(what)
     for name in [name for name in names if SINGLE_FILES.fullmatch(name)][:FILES_MAX]:
         what = name_file(files, f"{path}/{name}")

@@ -33,6 +33,8 @@ class Member:
     client_address: str = ""
     client_urls: list[str] = field(default_factory=list)
     """If not empty, these replace `client_address`. A member of release 0.2.0 discards them."""
+    peer_scheme: str = ""
+    """Either http or https. A member of release 0.3.0 discards it, and calls all others as it is called itself."""
 
 
 @dataclass(slots=True)

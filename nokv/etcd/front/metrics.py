@@ -12,6 +12,7 @@ from prometheus_client.registry import Collector
 from nokv.etcd.binding import Traffic
 from nokv.etcd.member.node import EtcdNode
 from nokv.etcd.services.maintenance import VERSION
+from nokv.pb import etcd_pb2 as pb
 from nokv.rpc import latencies
 from nokv.rpc.etcd import METHODS
 
@@ -74,6 +75,10 @@ class Metrics(Collector):
             family = GaugeMetricFamily(f"etcd_{label}", "Always 1.", labels=[label])
             family.add_metric([value], 1)
             yield family
+        alarms = GaugeMetricFamily("etcd_debugging_server_alarms", "Active alarms.", labels=["server_id", "alarm_type"])
+        for node_id, kind in self._node.machine.roster.alarms:
+            alarms.add_metric([f"{node_id:x}", pb.AlarmType.Name(kind)], 1)
+        yield from [alarms] * bool(alarms.samples)
         yield _histogram("etcd_disk_wal_fsync_duration_seconds", "Syncs of the Raft log.", {(): latencies.FSYNCS})
         yield from self._calls()
 

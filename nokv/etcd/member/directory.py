@@ -14,7 +14,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 import nokv
-from nokv.engine.directory.mode import CLUSTER, MODE_FILE, STANDALONE, ModeRecord, read_mode, write_mode
+from nokv.engine.directory.contents import holds_database, refuse_foreign_files, refuse_other_store
+from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
 from nokv.engine.options import Options
 from nokv.engine.sst.external import write_external
 from nokv.env.files import OsFiles
@@ -25,9 +26,13 @@ from nokv.etcd.core.commands import FORMAT, Op, Proposal, decode, encode
 from nokv.etcd.core.dump import Dump, dump_of, load
 from nokv.etcd.core.keyspace import POSITION, Keyspace
 from nokv.etcd.core.machine import APPLIED_ROW, Applied, Machine, Parsers
+from nokv.etcd.core.members import Roster
 from nokv.etcd.core.rows import Rows
 from nokv.etcd.core.steps import Steps, advance
+from nokv.etcd.files import restored
+from nokv.etcd.files.snapshot import read_snapshot
 from nokv.multiraft.membership.decide import node_of
+from nokv.multiraft.membership.directory import HOME_FILE, INCARNATIONS_FILE, MEMBER_FILE
 from nokv.multiraft.raftlog import GroupLog, RaftLog
 from nokv.pb import etcd_pb2 as pb
 from nokv.raft.confchange import decode_conf_change, next_conf_state
@@ -39,8 +44,8 @@ __all__ = [
     "SHARED_ROWS",
     "Directory",
     "dump_directory",
+    "import_restored",
     "load_directory",
-    "refuse_directory_of_etcd",
 ]
 
 ROLE = "etcd"
@@ -60,31 +65,49 @@ _WRITTEN_LAST = b"lm"
 """The prefixes of lease and metadata rows. They cannot be rolled back, so they are written with an entry's
 last part.
 """
+_IDENTITY_FILES = INCARNATIONS_FILE, MEMBER_FILE, HOME_FILE
 REPLAY_SLICE_COST = 2000
 _NO_MEMBER = 0  # the member id of an imported directory until its first start
 
 
-def refuse_directory_of_etcd(workdir: str, files: Files | None = None) -> None:
-    """Raise PreconditionFailed, with instructions for importing the data, if this is a data directory of
-    etcd itself.
+def _has_folder_of_etcd(workdir: str, files: Files) -> bool:
+    return any(files.exists(f"{workdir}/member/{name}") for name in ("snap", "wal"))
+
+
+def _directory_of_etcd(workdir: str) -> PreconditionFailed:
+    stored = shlex.quote(f"{workdir}/{restored.DATABASE}")
+    return PreconditionFailed(
+        f"{workdir} is a data directory of etcd, which has to be imported; nothing in it was changed",
+        hint="while etcd runs: etcdctl snapshot save FILE, then nokv etcd import FILE --data-dir NEW. "
+        f"After a clean stop: nokv etcd import {stored} --skip-hash-check --data-dir NEW",
+    )
+
+
+def import_restored(workdir: str) -> None:
+    """Import what `etcdutl snapshot restore` has put into the directory, unless a member has started there.
+
+    The restored files stay as they are. Raises PreconditionFailed if etcd itself has run on them.
     """
-    if any((files or OsFiles()).exists(f"{workdir}/member/{name}") for name in ("snap", "wal")):
-        stored = shlex.quote(f"{workdir}/member/snap/db")
-        raise PreconditionFailed(
-            f"{workdir} is a data directory of etcd, which has to be imported; nothing in it was changed",
-            hint="while etcd runs: etcdctl snapshot save FILE, then nokv etcd import FILE --data-dir NEW. "
-            f"After a clean stop: nokv etcd import {stored} --skip-hash-check --data-dir NEW",
-        )
+    files = OsFiles()
+    if not _has_folder_of_etcd(workdir, files) or read_mode(workdir, files).store_id != _NO_MEMBER:
+        return
+    if not restored.restored_members(workdir):
+        raise _directory_of_etcd(workdir)
+    with open(path := f"{workdir}/{restored.DATABASE}", "rb") as file:
+        _load(workdir, read_snapshot(file, path, check_hash=False), restored.fingerprint(workdir))
 
 
 def _open_database(workdir: str, node_id: int, files: Files, executor: Executor | None, options: Options) -> nokv.DB:
-    refuse_directory_of_etcd(workdir, files)
     files.makedirs(workdir)
     record = read_mode(workdir, files)
-    if record.mode == STANDALONE:
-        if any(not name.startswith(MODE_FILE) and name != "lost+found" for name in files.listdir(workdir)):
-            hint = "to take over the data of an etcd: etcdctl snapshot save FILE, then nokv etcd import"
-            raise PreconditionFailed(f"{workdir} holds something else: a member needs an empty directory", hint=hint)
+    if record.mode == STANDALONE:  # Installers keep their own files in the directory, so only stores are refused.
+        if holds_database(files, workdir):
+            raise PreconditionFailed(f"{workdir} holds a database that is not a member's", hint="use another directory")
+        if not _has_folder_of_etcd(workdir, files):
+            refuse_other_store(files, workdir)
+        elif node_id != _NO_MEMBER:
+            raise _directory_of_etcd(workdir)
+        refuse_foreign_files(files, workdir)
         write_mode(workdir, ModeRecord(CLUSTER, node_id, role=ROLE), files)
     elif record.role != ROLE:
         raise ModeError(f"{workdir} belongs to a {record.role}, not to nokv etcd", mode=record.mode)
@@ -145,6 +168,33 @@ class Directory:
     def close(self) -> None:
         self.db.close()
 
+    def refuse_ignored_restore(self) -> None:
+        """Raise PreconditionFailed if the directory also holds data of etcd, other than what it has imported."""
+        workdir = self.db.path
+        if _has_folder_of_etcd(workdir, self._files) and self.db.get(_IMPORTED_ROW) != restored.fingerprint(workdir):
+            raise PreconditionFailed(
+                f"{workdir} holds the data of a member, and other data of etcd in its folder member",
+                hint="to start from that folder, move it into an empty directory; otherwise move it away",
+            )
+
+    def leave_cluster(self, node_id: int) -> None:
+        """Apply the whole log, and forget it and the cluster. The member can then found a new one with its data.
+
+        Its uncommitted entries count, because they may have been acknowledged. An interrupted call can be repeated.
+        """
+        if self.has_log:
+            self._replay(node_id, whole=True)
+            self.db.flush()
+            self.raftlog.remove(GROUP_ID)
+        for path in filter(self._files.exists, (f"{self.db.path}/{name}" for name in _IDENTITY_FILES)):
+            self._files.remove(path)
+            self._files.sync_dir(path.rpartition("/")[0])
+        self.machine.roster, self.machine.applied = Roster(), Applied()
+        self.machine.save_roster()
+        self.machine.rows.pending[_INSTALLING_ROW] = None
+        self.write()
+        self.db.flush()
+
     @property
     def has_log(self) -> bool:
         return self.raftlog.has_group(GROUP_ID)
@@ -164,8 +214,8 @@ class Directory:
                 _write_rows(self.db, keyspace.rows.take(), self._files)
         _write_rows(self.db, {APPLIED_ROW: bytes([FORMAT]) + row[1:]}, self._files)
 
-    def _replay(self, node_id: int) -> None:
-        """Apply the committed entries of the log.
+    def _replay(self, node_id: int, *, whole: bool = False) -> None:
+        """Apply the committed entries of the log or, with `whole`, all of them.
 
         A power loss may set the commit index back, but everything in a sole voter's log counts as committed.
         """
@@ -174,7 +224,8 @@ class Directory:
         log.recover_applied(applied.index, applied.term, applied.membership, from_snapshot=installed)
         self.raftlog.sync()  # A flush must not make rows durable before their entries are.
         for entry in log.entries(applied.index + 1, log.last_index() + 1, NO_LIMIT):
-            if entry.index > log.hard_state.commit and [*map(node_of, applied.membership.voters)] != [node_id]:
+            counts = whole or entry.index <= log.hard_state.commit
+            if not counts and [*map(node_of, applied.membership.voters)] != [node_id]:
                 break
             machine.advance(entry.index, entry.term)
             if entry.kind is not EntryKind.NORMAL:
@@ -248,8 +299,17 @@ class Directory:
 
 def load_directory(workdir: str, dump: Dump) -> None:
     """Create a directory from `dump`, with which any member can found a new cluster. Safe to repeat if interrupted."""
+    if _has_folder_of_etcd(workdir, OsFiles()):
+        raise _directory_of_etcd(workdir)
+    _load(workdir, dump, b"")
+
+
+def _load(workdir: str, dump: Dump, source: bytes) -> None:
+    """`source` is the fingerprint of the restored folder that `dump` comes from, or empty."""
     files = OsFiles()
     with _open_database(workdir, _NO_MEMBER, files, None, {}) as db:
+        if source and db.get(_IMPORTED_ROW) == source:
+            return
         if db.get(_IMPORTED_ROW) is not None:
             raise PreconditionFailed(f"{workdir} holds imported data already", hint="use a new directory")
         db.enable_table_format()
@@ -258,7 +318,7 @@ def load_directory(workdir: str, dump: Dump) -> None:
         machine = Machine(db, PARSERS)
         for _ in load(machine, dump):
             _write_rows(db, machine.take_rows(), files)
-        machine.rows.pending[_IMPORTED_ROW] = b""
+        machine.rows.pending[_IMPORTED_ROW] = source
         _write_rows(db, machine.take_rows(), files)
         db.flush()
 

@@ -255,6 +255,7 @@ class Membership:
                     self._peer_address, record.peer_id, False, record.directory, name, self._client_address
                 )
                 announced.client_urls = node.config.urls.client_urls if node.config.urls else []
+                announced.peer_scheme = "http" if node.ports.tls is None else "https"
                 await node.command(Op.PUBLISH, self._id, announced)
                 self.published = True
 

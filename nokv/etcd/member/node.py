@@ -97,6 +97,7 @@ class EtcdNode(GroupCallbacks):
         self._applier = Applier(directory, self._writes, config.apply_slice_cost, self._written)
         self._written_index = self.machine.applied.index
         self._now_s = self._leader_changed_s = self._written_s = self._indexed_s = ports.clock.monotonic_ns() / 1e9
+        self._compacted_s = self._now_s
         self._flush_scheduled = False
         self._sweeping = False
         self._revisions: deque[tuple[float, int]] = deque()  # (time, revision), sampled ten times per `keep_s`
@@ -347,15 +348,22 @@ class EtcdNode(GroupCallbacks):
         if self.leads and self._now_s > self._leader_changed_s + self._grace_s and not self._applier.paused:
             for expiry in self.machine.leases.due(EXPIRIES_PER_TICK):
                 self.submit(Op.EXPIRE, "", arguments(*expiry), ignore)
-            keyspace, keep = self.machine.keyspace, self.config.keep_revisions
-            if keep and keyspace.revision - max(keyspace.compacted, 0) > keep + keep // 10:
-                self.submit(Op.COMPACT, "", arguments(keyspace.revision - keep), ignore)
+            if self.config.keep_revisions:
+                self._compact_by_count()
         if self.config.keep_s:
             self._compact_by_age()
         self._flush()
         self.snapshots.maintain(self.raft.state)
         if not self._sweeping:
             self._sweep()
+
+    def _compact_by_count(self) -> None:
+        keyspace, keep = self.machine.keyspace, self.config.keep_revisions
+        interval_s = self.config.keep_revisions_interval_s
+        if self._now_s >= max(self._compacted_s, self._leader_changed_s) + interval_s:
+            self._compacted_s = self._now_s
+            if keyspace.revision - max(keyspace.compacted, 0) > keep + (0 if interval_s else keep // 10):
+                self.submit(Op.COMPACT, "", arguments(keyspace.revision - keep), ignore)
 
     def _compact_by_age(self) -> None:
         """Compact revisions older than `keep_s`. Every member samples them, so that a new leader can

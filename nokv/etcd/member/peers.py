@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
 import grpc
 
+from nokv.etcd.config import EtcdConfig, Urls
 from nokv.etcd.core.commands import decode, encode
 from nokv.etcd.member.directory import Directory
+from nokv.metaroot.server import ServerPorts
 from nokv.multiraft.membership.decide import Report
-from nokv.rpc.callers import Dial
+from nokv.rpc.callers import dial_with
+from nokv.rpc.client import with_cluster
 from nokv.rpc.http2.status import RpcError, StatusCode
+from nokv.rpc.tls import Tls
 
 __all__ = ["Admission", "Introduction", "MemberStatus", "PeerCalls", "Peers", "Question", "serve_peers"]
 
@@ -76,39 +80,76 @@ def serve_peers(server: Any, **methods: Callable[[Any], Awaitable[object]]) -> N
 
 
 class PeerCalls:
-    """Calls members by their addresses, and logs each kind of failure once. `ask_s` is the timeout of a question."""
+    """Calls members by their addresses, and logs each kind of failure once. `ask_s` is the timeout of a question.
 
-    def __init__(self, dial: Dial, ask_s: float) -> None:
+    While a cluster switches to TLS, its members have different schemes. A member is called with the scheme that is
+    recorded for it. If that fails, this member's own scheme is tried, because all may have switched at once.
+    """
+
+    def __init__(self, ports: ServerPorts, urls: Urls | None, ask_s: float) -> None:
         self.ask_s = ask_s
-        self._dial = dial
+        self._ports = ports
+        self._urls = urls
         self._logged_errors: dict[str, str] = {}
+        self._connections: Counter[str] = Counter()
+
+    def _scheme(self, address: str) -> str:
+        return self._urls.schemes.get(address, "") if self._urls else ""
+
+    def _identities(self, address: str) -> list[Tls | None]:
+        """Return the certificates with which to call an address, in order. None stands for plain text."""
+        own, scheme = self._ports.tls, self._scheme(address)
+        if self._urls is None or not scheme:
+            return [own]
+        return list(dict.fromkeys([self._urls.peer_tls if scheme == "https" else None, own]))
+
+    def tls_for(self, address: str) -> Tls | None:
+        """Return the certificates for a Raft connection. Successive calls rotate through the possible ones."""
+        found = self._identities(address)
+        self._connections[address] += 1
+        return found[(self._connections[address] - 1) % len(found)]
 
     async def ask_at(self, address: str, me: Introduction) -> MemberStatus | None:
         return await self._call(address, "Ask", me, MemberStatus, self.ask_s)
 
     async def _call(self, address: str, name: str, me: Introduction, kind: type[T], timeout_s: float) -> T | None:
-        channel = self._dial(address)
         try:
-            call = channel.unary_unary(f"/{SERVICE}/{name}", request_serializer=encode, response_deserializer=bytes)
-            return decode(await call(me, timeout=timeout_s), kind)
+            return decode(await self._send(address, name, me, timeout_s), kind)
         except RpcError as error:
             if self._logged_errors.get(address) != error.details():
                 self._logged_errors[address] = error.details()
                 away = error.code() in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
                 log.log(logging.INFO if away else logging.WARNING, "the member at %s: %s", address, error.details())
             return None
-        finally:
-            await channel.close(None)
+
+    async def _send(self, address: str, name: str, request: object, timeout_s: float) -> bytes:
+        ports, failures = self._ports, []
+        for tls in self._identities(address):
+            channel = (ports.dial if tls is ports.tls else with_cluster(dial_with(tls), ports.cluster))(address)
+            try:
+                call = channel.unary_unary(f"/{SERVICE}/{name}", request_serializer=encode, response_deserializer=bytes)
+                return bytes(await call(request, timeout=timeout_s))
+            except RpcError as error:
+                if error.code() is not StatusCode.UNAVAILABLE:
+                    raise
+                failures.append(error)
+            finally:
+                await channel.close(None)
+        raise failures[0]
 
 
 class Peers(PeerCalls):
-    def __init__(self, directory: Directory, configured: Mapping[int, str], dial: Dial, ask_s: float) -> None:
+    def __init__(self, directory: Directory, config: EtcdConfig, ports: ServerPorts, ask_s: float) -> None:
         self.heard: dict[int, str] = {}
         """Addresses that members have announced. A member may have moved while there was no leader to record that."""
-        super().__init__(dial, ask_s)
+        super().__init__(ports, config.urls, ask_s)
         self._directory = directory
-        self._configured = configured
+        self._configured = config.peers
         self._dialled: Counter[int] = Counter()
+
+    def _scheme(self, address: str) -> str:
+        members = self._directory.machine.roster.members.values()
+        return next((one.peer_scheme for one in members if one.peer_address == address), "") or super()._scheme(address)
 
     def known(self) -> set[int]:
         roster = self._directory.machine.roster
@@ -144,10 +185,5 @@ class Peers(PeerCalls):
 
     async def question(self, node_id: int, name: str, question: Question) -> int | None:
         """Return the member's answer to Lease or Hash, or None if it has none. Raises RpcError."""
-        channel = self._dial(self.resolve(node_id) or "")
-        try:
-            call = channel.unary_unary(f"/{SERVICE}/{name}", request_serializer=encode, response_deserializer=bytes)
-            timeout_s = HASH_S if name == "Hash" else COMMIT_ASKS * self.ask_s
-            return decode(await call(question, timeout=timeout_s), tuple[int | None])[0]
-        finally:
-            await channel.close(None)
+        timeout_s = HASH_S if name == "Hash" else COMMIT_ASKS * self.ask_s
+        return decode(await self._send(self.resolve(node_id) or "", name, question, timeout_s), tuple[int | None])[0]

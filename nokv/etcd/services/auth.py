@@ -80,10 +80,13 @@ class AuthService:
         if not accounts.enabled:
             raise errors.AUTH_NOT_ENABLED()
         stored = accounts.users[request.name].password if request.name in accounts.users else ""
+        revision = accounts.revision  # of the password that is verified
         # An unknown user takes as long as a wrong password.
         salt = stored.encode() if _HASH.fullmatch(stored) else bcrypt.gensalt(self._node.config.bcrypt_cost)
         if not secrets.compare_digest((await self._bcrypt(request.password, salt)).encode(), stored.encode()):
             raise errors.AUTH_FAILED()
+        if (web_tokens := self._node.config.web_tokens) is not None:
+            return pb.AuthenticateResponse(token=web_tokens.issue(request.name, revision))
         token = secrets.token_urlsafe(24)
         await self._node.command(Op.AUTHENTICATE, stored, token_digest(token), user=request.name)
         return pb.AuthenticateResponse(token=token)

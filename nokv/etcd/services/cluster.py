@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 from urllib.parse import urlsplit
 
 from nokv.errors import UsageError
@@ -55,7 +56,7 @@ class ClusterService:
             pb.Member(
                 ID=node_id,
                 name=member.name,
-                peerURLs=[f"{scheme}://{member.peer_address}"],
+                peerURLs=[f"{member.peer_scheme or scheme}://{member.peer_address}"],
                 clientURLs=member.client_urls or [f"{scheme}://{member.client_address}"] * bool(member.client_address),
                 isLearner=member.learner,
             )
@@ -75,6 +76,7 @@ class ClusterService:
         await self._gate.admit(caller, admin=True)
         address = _address_of(request.peerURLs)
         await self._node.command(Op.ADD_MEMBER, address, request.isLearner)
+        await self._record_scheme(request.peerURLs)
         members = self._members()
         added = next((member for member in members if _address_of(member.peerURLs) == address), None)
         return pb.MemberAddResponse(member=added, members=members)
@@ -82,7 +84,15 @@ class ClusterService:
     async def update(self, request: pb.MemberUpdateRequest, caller: Caller) -> pb.MemberUpdateResponse:
         await self._gate.admit(caller, admin=True)
         await self._node.command(Op.MOVE_MEMBER, request.ID, _address_of(request.peerURLs))
+        await self._record_scheme(request.peerURLs)
         return pb.MemberUpdateResponse(members=self._members())
+
+    async def _record_scheme(self, urls: Sequence[str]) -> None:
+        """Record how the member at this URL is called. Without etcd's URL flags, all members are called alike."""
+        address, scheme = _address_of(urls), urlsplit(urls[0]).scheme
+        for node_id, member in list(self._node.machine.roster.members.items()):
+            if self._node.config.urls and member.peer_address == address and member.peer_scheme != scheme:
+                await self._node.command(Op.PUBLISH, node_id, replace(member, peer_scheme=scheme))
 
     async def remove(self, request: pb.MemberRemoveRequest, caller: Caller) -> pb.MemberRemoveResponse:
         node = self._node

@@ -157,7 +157,9 @@ class Gate:
     def _known_user(self, caller: Caller) -> str | None:
         if not caller.token:
             return caller.common_name if self.node.config.certificate_users else ""
-        machine = self.node.machine
+        machine, web_tokens = self.node.machine, self.node.config.web_tokens
+        if web_tokens is not None:
+            return web_tokens.user(caller.token, machine.accounts.revision)
         return machine.tokens.use(token_digest(caller.token), machine.leases.now_s, self.node.config.token_idle_s)
 
     def write(self, op: Op, user: str, data: bytes, reply: Reply, *, grows: bool) -> None:

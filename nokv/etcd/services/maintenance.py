@@ -18,8 +18,8 @@ from nokv.rpc.roles import Role
 
 __all__ = ["VERSION", "MaintenanceService"]
 
-VERSION = "3.5.13"
-"""The reported etcd version. Kubernetes trusts watch progress responses from this version on."""
+VERSION = "3.5.24"
+"""The reported etcd version. The API is that of 3.5, and kubeadm 1.34 refuses earlier patch releases."""
 
 
 class MaintenanceService:

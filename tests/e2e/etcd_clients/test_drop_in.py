@@ -61,7 +61,7 @@ def test_the_sources_of_settings(tmp_path: Path) -> None:
     settings = gather({"name": "a"}, {"ETCD_CONFIG_FILE": str(file)})
     assert (settings.text("name"), settings.text("peer-cert-file")) == ("", "c")
     assert settings.seconds("watch-progress-notify-interval", 0) == pytest.approx(5)
-    for text in ("[a", "- a", "name: {a: b}", "peer-transport-security: {allowed-cn: [a]}", "force-new-cluster: true"):
+    for text in ("[a", "- a", "name: {a: b}", "peer-transport-security: {allowed-cn: [a]}", "unsafe-no-fsync: true"):
         file.write_text(text)
         with pytest.raises(NoKVError):
             gather({"config-file": str(file)}, {})

@@ -55,7 +55,7 @@ def test_every_metric_has_a_name_and_a_type_of_etcd(both: tuple[str, str]) -> No
 
 def test_health_tells_of_alarms(address: str) -> None:
     ours = {"nokv": nokv.__version__, "nokv_formats": "etcd-v1"}
-    assert ask(address, "/version") == (200, {"etcdserver": "3.5.13", "etcdcluster": "3.5.0", **ours})
+    assert ask(address, "/version") == (200, {"etcdserver": "3.5.24", "etcdcluster": "3.5.0", **ours})
     for action, expected in (("ACTIVATE", (503, "false", "ALARM NOSPACE")), ("DEACTIVATE", (200, "true", ""))):
         ask(address, "/v3/maintenance/alarm", {"action": action, "memberID": 1, "alarm": "NOSPACE"})
         status, said = ask(address, "/health")

@@ -68,10 +68,11 @@ def test_a_directory_serves_only_its_own_member(tmp_path: Path) -> None:
         nokv.open(data)
     with pytest.raises(ModeError, match="belongs to nokv etcd"):
         require_readable(str(data), write=False)
+    nokv.open(tmp_path / "embedded").close()
     for place, options, text in (
         (data, {"node_id": 2}, "belongs to member 1"),
         (data, {"peers": addresses(3)}, "never added"),
-        (tmp_path, {}, "holds something else"),
+        (tmp_path / "embedded", {}, "not a member's"),
         (tmp_path / "new", {"peers": addresses(2)}, "1, 3 or 5"),
     ):
         with pytest.raises(NoKVError, match=text):
@@ -173,3 +174,36 @@ def test_a_cluster_of_only_etcd_members_says_so(tmp_path: Path, command: str) ->
     finally:
         LocalCluster.load(cluster.directory).stop_all()
     assert done.returncode == 2 and f"etcd://{cluster.get('etcd-1').address}" in done.stderr
+
+
+def test_the_files_of_an_installer_stay_in_the_directory(tmp_path: Path) -> None:
+    paths = [tmp_path / name for name in ("config", "name", "snapshots/monday.db", "wal/note", "root/note")]
+    for path in paths:
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("mine")
+    for _ in range(2):
+        with EtcdThread(tmp_path) as server, connected(server.address) as stub:
+            stub.Put(PUT)
+    assert {path.read_text() for path in paths} == {"mine"}
+
+
+async def test_refused_certificates_are_logged_at_a_limited_rate(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    now = datetime.datetime.now(datetime.UTC)
+    for name in ("ours", "other"):
+        init_ca(tmp_path / name, now=now)
+        issue(tmp_path / name, "one", ["127.0.0.1"], now=now)
+    (tmp_path / "other/one/ca.crt").write_bytes((tmp_path / "ours/ca.crt").read_bytes())
+    ports = ServerPorts.over(load_tls(tmp_path / "ours/one"))
+    server = EtcdServer(EtcdConfig(1, "127.0.0.1:0", str(tmp_path / "data")), ports=ports)
+    await server.start()
+    try:
+        for _ in range(3):
+            async with open_channel(server.address, load_tls(tmp_path / "other/one")) as channel:
+                with pytest.raises(RpcError):
+                    await ask_as_member(channel)
+    finally:
+        await server.stop()
+    (line,) = [line for line in caplog.messages if "handshake" in line]
+    assert "127.0.0.1" in line and "certificate" in line

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import datetime
+import errno
 import importlib
 import resource
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
+import jwt
 import pytest
 
 from nokv.errors import NotSupported, UsageError
@@ -115,9 +119,9 @@ def test_separate_certificate_files_replace_the_directory(parse: Parse, tmp_path
 
 def test_other_values_that_etcd_takes(parse: Parse, tmp_path: Path) -> None:
     harmless = ("--strict-reconfig-check=false", "--experimental-corrupt-check-time=0m", "--quota-backend-bytes=-1")
-    config = parse(*harmless, "--listen-client-urls=http://[::]:7")[0]
-    assert config.quota_bytes > 1 << 60
-    assert [one.address for one in config.urls.clients] == ["[::]:7", "0.0.0.0:7"]
+    assert parse(*harmless)[0].quota_bytes > 1 << 60
+    config = parse("--auto-compaction-mode=revision", "--auto-compaction-retention=10")[0]
+    assert (config.keep_revisions, config.keep_revisions_interval_s) == (10, 300)
     with pytest.raises(NotSupported):
         parse("--experimental-corrupt-check-time=1m")
     with pytest.raises(UsageError, match="cipher-suites"):
@@ -128,3 +132,33 @@ def test_other_values_that_etcd_takes(parse: Parse, tmp_path: Path) -> None:
 def test_a_metrics_port_leaves_descriptors_for_the_engine(files: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _kind: (files, files))
     assert 100 < room_for_monitors() <= max(OWN_FILES, files // 8) // 4
+
+
+@pytest.mark.parametrize("has_ipv6", [True, False])
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]", ""])
+def test_a_wildcard_stands_for_both_address_families(parse: Parse, wildcard: str, has_ipv6: bool) -> None:
+    def listen(address, _context):
+        if address[0] == "::" and not has_ipv6:
+            raise OSError(errno.EAFNOSUPPORT, "no IPv6")
+        bound.append(address)
+        return address[1]
+
+    config, bound = parse(f"--listen-client-urls=http://[::1]:7,http://{wildcard}:7,http://127.0.0.1:8")[0], []
+    EtcdServer(config)._bind_all(SimpleNamespace(listen=listen, stop=None), config.urls.clients)
+    assert bound == [("0.0.0.0", 7), *[("::", 7)] * has_ipv6, ("127.0.0.1", 8)]
+
+
+def test_web_tokens(parse: Parse, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    certificate(tmp_path, "")
+    (tmp_path / "secret").write_bytes(b"s" * 32)
+    signed = parse("--auth-token=jwt,sign-method=ES256,priv-key=ca/one/tls.key,ttl=10m")[0].web_tokens
+    shared = parse("--auth-token=jwt,sign-method=HS256,priv-key=secret")[0].web_tokens
+    token = signed.issue("ada", 7)
+    unsigned = jwt.encode({"username": "ada", "revision": 7, "exp": 1 << 40}, None, "none")
+    assert signed.user(token, 7) == shared.user(shared.issue("ada", 7), 7) == "ada"
+    assert {signed.user(token, 8), shared.user(token, 7), signed.user(unsigned, 7), signed.user("é", 7)} == {None}
+    monkeypatch.setattr("nokv.etcd.web_tokens.time", SimpleNamespace(time=lambda: time.time() + 602))
+    assert signed.user(token, 7) is None
+    for wrong in ("none,priv-key=secret", "HS256", "RS256,priv-key=ca/one/tls.key", "ES256,priv-key=secret"):
+        with pytest.raises(UsageError, match="--auth-token"):
+            parse(f"--auth-token=jwt,sign-method={wrong}")

@@ -150,10 +150,12 @@ def etcd(**options: Any) -> None:
     from nokv import __version__
     from nokv.cli.commands.servers.etcd_settings import configure, listeners_of, log_level_of, tls_of, urls_of
     from nokv.etcd.config import EtcdConfig
-    from nokv.etcd.member.directory import refuse_directory_of_etcd
+    from nokv.etcd.files.restored import restored_members
+    from nokv.etcd.member.directory import import_restored
     from nokv.etcd.services.maintenance import VERSION
     from nokv.server.addresses import check_listen
     from nokv.server.daemon import run_loop
+    from nokv.server.directory import private_directory
     from nokv.server.options import DaemonOptions
 
     if options["version"]:
@@ -173,7 +175,6 @@ def etcd(**options: Any) -> None:
     if not workdir and not (by_url and settings.values):
         raise UsageError("nokv etcd needs a directory", hint="--workdir DIR")
     workdir = workdir or f"{settings.text('name', 'default')}.etcd"
-    refuse_directory_of_etcd(workdir)
     members = parse_peers(peers, "--peer")
     addr = addr or members.get(node_id, "127.0.0.1:2379")
     config = EtcdConfig(node_id, addr, workdir, members, options["joins"], tick_interval_s=tick_ms / 1000)
@@ -183,7 +184,7 @@ def etcd(**options: Any) -> None:
     client_tls, peer_tls = tls_of(settings, ""), tls_of(settings, "peer-")
     if by_url:
         config.name = config.name or "default"
-        config.urls, peer_tls = urls_of(settings, client_tls, peer_tls)
+        config.urls, peer_tls = urls_of(settings, client_tls, peer_tls, restored_members(workdir))
         config.certificate_users = settings.switch("client-cert-auth")
     else:
         client_tls = peer_tls = _one_identity(options["tls_dir"], client_tls, peer_tls)
@@ -204,6 +205,9 @@ def etcd(**options: Any) -> None:
     )
     for note in settings.notes:
         logging.getLogger("nokv.etcd").warning("%s", note)
+    if os.path.isdir(workdir):
+        with private_directory(workdir):
+            import_restored(workdir)
     run_loop(_serve(config, daemon, peer_tls))
 
 

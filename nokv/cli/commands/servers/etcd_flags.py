@@ -29,7 +29,7 @@ IMPLEMENTED = _names("""
     auto-compaction-mode auto-compaction-retention watch-progress-notify-interval initial-corrupt-check feature-gates
     cert-file key-file trusted-ca-file client-cert-auth peer-cert-file peer-key-file peer-trusted-ca-file
     peer-client-cert-auth cipher-suites tls-min-version tls-max-version auth-token-ttl bcrypt-cost enable-grpc-gateway
-    log-level debug
+    log-level debug auth-token force-new-cluster
 """)
 IGNORED = _names("""
     wal-dir snapshot-count snapshot-catchup-entries max-snapshots max-wals initial-election-tick-advance pre-vote
@@ -55,11 +55,9 @@ _CERTIFICATES = "make certificates with nokv cert, or with any other authority"
 _OWN_CA = "trust an authority that issues only the certificates that may connect"
 _HASHES = "use --initial-corrupt-check, and etcdctl endpoint hashkv --cluster"
 REFUSED: Mapping[str, tuple[str, str]] = {
-    "force-new-cluster": ("false", "nokv etcd export FILE --workdir DIR, then nokv etcd import FILE --workdir NEW"),
     "unsafe-no-fsync": ("false", "remove it: every write is synced"),
     "auto-tls": ("false", _CERTIFICATES),
     "peer-auto-tls": ("false", _CERTIFICATES),
-    "auth-token": ("simple", "use simple tokens, which every member accepts"),
     "host-whitelist": ("*", "use TLS; requests of web pages are always refused"),
     "proxy": ("off", "give the clients the members' addresses"),
     "corrupt-check-time": ("0s", _HASHES),

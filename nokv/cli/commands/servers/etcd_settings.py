@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 import ssl
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from nokv.cli.commands.servers.etcd_flags import Settings
 from nokv.errors import NotSupported, UsageError
 from nokv.etcd.config import EtcdConfig, Listener, Urls
+from nokv.etcd.web_tokens import WebTokens
 from nokv.rpc.tls import Tls, split_address
 from nokv.server.addresses import is_loopback
 
@@ -26,6 +28,7 @@ ADDRESS_SETTINGS = (
 CLIENT_URL, PEER_URL = "http://localhost:2379", "http://localhost:2380"
 _VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 _NO_QUOTA = 1 << 62
+REVISION_COMPACTION_S = 300.0
 _LEVELS = {"warn": "warning", "panic": "error", "fatal": "error"}
 
 
@@ -47,6 +50,8 @@ def configure(config: EtcdConfig, settings: Settings) -> None:
     config.txn_operations_max = settings.number("max-txn-ops", config.txn_operations_max)
     config.progress_interval_s = max(0.1, settings.seconds("watch-progress-notify-interval", 600.0))
     config.token_idle_s = settings.seconds("auth-token-ttl", config.token_idle_s)
+    config.web_tokens = _web_tokens(settings)
+    config.forces_new_cluster = settings.switch("force-new-cluster")
     config.bcrypt_cost = settings.number("bcrypt-cost", config.bcrypt_cost)
     if not 4 <= config.bcrypt_cost <= 31:
         raise settings.invalid("bcrypt-cost", "between 4 and 31")
@@ -57,6 +62,7 @@ def configure(config: EtcdConfig, settings: Settings) -> None:
         config.keep_s = settings.seconds("auto-compaction-retention", 0.0, unit_s=3600.0)
     elif mode == "revision":
         config.keep_revisions = settings.number("auto-compaction-retention", config.keep_revisions)
+        config.keep_revisions_interval_s = REVISION_COMPACTION_S
     else:
         raise settings.invalid("auto-compaction-mode", "periodic or revision")
     if settings.text("heartbeat-interval") or settings.text("election-timeout"):
@@ -68,6 +74,20 @@ def configure(config: EtcdConfig, settings: Settings) -> None:
             raise UsageError("--election-timeout must be at least 5 times --heartbeat-interval, and at most 50000")
         config.tick_interval_s = heartbeat_ms / config.heartbeat_ticks / 1000
         config.election_ticks = election_ms * config.heartbeat_ticks // heartbeat_ms
+
+
+def _web_tokens(settings: Settings) -> WebTokens | None:
+    kind, *items = settings.items("auth-token", "simple") or ["simple"]
+    if kind == "simple":
+        return None
+    given = {name: value for name, _, value in (item.partition("=") for item in items)}
+    if kind != "jwt" or not given.keys() <= {"sign-method", "priv-key", "pub-key", "ttl"}:
+        raise settings.invalid("auth-token", "simple, or jwt,sign-method=NAME,priv-key=FILE[,pub-key=FILE][,ttl=5m]")
+    private_key, public_key = (
+        Path(given[name]).read_bytes() if given.get(name) else b"" for name in ("priv-key", "pub-key")
+    )
+    ttl_s = Settings({"auth-token ttl": given.get("ttl", "")}).seconds("auth-token ttl", 300.0)
+    return WebTokens(given.get("sign-method", ""), private_key, public_key, ttl_s)
 
 
 class _RestrictedTls(Tls):
@@ -148,13 +168,18 @@ def listeners_of(settings: Settings, name: str, default: str, tls: Tls | None) -
         if not secure and name != "listen-metrics-urls" and (tls is not None or not is_loopback(address)):
             settings.notes.append(f"{url} is served in plain text: any client that reaches it can read and write")
         found.append(Listener(address, tls if secure else None))
-        if address.startswith("[::]:") and not address.endswith(":0"):  # etcd's socket for [::] also takes IPv4
-            found.append(Listener(address.replace("[::]", "0.0.0.0"), tls if secure else None))
     return found
 
 
-def urls_of(settings: Settings, client_tls: Tls | None, peer_tls: Tls | None) -> tuple[Urls, Tls | None]:
-    """Return where the member listens and is reached, and the TLS with which it calls other members."""
+def urls_of(
+    settings: Settings, client_tls: Tls | None, peer_tls: Tls | None, restored: list[tuple[str, str]]
+) -> tuple[Urls, Tls | None]:
+    """Return where the member listens and is reached, and its certificates if its own peer URL is https://.
+
+    As in etcd, the (name, URL) pairs of a `restored` directory replace --initial-cluster."""
+    alone = settings.switch("force-new-cluster") or len(dict(restored)) == 1
+    if restored and not alone:
+        settings.values["initial-cluster"] = ",".join(map("=".join, restored))
     clients = listeners_of(settings, "listen-client-urls", CLIENT_URL, client_tls)
     clients += listeners_of(settings, "listen-client-http-urls", "", client_tls)
     peers = listeners_of(settings, "listen-peer-urls", PEER_URL, peer_tls)
@@ -168,22 +193,24 @@ def urls_of(settings: Settings, client_tls: Tls | None, peer_tls: Tls | None) ->
         raise settings.invalid("initial-cluster-state", "new or existing")
     given = settings.items("initial-advertise-peer-urls")
     listed = [item.partition("=")[2] for item in settings.items("initial-cluster") if item.startswith(f"{name}=")]
-    mine = given or listed or [PEER_URL.replace("http", "https") if peers[0].tls else PEER_URL]
+    listed = listed or [url for _, url in restored if alone]
+    mine = given or [url.replace("http:", "https:") if peers[0].tls else url for url in listed or [PEER_URL]]
     own = dict(_split("initial-advertise-peer-urls" if given else "initial-cluster", url) for url in mine)
     members: dict[str, list[str]] = {}
-    schemes = set(own.values())
-    for item in settings.items("initial-cluster", ",".join(f"{name}={url}" for url in mine)):
+    schemes = {}
+    for item in (not alone and settings.items("initial-cluster")) or [f"{name}={url}" for url in mine]:
         member, _, url = item.partition("=")
         address, secure = _split("initial-cluster", url)
         members.setdefault(member, []).append(address)
-        schemes.add(secure)
-    if len(schemes) > 1 or (True in schemes and peer_tls is None):
-        raise UsageError("the peer URLs must all be http://, or all be https:// with --peer-cert-file")
+        schemes[address] = "https" if secure else "http"
+    if peer_tls is None and (any(own.values()) or "https" in schemes.values()):
+        raise UsageError("a peer URL with https:// needs --peer-cert-file and --peer-key-file")
     if any(len(addresses) > 1 for addresses in members.values()):
         settings.notes.append("members reach each other only at the first peer URL of each")
     address = next((one for one in members.get(name, ()) if one in own), next(iter(own)))
     initial = {member: addresses[0] for member, addresses in members.items()}
     if name in initial:
         initial[name] = address
-    urls = Urls(clients, peers, advertised, address, initial, state == "existing", keeps_address=not given)
-    return urls, peer_tls if True in schemes else None
+    existing = state == "existing" and not (alone or restored)
+    urls = Urls(clients, peers, advertised, address, initial, existing, not given, peer_tls, schemes)
+    return urls, peer_tls if own[address] else None

@@ -1,0 +1,64 @@
+"""JSON Web Tokens with etcd's claims: the user, the revision of the accounts, and the end of the token's life."""
+
+from __future__ import annotations
+
+import time
+from functools import lru_cache
+from typing import Any
+
+from nokv.errors import UsageError
+from nokv.rpc.http2.status import RpcError, StatusCode
+
+__all__ = ["WebTokens"]
+
+CACHED_TOKENS_MAX = 4096
+
+
+class WebTokens:
+    """Signs and verifies tokens. The keys are PEM, or the secret of an HMAC. Without `private_key` it only verifies."""
+
+    def __init__(self, method: str, private_key: bytes, public_key: bytes, ttl_s: float) -> None:
+        try:
+            import jwt
+        except ModuleNotFoundError:
+            raise UsageError("JWT tokens need the package PyJWT", hint="pip install 'nokv[jwt]'") from None
+        self._jwt, self._method, self._ttl_s = jwt, method, ttl_s
+        self._claims = lru_cache(CACHED_TOKENS_MAX)(self._verified_claims)
+        algorithm: Any = jwt.algorithms.get_default_algorithms().get(method)
+        if algorithm is None or method == "none":
+            raise UsageError(f"--auth-token: the sign-method {method!r} is unknown", hint="such as RS256 or HS256")
+        is_secret = method.startswith("HS")
+        if not (private_key or (public_key and not is_secret)):
+            raise UsageError("--auth-token names no key", hint="add priv-key=FILE")
+        try:
+            self._private_key: Any = algorithm.prepare_key(private_key) if private_key else None
+            self._public_key: Any = self._private_key
+            if not is_secret:
+                self._public_key = algorithm.prepare_key(public_key) if public_key else self._private_key.public_key()
+            if private_key and self.user(self.issue("root", 1), 1) is None:
+                raise UsageError("--auth-token: pub-key does not belong to priv-key")
+        except (jwt.PyJWTError, ValueError, TypeError, AttributeError) as error:
+            raise UsageError(f"--auth-token: the keys do not suit {method}: {error}") from None
+
+    def issue(self, user: str, revision: int) -> str:
+        if self._private_key is None:
+            raise RpcError(StatusCode.FAILED_PRECONDITION, "auth: JWT token provider has only a public key")
+        claims = {"username": user, "revision": revision, "exp": int(time.time() + self._ttl_s) + 1}
+        return self._jwt.encode(claims, self._private_key, self._method)
+
+    def user(self, token: str, revision: int) -> str | None:
+        """Return the token's user. Return None if it is invalid or expired, or if the accounts have changed since."""
+        claims = self._claims(token)
+        name = claims.get("username")
+        return (
+            name
+            if isinstance(name, str) and claims.get("revision") == revision and time.time() < claims["exp"]
+            else None
+        )
+
+    def _verified_claims(self, token: str) -> dict[str, Any]:
+        try:
+            claims = self._jwt.decode(token, self._public_key, [self._method], options={"require": ["exp"]})
+        except self._jwt.InvalidTokenError:
+            return {}
+        return claims | {"exp": int(claims["exp"])}
