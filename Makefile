@@ -35,7 +35,7 @@ help:
 	@echo "make test-long    run the long tests, and repeat the randomized ones for hours"
 	@echo "make test-lowest  test the commands and servers with the lowest declared versions of their dependencies"
 	@echo "make test-asan    test the extensions under ASan and UBSan"
-	@echo "make lint         run ruff, mypy --strict, stubtest and the import-layer test"
+	@echo "make lint         run ruff, mypy --strict, pyright, stubtest and the import-layer test"
 	@echo "make docs         build the manual as a searchable site in build/docs/site, and fail on a broken link"
 	@echo "make package      build a source distribution and a wheel, then install and try them elsewhere"
 	@echo "make build        create .venv with pinned dependencies, and build the extensions in place"
@@ -128,6 +128,7 @@ lint: build $(VENV)/.lint
 	$(PY) -m ruff check $(LINTED)
 	$(PY) -m ruff format --check $(LINTED)
 	$(PY) -m mypy
+	$(PY) -m pyright --pythonpath $(PY)
 	$(PY) -m mypy.stubtest --concise --ignore-missing-stub --ignore-disjoint-bases --allowlist scripts/dev/stubtest_allow.txt \
 	  --mypy-config-file pyproject.toml --ignore-unused-allowlist $$($(PY) scripts/dev/stubbed.py)
 	$(PY) -m pytest tests/test_layers.py

@@ -29,6 +29,8 @@ nav:
   - How-to guides:
       - Embed NoKV in a program:
           - docs/engine.md
+          - docs/typed.md
+          - docs/recipes.md
           - docs/shared.md
           - docs/cache.md
           - docs/diskcache.md

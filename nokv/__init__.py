@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from nokv import aio, api
     from nokv._ext.base.batch import WriteBatch
     from nokv._ext.read.iterator import Iterator
+    from nokv.api.typed import Typed
     from nokv.cache import Cache
     from nokv.client import connect
     from nokv.engine.db import DB
@@ -99,6 +100,7 @@ __all__ = [
     "Snapshot",
     "StoreNotMatch",
     "Transaction",
+    "Typed",
     "Unavailable",
     "Unreadable",
     "UsageError",
@@ -121,6 +123,7 @@ _HOMES = {
     "Iterator": ("nokv._ext.read.iterator", "Iterator"),
     "Snapshot": ("nokv.engine.handles", "Snapshot"),
     "Transaction": ("nokv.engine.transaction", "Transaction"),
+    "Typed": ("nokv.api.typed", "Typed"),
     "WriteBatch": ("nokv._ext.base.batch", "WriteBatch"),
     "aio": ("nokv.aio", ""),
     "api": ("nokv.api", ""),

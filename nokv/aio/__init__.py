@@ -8,6 +8,7 @@ from nokv.aio.handles import AsyncFamily, AsyncSnapshot, AsyncSnapshotFamily
 from nokv.aio.opening import open
 from nokv.aio.scan import AsyncIterator, AsyncScan
 from nokv.aio.transaction import AsyncTransaction
+from nokv.api.async_typed import AsyncTyped, TransactionTyped
 
 __all__ = [
     "AsyncDB",
@@ -17,5 +18,7 @@ __all__ = [
     "AsyncSnapshot",
     "AsyncSnapshotFamily",
     "AsyncTransaction",
+    "AsyncTyped",
+    "TransactionTyped",
     "open",
 ]

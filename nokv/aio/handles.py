@@ -13,9 +13,9 @@ from typing import Any, Literal, TypeVar, cast, overload
 from nokv._ext.db.db import Family, Snapshot, SnapshotFamily
 from nokv.aio.scan import AsyncIterator, AsyncScan
 from nokv.aio.threads import Host
-from nokv.aio.typed import AsyncTyped
 from nokv.api.derived import MISSING, count_rows
-from nokv.api.types import Pairs, Ttl
+from nokv.api.typed_method import async_typed
+from nokv.api.types import UNREAD, BytesLike, Pairs, Ttl
 from nokv.engine.db import DB
 from nokv.env.ports import Buffer
 
@@ -44,7 +44,7 @@ class Reads:
 
     async def contains(self, key: Buffer) -> bool:
         """Return True if `key` has a value."""
-        return await self._host.call(self._target.get, key) is not None
+        return await self._host.call(self._target.get, key, UNREAD) is not UNREAD
 
     async def count(
         self, start: Buffer | None = None, end: Buffer | None = None, *, prefix: Buffer | None = None
@@ -102,9 +102,7 @@ class Reads:
     ) -> AsyncIterator:
         return AsyncIterator(self._host, await self._host.call(self._target.iterator, start, end, prefix=prefix))
 
-    def typed(self, *, key: Any, value: Any) -> AsyncTyped:
-        """Return a view that encodes keys and values. See `DB.typed`."""
-        return AsyncTyped(self, key, value)
+    typed = async_typed
 
 
 class Writes:
@@ -149,13 +147,13 @@ class Writes:
         await self._host.call(self._target.clear, sync=sync)
 
     @overload
-    async def put(self, key: Buffer, value: Buffer, *, ttl: Ttl = None, sync: bool | None = None) -> None: ...
+    async def put(self, key: Buffer, value: BytesLike, *, ttl: Ttl = None, sync: bool | None = None) -> None: ...
     @overload
     async def put(
-        self, key: Buffer, value: Buffer, *, ttl: Ttl = None, expect: int, sync: bool | None = None
+        self, key: Buffer, value: BytesLike, *, ttl: Ttl = None, expect: int, sync: bool | None = None
     ) -> int: ...
     async def put(
-        self, key: Buffer, value: Buffer, *, ttl: Ttl = None, expect: int | None = None, sync: bool | None = None
+        self, key: Buffer, value: BytesLike, *, ttl: Ttl = None, expect: int | None = None, sync: bool | None = None
     ) -> Any:
         """Store `value` under `key`. See `DB.put` for `ttl` and `expect`."""
         return await self._host.call(self._target.put, key, value, ttl=ttl, expect=expect, sync=sync)

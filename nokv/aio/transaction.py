@@ -10,9 +10,9 @@ from typing import Any, ParamSpec, TypeVar, overload
 from nokv.aio.handles import AsyncFamily
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
-from nokv.aio.typed import TransactionTyped
 from nokv.api.derived import DONE, Done
-from nokv.api.types import Pairs, Ttl
+from nokv.api.typed_method import async_transaction_typed
+from nokv.api.types import BytesLike, Pairs, Ttl
 from nokv.engine.transaction import Transaction
 from nokv.env.ports import Buffer
 
@@ -100,9 +100,7 @@ class AsyncTransaction:
         """Return the value under `key`. If there is none, store `default` and return that."""
         return await self._blocking(lambda txn: txn.setdefault(key, default, ttl=ttl, family=_plain(family)))
 
-    def typed(self, *, key: Any, value: Any) -> TransactionTyped:
-        """Return a view of the plain family that encodes keys and values. See `DB.typed`."""
-        return TransactionTyped(self, key, value)
+    typed = async_transaction_typed
 
     @property
     def sequence(self) -> int:
@@ -110,7 +108,7 @@ class AsyncTransaction:
         return self._inner.sequence
 
     def put(
-        self, key: Buffer, value: Buffer, family: Any = None, *, ttl: Ttl = None, expires_at_ms: int | None = None
+        self, key: Buffer, value: BytesLike, family: Any = None, *, ttl: Ttl = None, expires_at_ms: int | None = None
     ) -> None:
         self._inner.put(key, value, family=_plain(family), ttl=ttl, expires_at_ms=expires_at_ms)
 

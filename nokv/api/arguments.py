@@ -6,13 +6,15 @@ The compiled `get`, `put` and `scan` of a directory repeat them in C; the differ
 from __future__ import annotations
 
 from operator import index
+from typing import Any
 
-from nokv.api.types import Buffer, Isolation, Range
+from nokv.api.types import Buffer, BytesLike, Isolation, Range
 from nokv.errors import BytesRequired, Conflict, NotFound, UsageError
 
 __all__ = [
     "VERSION_MAX",
     "as_bytes",
+    "buffer_of",
     "check_isolation",
     "check_version",
     "deleted_range",
@@ -26,13 +28,30 @@ __all__ = [
 VERSION_MAX = (1 << 63) - 1
 
 
-def as_bytes(value: Buffer, what: str = "key") -> bytes:
-    """Return `value` as bytes. Raise BytesRequired, which names it as `what`, if it is of another type."""
-    if type(value) is bytes:
-        return value
-    if isinstance(value, (bytes, bytearray, memoryview)):
-        return bytes(value)
-    hint = "encode it first: text.encode()" if isinstance(value, str) else "keys and values are bytes"
+def as_bytes(value: BytesLike, what: str = "key") -> bytes:
+    """Return `value` as bytes. Raise BytesRequired, which names it as `what`, if it is not a buffer."""
+    return value if type(value) is bytes else buffer_of(value, what).tobytes()
+
+
+def buffer_of(value: Any, what: str) -> memoryview:
+    """Return the memory of `value`, which may be any buffer of plain data, such as a numpy array.
+
+    numpy's scalars and arrays of objects are buffers too, but their bytes are not what the caller means."""
+    hint = "keys and values are bytes"
+    if isinstance(value, str):
+        hint = "encode it first: text.encode()"
+    else:
+        try:
+            view = memoryview(value)
+        except TypeError:
+            pass
+        except ValueError as error:
+            hint = str(error)
+        else:
+            if isinstance(value, memoryview) or view.ndim:
+                if "O" not in view.format or "O" not in "".join(view.format.split(":")[::2]):  # skip field names
+                    return view
+                hint = "it holds references to objects, not their data"
     raise BytesRequired(f"{what} must be bytes, not {type(value).__name__}", hint=hint)
 
 

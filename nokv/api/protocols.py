@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Protocol, TypeVar, overload, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload, runtime_checkable
 
 from nokv.api.types import Pairs, Ttl
+
+if TYPE_CHECKING:
+    from nokv.api.typed_method import AsyncTypedMethod, TransactionTypedMethod, TypedMethod
 
 D = TypeVar("D")
 T = TypeVar("T")
@@ -35,6 +38,11 @@ class Batch(Protocol):
 @runtime_checkable
 class Reader(Protocol):
     """Anything that can be read: a store, a family, a snapshot or a transaction."""
+
+    if TYPE_CHECKING:
+
+        @property
+        def typed(self) -> TypedMethod: ...
 
     @overload
     def get(self, key: bytes, /) -> bytes | None: ...
@@ -189,6 +197,11 @@ class AsyncReader(Protocol):
 class AsyncKeyspace(AsyncReader, Protocol):
     """The asyncio form of `Keyspace`."""
 
+    if TYPE_CHECKING:
+
+        @property
+        def typed(self) -> AsyncTypedMethod: ...
+
     @overload
     async def put(self, key: bytes, value: bytes, /, *, ttl: Ttl = None, sync: bool | None = None) -> None: ...
     @overload
@@ -228,6 +241,11 @@ class AsyncKeyspace(AsyncReader, Protocol):
 @runtime_checkable
 class AsyncTransaction(AsyncReader, Protocol):
     """The asyncio form of `Transaction`. Writes are only collected, so they are not awaited."""
+
+    if TYPE_CHECKING:
+
+        @property
+        def typed(self) -> TransactionTypedMethod: ...
 
     async def ttl(self, key: bytes, /) -> int | None: ...
 

@@ -2,13 +2,32 @@
 
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 # A key, its value, and the Unix time in milliseconds at which it expires (None if it does not).
 Row = tuple[bytes, bytes, int | None]
 
 Buffer = bytes | bytearray | memoryview
-Pairs = Iterable[tuple[Buffer, Buffer]] | dict[bytes, bytes]
+
+if TYPE_CHECKING:
+    from typing import Protocol
+
+    from typing_extensions import Buffer as AnyBuffer
+
+    class Array(Protocol):
+        """A numpy array, whose stubs declare it a buffer only from Python 3.12 on."""
+
+        @property
+        def __array_interface__(self) -> object: ...
+
+    BytesLike = AnyBuffer | Array
+else:
+    BytesLike = Buffer
+
+Pairs = Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes]
+
+# `get(key, UNREAD)` is a test of presence. A directory then returns True instead of a copy of the value.
+UNREAD = object()
 
 # A time to live: milliseconds, a timedelta, or None for a value that does not expire.
 Ttl = int | timedelta | None

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, decode_batch, expiry_after
 from nokv.api.arguments import as_bytes, check_version, deleted_range, missing_key, scan_range
 from nokv.api.derived import MISSING, update_batches
-from nokv.api.types import Buffer, Isolation, Pairs, Ttl
+from nokv.api.types import Buffer, BytesLike, Isolation, Pairs, Ttl
 from nokv.client.absent import AbsentMethods
 from nokv.client.arguments import ReadFrom, Versions, are_unique, from_follower
 from nokv.client.backend import Backend
@@ -91,13 +91,13 @@ class AsyncWrites(AsyncReads):
 
     @overload
     async def put(
-        self, key: Buffer, value: Buffer, *, ttl: Ttl = None, sync: object = None, timeout_s: float | None = None
+        self, key: Buffer, value: BytesLike, *, ttl: Ttl = None, sync: object = None, timeout_s: float | None = None
     ) -> None: ...
     @overload
     async def put(
         self,
         key: Buffer,
-        value: Buffer,
+        value: BytesLike,
         *,
         ttl: Ttl = None,
         expect: int,
@@ -107,7 +107,7 @@ class AsyncWrites(AsyncReads):
     async def put(
         self,
         key: Buffer,
-        value: Buffer,
+        value: BytesLike,
         *,
         ttl: Ttl = None,
         expect: int | None = None,

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import checked_pairs
 from nokv.api.buffer import PAUSE
 from nokv.api.derived import MISSING, TransactionMethods, update_batches
 from nokv.api.scans import WrappedScan
-from nokv.api.types import Buffer, Isolation, Pairs, Ttl
+from nokv.api.typed_method import blocking_typed
+from nokv.api.types import Buffer, BytesLike, Isolation, Pairs, Ttl
 from nokv.client.arguments import ReadFrom
 from nokv.client.base import ATTEMPTS_MAX, AsyncClusterFamily, AsyncWrites
 from nokv.client.loop_thread import LoopThread
@@ -24,9 +25,6 @@ from nokv.client.txn.scans import AsyncClusterIterator, AsyncClusterScan
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.client.txn.transaction import AsyncClusterBatch, AsyncClusterTransaction
 from nokv.engine.handles import ReadMapping, StoredMapping, refuse_copy
-
-if TYPE_CHECKING:
-    from nokv.engine.typed import Typed
 
 __all__ = [
     "BlockingWrites",
@@ -200,13 +198,13 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
     @overload
     def put(
-        self, key: Buffer, value: Buffer, *, ttl: Ttl = None, sync: object = None, timeout_s: float | None = None
+        self, key: Buffer, value: BytesLike, *, ttl: Ttl = None, sync: object = None, timeout_s: float | None = None
     ) -> None: ...
     @overload
     def put(
         self,
         key: Buffer,
-        value: Buffer,
+        value: BytesLike,
         *,
         ttl: Ttl = None,
         expect: int,
@@ -216,7 +214,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
     def put(
         self,
         key: Buffer,
-        value: Buffer,
+        value: BytesLike,
         *,
         ttl: Ttl = None,
         expect: int | None = None,
@@ -349,11 +347,7 @@ class ClusterTransaction(Wrapper, TransactionMethods):
         self._find(options.get("family"))
         return _rows(self._live, self._inner.scan(*args, **options))
 
-    def typed(self, *, key: Any, value: Any) -> Typed[Any, Any]:
-        """Return a view of the plain family that encodes keys and values. See `DB.typed`."""
-        from nokv.engine.typed import Typed
-
-        return Typed(self, key, value)
+    typed = blocking_typed
 
     def rollback(self) -> None:
         """Discard the writes and end the transaction. This does nothing if it has ended already."""

@@ -26,6 +26,7 @@ from typing import TypeVar
 
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.threads.process import QuietLock, collector_paused
+from nokv.engine.events import ERROR, Repeated, report
 from nokv.env.executor import DaemonThread, Undisturbed
 from nokv.errors import Closed, Forked, ReadOnly, UsageError
 
@@ -50,6 +51,7 @@ class Access:
         self.calls = calls
         self.threads: list[DaemonThread] = []  # the background threads, for which writers may be waiting
         self.exiting_thread = 0  # once the interpreter exits: the only thread that may still write
+        self.warnings = Repeated(path)
         self._make_locks()
 
     def _make_locks(self) -> None:
@@ -148,8 +150,11 @@ class Access:
 
     def refuse_writes(self, store: WritableStore, reason: str) -> None:
         """Make the database read-only, for this reason."""
+        first = not self.refusal
         self.refusal = self.refusal or reason
         store.ready = False
+        if first:
+            report(ERROR, self.path, f"read-only until it is reopened: {reason}")
 
     def failed(self, store: WritableStore, what: str, error: OSError) -> ReadOnly:
         """Return the error to raise for an operation that failed with `error`. Refuse further writes unless the error
@@ -164,7 +169,9 @@ class Access:
         """Record that a background task failed without changing anything. After a transient error the next task tries
         again."""
         self.last_error = without_tracebacks(error)
-        if not may_pass(error):
+        if may_pass(error):
+            self.warnings.warn(f"{what} failed, and will be tried again", error)
+        else:
             self.refuse_writes(store, f"{what} failed: {error}")
 
 

@@ -10,14 +10,15 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 from nokv._ext.db import db as compiled
 from nokv.api.arguments import as_bytes, missing_key
 from nokv.api.derived import MISSING, count_rows, update_batches
-from nokv.api.types import Pairs, Ttl
+from nokv.api.merging import merged_pair
+from nokv.api.typed_method import blocking_typed
+from nokv.api.types import UNREAD, Pairs, Ttl
 from nokv.engine.keyversions import get_versioned, write_expecting
-from nokv.engine.mapping_views import Items, Values, begin_walk, keys_of, known_length, merged_pair
+from nokv.engine.mapping_views import Items, Values, begin_walk, keys_of, known_length
 from nokv.errors import Conflict, NotFound
 
 if TYPE_CHECKING:
     from nokv._ext.read.scan import Scan
-    from nokv.engine.typed import DumpsLoads, Typed
     from nokv.env.ports import Buffer
 
 __all__ = [
@@ -33,8 +34,6 @@ __all__ = [
 ]
 
 T = TypeVar("T")
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 class ReadMapping(Mapping[bytes, bytes]):
@@ -56,7 +55,7 @@ class ReadMapping(Mapping[bytes, bytes]):
         return value
 
     def __contains__(self, key: object) -> bool:
-        return self.get(cast(bytes, key)) is not None
+        return self.get(cast(bytes, key), UNREAD) is not UNREAD
 
     def __iter__(self) -> Iterator[bytes]:
         return begin_walk(self, self.scan(values=False))
@@ -82,20 +81,7 @@ class ReadMapping(Mapping[bytes, bytes]):
     def values(self) -> ValuesView[bytes]:
         return Values(self)
 
-    @overload
-    def typed(self, *, key: type[K], value: type[V]) -> Typed[K, V]: ...
-    @overload
-    def typed(self, *, key: type[K], value: DumpsLoads) -> Typed[K, Any]: ...
-    @overload
-    def typed(self, *, key: Any, value: Any) -> Typed[Any, Any]: ...
-    def typed(self, *, key: Any, value: Any) -> Typed[Any, Any]:
-        """Return a view that encodes keys and values: `db.typed(key=str, value=json)["Ada"] = {"born": 1815}`.
-
-        A codec is `str`, `int` or `bytes`; a module with `dumps` and `loads`; or a pair of functions (encode,
-        decode)."""
-        from nokv.engine.typed import Typed
-
-        return Typed(self, key, value)
+    typed = blocking_typed
 
     def __dir__(self) -> list[str]:
         """List only the public names."""
@@ -176,7 +162,7 @@ class StoredMapping(ReadMapping, MutableMapping[bytes, bytes]):
         handle.put(key, value)
 
     def __delitem__(self, key: bytes) -> None:
-        if self.get(key) is None:
+        if key not in self:
             raise NotFound(f"no key {key!r}")
         handle: Any = self
         handle.delete(key)

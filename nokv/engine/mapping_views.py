@@ -1,37 +1,24 @@
 """The key, item and value views of a store, each of which reads one snapshot with one scan.
 
-`list(db)` also asks for the length, and `dict(db)` asks for the keys and then for each value. These are separate calls
-that one bytecode instruction of the caller makes. `instruction_of` recognises them by that, so that the first scan can
-answer them all, and concurrent writes neither show up nor make the loop fail.
+`list(db)` also asks for the length, in a separate call that the same bytecode instruction makes. The first scan answers
+both, as it does for `dict(db)` (`nokv.api.merging`), so concurrent writes neither show up nor make the loop fail.
 """
 
 from __future__ import annotations
 
-import sys
 import weakref
-from collections import deque
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, ValuesView
 from threading import get_ident
 from typing import Any, cast
 
 from nokv._ext.db.db import KeyWalk
+from nokv.api.merging import Instruction, begin_merge, instruction_of
 
-__all__ = ["Items", "Keys", "Values", "begin_walk", "instruction_of", "keys_of", "known_length", "merged_pair"]
-
-Instruction = tuple[object, int]  # a frame, and the offset of its current instruction
+__all__ = ["Items", "Keys", "Values", "begin_walk", "keys_of", "known_length"]
 
 _MISSING: Any = object()
-_merged: dict[int, tuple[Instruction, deque[tuple[Any, Any]]]] = {}
-"""For each thread, the pairs that a `dict(db)` in progress is about to ask for."""
-
-
 _walks: dict[int, tuple[weakref.ref[KeyWalk], int, int, int]] = {}
 """For each thread, its last iteration, the id of the mapping, and the instruction that began it."""
-
-
-def instruction_of(depth: int) -> Instruction:
-    frame = sys._getframe(depth + 1)
-    return frame, frame.f_lasti
 
 
 def begin_walk(owner: object, scan: Iterable[Any], depth: int = 2) -> Iterator[Any]:
@@ -62,17 +49,12 @@ class Keys(KeysView[bytes]):
 
     def __iter__(self) -> Iterator[bytes]:
         if instruction_of(1) == self._made_by:
-            return self._for_merge()
+            return begin_merge(self._mapping.scan(), self._made_by)
         return begin_walk(self, iter(self._mapping))
 
     def __len__(self) -> int:
         length = known_length(self)
         return len(self._mapping) if length is None else length
-
-    def _for_merge(self) -> Iterator[bytes]:
-        pairs = deque(self._mapping.scan())
-        _merged[get_ident()] = (self._made_by, pairs)
-        return iter([key for key, _ in pairs])
 
     def __reversed__(self) -> Iterator[bytes]:
         return cast("Iterator[Any]", self._mapping.scan(values=False, reverse=True))
@@ -122,18 +104,3 @@ class Values(ValuesView[bytes]):
 def keys_of(mapping: Any) -> KeysView[Any]:
     """Return the key view of `mapping`. Call this directly from its `keys` method."""
     return Keys(mapping, instruction_of(2))
-
-
-def merged_pair(key: object) -> tuple[Any, Any] | None:
-    """Return the pair of `key` if the caller of `__getitem__` is a `dict(db)` that has just been given this key."""
-    if not _merged:
-        return None
-    thread = get_ident()
-    found = _merged.get(thread)
-    if found is None:
-        return None
-    made_by, pairs = found
-    pair = pairs.popleft() if pairs and pairs[0][0] is key and instruction_of(2) == made_by else None
-    if pair is None or not pairs:
-        del _merged[thread]
-    return pair

@@ -29,7 +29,8 @@ from nokv.api.arguments import as_bytes, deleted_range, is_empty, missing_key, s
 from nokv.api.buffer import ABSENT, PendingWrites, Walk, merge
 from nokv.api.derived import TransactionMethods
 from nokv.api.scans import WrappedScan
-from nokv.api.types import Ttl
+from nokv.api.typed_method import blocking_typed
+from nokv.api.types import BytesLike, Ttl
 from nokv.engine.handles import Snapshot, refuse_copy
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.ports import Buffer
@@ -37,7 +38,6 @@ from nokv.errors import Closed, Conflict, UsageError
 
 if TYPE_CHECKING:
     from nokv._ext.db.db import Family
-    from nokv.engine.typed import Typed
 
 __all__ = ["Transaction"]
 
@@ -169,7 +169,7 @@ class Transaction(TransactionMethods):
     def put(
         self,
         key: Buffer,
-        value: Buffer,
+        value: BytesLike,
         *,
         ttl: Ttl = None,
         expires_at_ms: int | None = None,
@@ -217,7 +217,7 @@ class Transaction(TransactionMethods):
 
     def put_many(
         self,
-        pairs: Iterable[tuple[Buffer, Buffer]] | dict[bytes, bytes],
+        pairs: Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes],
         *,
         ttl: Ttl = None,
         family: Family | str | int | None = None,
@@ -365,11 +365,7 @@ class Transaction(TransactionMethods):
         else:
             self.rollback()
 
-    def typed(self, *, key: Any, value: Any) -> Typed[Any, Any]:
-        """Return a view of the plain family that encodes keys and values. See `DB.typed`."""
-        from nokv.engine.typed import Typed
-
-        return Typed(self, key, value)
+    typed = blocking_typed
 
     def __reduce__(self) -> NoReturn:
         refuse_copy(self)

@@ -64,7 +64,7 @@ def locks() -> dict[str, str]:
         + extras["shell"]
         + extras["redis"]
         + extras["dashboard"],
-        "test": groups["test"],
+        "test": groups["test"] + extras["parquet"],
         "lint": groups["lint"] + groups["proto"],
         "bench": groups["bench"],
         "docs": groups["docs"],

@@ -1,4 +1,4 @@
-"""The README's examples run unchanged: first the embedded one, then the cluster one on the directory that it left."""
+"""The recipes and the README's examples run unchanged. Its cluster starts from the directory of its first example."""
 
 from __future__ import annotations
 
@@ -27,18 +27,46 @@ def program(folder: Path, name: str, module: str) -> None:
     path.chmod(0o755)
 
 
-@pytest.mark.e2e
-@pytest.mark.timeout(240)
-def test_the_readme_runs(tmp_path: Path) -> None:
+@pytest.fixture
+def environment(tmp_path: Path) -> dict[str, str]:
     programs = tmp_path / "bin"
     programs.mkdir()
     program(programs, "nokv", "nokv.cli")
     program(programs, "nokv-shell", "nokv_shell.main")
-    environment = {
-        **os.environ,
-        "PATH": f"{programs}:{os.environ['PATH']}",
-        "PYTHONPATH": f"{ROOT}:{ROOT / 'shell'}",
-    }
+    path = f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+    return {**os.environ, "PATH": path, "PYTHONPATH": f"{ROOT}:{ROOT / 'shell'}"}
+
+
+def blocks(page: str, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```$", (ROOT / "docs" / page).read_text(), re.DOTALL | re.MULTILINE)
+
+
+@pytest.mark.e2e
+def test_the_recipes_are_short_and_run(tmp_path: Path, environment: dict[str, str]) -> None:
+    recipes = blocks("recipes.md", "python")
+    assert len(recipes) == 5 and all(len(recipe.splitlines()) < 30 for recipe in recipes)
+    for text in [*recipes, "\n".join(blocks("typed.md", "python"))]:
+        (tmp_path / "recipe.py").write_text(text)
+        subprocess.run([sys.executable, "recipe.py", "file:app"], cwd=tmp_path, env=environment, check=True, timeout=60)
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.timeout(240)
+def test_the_recipe_that_moves_to_a_cluster(tmp_path: Path, environment: dict[str, str]) -> None:
+    (tmp_path / "app.py").write_text(blocks("recipes.md", "python")[-1])
+    command = ["bash", "-euo", "pipefail", "-c", *blocks("recipes.md", "sh")]
+    try:
+        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=180)
+    finally:
+        subprocess.run(["nokv", "cluster", "down", "--dir", "c"], cwd=tmp_path, env=environment, capture_output=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert [line for line in done.stdout.splitlines() if line.isdigit()] == ["1", "2"]
+
+
+@pytest.mark.e2e
+@pytest.mark.timeout(240)
+def test_the_readme_runs(tmp_path: Path, environment: dict[str, str]) -> None:
     subprocess.run([sys.executable, "-c", block("python")], cwd=tmp_path, env=environment, check=True, timeout=60)
     try:
         done = subprocess.run(

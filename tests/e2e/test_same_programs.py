@@ -12,6 +12,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
+import numpy
 import pytest
 
 import nokv
@@ -23,6 +24,7 @@ from tests.counts import count
 from tests.e2e.commands import ok
 from tests.model import programs
 from tests.support.waiting import until
+from tests.typing.shop import async_shop, shop
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 PLACES = ["directory", "cluster"]
@@ -71,6 +73,18 @@ def in_threads(count: int, work: Callable[[int], None]) -> None:
 
 
 # -- programs ---------------------------------------------------------------------------------------------------------
+async def test_composite_keys_and_dataclasses(coordinators: tuple[str, ...]) -> None:
+    with nokv.connect(coordinators, timeout_s=30.0) as db:
+        db.clear()
+        await asyncio.to_thread(shop, db)
+        async with AsyncClusterClient(coordinators, timeout_s=30.0) as client:
+            await async_shop(client)
+        db.put(b"array", numpy.arange(3, dtype="uint8"))
+        assert db.pop(b"array") == b"\0\1\2"
+        db.drop_family("orders")
+        db.drop_family("takings")
+
+
 def test_sessions_that_expire(db: Any) -> None:
     db.put(b"session:ada", b"token", ttl=timedelta(hours=1))
     db.put(b"session:bob", b"token", ttl=400)

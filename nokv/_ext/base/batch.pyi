@@ -2,6 +2,7 @@ from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import Protocol
 
+from nokv.api.types import BytesLike
 from nokv.env.ports import Buffer
 
 KEY_BYTES_LIMIT: int
@@ -35,7 +36,7 @@ class WriteBatch:
     def put(
         self,
         key: Buffer,
-        value: Buffer,
+        value: BytesLike,
         family: HasId | str | int | None = None,
         *,
         ttl: int | timedelta | None = None,
@@ -51,12 +52,12 @@ class WriteBatch:
         prefix: Buffer | None = None,
     ) -> None: ...
     def put_many(
-        self, pairs: Iterable[tuple[Buffer, Buffer]] | dict[bytes, bytes], family: HasId | str | int | None = None
+        self, pairs: Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes], family: HasId | str | int | None = None
     ) -> None: ...
     def clear(self) -> None: ...
     def __len__(self) -> int: ...
     def payload(self, first_sequence: int) -> bytes: ...
 
-def checked_pairs(pairs: Iterable[tuple[Buffer, Buffer]] | dict[bytes, bytes]) -> list[tuple[bytes, bytes]]: ...
+def checked_pairs(pairs: Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes]) -> list[tuple[bytes, bytes]]: ...
 def expiry_after(now_ms: int, ttl: int | timedelta) -> int: ...
 def decode_batch(payload: Buffer) -> tuple[int, list[tuple[int, int, bytes, bytes | None]]]: ...

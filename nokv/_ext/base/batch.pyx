@@ -16,6 +16,7 @@ from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_EXPIRING_PUT, 
 
 from datetime import timedelta
 
+from nokv.api.arguments import buffer_of
 from nokv.errors import BytesRequired, Corruption, NotFound, UsageError
 
 MILLISECOND = timedelta(milliseconds=1)
@@ -29,13 +30,10 @@ PAIRS_HINT = "each is a tuple of a key and a value; nothing was put"
 cdef bytes as_bytes(object value, str what):
     if type(value) is bytes:
         return <bytes>value
-    if isinstance(value, (bytes, bytearray, memoryview)):
-        size = value.nbytes if isinstance(value, memoryview) else len(value)
-        if size > VALUE_BYTES_MAX:
-            check_sizes(b"", size)              # before it is copied
-        return bytes(value)
-    hint = "encode it first: text.encode()" if isinstance(value, str) else "keys and values are bytes"
-    raise BytesRequired(f"{what} must be bytes, not {type(value).__name__}", hint=hint)
+    view = buffer_of(value, what)
+    if view.nbytes > VALUE_BYTES_MAX:
+        check_sizes(b"", view.nbytes)           # before it is copied
+    return view.tobytes()
 
 
 cdef object _iterated(object pairs):
@@ -308,13 +306,9 @@ cdef class WriteBatch:
                 if type(pair) is tuple and len(<tuple>pair) == 2:
                     key = (<tuple>pair)[0]
                     value = (<tuple>pair)[1]
-                    if type(key) is not bytes and isinstance(key, (bytes, bytearray, memoryview)):
-                        key = bytes(key)
-                    if type(value) is not bytes and isinstance(value, (bytes, bytearray, memoryview)):
-                        value = bytes(value)
                     if type(key) is not bytes or type(value) is not bytes or PyBytes_GET_SIZE(<bytes>key) > KEY_BYTES_MAX or \
                             PyBytes_GET_SIZE(<bytes>value) > VALUE_BYTES_MAX:
-                        _checked_pair(pair, index)      # raises the error
+                        key, value = _checked_pair(pair, index)
                 else:
                     key, value = _checked_pair(pair, index)
                 self.add(KIND_PUT, number, <bytes>key, <bytes>value)

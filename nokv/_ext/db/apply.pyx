@@ -2,7 +2,7 @@
 """The write path: put, delete, write, put_many, and the replay of the log by recovery and by readers.
 
 This module enforces the order "log, insert, publish". It does not decide when to flush, where files are, or what to do
-when a log is full. For those it calls its port (`WritePort` in nokv/engine/writer.py), which an ordinary write never
+when a log is full. For those it calls its port (`WritePort` in engine/write/writer.py), which an ordinary write never
 needs.
 
 Any thread may write. A write holds the GIL from its check for room until it is published, and calls no Python code in

@@ -7,10 +7,11 @@ from nokv._ext.base.batch import FamilyRef
 from nokv._ext.read.iterator import Iterator
 from nokv._ext.read.scan import Scan
 from nokv._ext.read.view import Store
+from nokv.api.types import BytesLike
 from nokv.env.ports import Buffer
 
 D = TypeVar("D")
-Pairs = Iterable[tuple[Buffer, Buffer]] | dict[bytes, bytes]
+Pairs = Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes]
 
 class _Reads:
     @overload
@@ -63,7 +64,7 @@ class _Writes:
     def put(
         self,
         key: Buffer,
-        value: Buffer,
+        value: BytesLike,
         *,
         ttl: int | timedelta | None = None,
         expect: None = None,
@@ -71,7 +72,13 @@ class _Writes:
     ) -> None: ...
     @overload
     def put(
-        self, key: Buffer, value: Buffer, *, ttl: int | timedelta | None = None, expect: int, sync: bool | None = None
+        self,
+        key: Buffer,
+        value: BytesLike,
+        *,
+        ttl: int | timedelta | None = None,
+        expect: int,
+        sync: bool | None = None,
     ) -> int: ...
     def delete(self, key: Buffer, *, expect: int | None = None, sync: bool | None = None) -> None: ...
     def delete_range(

@@ -46,7 +46,10 @@ from nokv._ext.base.ranges cimport RangeList, RangeSource, ranges_written
 from nokv._ext.sst.valuefile cimport read_value
 from nokv._ext.read.version cimport Hint, Version
 
+from nokv.api import types
 from nokv.errors import Closed, Corruption, NotFound
+
+cdef object UNREAD = types.UNREAD
 
 cdef enum:
     KEY_ON_STACK = 264
@@ -254,7 +257,7 @@ cdef inline object _result(Store core, View view, int found, int kind, Slice* va
                            uint64_t sequence, uint64_t now_ms):
     """Turn the outcome of a search into the result of a get. If `now_ms` is 0, read the clock when the value can expire."""
     if found == 1 and kind == KIND_PUT:
-        return copy_value(value)
+        return True if default is UNREAD else copy_value(value)
     if found == 0:
         return default
     if found < 0:
@@ -266,7 +269,9 @@ cdef inline object _result(Store core, View view, int found, int kind, Slice* va
         found = live_value(kind, value, now_ms)
         if found < 0:
             raise Corruption("a stored value is malformed", found=kind)
-        return core.user_value(view, kind, value) if found else default
+        if not found:
+            return default
+        return True if default is UNREAD else core.user_value(view, kind, value)
     finally:
         release_block(pin)
 

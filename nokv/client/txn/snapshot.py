@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator, Iterable
-from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
+from typing import Any, Self, TypeVar, overload
 
 from nokv.api.arguments import as_bytes, scan_range
 from nokv.api.derived import count_async_rows
+from nokv.api.typed_method import async_typed
 from nokv.api.types import Buffer
 from nokv.client.arguments import ReadFrom, from_follower
 from nokv.client.backend import Backend, Scan
@@ -15,9 +16,6 @@ from nokv.client.txn.holds import Hold
 from nokv.client.txn.readpoint import ReadPoint
 from nokv.client.txn.scans import AsyncClusterIterator, AsyncClusterScan, Pages, selected
 from nokv.errors import AmbiguousTimestamp, Closed, UsageError
-
-if TYPE_CHECKING:
-    from nokv.aio.typed import AsyncTyped
 
 __all__ = ["AsyncClusterSnapshot", "AsyncReads"]
 
@@ -145,11 +143,7 @@ class AsyncReads:
         """Iterate over the keys."""
         return self.scan(values=False)
 
-    def typed(self, *, key: Any, value: Any) -> AsyncTyped:
-        """Return a view that encodes keys and values: `db.typed(key=str, value=json)`. See `DB.typed`."""
-        from nokv.aio.typed import AsyncTyped
-
-        return AsyncTyped(self, key, value)
+    typed = async_typed
 
 
 class AsyncClusterSnapshot(AsyncReads):

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
+from typing import Any, Self, TypeVar, overload
 
 from nokv._ext.base.batch import EXPIRY_MS_LIMIT, WriteBatch, checked_pairs, expiry_after
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.api.arguments import as_bytes, check_isolation, deleted_range, is_empty, missing_key, scan_range
 from nokv.api.buffer import ABSENT, PAUSE, PendingWrites, Walk, merge
 from nokv.api.derived import DONE, AsyncTransactionMethods, Done
-from nokv.api.types import Buffer, Isolation, Pairs, Ttl
+from nokv.api.typed_method import async_transaction_typed
+from nokv.api.types import Buffer, BytesLike, Isolation, Pairs, Ttl
 from nokv.client.arguments import check_step_sizes, is_small
 from nokv.client.backend import RUN_AGAIN, Backend, Commit, Pair, Scan
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
@@ -26,9 +27,6 @@ from nokv.client.txn.readset import ReadSet
 from nokv.client.txn.scans import AsyncClusterScan, Pages, selected
 from nokv.errors import Closed, Conflict, NotFound, NotSupported, UsageError
 from nokv.keyspace import PLAIN_NAME, KeyRange, Keyspace
-
-if TYPE_CHECKING:
-    from nokv.aio.typed import TransactionTyped
 
 __all__ = ["AsyncClusterBatch", "AsyncClusterTransaction"]
 
@@ -237,11 +235,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 if left == 0:
                     return
 
-    def typed(self, *, key: Any, value: Any) -> TransactionTyped:
-        """Return a view of the plain family that encodes keys and values. See `DB.typed`."""
-        from nokv.aio.typed import TransactionTyped
-
-        return TransactionTyped(self, key, value)
+    typed = async_transaction_typed
 
     def snapshot_ms(self) -> int:
         """Return the Unix time of the snapshot, by the coordinator's clock. On etcd it is this machine's clock."""
@@ -260,7 +254,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
     # -- writes -------------------------------------------------------------------------------------------------------
     def put(
-        self, key: Buffer, value: Buffer, family: Any = None, *, ttl: Ttl = None, expires_at_ms: int | None = None
+        self, key: Buffer, value: BytesLike, family: Any = None, *, ttl: Ttl = None, expires_at_ms: int | None = None
     ) -> None:
         """Store `value` under `key` at the commit. The transaction itself sees it at once.
 

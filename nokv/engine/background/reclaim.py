@@ -117,6 +117,7 @@ class Reclaimer:
         except (OSError, NoKVError, MemoryError, RuntimeError) as error:
             if store.state == 0:
                 self._access.last_error = without_tracebacks(error)
+                self._access.warnings.warn("reclaiming space failed", error)
 
 
 def deletes_much(store: WritableStore, versions: VersionSet) -> bool:

@@ -10,6 +10,7 @@ from nokv._ext.read.view import View
 from nokv._ext.wal.segment import SegmentReader
 from nokv.engine.background.flusher import ENGINE
 from nokv.engine.directory.contents import WAL_DIRECTORY
+from nokv.engine.events import INFO, report
 from nokv.engine.options import DURABILITY_SYNC, EngineOptions
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
@@ -77,6 +78,8 @@ def recover(
         store.view = View(mem, (), versions.current)
     if sync_found and not wal.settled:
         wal.sync()
+    if store.sequence > flushed:
+        report(INFO, versions.path, f"recovered {store.sequence - flushed} writes from the write-ahead log")
     return wal
 
 

@@ -41,6 +41,7 @@ from nokv.engine.compaction.run import CompactionRunner
 from nokv.engine.compaction.survey import Survey, stored_bytes
 from nokv.engine.directory.contents import is_own, refuse_other_store
 from nokv.engine.directory.mode import MODE_FILE
+from nokv.engine.events import ERROR, report
 from nokv.engine.manifest.edit import FAMILIES_MAX, FileMeta, VersionEdit
 from nokv.engine.manifest.leftovers import file_numbers, find_leftovers
 from nokv.engine.manifest.log import (
@@ -572,6 +573,7 @@ class VersionSet:
             if not self.avoids_damage or not (damaged := self._damaged_inputs(compaction, error)):
                 raise
             self._damaged = self._damaged | dict.fromkeys(damaged, str(error))
+            report(ERROR, self.path, f"compactions avoid a damaged table until `nokv repair` has run: {error}")
         return True
 
     def _damaged_inputs(self, compaction: Compaction, error: Corruption) -> list[int]:

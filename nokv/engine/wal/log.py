@@ -32,6 +32,7 @@ from nokv._ext.wal.segment import (
     SegmentWriter,
     WalCore,
 )
+from nokv.engine.events import ERROR, report
 from nokv.engine.wal.found import NO_SPACE, FoundSegment, renew, store_again
 from nokv.engine.wal.recovery import (
     FREE_SUFFIX,
@@ -511,6 +512,7 @@ class Wal(WalCore):
         """Refuse all further writes, and return the error to raise. The disk's content is unknown now, and a later
         successful sync would not prove anything."""
         self.failure = f"sync failed: {error}"
+        report(ERROR, self._directory, f"read-only until it is reopened: {self.failure}")
         return ReadOnly(f"the WAL is read-only: {self.failure}", cause=str(error), hint="close and reopen")
 
     def _sync_now(self, background: bool) -> int:

@@ -199,7 +199,7 @@ class Writer(WritePort):
         while self._pacer.backlog_is_full(store):
             self._wait_for_flush(store)
         if self._compactor.load.tables_for_writers >= self._options.l0_files_slow:
-            self.waits += 1
+            self._stall("the compaction of level 0")
             self._compactor.wait_for_level0(store, self._options.l0_files_slow)
         # The hash index does not grow while a writer waits for it, and does not fill the buffer by itself either.
         slots = min(store.view.mem.slots, self._options.write_buffer_bytes // 32)
@@ -208,8 +208,12 @@ class Writer(WritePort):
         self._pacer.begin(store)
         self._flusher.submit(store)
 
-    def _wait_for_flush(self, store: WritableStore) -> None:
+    def _stall(self, awaited: str) -> None:
         self.waits += 1
+        self._access.warnings.warn("writes are stalled", f"they wait for {awaited}")
+
+    def _wait_for_flush(self, store: WritableStore) -> None:
+        self._stall("a flush")
         self._access.last_error = None
         self._flusher.submit(store)
         self._flusher.executor.drain()
@@ -278,6 +282,7 @@ class Writer(WritePort):
             self._compactor.relieve_level0(store, self._options.l0_files_slow)
         except (OSError, NoKVError, MemoryError) as error:
             self._access.last_error = error
+            self._access.warnings.warn("the flush at the close failed, so the data stays in the log", error)
 
     # -- the log ------------------------------------------------------------------------------------------------------
     def append_unmapped(self, store: WritableStore, batch: WriteBatch, log: bool) -> None:

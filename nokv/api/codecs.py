@@ -1,0 +1,126 @@
+"""Turns the arguments of `typed` into functions that encode and decode (docs/formats/typed.md).
+
+`keys.py` has the ordered encodings, and `records.py` the JSON of annotated types. Both are loaded on first use.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Callable
+from operator import index
+from typing import Any, NamedTuple, cast
+
+from nokv.errors import UsageError
+
+__all__ = ["Codec", "key_codec", "value_codec"]
+
+INT_OFFSET = 1 << 63
+_OTHERS = "a module such as json, or a pair of functions (encode, decode)"
+
+
+class Codec(NamedTuple):
+    encode: Callable[[Any], bytes]
+    decode: Callable[[bytes], Any]
+    encode_bound: Callable[[Any], bytes] | None = None  # for a bound of a range, if that may be less than a key
+
+
+def key_codec(kind: Any) -> Codec:
+    """Return the codec for `typed(key=kind)`. Raise UsageError if there is none."""
+    if (codec := _common_codec(kind)) is not None:
+        return codec
+    from nokv.api.keys import Parts, is_part
+
+    if is_part(kind):
+        one = Parts([kind])
+        return Codec(lambda key: one.encode((key,)), lambda data: one.decode(data)[0])
+    if isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_make"):
+        kinds = list(typing.get_type_hints(kind).values())
+        if kinds and all(map(is_part, kinds)):
+            parts, make = Parts(kinds), kind._make
+            return Codec(parts.encode, lambda data: make(parts.decode(data)), parts.encode_leading)
+    raise UsageError(
+        f"{kind!r} is not a codec of keys",
+        hint=f"str, bytes, int, float, bool, date, datetime, UUID, a tuple or a NamedTuple of these, {_OTHERS}",
+    )
+
+
+def value_codec(kind: Any) -> Codec:
+    """Return the codec for `typed(value=kind)`. Raise UsageError if there is none."""
+    if (codec := _common_codec(kind)) is not None:
+        return codec
+    if isinstance(kind, type) or typing.get_origin(kind) is not None:
+        from nokv.api.records import record_codec
+
+        if (functions := record_codec(kind)) is not None:
+            return Codec(*functions)
+    raise UsageError(
+        f"{kind!r} is not a codec of values",
+        hint=f"str, bytes, int, a dataclass, a msgspec struct, a pydantic model, {_OTHERS}",
+    )
+
+
+def _common_codec(kind: Any) -> Codec | None:
+    if kind is bytes:
+        return Codec(_same, bytes)
+    if kind is str:
+        return Codec(_encode_text, bytes.decode)
+    if kind is int:
+        return Codec(_encode_int, _decode_int)
+    if isinstance(kind, tuple):
+        return _tuple_codec(kind)
+    if callable(getattr(kind, "dumps", None)) and callable(getattr(kind, "loads", None)):
+
+        def dump(value: Any) -> bytes:
+            data = kind.dumps(value)
+            return data.encode() if isinstance(data, str) else data
+
+        return Codec(dump, kind.loads)
+    return None
+
+
+def _tuple_codec(kinds: tuple[Any, ...]) -> Codec | None:
+    from nokv.api.keys import Parts, is_part
+
+    if kinds and all(map(is_part, kinds)):
+        parts = Parts(kinds)
+        codec = Codec(parts.encode, parts.decode, parts.encode_leading)
+        return _or_plain_bytes(codec) if kinds == (bytes, bytes) else codec
+    if len(kinds) == 2 and all(map(callable, kinds)) and (kinds[0] is bytes or not is_part(kinds[0])):
+        return Codec(*kinds)
+    return None
+
+
+def _or_plain_bytes(composite: Codec) -> Codec:
+    """`(bytes, bytes)` is also a pair of functions that changes nothing, so it takes plain bytes as well as tuples."""
+
+    def either(encode: Any) -> Callable[[Any], bytes]:
+        return lambda item: encode(item) if isinstance(item, tuple) else bytes(memoryview(item))
+
+    def decode(data: bytes) -> Any:
+        try:
+            return composite.decode(data)
+        except ValueError:
+            return data
+
+    return Codec(either(composite.encode), decode, either(composite.encode_bound))
+
+
+def _same(value: Any) -> bytes:
+    return cast(bytes, value)  # the store checks it
+
+
+def _encode_text(text: str) -> bytes:
+    return text.encode()
+
+
+def _encode_int(number: int) -> bytes:
+    number = index(number)
+    if not -INT_OFFSET <= number < INT_OFFSET:
+        raise OverflowError("an int has 64 bits with its sign; a part of a tuple, as in (int,), may be larger")
+    return (number + INT_OFFSET).to_bytes(8, "big")
+
+
+def _decode_int(data: bytes) -> int:
+    if len(data) != 8:
+        raise ValueError(f"{len(data)} bytes, not 8")
+    return int.from_bytes(data, "big") - INT_OFFSET

@@ -1,0 +1,209 @@
+"""Encodes keys of several parts so that their bytes sort as the tuples do (docs/formats/typed.md). Pure.
+
+Each part begins with a tag and says where it ends. The encoding of some leading parts is therefore a prefix of exactly
+the keys that have these parts. Encoders raise TypeError, ValueError or OverflowError, and decoders ValueError.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Sequence
+from datetime import UTC, date, datetime, timedelta
+from operator import index
+from typing import Any
+
+__all__ = ["Parts", "is_part"]
+
+INT_BYTES_MAX = 127
+_DOUBLE = struct.Struct(">d")
+_SIGN = 1 << 63
+_ONES = (1 << 64) - 1
+_MICROSECOND = timedelta(microseconds=1)
+_EPOCH = datetime(1970, 1, 1)
+_EPOCH_UTC = _EPOCH.replace(tzinfo=UTC)
+
+Encoder = Callable[[Any], bytes]
+Decoder = Callable[[bytes, int], tuple[Any, int]]
+"""Takes a key and the offset after a part's tag. Returns the part and the offset after it."""
+
+
+def _require(item: object, kind: type) -> None:
+    if not isinstance(item, kind):
+        raise TypeError(f"expected {kind.__name__}, not {type(item).__name__}")
+
+
+def _take(data: bytes, at: int, size: int) -> bytes:
+    if size > len(data) - at:
+        raise ValueError("it ends inside a part")
+    return data[at : at + size]
+
+
+def _escaped(data: bytes) -> bytes:
+    return data.replace(b"\1", b"\1\2").replace(b"\0", b"\1\1") + b"\0"
+
+
+def _encode_bytes(item: Any) -> bytes:
+    if not isinstance(item, (bytearray, memoryview)):
+        _require(item, bytes)
+    return b"b" + _escaped(bytes(item))
+
+
+def _decode_bytes(data: bytes, at: int) -> tuple[bytes, int]:
+    end = data.find(b"\0", at)
+    if end < 0:
+        raise ValueError("it ends inside a part")
+    found = data[at:end]
+    if b"\1" in found:
+        found = found.replace(b"\1\1", b"\0").replace(b"\1\2", b"\1")
+        if _escaped(found) != data[at : end + 1]:
+            raise ValueError("it has an unknown escape")
+    return found, end + 1
+
+
+def _encode_text(item: Any) -> bytes:
+    _require(item, str)
+    return b"s" + _escaped(item.encode())
+
+
+def _decode_text(data: bytes, at: int) -> tuple[str, int]:
+    found, at = _decode_bytes(data, at)
+    return found.decode(), at
+
+
+def _number(number: int) -> bytes:
+    size = (number.bit_length() + 7) // 8
+    if size > INT_BYTES_MAX:
+        raise OverflowError(f"an integer has at most {INT_BYTES_MAX} bytes")
+    if number >= 0:
+        return bytes((0x80 + size,)) + number.to_bytes(size)
+    return bytes((0x80 - size,)) + (number + (1 << 8 * size) - 1).to_bytes(size)
+
+
+def _decode_int(data: bytes, at: int) -> tuple[int, int]:
+    signed_size = _take(data, at, 1)[0] - 0x80
+    size = abs(signed_size)
+    number = int.from_bytes(_take(data, at + 1, size))
+    if signed_size < 0:
+        number -= (1 << 8 * size) - 1
+    if size > INT_BYTES_MAX or (number.bit_length() + 7) // 8 != size:
+        raise ValueError("an integer is not in its shortest form")
+    return number, at + 1 + size
+
+
+def _encode_bool(item: Any) -> bytes:
+    if item not in (False, True):
+        raise TypeError(f"expected bool, not {type(item).__name__}")
+    return b"?\1" if item else b"?\0"
+
+
+def _decode_bool(data: bytes, at: int) -> tuple[bool, int]:
+    (byte,) = _take(data, at, 1)
+    if byte > 1:
+        raise ValueError("a bool is neither 0 nor 1")
+    return bool(byte), at + 1
+
+
+def _encode_float(item: Any) -> bytes:
+    if isinstance(item, (str, bytes)):
+        _require(item, float)
+    number = float(item) + 0.0  # -0.0 becomes 0.0, to which it is equal
+    if number != item:
+        raise ValueError("NaN has no place in an order" if number != number else "no float is equal to it")
+    bits = int.from_bytes(_DOUBLE.pack(number))
+    return b"f" + (bits ^ (_ONES if bits & _SIGN else _SIGN)).to_bytes(8)
+
+
+def _decode_float(data: bytes, at: int) -> tuple[float, int]:
+    bits = int.from_bytes(_take(data, at, 8))
+    (number,) = _DOUBLE.unpack((bits ^ (_SIGN if bits & _SIGN else _ONES)).to_bytes(8))
+    if number != number or bits == _SIGN - 1:
+        raise ValueError("a float is NaN or -0.0")
+    return number, at + 8
+
+
+def _encode_date(item: Any) -> bytes:
+    if isinstance(item, datetime):
+        raise TypeError("expected date, not datetime")
+    _require(item, date)
+    return b"d" + _number(item.toordinal())
+
+
+def _decode_date(data: bytes, at: int) -> tuple[date, int]:
+    day, at = _decode_int(data, at)
+    return date.fromordinal(day), at
+
+
+def _encode_datetime(item: Any) -> bytes:
+    _require(item, datetime)
+    tag, epoch = (b"n", _EPOCH) if item.utcoffset() is None else (b"t", _EPOCH_UTC)
+    since = item - epoch
+    microseconds = index(since // _MICROSECOND)
+    if (epoch + microseconds * _MICROSECOND) - epoch != since:  # the sum overflows if UTC is outside the years 1-9999
+        raise ValueError("it has a fraction of a microsecond")
+    return tag + _number(microseconds)
+
+
+def _decode_datetime(data: bytes, at: int) -> tuple[datetime, int]:
+    epoch = _EPOCH if data[at - 1 : at] == b"n" else _EPOCH_UTC
+    microseconds, at = _decode_int(data, at)
+    return epoch + microseconds * _MICROSECOND, at
+
+
+_PARTS: dict[type, tuple[bytes, Encoder, Decoder]] = {
+    str: (b"s", _encode_text, _decode_text),
+    bytes: (b"b", _encode_bytes, _decode_bytes),
+    int: (b"i", lambda item: b"i" + _number(index(item)), _decode_int),
+    bool: (b"?", _encode_bool, _decode_bool),
+    float: (b"f", _encode_float, _decode_float),
+    date: (b"d", _encode_date, _decode_date),
+    datetime: (b"nt", _encode_datetime, _decode_datetime),
+}
+
+
+def _uuid_part(kind: type) -> tuple[bytes, Encoder, Decoder]:
+    """The caller passes the class, because importing `uuid` takes as long as opening a directory."""
+
+    def encode(item: Any) -> bytes:
+        _require(item, kind)
+        return b"u" + bytes(item.bytes)
+
+    return b"u", encode, lambda data, at: (kind(bytes=_take(data, at, 16)), at + 16)
+
+
+def is_part(kind: object) -> bool:
+    """Return True if `kind` is a type that a part of a key can have."""
+    return isinstance(kind, type) and (kind in _PARTS or (kind.__module__, kind.__name__) == ("uuid", "UUID"))
+
+
+class Parts:
+    """The encoding of tuples whose items have the types `kinds`."""
+
+    def __init__(self, kinds: Sequence[type]) -> None:
+        self._names = ", ".join(kind.__name__ for kind in kinds)
+        self._parts = [_PARTS.get(kind) or _uuid_part(kind) for kind in kinds]
+
+    def encode(self, key: Any) -> bytes:
+        if not isinstance(key, (tuple, list)) or len(key) != len(self._parts):
+            raise TypeError(f"expected a tuple ({self._names})")
+        return self.encode_leading(key)
+
+    def encode_leading(self, leading: Any) -> bytes:
+        """Encode the first parts of a key, given as a tuple. Anything else is taken as the whole first part."""
+        items = leading if isinstance(leading, (tuple, list)) else (leading,)
+        if len(items) > len(self._parts):
+            raise TypeError(f"it has more parts than ({self._names})")
+        return b"".join([encode(item) for (_, encode, _), item in zip(self._parts, items, strict=False)])
+
+    def decode(self, data: bytes) -> tuple[Any, ...]:
+        items, at = [], 0
+        for tags, _, decode in self._parts:
+            if at == len(data) or data[at] not in tags:
+                raise ValueError(f"its parts are not ({self._names})")
+            try:
+                item, at = decode(data, at + 1)
+            except OverflowError as error:
+                raise ValueError(f"a date is out of range: {error}") from None
+            items.append(item)
+        if at != len(data):
+            raise ValueError(f"it has more parts than ({self._names})")
+        return tuple(items)

@@ -1,0 +1,92 @@
+"""Stores dataclasses, msgspec structs, pydantic models and other annotated types as JSON (docs/formats/typed.md).
+
+Neither library checks a value when it writes it. Each value is therefore read back before it is stored, so that a
+mistake raises at the `put` that makes it, instead of at some later `get`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable
+from typing import Any
+
+from nokv.errors import UsageError
+
+__all__ = ["record_codec"]
+
+Functions = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
+
+
+@functools.lru_cache(maxsize=256)
+def record_codec(kind: Any) -> Functions | None:
+    """Return the functions (encode, decode) for values of the type `kind`, or None if it has no form in JSON."""
+    if hasattr(kind, "model_validate_json"):
+        return _pydantic_codec(kind)
+    try:
+        import msgspec
+    except ModuleNotFoundError:
+        raise UsageError(f"values of {kind!r} need msgspec", hint="pip install 'nokv[typed]'") from None
+    try:
+        if isinstance(msgspec.inspect.type_info(kind), msgspec.inspect.CustomType):
+            return None
+        decoder = msgspec.json.Decoder(kind, strict=False)  # it takes "nan", and the quoted numbers of an imported CSV
+    except (TypeError, NameError) as error:
+        raise UsageError(f"{kind!r} is not a codec: {error}") from error
+    is_record = isinstance(kind, type) and (dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct))
+
+    def decode(data: bytes) -> Any:
+        try:
+            return decoder.decode(data)
+        except msgspec.DecodeError as error:
+            raise ValueError(str(error)) from None
+
+    def encode(value: Any) -> bytes:
+        if is_record:
+            _require_instance(value, kind)
+        data = msgspec.json.encode(value)
+        spelled: list[float] = []
+        if b"null" in data:  # msgspec also writes NaN and the infinities as null
+            plain = _spell_floats(msgspec.to_builtins(value), spelled)
+            data = msgspec.json.encode(plain) if spelled else data
+        found = decode(data)
+        if spelled:
+            kept: list[float] = []
+            _spell_floats(msgspec.to_builtins(found), kept)
+            if len(kept) != len(spelled):
+                raise ValueError(f"JSON holds {spelled[0]} only in a field that is declared as float")
+        return data
+
+    return encode, decode
+
+
+def _spell_floats(plain: Any, spelled: list[float]) -> Any:
+    """Return a copy of `plain` with text in place of each float that is not finite. Add those floats to `spelled`."""
+    if isinstance(plain, float) and not math.isfinite(plain):
+        spelled.append(plain)
+        return str(plain)
+    if isinstance(plain, dict):
+        return {name: _spell_floats(item, spelled) for name, item in plain.items()}
+    if isinstance(plain, (list, tuple)):
+        return [_spell_floats(item, spelled) for item in plain]
+    return plain
+
+
+def _require_instance(value: object, kind: type) -> None:
+    if not isinstance(value, kind):
+        raise TypeError(f"expected {kind.__name__}, not {type(value).__name__}")
+
+
+def _pydantic_codec(model: Any) -> Functions:
+    def encode(value: Any) -> bytes:
+        _require_instance(value, model)
+        data: bytes = value.model_dump_json(by_alias=True, round_trip=True, warnings="error").encode()
+        given, found = value.model_dump(), model.model_validate_json(data).model_dump()
+        for name, field in given.items() if isinstance(given, dict) else [("root", given)]:
+            back = found.get(name) if isinstance(given, dict) else found
+            if back != field and not (repr(back) == repr(field) and "nan" in repr(field)):
+                raise ValueError(f"the model's JSON does not preserve its field {name!r}")  # such as a SecretStr
+        return data
+
+    return encode, model.model_validate_json

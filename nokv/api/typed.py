@@ -1,0 +1,360 @@
+"""Views of a store with text, numbers, tuples or objects instead of bytes: `db.typed(key=(str, int), value=Order)`.
+
+`View` encodes and decodes. `Typed` adds the blocking methods, and `async_typed.py` those of asyncio.
+"""
+
+from __future__ import annotations
+
+import importlib
+import itertools
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from types import ModuleType
+from typing import Any, Generic, Self, TypeVar, cast, overload
+
+from nokv.api.codecs import key_codec, value_codec
+from nokv.api.derived import MISSING
+from nokv.api.merging import Instruction, begin_merge, instruction_of, merged_pair
+from nokv.api.scans import WrappedScan
+from nokv.api.types import UNREAD, Ttl
+from nokv.errors import Corruption, NotFound, UsageError
+
+__all__ = ["Leading", "Typed", "View"]
+
+K = TypeVar("K")
+V = TypeVar("V")
+D = TypeVar("D")
+
+Leading = tuple[object, ...]
+"""The first parts of a composite key, as a prefix or a bound of a range."""
+
+
+class View(Generic[K, V]):
+    """A handle with the codecs of its keys and values. `raw` is the handle itself."""
+
+    def __init__(self, raw: Any, key: Any, value: Any) -> None:
+        self.raw = raw
+        self._kinds = key, value
+        self._encode_key, self._decode_key, encode_bound = key_codec(key)
+        self._encode_bound = encode_bound or self._encode_key
+        self._encode_value, self._decode_value, _ = value_codec(value)
+
+    def key_bytes(self, key: K) -> bytes:
+        """Encode a key. Raise UsageError if the codec does not accept it."""
+        return _encoded(self._encode_key, key, "key")
+
+    def value_bytes(self, value: V) -> bytes:
+        """Encode a value. Raise UsageError if the codec does not accept it."""
+        return _encoded(self._encode_value, value, "value")
+
+    def value_of(self, data: bytes) -> V:
+        """Decode a value. Raise Corruption if the codec does not accept it."""
+        value: V = _decoded(self._decode_value, data, "value")
+        return value
+
+    def pair_of(self, pair: tuple[bytes, bytes]) -> tuple[K, V]:
+        """Decode a key and its value."""
+        return self._key_of(pair[0]), self.value_of(pair[1])
+
+    def _key_of(self, data: bytes) -> K:
+        key: K = _decoded(self._decode_key, data, "key")
+        return key
+
+    def _value_or(self, data: bytes | None, default: D) -> V | D:
+        return default if data is None else self.value_of(data)
+
+    def _pairs(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V]) -> list[tuple[bytes, bytes]]:
+        items: Any = pairs.items() if isinstance(pairs, Mapping) else pairs
+        return [(self.key_bytes(key), self.value_bytes(value)) for key, value in items]
+
+    def _range(self, start: object, end: object, prefix: object) -> dict[str, bytes | None]:
+        bounds = {"start": start, "end": end, "prefix": prefix}
+        return {name: None if at is None else _encoded(self._encode_bound, at, "key") for name, at in bounds.items()}
+
+    def _counterpart(self, handle: Any) -> Any:
+        """Return the part of a transaction, a batch or a snapshot that holds the family of this view."""
+        if not hasattr(self.raw, "get_versioned") or hasattr(handle, "get_versioned"):
+            raise UsageError(
+                "within() takes a view of a store or a family into a transaction, a batch or a snapshot",
+                hint="db.typed(...).within(txn)",
+            )
+        if not hasattr(self.raw, "name"):
+            return handle
+        return _FamilyWithin(handle, self.raw) if hasattr(handle, "put") else handle.family(self.raw.name)
+
+    def __repr__(self) -> str:
+        return f"<typed {self.raw!r}>"
+
+
+def _encoded(encode: Callable[[Any], bytes], item: object, what: str) -> bytes:
+    try:
+        return encode(item)
+    except (TypeError, ValueError, AttributeError, OverflowError) as error:
+        raise UsageError(
+            f"{item!r:.100} cannot be stored as this kind of {what}: {error}", hint="see what typed() was given"
+        ) from error
+
+
+def _decoded(decode: Callable[[bytes], Any], data: bytes, what: str) -> Any:
+    try:
+        return decode(data)
+    except (TypeError, ValueError) as error:
+        raise Corruption(
+            f"a stored {what} is something else than typed() was told: {data[:40]!r} ({error})",
+            hint="`raw` reads it as bytes; keep different kinds in different families",
+        ) from error
+
+
+class _FamilyWithin:
+    """One family of a transaction or a batch: each call passes `family=`."""
+
+    _METHODS = frozenset({"get", "get_many", "scan", "count", "ttl", "put", "put_many", "delete", "delete_range"})
+
+    def __init__(self, whole: Any, family: object) -> None:
+        self.whole = whole
+        self._family = family
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in self._METHODS:
+            raise AttributeError(f"a family within a transaction has no {name!r}")
+        method = getattr(self.whole, name)
+        return lambda *args, **options: method(*args, **options | {"family": self._family})
+
+    def __repr__(self) -> str:
+        return f"{self._family!r} within {self.whole!r}"
+
+
+def _restored(raw: Any, *kinds: Any) -> Typed[Any, Any]:
+    return Typed(raw, *(importlib.import_module(kind) if isinstance(kind, str) else kind for kind in kinds))
+
+
+class _Items(ItemsView[K, V]):
+    __slots__ = ()
+    _mapping: Typed[K, V]
+
+    def __iter__(self) -> Iterator[tuple[K, V]]:
+        return self._mapping.scan()
+
+
+class _Values(ValuesView[V]):
+    __slots__ = ()
+    _mapping: Typed[Any, V]
+
+    def __iter__(self) -> Iterator[V]:
+        return (value for _, value in self._mapping.scan())
+
+
+class _Keys(KeysView[K]):
+    __slots__ = ("_made_by",)
+    _mapping: Typed[K, Any]
+
+    def __init__(self, mapping: Typed[K, Any], made_by: Instruction) -> None:
+        super().__init__(mapping)
+        self._made_by = made_by
+
+    def __iter__(self) -> Iterator[K]:
+        if instruction_of(1) == self._made_by:
+            return begin_merge(self._mapping.scan(), self._made_by)
+        return iter(self._mapping)
+
+
+class Typed(View[K, V], MutableMapping[K, V]):
+    """A database, family, snapshot or transaction with keys of K and values of V. `raw` is the handle itself.
+
+    The `prefix`, `start` and `end` of a range may be the first parts of a composite key, such as `("ada",)`. Further
+    options, such as `sync` and `timeout_s`, go to the handle."""
+
+    def __reduce__(self) -> Any:
+        """Pickle the view with its handle. A module such as `json` is pickled by its name."""
+        return _restored, (self.raw, *(kind.__name__ if isinstance(kind, ModuleType) else kind for kind in self._kinds))
+
+    def within(self, handle: object) -> Typed[K, V]:
+        """Return this view, with its family and its types, as a transaction, a batch or a snapshot sees it."""
+        return Typed(self._counterpart(handle), *self._kinds)
+
+    def family(self, name: str, **options: Any) -> Typed[K, V]:
+        """Return a view of the family `name` with the same types."""
+        whole = self.raw.whole if isinstance(self.raw, _FamilyWithin) else self.raw
+        return Typed(
+            _FamilyWithin(whole, name) if hasattr(whole, "commit") else whole.family(name, **options), *self._kinds
+        )
+
+    @overload
+    def get(self, key: K) -> V | None: ...
+    @overload
+    def get(self, key: K, default: V | D) -> V | D: ...
+    def get(self, key: K, default: Any = None) -> Any:
+        """Return the value of `key`, or `default` if it is missing."""
+        data = self.raw.get(self.key_bytes(key))
+        return default if data is None else self.value_of(data)
+
+    def get_many(self, keys: Iterable[K]) -> list[V | None]:
+        """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
+        return [self._value_or(data, None) for data in self.raw.get_many([self.key_bytes(key) for key in keys])]
+
+    def get_versioned(self, key: K) -> tuple[V | None, int]:
+        """Return the value of `key` and its version, which `expect` takes. A missing key gives (None, 0)."""
+        data, version = self.raw.get_versioned(self.key_bytes(key))
+        return self._value_or(data, None), version
+
+    def ttl(self, key: K) -> int | None:
+        """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
+        return cast("int | None", self.raw.ttl(self.key_bytes(key)))
+
+    def put(self, key: K, value: V, *, ttl: Ttl = None, **options: Any) -> int | None:
+        """Store `value` under `key`. See `DB.put` for `ttl` and `expect`."""
+        return cast("int | None", self.raw.put(self.key_bytes(key), self.value_bytes(value), ttl=ttl, **options))
+
+    def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Any) -> None:
+        """Store all pairs, or none."""
+        self.raw.put_many(self._pairs(pairs), **options)
+
+    def delete(self, key: K, **options: Any) -> None:
+        """Delete `key`, which need not exist."""
+        self.raw.delete(self.key_bytes(key), **options)
+
+    def scan(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> WrappedScan[tuple[K, V]]:
+        """Iterate over the pairs with start <= key < end and this prefix, in the order of the keys."""
+        found = self.raw.scan(**self._range(start, end, prefix), reverse=reverse, limit=limit)
+        return WrappedScan(map(self.pair_of, found), found)
+
+    def count(
+        self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
+    ) -> int:
+        """Return the number of keys in start <= key < end, or with this prefix, by scanning."""
+        return int(self.raw.count(**self._range(start, end, prefix)))
+
+    def delete_range(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        **options: Any,
+    ) -> None:
+        """Delete every key with start <= key < end, or with this prefix. None means no bound."""
+        self.raw.delete_range(**self._range(start, end, prefix), **options)
+
+    def clear(self) -> None:
+        """Delete every key, as the handle's `delete_range` does."""
+        self.raw.delete_range(None, None)
+
+    def __getitem__(self, key: K) -> V:
+        pair = merged_pair(key)
+        if pair is not None:
+            return cast(V, pair[1])
+        data = self.raw.get(self.key_bytes(key))
+        if data is None:
+            raise NotFound(f"no key {key!r}")
+        return self.value_of(data)
+
+    def __setitem__(self, key: K, value: V) -> None:
+        self.put(key, value)
+
+    def __delitem__(self, key: K) -> None:
+        if key not in self:
+            raise NotFound(f"no key {key!r}")
+        self.delete(key)
+
+    def __contains__(self, key: object) -> bool:
+        return self.raw.get(self.key_bytes(cast(K, key)), UNREAD) is not UNREAD
+
+    def __iter__(self) -> Iterator[K]:
+        return map(self._key_of, self.raw.scan(values=False))
+
+    def __reversed__(self) -> Iterator[K]:
+        return map(self._key_of, self.raw.scan(values=False, reverse=True))
+
+    def __len__(self) -> int:
+        return int(self.raw.count())
+
+    def __bool__(self) -> bool:
+        return True
+
+    def keys(self) -> KeysView[K]:
+        """Return a view of the keys, in their order."""
+        return _Keys(self, instruction_of(1))
+
+    def items(self) -> ItemsView[K, V]:
+        """Return a view of the pairs, in the order of the keys."""
+        return _Items(self)
+
+    def values(self) -> ValuesView[V]:
+        """Return a view of the values, in the order of the keys."""
+        return _Values(self)
+
+    @overload
+    def pop(self, key: K) -> V: ...
+    @overload
+    def pop(self, key: K, default: V | D) -> V | D: ...
+    def pop(self, key: K, default: Any = MISSING) -> Any:
+        """Atomically delete `key` and return its value, or `default`. A value that cannot be decoded is not deleted."""
+        stored = self.key_bytes(key)
+
+        def take(txn: Any, **family: Any) -> Any:
+            data = txn.get(stored, **family)
+            if data is None:
+                return default
+            value = self.value_of(data)
+            txn.delete(stored, **family)
+            return value
+
+        value = self._atomically(take)
+        if value is MISSING:
+            raise NotFound(f"no key {key!r}")
+        return value
+
+    def popitem(self) -> tuple[K, V]:
+        """Atomically delete the first key and return it with its value. Raise NotFound if there is none."""
+
+        def take(txn: Any, **family: Any) -> tuple[K, V]:
+            for pair in txn.scan(limit=1, **family):
+                decoded = self.pair_of(pair)
+                txn.delete(pair[0], **family)
+                return decoded
+            raise NotFound("there is no key left")
+
+        return self._atomically(take)
+
+    def setdefault(self, key: K, default: Any = None, *, ttl: Ttl = None) -> V:
+        """Return the value of `key`. If it is missing, atomically store `default` and return that."""
+        stored = self.key_bytes(key)
+
+        def keep(txn: Any, **family: Any) -> V:
+            data = txn.get(stored, **family)
+            if data is not None:
+                return self.value_of(data)
+            txn.put(stored, self.value_bytes(default), ttl=ttl, **family)
+            return cast(V, default)
+
+        return self._atomically(keep)
+
+    def _atomically(self, step: Callable[..., D]) -> D:
+        """Call `step(transaction, family=...)` in a new transaction, or in the one that `raw` is."""
+        atomically = getattr(type(self.raw), "_atomically", None)
+        if atomically is None:
+            return step(self.raw)
+        return cast(D, atomically(self.raw, lambda txn, family: step(txn, family=family)))
+
+    def update(self, other: Any = (), /, **more: Any) -> None:
+        """Store the items of a mapping or an iterable of pairs atomically."""
+        pairs = other.items() if hasattr(other, "items") else other
+        self.put_many(itertools.chain(pairs, cast(Any, more.items())))
+
+    def close(self) -> None:
+        """Close the handle."""
+        self.raw.close()
+
+    def __enter__(self) -> Self:
+        self.raw.__enter__()
+        return self
+
+    def __exit__(self, *error: Any) -> None:
+        self.raw.__exit__(*error)
