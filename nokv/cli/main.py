@@ -8,6 +8,7 @@ closed output pipe is not reported.
 
 from __future__ import annotations
 
+import _thread
 import errno
 import gc
 import importlib
@@ -16,6 +17,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -275,20 +277,39 @@ def run_command(
 def _terminating_cleanly() -> Iterator[None]:
     """SIGTERM and SIGHUP unwind the command as Ctrl-C does, and then end the process by that signal."""
     received: list[int] = []
+    raised: list[KeyboardInterrupt] = []
+    report_unraisable = sys.unraisablehook
 
     def interrupt(number: int, _frame: object) -> None:
         received.append(number)
-        if len(received) == 1:  # `timeout` sends it twice, and the second one must not stop the cleanup
-            raise KeyboardInterrupt
+        if not raised:  # `timeout` sends it twice, and the second one must not stop the cleanup
+            raised.append(KeyboardInterrupt())
+            raise raised[0]
+
+    def unraisable(lost: sys.UnraisableHookArgs) -> None:
+        """Python drops an exception that a handler raises inside a finalizer, so the signal is sent again."""
+        if lost.exc_value in raised:
+            _thread.start_new_thread(send_again, (threading.get_ident(),))
+        else:
+            report_unraisable(lost)
+
+    def send_again(thread: int) -> None:
+        time.sleep(0.01)  # until the hook above has returned
+        raised.clear()
+        signal.pthread_kill(thread, received[0])
 
     numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
     if threading.current_thread() is not threading.main_thread():
         numbers = []
     for number in numbers:
         signal.signal(number, interrupt)
+    if numbers:
+        sys.unraisablehook = unraisable
     try:
         yield
     finally:
+        if sys.unraisablehook is unraisable:
+            sys.unraisablehook = report_unraisable
         for number in numbers:
             if signal.getsignal(number) is interrupt:
                 signal.signal(number, signal.SIG_DFL)

@@ -21,6 +21,7 @@ from nokv.backup.restore import restore, verify
 from nokv.backup.storage import Archived
 from tests.e2e.commands import call, ok
 from tests.support.bucket import own_aws_settings, stand_in
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -241,13 +242,26 @@ def test_a_forked_child_gets_an_error(bucket, data):
     assert subprocess.run([sys.executable, "-c", program, bucket.url], check=False).returncode == 7
 
 
-def test_sigterm_ends_a_stalled_upload(bucket, data):
+IN_A_FINALIZER = """
+import signal, weakref
+from nokv.backup.upload import Upload
+from nokv.cli.main import main
+add, Upload.add = Upload.add, lambda *args: add(*args) or weakref.finalize(set(), signal.raise_signal, signal.SIGTERM)
+main()
+"""
+
+
+@pytest.mark.parametrize("in_a_finalizer", [False, True])
+def test_sigterm_ends_a_stalled_upload(bucket, data, in_a_finalizer):
+    """Each thread of an upload leaves a weak reference, in whose callback the handler may happen to run."""
     stalled = threading.Event()
     bucket.fault = lambda request: request.key.endswith(".sst") and (stalled.set() or bucket.over.wait())
-    with subprocess.Popen([sys.executable, "-m", "nokv.cli", "backup", "create", bucket.url, "--db", data]) as process:
+    program = ["-c", IN_A_FINALIZER] if in_a_finalizer else ["-m", "nokv.cli"]
+    with subprocess.Popen([sys.executable, *program, "backup", "create", bucket.url, "--db", data]) as process:
         try:
-            stalled.wait()
-            process.terminate()
+            if not in_a_finalizer:
+                until(lambda: stalled.is_set() or process.poll() is not None, "the upload stalls")
+                process.terminate()
             assert process.wait(60) == -signal.SIGTERM  # the request and its repetitions would wait for minutes
         finally:
             process.kill()
