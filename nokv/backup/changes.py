@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import secrets
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import sha256
 from itertools import chain
 
-from nokv._ext.base.rows import changed_rows, pack_rows, take_rows
-from nokv.backup.bulk import FamilyRow
+from nokv._ext.base.rows import changed_rows, pack_rows, rows_size, take_rows
 from nokv.backup.frames import FrameWriter, read_frames
 from nokv.backup.listing import Backup, run_file
 from nokv.backup.runs import Row, RunKeys, RunWriter
@@ -23,7 +23,10 @@ from nokv.backup.storage import Storage, read_checked
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption
 
-__all__ = ["Run", "is_too_large", "runs_to_keep", "store_run"]
+__all__ = ["Page", "Run", "is_too_large", "runs_to_keep", "store_run"]
+
+Page = tuple[int, Iterable[tuple[bytes, bytes] | Row]]
+"""The id of a family, and any number of its rows. A row that never expires may be a pair."""
 
 RUNS_MAX = 32  # at this bound the newest runs are replaced by one
 GROWTH_MAX = 2  # a restore reads at most this many times the live data
@@ -40,6 +43,7 @@ class Run:
     salt: str
     live_bytes: int = 0  # in the source
     row_bytes: int = 0  # in this run and the earlier ones
+    keys: Counter[int] = field(default_factory=Counter)  # in the source, by family
 
 
 def runs_to_keep(chain: Sequence[Backup]) -> int:
@@ -60,13 +64,13 @@ def is_too_large(base: Backup, run: Run, table_bytes: int) -> bool:
 
 
 def store_run(
-    rows: Iterable[FamilyRow],
+    pages: Iterable[Page],
     storage: Storage,
     parent: Backup | None,
     store: Callable[[str, Buffer], None],
     progress: Callable[[int], None],
 ) -> Run:
-    """Store the difference between `parent` and `rows`, which are sorted by family and key. If there is none, nothing
+    """Store the difference between `parent` and `pages`, which are sorted by family and key. If there is none, nothing
     is stored. `progress` gets the bytes of the rows so far. Raises Corruption if the parent's files are damaged."""
     number, files = (parent.runs, {file.name: file for file in parent.files}) if parent else (0, {})
     run = Run(parent.salt if parent else secrets.token_hex(SALT_BYTES))
@@ -76,7 +80,7 @@ def store_run(
         earlier = read_frames(b"".join(read_checked(storage, file)), file.path, DIGEST_BYTES)
     writer, digests = RunWriter(number, store), FrameWriter()
     difference = _Difference([RunKeys(storage, files, n) for n in range(number)], writer, bytes.fromhex(run.salt))
-    for low, high, found, size, expected in _ranges(rows, earlier):
+    for low, high, found, size, expected in _ranges(pages, earlier, run.keys):
         digest = sha256(pack_rows(found)).digest()[:DIGEST_BYTES]
         if digest != expected:
             difference.compare(low, high, found)
@@ -95,30 +99,33 @@ def store_run(
 
 
 def _ranges(
-    rows: Iterable[FamilyRow], earlier: Iterable[tuple[bytes, bytes]]
+    pages: Iterable[Page], earlier: Iterable[tuple[bytes, bytes]], keys: Counter[int]
 ) -> Iterator[tuple[bytes, bytes, list[Row], int, bytes | None]]:
     """Cut the rows into consecutive ranges that cover all keys. Yield the bounds of each, its rows, their size, and the
-    digest of the earlier backup if that had the same range."""
+    digest of the earlier backup if that had the same range. Count the rows of each family in `keys`."""
     bounds = chain(earlier, [(END, None)])
     low, (high, digest) = b"", next(bounds)
     found: list[Row] = []
-    source, size = iter(rows), 0
-    while True:
-        row, size = take_rows(source, found, high, size, RANGE_ROWS_MAX, RANGE_BYTES_MAX)
-        if row is None:
-            break
-        key = row[0]
-        while key >= high:
-            yield low, high, found, size, digest
-            low, found, size, (high, digest) = high, [], 0, next(bounds)
-        while len(found) >= RANGE_ROWS_MAX or size >= RANGE_BYTES_MAX:
-            half, found = found[: (len(found) + 1) // 2], found[(len(found) + 1) // 2 :]
-            middle = _between(half[-1][0], found[0][0] if found else key)
-            half_size = sum([len(one[0]) + len(one[1]) for one in half])
-            yield low, middle, half, half_size, None
-            low, size, digest = middle, size - half_size, None
-        found.append(row)
-        size += len(key) + len(row[1])
+    size = 0
+    for family, page in pages:
+        source = iter(page)
+        while True:
+            before = len(found)
+            row, size = take_rows(family, source, found, high, size, RANGE_ROWS_MAX, RANGE_BYTES_MAX)
+            keys[family] += len(found) - before + (row is not None)
+            if row is None:
+                break
+            key = row[0]
+            while key >= high:
+                yield low, high, found, size, digest
+                low, found, size, (high, digest) = high, [], 0, next(bounds)
+            while len(found) >= RANGE_ROWS_MAX or size >= RANGE_BYTES_MAX:
+                half, found = found[: (len(found) + 1) // 2], found[(len(found) + 1) // 2 :]
+                middle, half_size = _between(half[-1][0], found[0][0] if found else key), rows_size(half)
+                yield low, middle, half, half_size, None
+                low, size, digest = middle, size - half_size, None
+            found.append(row)
+            size += len(key) + len(row[1])
     yield low, high, found, size, digest
     while high < END:
         low, (high, digest) = high, next(bounds)

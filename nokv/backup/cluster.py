@@ -1,4 +1,4 @@
-"""Reads all families of a cluster at one timestamp, in the order of a directory, several regions at a time."""
+"""Reads all families of a cluster at one timestamp, in the order of a directory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from itertools import count, pairwise
 from typing import TYPE_CHECKING
 
 from nokv.admin.blocking import CoordinatorAdmin, RootAdmin, first_answer
-from nokv.backup.bulk import FamilyRow
 from nokv.client.loop_thread import LoopThread
 from nokv.client.txn.holds import HOLD_MS
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
@@ -25,8 +24,8 @@ if TYPE_CHECKING:
 
 __all__ = ["ClusterReader"]
 
-REGIONS_AT_ONCE = 4
-PAGES_AHEAD_MAX = 16  # per region, about 1 MiB each; at this limit the region's scan waits
+REGIONS_AT_ONCE = 2  # the one that is being read, and the next
+PAGES_AHEAD_MAX = 4  # per region, of at most about 1 MiB each; at this limit the region's scan waits
 EARLIEST_MS = 1_577_836_800_000  # 2020: no cluster is older
 
 _Page = tuple[str, "Sequence[Row]"]
@@ -101,8 +100,8 @@ class ClusterReader:
             return sum(sizes.values())
         return 0
 
-    def rows(self) -> Iterator[FamilyRow]:
-        """Yield all rows, ordered by family id and key. A second call starts again, at the same timestamp."""
+    def pages(self) -> Iterator[tuple[int, Sequence[Row]]]:
+        """Yield family ids with some of their rows, in order. A second call starts again, at the same timestamp."""
 
         async def restart() -> None:
             await self._pages.aclose()
@@ -118,9 +117,7 @@ class ClusterReader:
         while (page := self._run(following())) is not None:
             name, rows = page
             self.seen.add([(key, value) for key, value, _ in rows], name)
-            number = self.families[name]
-            for key, value, expires_at_ms in rows:
-                yield number, key, value, expires_at_ms
+            yield self.families[name], rows
 
     def left_out(self) -> list[str]:
         return self._store.left_out()

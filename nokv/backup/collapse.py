@@ -88,13 +88,12 @@ def copy_cluster(
 
         def rows() -> Iterator[FamilyRow]:
             last_said = time.monotonic()
-            for row in cluster.rows():
-                if row[3] is None:
-                    lasting.add([row[1:3]], names[row[0]])
+            for number, page in cluster.pages():
+                lasting.add([(key, value) for key, value, expiry in page if expiry is None], names[number])
                 if time.monotonic() - last_said >= SAY_EVERY_S:
                     last_said = time.monotonic()
                     say(f"{cluster.seen.keys:,} keys, {cluster.seen.bytes >> 20:,} MiB")
-                yield row
+                yield from ((number, *row) for row in page)
 
         write_database(OsFiles(), directory, cluster.families, rows())
         seen, left_out = cluster.seen, tuple(cluster.left_out())

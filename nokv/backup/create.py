@@ -13,11 +13,12 @@ import shlex
 import socket
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 
 import nokv
-from nokv.backup.bulk import FamilyRow
+from nokv.backup.changes import Page
 from nokv.backup.listing import ID
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Storage
@@ -29,7 +30,7 @@ from nokv.engine.reader import Reader
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
-from nokv.errors import ModeError, NotFound, NotSupported
+from nokv.errors import Corruption, ModeError, NotFound, NotSupported
 from nokv.transfer.directory import DirectoryRows, is_private
 
 __all__ = ["Created", "create_from_cluster", "create_from_database", "create_from_open_directory"]
@@ -91,7 +92,7 @@ def create_from_open_directory(
         created_ms = _now_ms()
         with tempfile.TemporaryDirectory(prefix="nokv-backup-", dir=scratch) as folder:
             imported, revision, keys = import_member(workdir, folder)
-            with nokv.open(imported, read_only=True, mode=record.mode) as db:
+            with nokv.open(imported, read_only=True, mode=record.mode, block_cache_bytes=0) as db:
                 _upload_rows(upload, db, db.families())
             upload.add(MODE_FILE, files.read_file(f"{imported}/{MODE_FILE}"))
         return upload.commit("etcd", created_ms, sequence=revision, keys=keys)
@@ -118,7 +119,7 @@ def create_from_cluster(
     with closing(ClusterReader(coordinators, at=at, timeout_s=timeout_s, tls_dir=tls_dir)) as cluster:
         say(f"the cluster is copied as of timestamp {cluster.timestamp}")
         with Upload(storage, source or cluster.name, private=True, full=full, say=say, progress=progress) as upload:
-            upload.add_rows(cluster.families, cluster.rows, cluster.estimate_bytes())
+            upload.add_rows(cluster.families, cluster.pages, cluster.estimate_bytes())
             for sentence in cluster.left_out():
                 say(sentence)
             seen = cluster.seen
@@ -139,28 +140,32 @@ def _has_unlogged_writes(db: nokv.DB) -> bool:
 
 
 def _upload_directory(upload: Upload, path: str, files: Files, mode: str) -> Created:
-    with nokv.open(path, read_only=True, mode=mode, files=files) as reader:
+    with nokv.open(path, read_only=True, mode=mode, files=files, block_cache_bytes=0) as reader:
         created_ms = _now_ms()
         if reader.mode != mode:
             raise ModeError(f"{path} has just become {reader.mode}", mode=reader.mode, hint="run the command again")
-        for error in reader.verify().damaged:
-            error.hint = "no backup was made: restore an earlier one, or see nokv check and nokv repair"
-            raise error
         families = dict(reader._versions.families)  # including the hidden ones
         if mode == SEEDED:  # the backup is the directory before its promotion, without the records of the store
             families = {name: number for name, number in families.items() if number not in range(1, FIRST_FREE_FAMILY)}
-        _upload_rows(upload, reader, families)
-        keys = sum(reader.family(name).count() for name in reader.families() if name in families)
+        try:
+            counts = _upload_rows(upload, reader, families)
+        except Corruption as error:
+            if error.path.startswith(f"{reader.path}/"):
+                error.hint = "no backup was made: restore an earlier one, or see nokv check and nokv repair"
+            raise
+        keys = sum(counts[number] for number in reader.families().values())
         return upload.commit("directory", created_ms, sequence=reader.sequence, keys=keys)
 
 
-def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> None:
-    def rows() -> Iterator[FamilyRow]:
-        for name, number in sorted(families.items(), key=lambda item: item[1]):
-            for key, value, expires_at_ms in DirectoryRows(db, name).rows():
-                yield number, key, value, expires_at_ms
+def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> Counter[int]:
+    """Read the rows in one pass, which checks the checksums of everything that the backup will hold."""
 
-    upload.add_rows(families, rows, db.table_bytes())
+    def pages() -> Iterator[Page]:
+        for name, number in sorted(families.items(), key=lambda item: item[1]):
+            rows = DirectoryRows(db, name)
+            yield number, rows.rows() if db.expiring else rows.pairs()
+
+    return upload.add_rows(families, pages, db.table_bytes())
 
 
 def _open(place: Repository, *, must_exist: bool) -> Storage:

@@ -5,15 +5,16 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Iterator
-from itertools import accumulate, pairwise
 
 from nokv._ext.base.crc32c import crc32c
+from nokv._ext.base.rows import join_parts, split_parts
 from nokv.errors import Corruption
 
 __all__ = ["FRAME_BYTES", "FrameWriter", "decode_frame", "encode_frame", "read_frames"]
 
 VERSION = 1
 FRAME_BYTES = 1 << 20  # a writer ends a frame when its keys and items reach this size
+FRAME_ENTRIES = 1024  # or this number, because a backup keeps one decoded frame of each run
 PLAIN_BYTES_MAX = 2 << 20
 ENTRIES_MAX = 4096
 _CHECKSUM = struct.Struct("<I")
@@ -22,8 +23,7 @@ _BODY_AT = _CHECKSUM.size + _HEADER.size
 
 
 def encode_frame(keys: list[bytes], items: list[bytes]) -> bytes:
-    parts = keys + items
-    body = zlib.compress(struct.pack(f"<{len(parts)}I", *map(len, parts)) + b"".join(parts), 1)
+    body = zlib.compress(join_parts(keys + items), 1)
     rest = _HEADER.pack(VERSION, len(keys), len(body)) + body
     return _CHECKSUM.pack(crc32c(rest)) + rest
 
@@ -40,13 +40,10 @@ def decode_frame(data: bytes, offset: int, path: str) -> tuple[list[bytes], list
         raise Corruption("unknown format of a frame", path=path, expected=VERSION, found=version, hint="upgrade nokv")
     unpacker = zlib.decompressobj()
     try:
-        plain = unpacker.decompress(data[offset + _BODY_AT : end], PLAIN_BYTES_MAX)
-        bounds = list(accumulate(struct.unpack_from(f"<{2 * count}I", plain), initial=8 * count))
-    except (zlib.error, struct.error) as error:
+        parts = split_parts(unpacker.decompress(data[offset + _BODY_AT : end], PLAIN_BYTES_MAX), 2 * count)
+    except zlib.error as error:
         raise Corruption(f"a frame is malformed: {error}", path=path, offset=offset) from None
-    parts = [plain[start:stop] for start, stop in pairwise(bounds)]
-    keys = parts[:count]
-    if not unpacker.eof or not 0 < count <= ENTRIES_MAX or bounds[-1] != len(plain) or keys != sorted(keys):
+    if not parts or not unpacker.eof or count > ENTRIES_MAX or (keys := parts[:count]) != sorted(keys):
         raise Corruption("a frame is malformed", path=path, offset=offset)
     return keys, parts[count:], end
 
@@ -74,7 +71,7 @@ class FrameWriter:
         self._keys.append(key)
         self._items.append(item)
         self._bytes += len(key) + len(item)
-        if len(self._keys) == ENTRIES_MAX or self._bytes >= FRAME_BYTES:
+        if len(self._keys) == FRAME_ENTRIES or self._bytes >= FRAME_BYTES:
             self.finish()
 
     def finish(self) -> bytearray:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import re
 import threading
@@ -29,6 +30,7 @@ PAUSES_S = (1.0, 2.0, 4.0, 8.0)  # between the attempts after other failures
 QUICK_RETRIES = 2  # obstore's own, within one of our attempts
 START_TIMEOUT_S = 2 * TIMEOUTS_S[0]  # obstore is stuck if the first request of a process has not ended by then
 LARGE_BYTES = 1 << 20
+CHUNK_BYTES = 64 << 10
 TIMEOUT_BYTES = 32 << 20  # a larger request gets a multiple of the timeout
 _ENDPOINT = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[\w./~-]*)?", re.ASCII)
 _FORK_HINT = "obstore's threads do not survive a fork: start workers with spawn, or use no bucket before the fork"
@@ -129,7 +131,7 @@ class ObjectStorage:
     def write(self, path: str, data: Buffer, *, private: bool) -> None:
         """Send one request, which suffices for the largest value. A killed multipart upload would leave its parts
         behind, and MinIO does not replicate one that has checksums."""
-        content = bytes(data)
+        content = memoryview(data).toreadonly()
         try:
             self._call(path, lambda store: store.put(path, content, use_multipart=False), len(content))
         except FileNotFoundError:
@@ -150,7 +152,11 @@ class ObjectStorage:
         def get(store: Any) -> tuple[memoryview, int, str]:
             answer = store.get(path, options={"range": (offset, offset + size)})
             about = answer.meta
-            return memoryview(answer.bytes()), about["size"], (about["e_tag"] or "").strip('"')
+            # malloc would keep a freed piece for each of obstore's threads, so it is collected in a mapping.
+            piece = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
+            for chunk in answer.stream(CHUNK_BYTES):
+                piece.write(chunk)
+            return memoryview(piece)[: piece.tell()], about["size"], (about["e_tag"] or "").strip('"')
 
         return self._call(path, get, size)
 

@@ -6,7 +6,7 @@ backup can find the changed rows without downloading values. All keys here begin
 
 from __future__ import annotations
 
-import io
+import mmap
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping
@@ -31,12 +31,12 @@ Row = tuple[bytes, bytes, int | None]
 
 FINGERPRINT_BYTES = 8
 TABLE_BYTES_MIN = 4 << 20
-TABLE_BYTES_MORE = 4 << 20  # on average, before the next end
-TABLE_BYTES_MAX = 16 << 20
+TABLE_BYTES_MORE = 2 << 20  # on average, before the next end
+TABLE_BYTES_MAX = 8 << 20
 KEYS_FILE_BYTES = 4 << 20
 BLOCK_ENTRIES = 256  # in a base. Later runs have half as many, because one changed key needs a block of each run
 RANGE_DELETE_KEYS_MIN = 3
-READ_AHEAD_BYTES_MAX = 1 << 20
+READ_AHEAD_BYTES_MAX = 1 << 20  # for a base. The later runs, which are all open at once, get an eighth each
 READ_GAP_BYTES = 64 << 10  # blocks that are closer than this count as a sequential read
 _DELETED = bytes(FINGERPRINT_BYTES)  # the item of deleted keys is this, followed by the last of them
 _LOCATION = struct.Struct("<III")  # of a block: the number of its file, its offset and its size
@@ -56,7 +56,7 @@ class RunWriter:
         self._begin_table()
         self._keys: list[bytes] = []
         self._items: list[bytes] = []
-        self._keys_file, self._keys_files = bytearray(), 0
+        self._keys_file, self._keys_files = _MemoryFile(), 0
         self._blocks = FrameWriter()
 
     def put(self, rows: list[Row], fingerprints: list[bytes]) -> None:
@@ -93,7 +93,7 @@ class RunWriter:
             self._store(run_file(self._run, "blocks"), blocks)
 
     def _begin_table(self) -> None:
-        self._file, self._table_bytes = io.BytesIO(), 0
+        self._file, self._table_bytes = _MemoryFile(), 0
         self._ranges: list[tuple[bytes, bytes, int]] = []
         self._builder: TableBuilder = new_builder(
             self._file, LsmOptions(bloom_bits=0), compression="zstd", created_ms=0
@@ -119,17 +119,34 @@ class RunWriter:
             while sum(map(len, keys[:count] + items[:count])) > FRAME_BYTES:
                 count //= 2
             frame = encode_frame(keys[:count], items[:count])
-            self._blocks.add(keys[0], _LOCATION.pack(self._keys_files + 1, len(self._keys_file), len(frame)))
-            self._keys_file += frame
+            offset = len(self._keys_file.getvalue())
+            self._blocks.add(keys[0], _LOCATION.pack(self._keys_files + 1, offset, len(frame)))
+            self._keys_file.write(frame)
             del keys[:count], items[:count]
-            if len(self._keys_file) >= KEYS_FILE_BYTES:
+            if offset + len(frame) >= KEYS_FILE_BYTES:
                 self._end_keys_file()
 
     def _end_keys_file(self) -> None:
-        if self._keys_file:
+        if data := self._keys_file.getvalue():
             self._keys_files += 1
-            self._store(run_file(self._run, "keys", self._keys_files), self._keys_file)
-            self._keys_file = bytearray()
+            self._store(run_file(self._run, "keys", self._keys_files), data)
+            self._keys_file = _MemoryFile()
+
+
+class _MemoryFile:
+    """A file in an anonymous mapping. Its memory is free as soon as it is dropped, whereas malloc would keep it."""
+
+    def __init__(self) -> None:
+        self._map = mmap.mmap(-1, 2 * TABLE_BYTES_MAX, mmap.MAP_PRIVATE)
+
+    def write(self, data: Buffer) -> int:
+        if (end := self._map.tell() + len(data)) > len(self._map):
+            written, self._map = self.getvalue(), mmap.mmap(-1, 2 * end, mmap.MAP_PRIVATE)
+            self._map.write(written)
+        return self._map.write(data)
+
+    def getvalue(self) -> memoryview:
+        return memoryview(self._map)[: self._map.tell()]
 
 
 class RunKeys:
@@ -189,7 +206,8 @@ class RunKeys:
             raise Corruption("a block lies outside its file", path=file.path, offset=offset)
         if path != file.path or not start <= offset <= start + len(data) - size:
             sequential = path == file.path and offset - start - len(data) < READ_GAP_BYTES
-            wanted = max(size, min(2 * len(data), READ_AHEAD_BYTES_MAX, file.size - offset) if sequential else 0)
+            ahead = min(2 * len(data), READ_AHEAD_BYTES_MAX // (8 if self._run else 1), file.size - offset)
+            wanted = max(size, ahead if sequential else 0)
             try:
                 _, start, data = self._window = file.path, offset, self._storage.read_part(file.path, offset, wanted)
             except FileNotFoundError:

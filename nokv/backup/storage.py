@@ -131,7 +131,7 @@ class FolderStorage:
 
     def read(self, path: str) -> Iterator[Buffer]:
         with open(f"{self._root}/{path}", "rb", buffering=0) as file:
-            while piece := file.read(1 << 20):
+            while piece := file.read(256 << 10):
                 yield piece
 
     def read_part(self, path: str, offset: int, size: int) -> bytes:

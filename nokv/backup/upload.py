@@ -9,7 +9,7 @@ import os
 import secrets
 import socket
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, replace
@@ -17,9 +17,8 @@ from functools import partial
 from typing import Any, Self
 
 from nokv.backup.background import has_ended, in_background, result_of
-from nokv.backup.bulk import FamilyRow
 from nokv.backup.catalog import ABANDONED, COMMITTED, PRUNED, STARTED, Catalog, read_catalog, source_tag
-from nokv.backup.changes import Run, is_too_large, runs_to_keep, store_run
+from nokv.backup.changes import Page, Run, is_too_large, runs_to_keep, store_run
 from nokv.backup.listing import BACKUP_FILE, FORMAT, Backup, BackupFile, encode_backup, run_file
 from nokv.backup.storage import Archived, Storage, holds, read_checked
 from nokv.env.ports import Buffer
@@ -32,7 +31,7 @@ Progress = Callable[[int, int], None]
 """Called with the bytes done and the bytes expected in all, which is an estimate while a backup is being made."""
 
 PENDING_FILES_MAX = 4  # at either bound `add` waits for the oldest file
-PENDING_BYTES_MAX = 32 << 20
+PENDING_BYTES_MAX = 16 << 20
 PROBES_MAX = 8  # the number of earlier files that are checked at a time
 CLEANUP_S = 2.0  # how long a failed backup waits for its uploads, and then for its last marker
 
@@ -97,9 +96,9 @@ class Upload:
         if not has_ended(marking, CLEANUP_S) or marking.exception() is not None:
             error.add_note(f"a prune removes the unfinished backup {self.id} when this process has ended")
 
-    def add_rows(self, families: Mapping[str, int], rows: Callable[[], Iterable[FamilyRow]], expected: int) -> None:
-        """Store the rows, as changes to an earlier backup if that pays. `rows` returns the same sorted rows each time
-        it is called, and `expected` estimates their size."""
+    def add_rows(self, families: Mapping[str, int], pages: Callable[[], Iterable[Page]], expected: int) -> Counter[int]:
+        """Store the rows, as changes to an earlier backup if that pays, and return how many each family has. `pages`
+        returns the same sorted rows each time it is called, and `expected` estimates their size."""
         chain = self._choose_chain()
         expected = chain[-1].live_bytes if chain else expected
 
@@ -107,12 +106,13 @@ class Upload:
             if self._progress is not None:
                 self._progress(done, max(expected, done))
 
-        run = self._add_changes(rows(), chain, progress) if chain else None
+        run = self._add_changes(pages(), chain, progress) if chain else None
         if run is None:
             self._inherited, self._files = [], []
-            run = store_run(rows(), self._storage, None, self.add, progress)
+            run = store_run(pages(), self._storage, None, self.add, progress)
         self._about = {"families": dict(families), "salt": run.salt}
         self._about |= {"live_bytes": run.live_bytes, "row_bytes": run.row_bytes}
+        return run.keys
 
     def add(self, name: str, data: Buffer) -> None:
         size = memoryview(data).nbytes
@@ -120,7 +120,7 @@ class Upload:
             len(self._pending) >= PENDING_FILES_MAX or size + sum(size for _, size in self._pending) > PENDING_BYTES_MAX
         ):
             self._finish_oldest()
-        self._pending.append((in_background(partial(self._store, name, data, size)), size))
+        self._pending.append((in_background(partial(self._store, name, [data], size)), size))
 
     def commit(self, kind: str, created_ms: int, *, sequence: int = 0, **about: Any) -> Created:
         self._finish_all()
@@ -130,7 +130,7 @@ class Upload:
         about |= {**self._about, "name": self._name, "epoch": epoch, "sequence": sequence, "private": self._private}
         listed = Backup(self.id, created_ms, kind, (*self._inherited[-1:], *self._files), **about)
         data = encode_backup(listed)
-        self._store(BACKUP_FILE, data, len(data))
+        self._store(BACKUP_FILE, [data], len(data))
         self._check_folder()
         self._committing = True  # from here on, other backups may use these files
         self._write(COMMITTED, b"")
@@ -164,15 +164,13 @@ class Upload:
         except (OSError, Archived, NotAllowed):  # for example, it is encrypted with a key that has been disabled
             return False
 
-    def _add_changes(
-        self, rows: Iterable[FamilyRow], chain: list[Backup], progress: Callable[[int], None]
-    ) -> Run | None:
+    def _add_changes(self, pages: Iterable[Page], chain: list[Backup], progress: Callable[[int], None]) -> Run | None:
         """Store the changes since the last backup of `chain`. Return None if a new base is needed after all."""
         parent = chain[-1]
         link = replace(self._catalog.lists[parent.id], name=run_file(len(chain) - 1, "json"))
         self._inherited = [*(file for file in parent.files if file.run is not None), link]
         try:
-            run = store_run(rows, self._storage, parent, self.add, progress)
+            run = store_run(pages, self._storage, parent, self.add, progress)
         except (Corruption, Archived) as error:  # if it is the source that is damaged, the base fails as well
             self._say(f"the changes could not be found, so all rows are stored again: {error}")
             run = None
@@ -198,13 +196,15 @@ class Upload:
         if file.path.startswith(self.id):
             self._say(f"copied {file.name}, {file.size:,} bytes")
 
-    def _store(self, name: str, data: Buffer, size: int) -> BackupFile:
-        """Store a file and read it back, or share an earlier backup's copy. Return its entry for the backup's list."""
-        sha256 = hashlib.sha256(data).hexdigest()
+    def _store(self, name: str, content: list[Buffer], size: int) -> BackupFile:
+        """Store a file and read it back, or share an earlier backup's copy. Return its entry for the backup's list.
+
+        The data is taken out of the list `content`, so that its memory is free before the file is read back."""
+        sha256 = hashlib.sha256(content[0]).hexdigest()
         if (known := self._known.get(sha256)) is not None and self._is_usable(known):
             return replace(known, name=name)
         file = BackupFile(name, f"{self.id}/{name}", size, sha256)
-        self._write(name, data)
+        self._write(name, content.pop())
         try:
             deque(read_checked(self._storage, file), 0)
         except Corruption:

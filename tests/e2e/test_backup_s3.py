@@ -241,7 +241,7 @@ def check_one_changed_key(db, counts, place, source, whole):
 
 
 SIZES = [400_000, 4_000_000]
-MEMORY_MIB_MAX = 250
+MEMORY_MIB_MAX = 100  # what the buffers of a backup add up to, at any size
 
 
 @pytest.mark.parametrize("keys", SIZES)

@@ -1,4 +1,4 @@
-"""The loops of a backup over its rows. nokv/backup/changes.py uses them, and docs/formats/backup.md has the formats.
+"""The loops of a backup over its rows. nokv/backup uses them, and docs/formats/backup.md has the formats.
 
 A row is (key, value, expires_at_ms or None), and its key begins with the id of its family.
 """
@@ -7,7 +7,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport uint8_t, uint64_t
 from libc.string cimport memcpy
 
-from nokv._ext.base.codec cimport get_fixed64, put_fixed64
+from nokv._ext.base.codec cimport get_fixed32, get_fixed64, put_fixed32, put_fixed64
 from nokv._ext.base.crc32c cimport crc32c
 
 from nokv.errors import UsageError
@@ -21,21 +21,59 @@ cdef struct Sip:
     uint64_t v0, v1, v2, v3
 
 
-def take_rows(source, list rows not None, bytes high not None, Py_ssize_t size, Py_ssize_t rows_max, Py_ssize_t bytes_max):
-    """Move (family, key, value, expiry) from the iterator `source` to `rows`, whose keys and values have `size` bytes.
+def take_rows(uint8_t family, source, list rows not None, bytes high not None, Py_ssize_t size, Py_ssize_t rows_max, Py_ssize_t bytes_max):
+    """Move (key, value) or (key, value, expiry) of a family from the iterator `source` to `rows`, which have `size` bytes.
 
     Return the first row that is not below `high` or finds `rows` full, or None at the end, and the new size."""
-    cdef uint8_t family
     cdef bytes own, key, value
-    for family, own, value, expiry in source:
+    cdef tuple item
+    for item in source:
+        own, value = item[0], item[1]
         key = PyBytes_FromStringAndSize(NULL, len(own) + 1)
         PyBytes_AS_STRING(key)[0] = <char>family
         memcpy(PyBytes_AS_STRING(key) + 1, PyBytes_AS_STRING(own), len(own))
+        row = key, value, item[2] if len(item) > 2 else None
         if key >= high or len(rows) >= rows_max or size >= bytes_max:
-            return (key, value, expiry), size
-        rows.append((key, value, expiry))
+            return row, size
+        rows.append(row)
         size += len(key) + len(value)
     return None, size
+
+
+def rows_size(list rows not None):
+    """Return the size of the keys and values."""
+    cdef bytes key, value
+    cdef Py_ssize_t total = 0
+    for row in rows:
+        key, value, _ = <tuple?>row
+        total += len(key) + len(value)
+    return total
+
+
+def join_parts(list parts not None):
+    """Return the length of each part as a u32, followed by the parts."""
+    cdef bytes part, lengths = PyBytes_FromStringAndSize(NULL, 4 * len(parts))
+    cdef Py_ssize_t at
+    for at in range(len(lengths) // 4):
+        part = parts[at]
+        put_fixed32(<uint8_t*>PyBytes_AS_STRING(lengths) + 4 * at, len(part))
+    return lengths + b"".join(parts)
+
+
+def split_parts(bytes data not None, size_t count):
+    """Return the `count` parts that `join_parts` has joined, or None if `data` is anything else."""
+    cdef const char* p = PyBytes_AS_STRING(data)
+    cdef size_t at, size, total = len(data), offset = 4 * count
+    cdef list parts = []
+    if count > total // 4:
+        return None
+    for at in range(count):
+        size = get_fixed32(<const uint8_t*>p + 4 * at)
+        if size > total - offset:
+            return None
+        parts.append(PyBytes_FromStringAndSize(p + offset, size))
+        offset += size
+    return parts if offset == total else None
 
 
 def pack_rows(list rows not None):

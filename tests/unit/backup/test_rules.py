@@ -2,6 +2,7 @@
 
 import json
 import os
+import random
 import shutil
 from datetime import datetime
 
@@ -32,6 +33,33 @@ def test_a_damaged_source_gives_no_backup(tmp_path):
         create_from_open_directory(tmp_path / "db", tmp_path / "place")
     with pytest.raises(nokv.NotFound):
         verify(tmp_path / "place")
+
+
+@pytest.mark.parametrize("table_format", [2, 3, 4])
+def test_no_damaged_byte_of_a_source_reaches_a_backup(tmp_path, table_format):
+    """Damage is an error, unless it is in a part that holds no live rows, such as a filter."""
+    rng, source, place, refused = random.Random(table_format), tmp_path / "db", tmp_path / "place", 0
+    with nokv.open(source, table_format=table_format, value_file_threshold=200) as db:
+        for _ in range(2):
+            db.put_many({b"%03d" % rng.randrange(90): rng.randbytes(rng.choice([9, 9, 40])) * 6 for _ in range(40)})
+            db.delete_range(b"040", b"045")
+            db.flush()
+        keys = len(db)
+    intact = create_from_open_directory(source, place).backup
+    assert intact.keys == keys
+    for path in sorted([*source.glob("*.sst"), *source.glob("*.val")]):
+        content = path.read_bytes()
+        for at in rng.sample(range(len(content)), 8):
+            path.write_bytes(content[:at] + bytes([content[at] ^ 1 << rng.randrange(8)]) + content[at + 1 :])
+            try:
+                made = create_from_open_directory(source, place)
+                assert (made.copied_bytes, made.backup.keys) == (0, keys), (path.name, at)
+            except nokv.Corruption as error:
+                refused += "no backup was made" in error.hint
+            for folder in set(place.iterdir()) - {place / intact.id}:
+                shutil.rmtree(folder)
+        path.write_bytes(content)
+    assert refused > 10
 
 
 def test_a_lost_list_is_not_passed_over(tmp_path):
