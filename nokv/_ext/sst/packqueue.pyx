@@ -32,7 +32,7 @@ cdef extern from *:
 
 cdef enum:
     AHEAD = 2                           # the start of a value is prefetched this many values before it is packed
-    JOB_BYTES_MAX = 64 << 10            # a larger value could prolong a pause
+    JOB_BYTES_MAX = 1 << 20             # a larger value could prolong a pause
     QUEUE_BYTES_MAX = 1 << 30           # later values are left to the flush
     STEP_BYTES = 4096                   # the writer looks at the clock and at the flush after packing this much
     PASS_ENTRIES = 1024                 # the listing offers the processor to others after this many entries

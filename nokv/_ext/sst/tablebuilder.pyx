@@ -624,11 +624,13 @@ cdef class TableBuilder:
                     is_packed = False
                 elif sink is not None and not is_packed and sink.wants(kind, c.key.data, &value):
                     rewritten = sink.rewritten_bytes
-                    status = sink.convert(&kind, c.key.data, prefix_size, packed >> 8, &value, &self.referenced)
+                    if ready.size and self.queue.version < 4:
+                        ready.size = 0
+                    status = sink.convert(&kind, c.key.data, prefix_size, packed >> 8, &value, ready, &self.referenced)
                     if status != CURSOR_OK:
                         return status
                     versions.read_bytes += sink.rewritten_bytes - rewritten
-                elif ready.size:
+                elif ready.size and not self.records.group.writes_deltas:
                     value = ready
                     is_packed = True
                 if as_delete or is_packed or versions.export or versions.settled or kind != <int>(packed & 255):

@@ -72,6 +72,7 @@ cdef class ValueSink:
     cdef str path
     cdef uint64_t number
     cdef uint64_t written               # bytes written to the file, not counting `pending`
+    cdef uint64_t started               # writeback has been started for this many of them
     cdef uint64_t records, value_bytes
     cdef uint8_t* pending
     cdef size_t pending_size, pending_room
@@ -89,12 +90,13 @@ cdef class ValueSink:
     cdef Slice lost                     # a value that could not be read while it was copied
     cdef bint wants(self, int kind, const uint8_t* prefix, const Slice* value) noexcept nogil
     cdef int convert(self, int* kind, const uint8_t* prefix, size_t prefix_size, uint64_t sequence, Slice* value,
-                     Tallies* referenced) noexcept nogil
+                     Slice packed, Tallies* referenced) noexcept nogil
     cdef int drop(self, int kind, Slice value) noexcept nogil
     cdef Source* source(self, uint64_t number) noexcept nogil
     cdef int resolve(self, Reference* ref, Slice* out) noexcept nogil
     cdef int expand(self, const Reference* ref, Slice expiry, Slice* value) noexcept nogil
     cdef int compress(self, Slice* value) noexcept nogil
+    cdef int adopt(self, Slice packed, size_t expiry_size, Slice* value) noexcept nogil
     cdef int store(self, const uint8_t* prefix, size_t prefix_size, uint64_t sequence, const Slice* value,
                    Reference* out) noexcept nogil
     cdef int begin_file(self) noexcept with gil

@@ -15,13 +15,13 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.buffer cimport PyBUF_READ
 from cpython.memoryview cimport PyMemoryView_FromMemory
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memchr, memcmp, memcpy, memset
 
 from nokv._ext.base.batch cimport VALUE_BYTES_MAX
 from nokv._ext.base.buffer cimport reserve
-from nokv._ext.base.codec cimport get_fixed32, get_fixed64, put_fixed32, put_fixed64
+from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, put_fixed32, put_fixed64, read_varint, reader
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport (
     CURSOR_CORRUPT,
@@ -44,12 +44,16 @@ from nokv._ext.base.cursor cimport (
 from nokv._ext.base.guard cimport check_read, is_lost
 from nokv._ext.base.lz4 cimport lz4_compress, lz4_decompress
 from nokv._ext.base.merge cimport OwnedCursor
+from nokv._ext.sst.block cimport LZ4_SIZE_MIN
 from nokv._ext.sst.residency cimport PAGE_BITS, current_epoch, forget_faults, may_wait, notice_evictions
 from nokv._ext.sst.zstd cimport load_zstd, zstd_decompress, zstd_raw_size
 
 from nokv._ext.base.disk import FileMap
 from nokv._ext.sst.residency import NotInMemory
 from nokv.errors import Corruption, NotSupported, UsageError
+
+cdef extern from "pages.h":
+    void nokv_start_writing(int fd, int64_t offset, int64_t size) noexcept nogil
 
 cdef enum:
     FILE_HEADER = 32
@@ -454,8 +458,10 @@ cdef class ValueSink:
         return tally(&self.dead, ref.number, ref.size)
 
     cdef int convert(self, int* kind, const uint8_t* prefix, size_t prefix_size, uint64_t sequence, Slice* value,
-                     Tallies* referenced) noexcept nogil:
-        """Replace `kind` and `value` by what the table must store. The new value is valid until the next call."""
+                     Slice packed, Tallies* referenced) noexcept nogil:
+        """Replace `kind` and `value` by what the table must store. The new value is valid until the next call.
+
+        `packed` is empty, or the value as a writer has packed it for a table of format 4."""
         cdef Reference ref
         cdef Slice body = value[0]
         cdef Source* from_file
@@ -492,7 +498,10 @@ cdef class ValueSink:
                 if status != CURSOR_OK:
                     return status
         if form != self.form:
-            form = self.compress(&body)
+            if packed.size and self.form == FORM_LZ4 and body.size >= LZ4_SIZE_MIN:
+                form = self.adopt(packed, head, &body)
+            else:
+                form = self.compress(&body)
             if form < 0:
                 return form
         ref.form = <uint8_t>form
@@ -557,6 +566,19 @@ cdef class ValueSink:
         value[0] = Slice(self.compressed.data, 4 + size)
         return self.form
 
+    cdef int adopt(self, Slice packed, size_t expiry_size, Slice* value) noexcept nogil:
+        """Like `compress`, but take the LZ4 block from the packed value."""
+        cdef Reader r = reader(packed.data + expiry_size, packed.size - expiry_size)
+        cdef uint64_t stated = 0
+        if not read_varint(&r, &stated) or stated != value.size:
+            return CURSOR_CORRUPT
+        if not reserve(&self.compressed, 4 + left(&r)):
+            return CURSOR_NO_MEMORY
+        put_fixed32(self.compressed.data, <uint32_t>stated)
+        memcpy(self.compressed.data + 4, r.pos, left(&r))
+        value[0] = Slice(self.compressed.data, 4 + left(&r))
+        return FORM_LZ4
+
     cdef int store(self, const uint8_t* prefix, size_t prefix_size, uint64_t sequence, const Slice* value,
                    Reference* out) noexcept nogil:
         cdef uint8_t* at
@@ -605,7 +627,7 @@ cdef class ValueSink:
             if self.number:
                 self._end_file()
             self.number, self.path, self.file = self.create()
-            self.written = self.records = self.value_bytes = 0
+            self.written = self.started = self.records = self.value_bytes = 0
             memcpy(head, <const uint8_t*><const char*>(<bytes>MAGIC), 8)
             put_fixed32(head + 8, FORMAT_VERSION_PLAIN if self.form == FORM_PLAIN else FORMAT_VERSION)
             put_fixed64(head + 12, self.number)
@@ -618,10 +640,16 @@ cdef class ValueSink:
             return CURSOR_IO
 
     cdef int write_pending(self, const uint8_t* more, size_t more_size) noexcept with gil:
+        cdef int descriptor
         try:
             self._write(self.pending, self.pending_size)
             self.pending_size = 0
             self._write(more, more_size)
+            descriptor = getattr(self.file, "descriptor", -1)
+            if descriptor >= 0:         # otherwise the disk would be idle until the final sync
+                with nogil:
+                    nokv_start_writing(descriptor, <int64_t>self.started, <int64_t>(self.written - self.started))
+                self.started = self.written
             return CURSOR_OK
         except BaseException as error:  # raised again as soon as the C loop has stopped
             self.error = error

@@ -133,7 +133,7 @@ class Flusher:
                 snapshots=store.snapshot_sequences(),
                 expired_ms=store._expired_ms(),
                 edit=edit,
-                encoding=self._encoding(source),
+                encoding=self._encoding(source, sum(mem.used_bytes for mem in mems) / max(sum(map(len, mems)), 1)),
             )
         finally:
             self._queue = None
@@ -149,15 +149,17 @@ class Flusher:
         self._count(store, used)
         self._wal.retain(ENGINE, log_number)
 
-    def _encoding(self, source: OwnedCursor) -> Encoding | None:
-        """Choose the encoding of the flush, and share its values if a writer has offered help."""
+    def _encoding(self, source: OwnedCursor, entry_bytes: float) -> Encoding | None:
+        """Choose the encoding of the flush, and share its values if a writer has offered help.
+
+        `entry_bytes` is the mean size of an entry in memory."""
         try:
             encoding = self._versions.flush_encoding(source, self._begin_training)
         finally:
             if self.training:  # its time says nothing about other flushes
                 self.began_ns, self.training = self._clock.monotonic_ns(), False
         helped, self._help_offered = self._help_offered, False
-        if not helped or encoding is None or not encoding.takes_packed_values(self._versions.options.upper_compression):
+        if not helped or encoding is None or not encoding.needs_packing(self._versions.options, entry_bytes):
             return encoding
         self._share(queue := PackQueue(source, encoding.dictionary, encoding.table_format))
         return replace(encoding, queue=queue)

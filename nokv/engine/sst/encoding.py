@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from nokv._ext.base.merge import OwnedCursor
@@ -56,6 +56,12 @@ class Encoding:
     def takes_packed_values(self, compression: str) -> bool:
         """Return True if a table with this compression can take values that are packed already."""
         return compression != "none" and not self.deltas and not _is_zstd(compression, self.table_format)
+
+    def needs_packing(self, options: LsmOptions, entry_bytes: float) -> bool:
+        """Return True if a flush of entries with this mean size can use values that another thread has packed."""
+        if self.deltas and entry_bytes > SYMBOLS_BYTES_MAX:  # the records are references, and the value file takes them
+            return replace(self, deltas=False).takes_packed_values(options.upper_compression)
+        return self.takes_packed_values(options.upper_compression)
 
     def cursor(self, inputs: Version, options: LsmOptions, compression: str) -> OwnedCursor:
         """Return a cursor over `inputs` that does not unpack the values which the output can copy."""

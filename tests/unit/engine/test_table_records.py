@@ -272,6 +272,25 @@ def fill(db, model, rng, vocabulary=WORDS, count=800):
     db.flush()
 
 
+@pytest.mark.parametrize(("table_format", "compression"), [(4, "auto"), (4, "zstd"), (4, "none"), (3, "auto")])
+def test_a_value_file_is_the_same_if_a_writer_has_packed_its_values(tmp_path, monkeypatch, table_format, compression):
+    rng, queues, files = random.Random(5), [], []
+    values = [*(text(rng, count, WORDS) for count in (200, 500, 900, 20_000, 30_000)), rng.randbytes(70_000)]
+    monkeypatch.setattr(Flusher, "_share", lambda _flusher, queue: queues.append((queue, queue.work(1000))))
+    for helped in (False, True):
+        options = {"table_format": table_format, "compression": compression, "value_file_threshold": 1000}
+        with nokv.open(tmp_path / str(helped), **options) as db:
+            for number, value in enumerate(values):
+                db.put(b"%d" % number, value)
+                db.put(b"%d expiring" % number, value, ttl=10**9)
+            if helped:
+                db._writable().flusher.help(0)
+            db.flush()
+            assert list(db.scan(keys=False)) == [value for value in values for _ in range(2)]
+        files.append([path.read_bytes() for path in (tmp_path / str(helped)).glob("*.val")])
+    assert files[0] and files[0] == files[1] and [queue.taken for queue, _ in queues] == [10]
+
+
 def test_uniform_values_keep_one_dictionary_and_other_values_get_another(tmp_path):
     rng, model = random.Random(6), {}
     with nokv.open(tmp_path) as db:
