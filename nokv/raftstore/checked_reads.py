@@ -13,6 +13,7 @@ from typing import Protocol, cast
 
 from nokv._ext.cluster.command import pack_results
 from nokv._ext.cluster.mvcc import Lifetimes
+from nokv._ext.sst.residency import without_waiting
 from nokv.errors import KeyLocked
 from nokv.mvcc.locks import physical_ms
 from nokv.raft.config import ReadMode
@@ -89,10 +90,11 @@ class CheckedReads:
             if peer.applier.state.max_ts < oldest_ts:
                 oldest_ts = peer.applier.state.max_ts
         lifetimes = Lifetimes(physical_ms(oldest_ts))
+        reader = peers[0].applier.reader
         try:
-            values = peers[0].applier.reader.get_many(keys, bytes_max=bytes_max, lifetimes=lifetimes)
+            values = without_waiting(lambda: reader.get_many(keys, bytes_max=bytes_max, lifetimes=lifetimes))
         except Exception:
-            return []  # The caller falls back to the ordinary read, which reports and logs the failure.
+            return []  # The caller falls back to the ordinary read, which goes to the disk or reports the failure.
         if lifetimes.next_ms != NEVER_MS:
             newest_ts = max(max(peer.applier.state.max_ts, peer.requests.reads.newest_read_ts) for peer in peers)
             if lifetimes.next_ms <= max(self.store.time_ms(), physical_ms(newest_ts)):

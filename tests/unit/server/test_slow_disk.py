@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from random import Random
 from threading import Event
+from types import SimpleNamespace
 
 import pytest
 
@@ -19,6 +20,7 @@ from nokv.etcd.server import EtcdConfig, EtcdServer
 from nokv.mvcc.requests import StepKind
 from nokv.mvcc.steps import Outcome
 from nokv.pb import etcd_pb2 as pb
+from nokv.raftstore.checked_reads import CheckedReads
 from nokv.redis.core.settings import Settings
 from nokv.redis.server.database import DirectoryDatabase
 from nokv.redis.server.listener import RedisServer
@@ -130,6 +132,15 @@ def test_a_scan_of_a_region_runs_again_after_its_load(leader, then):
             nokv.errors.DeadlineExceeded if then == "deadline" else nokv.errors.RegionNotFound
         )
     assert leader.queue.outstanding == 0
+
+
+def test_a_get_beside_the_leadership_check_leaves_the_disk_to_the_queue(leader):
+    reads, peer = CheckedReads(leader, None), SimpleNamespace(applier=leader.applier, requests=leader.queue)
+    assert reads.values([peer], [b"a"], 1000) == []
+    get = leader.get(b"a")
+    leader.settle()
+    finish_load(leader)
+    assert get.reply.outcome == reads.values([peer], [b"a"], 1000) == [b"v"]
 
 
 def test_only_writes_of_the_same_key_wait_for_a_step_that_needs_the_disk(leader):
