@@ -41,9 +41,9 @@ from nokv.engine.handles import DirectoryMapping, Family, Snapshot, mark_dropped
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import DURABILITIES, EngineOptions
-from nokv.engine.sst.external import ExportedFile
+from nokv.engine.sst.external import CheckedTable, ExportedFile
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.tree.ingest import export_tables, ingest_tables, link_tables
+from nokv.engine.tree.ingest import export_tables, first_sequence, has_entries, ingest_tables, link_tables
 from nokv.engine.tree.size_estimates import Piece, outline
 from nokv.engine.tree.verify import VerifyReport, verify
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY, VersionSet
@@ -514,6 +514,23 @@ class DB(Core, DirectoryMapping):
                 self._versions, directory, ranges, view.sequence, version=self.view.version, tombstones=tombstones
             )
 
+    def export_linked(
+        self, directory: str, ranges: Sequence[tuple[str, bytes | None, bytes | None]], snapshot: Snapshot
+    ) -> list[ExportedFile]:
+        """Like `export_sst`, but hard-link the tables that can travel as they are, and write only the rest.
+
+        The receiver opens those with `open_linked`, and ingests them in a group before the rest."""
+        from nokv.engine.directory.checks import typed_os_errors
+
+        self.flush()
+        with typed_os_errors(directory, "exported to"):
+            version = self.view.version
+            return export_tables(self._versions, directory, ranges, snapshot.sequence, version=version, link=True)
+
+    def has_entries(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]]) -> bool:
+        """Return True if a table has anything in these ranges, even a delete. Linked tables are refused there."""
+        return has_entries(self._versions, ranges)
+
     def link_tables(self, directory: str) -> list[ExportedFile]:
         """Flush, and hard-link every live table into `directory`. The errors are those of `export_sst`."""
         from nokv.engine.directory.checks import directory_name, typed_os_errors
@@ -529,7 +546,7 @@ class DB(Core, DirectoryMapping):
 
         return self._access.undisturbed(link)
 
-    def ingest_sst(self, tables: Sequence[str | os.PathLike[str] | Sequence[str]]) -> None:
+    def ingest_sst(self, tables: Sequence[str | os.PathLike[str] | Sequence[str | CheckedTable]]) -> None:
         """Add external tables to the database, atomically and durably. After an error, nothing has changed.
 
         Each table overrides the earlier ones in the list and everything that was written before. A nested list is a
@@ -544,7 +561,10 @@ class DB(Core, DirectoryMapping):
             if isinstance(tables, one_path):
                 raise TypeError(f"one path, {tables!r}")
             groups = [
-                [expand_home(os.fsdecode(path)) for path in ([table] if isinstance(table, one_path) else table)]
+                [
+                    one if isinstance(one, CheckedTable) else expand_home(os.fsdecode(one))
+                    for one in ([table] if isinstance(table, one_path) else table)
+                ]
                 for table in tables
             ]
         except TypeError as error:
@@ -552,13 +572,13 @@ class DB(Core, DirectoryMapping):
         self._access.check_not_inside()
         self._access.undisturbed(partial(self._ingest, groups))
 
-    def _ingest(self, groups: list[list[str]]) -> None:
+    def _ingest(self, groups: list[list[str | CheckedTable]]) -> None:
         with self._access.alone(self):
             background = self._writable()
             step = "flush"
             try:
                 background.writer.flush(self)
-                first = self.sequence + 1
+                first = first_sequence(groups, self.sequence)
                 sequences = list(range(first, first + len(groups)))
                 step = "ingest"
                 ingest_tables(background.versions, groups, sequences)

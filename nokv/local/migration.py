@@ -9,11 +9,13 @@ all of them. `grow`, for `nokv migrate guide` and `nokv backup restore`, starts 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import pairwise
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -27,6 +29,7 @@ from nokv.local.summary import Summary
 from nokv.local.supervisor import Supervisor
 from nokv.migrate.expand import expand
 from nokv.migrate.init import DEFAULT_IDS, init
+from nokv.migrate.parts import PART_BYTES
 from nokv.migrate.plan import plan
 from nokv.migrate.rollout import RolloutLog, Target
 from nokv.migrate.status import status
@@ -61,6 +64,7 @@ class MigrationRun:
         self.directory = directory
         self.summary = summary
         self.waiter = waiter
+        self.part_bytes = PART_BYTES
         self.cluster: LocalCluster | None = None
         self.supervisor: Supervisor | None = None
         self.seed_digest: ContentDigest | None = None
@@ -202,7 +206,7 @@ class MigrationRun:
 
     def expand(self, replicas: int | None = None) -> None:
         targets = self.targets()[: None if replicas is None else replicas - 1]
-        with self.summary.stage("expand", "to one replica per store, one after the other") as details:
+        with self.summary.stage("expand", "to one replica per store") as details:
             result = self.retrying(
                 lambda: expand(
                     self.running.get("store-1").address,
@@ -213,10 +217,13 @@ class MigrationRun:
                     waiter=self.waiter,
                     log=RolloutLog(str(self.workdir)),
                     say=self.summary.detail,
+                    part_bytes=self.part_bytes,
                 )
             )
             self.summary.facts["membership_after"] = result.membership_after
             details.update(replicas=len(result.membership_after))
+            if result.parts:
+                details.update(parts=result.parts, bytes=result.bytes)
 
     def transfer(self, store_id: int) -> None:
         record = self.running.get(f"store-{store_id}")
@@ -244,16 +251,21 @@ class MigrationRun:
         return found
 
     def _replica_digests(self) -> dict[str, dict[str, Any]]:
-        leader = leader_soon(self.running.get("store-1").address, REGION, self.waiter)
+        first = self.running.get("store-1").address
+        leader_soon(first, REGION, self.waiter)
+        with AdminClient(first) as store:
+            regions = [region.region_id for region in sorted(store.hosted_regions(), key=attrgetter("start_key"))]
+        applied = {region_id: leader_soon(first, region_id, self.waiter).applied_index for region_id in regions}
         found: dict[str, dict[str, Any]] = {}
         for record in self.running.role("store"):
             with AdminClient(record.address) as store:
-                answer = store.digest(REGION, leader.applied_index)
+                answers = [store.digest(region_id, index) for region_id, index in applied.items()]
+            digests = " ".join(answer.digest for answer in answers)
             found[record.name] = {
-                "digest": answer.digest,
-                "keys": answer.keys,
-                "bytes": answer.bytes,
-                "applied_index": answer.applied_index,
+                "digest": f"sha256:{hashlib.sha256(digests.encode()).hexdigest()}" if answers[1:] else digests,
+                "keys": sum(answer.keys for answer in answers),
+                "bytes": sum(answer.bytes for answer in answers),
+                "applied_index": answers[0].applied_index,
             }
         return found
 
@@ -309,7 +321,8 @@ def grow(
     cluster = begun_cluster(workdir, directory)
     os.makedirs(directory, exist_ok=True)  # find an unwritable directory before the promotion
     waiter = Waiter(REPLICA_S, 0.05)
-    job = MigrationRun(Path(workdir), Path(directory), Summary("grow"), waiter=waiter, leave_behind=leave_behind)
+    summary = Summary("grow", lambda line: say(f"expand   {line.strip()}") if line.startswith("    part ") else None)
+    job = MigrationRun(Path(workdir), Path(directory), summary, waiter=waiter, leave_behind=leave_behind)
     job.command = shlex.join(["nokv", "migrate", "guide", "--db", workdir, "--dir", directory])
     try:
         if job.promote():

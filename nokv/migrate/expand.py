@@ -2,20 +2,24 @@
 
 The leader adds each target as a learner and streams a snapshot to it. When the target has installed the snapshot and
 caught up, the leader promotes it to a voter, and both sides must report that. A target that dies before it votes does
-no harm, because the quorum never depended on it.
+no harm, because the quorum never depended on it. A large promoted directory goes in parts (parts.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, TypeVar
 
 from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
 from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.migrate.checkpoint import Rollout
+from nokv.migrate.parts import PART_BYTES, Parts, progress, targets_in
 from nokv.migrate.rollout import RolloutLog, Target, checked_status, disagree, format_target
+from nokv.migrate.seed import remove_seed
 from nokv.operator.leader import Waiter, leader_soon, leader_status, with_leader
 from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls
@@ -33,6 +37,10 @@ class ExpandResult:
     targets: list[dict[str, Any]] = field(default_factory=list)
     membership_before: list[dict[str, Any]] = field(default_factory=list)
     membership_after: list[dict[str, Any]] = field(default_factory=list)
+    parts: int = 0
+    """The number of parts that this call has replicated, or 0 if the region went in one piece."""
+    bytes: int = 0
+    """The size of these parts on the leader's disk."""
 
 
 def membership(region: Region | None) -> list[dict[str, Any]]:
@@ -52,11 +60,13 @@ def expand(
     say: Say = lambda _line: None,
     tls: Tls | None = None,
     dry_run: bool = False,
+    part_bytes: int = PART_BYTES,
 ) -> ExpandResult:
     """Add each target as a voter. Targets that already are hosted voters are skipped, so it is safe to repeat.
 
     `command` is the command line that resumes an interrupted call. With `dry_run`, every target is checked and the
-    result says what would happen. `resolve(store_id)` returns the address of a target that has none.
+    result says what would happen. `resolve(store_id)` returns the address of a target that has none. A promoted
+    directory of more than `part_bytes` is split, and all its regions get the targets. 0 turns that off.
     """
     waiter = waiter or Waiter()
     log = log or RolloutLog(None)
@@ -68,23 +78,30 @@ def expand(
     before, _ = checked_status(address, region_id, lambda _: "", waiter, say, tls, dry_run=dry_run)
     assert before.region is not None
     result = ExpandResult(region_id, membership_before=membership(before.region))
+    parts = Parts.of(before, targets, part_bytes, waiter, tls)
     for target in targets:
         with AdminClient(target.address, tls=tls) as store, log.checking("expand"):
-            _check_target(store, before.region, target, waiter)
-            effect = _effect(before.region, target)
+            _check_target(store, before.region, target, waiter, parts.regions if parts else ())
+            effect = parts.effect(target) if parts else _effect(before.region, target)
         if dry_run:
             result.targets.append({"store_id": target.store_id, "peer_id": target.peer_id, "outcome": effect})
     if dry_run:
         return result
     names = tuple(format_target(target) for target in targets)
     log.write(Rollout("expand-rollout-started", region_id, command, names))
-    for done, target in enumerate(targets):
-        name = format_target(target)
-        log.advance(stage="expand-target-pending", current=name, completed=done)
-        outcome = _one_target(address, region_id, target, waiter, say, tls)
-        result.targets.append({"store_id": target.store_id, "peer_id": target.peer_id, "outcome": outcome})
+    for together in [targets] if parts else [[target] for target in targets]:
+        name = format_target(together[-1])
+        log.advance(stage="expand-target-pending", current=name, completed=len(result.targets))
+        if parts is None:
+            outcome = _replicate(address, region_id, together, waiter, say, tls)
+        else:
+            if log.workdir is not None:
+                remove_seed(log.workdir, log.files)  # it would keep every table that a compaction replaces
+            _replicate_parts(parts, together, result, waiter, say, tls)
+            outcome = "already" if not result.parts else "hosted" if waiter.wait_s else "started"
+        result.targets += [{"store_id": one.store_id, "peer_id": one.peer_id, "outcome": outcome} for one in together]
         if outcome != "started":
-            log.advance(stage="expand-target-hosted", completed=done + 1, last_finished=f"expand {name}")
+            log.advance(stage="expand-target-hosted", completed=len(result.targets), last_finished=f"expand {name}")
     result.membership_after = membership(leader_soon(address, region_id, waiter, tls).region)
     return result
 
@@ -100,44 +117,61 @@ def _resolved(target: Target, resolve: Callable[[int], str] | None) -> Target:
     return replace(target, address=resolve(target.store_id))
 
 
-def _one_target(address: str, region_id: int, target: Target, waiter: Waiter, say: Say, tls: Tls | None) -> str:
-    """Add one target. Return "already", "hosted", or "started" if the caller does not wait."""
-    name = format_target(target)
-    with AdminClient(target.address, tls=tls) as client:
-        added: list[str] = []
+def _replicate(
+    address: str, region_id: int, targets: Sequence[Target], waiter: Waiter, say: Say, tls: Tls | None
+) -> str:
+    """Add the targets together, from one snapshot. Return "already", "hosted", or "started" if nothing waits."""
+    effects: dict[Target, str] = {}
 
-        def add(leader: AdminClient, status: RegionStatus) -> None:
-            assert status.region is not None
-            effect = _effect(status.region, target)
-            if effect == "would be added":
-                say(f"{name}: leader store {status.leader_store_id} adds a learner and streams the snapshot")
-                leader.add_learner(region_id, target.peer_id, target.store_id, target.address, waiter.left())
-            elif effect == "would be promoted":
-                say(f"{name}: is a learner already, continuing")
-            added.append("voter" if effect == "already" else "learner")
+    def add(target: Target, leader: AdminClient, status: RegionStatus) -> None:
+        assert status.region is not None
+        effect = effects[target] = _effect(status.region, target)
+        name = format_target(target)
+        if effect == "would be added":
+            say(f"{name}: leader store {status.leader_store_id} adds a learner and streams the snapshot")
+            leader.add_learner(region_id, target.peer_id, target.store_id, target.address, waiter.left())
+        elif effect == "would be promoted":
+            say(f"{name}: is a learner already, continuing")
 
-        leader_then = with_leader(address, region_id, waiter, add, tls)
-        if not waiter.wait_s:
-            return "started"
-        waiter.until(lambda: _hosted(client, region_id, target, leader_then.applied_index))
-        if added[-1] == "voter":
+    def promote(target: Target, leader: AdminClient, status: RegionStatus) -> None:
+        assert status.region is not None
+        peer = status.region.peer(target.peer_id)
+        if peer is None:
+            raise disagree("the leader", f"peer {target.peer_id} is hosted on {target.address} but not a member")
+        if peer.role is not PeerRole.VOTER:
+            leader.promote(region_id, target.peer_id, waiter.left())
+
+    applied = [with_leader(address, region_id, waiter, partial(add, one), tls).applied_index for one in targets]
+    if not waiter.wait_s:
+        return "started"
+    with ExitStack() as stack:
+        clients = {one: stack.enter_context(AdminClient(one.address, tls=tls)) for one in targets}
+        for target, client in clients.items():  # a promotion would outdate the snapshot that another target waits for
+            waiter.until(partial(_hosted, client, region_id, target, applied[0]))
+        for target, client in clients.items():
+            name, is_new = format_target(target), effects[target] != "already"
+            if is_new:
+                say(f"{name}: hosted, applied {client.region_status(region_id).applied_index}; promoting to voter")
+                with_leader(address, region_id, waiter, partial(promote, target), tls)
             _agreed(address, region_id, target, client, waiter, tls)
-            say(f"{name}: already a hosted voter")
-            return "already"
-        say(f"{name}: hosted, applied {client.region_status(region_id).applied_index}; promoting to voter")
+            say(f"{name}: voter; leader and target agree" if is_new else f"{name}: already a hosted voter")
+    return "already" if set(effects.values()) == {"already"} else "hosted"
 
-        def promote(leader: AdminClient, status: RegionStatus) -> None:
-            assert status.region is not None
-            peer = status.region.peer(target.peer_id)
-            if peer is None:
-                raise disagree("the leader", f"peer {target.peer_id} is hosted on {target.address} but not a member")
-            if peer.role is not PeerRole.VOTER:
-                leader.promote(region_id, target.peer_id, waiter.left())
 
-        with_leader(address, region_id, waiter, promote, tls)
-        _agreed(address, region_id, target, client, waiter, tls)
-        say(f"{name}: voter; leader and target agree")
-    return "hosted"
+def _replicate_parts(
+    parts: Parts, targets: Sequence[Target], result: ExpandResult, waiter: Waiter, say: Say, tls: Tls | None
+) -> None:
+    """Give one part after the other to all targets, and report the progress."""
+    began = waiter.monotonic()
+    while (part := parts.next(say)) is not None:
+        size = parts.size(part)
+        _replicate(parts.address, part.region_id, targets_in(part, targets), waiter, lambda _line: None, tls)
+        result.parts, result.bytes = result.parts + 1, result.bytes + size
+        if not waiter.wait_s:
+            return
+        total = result.bytes + parts.bytes_left()
+        so_far = progress(result.bytes, total, waiter.monotonic() - began)
+        say(f"part {result.parts}, region {part.region_id}: {so_far}")
 
 
 def _effect(region: Region, target: Target) -> str:
@@ -167,8 +201,8 @@ def _when_up(ask: Callable[[], _T], waiter: Waiter) -> _T:
         waiter.sleep(waiter.poll_interval_s)
 
 
-def _check_target(client: AdminClient, region: Region, target: Target, waiter: Waiter) -> None:
-    """Check that the target is the named store, and is either empty or hosts exactly this peer.
+def _check_target(client: AdminClient, region: Region, target: Target, waiter: Waiter, parts: Sequence[Region]) -> None:
+    """Check that the target is the named store, and hosts nothing but this peer and replicas of `parts`.
 
     If a replica was removed while its store was down, wait for the store to drop it.
     """
@@ -179,9 +213,13 @@ def _check_target(client: AdminClient, region: Region, target: Target, waiter: W
             hint=f"nokv execution --addr {target.address}",
         )
 
+    of_parts = {(part.region_id, peer.peer_id) for part in parts if (peer := part.peer_on(target.store_id))}
+
     def waits_for() -> str:
         for hosted in client.hosted_regions():
             peer = hosted.peer_on(target.store_id)
+            if peer is not None and (hosted.region_id, peer.peer_id) in of_parts:
+                continue
             name = f"region {hosted.region_id}" + (f" as peer {peer.peer_id}" if peer is not None else "")
             known = region.peer(peer.peer_id) if peer is not None and hosted.region_id == region.region_id else None
             if known is not None and known.store_id == target.store_id:

@@ -73,6 +73,10 @@ class SnapshotStaging(Protocol):
         """Append `data` to `file`. The caller has validated the base name and the checksum."""
         ...
 
+    def verify(self, done: Callable[[BaseException | None], None], /) -> None:
+        """Begin the work that grows with the data, off the loop. Call `done` on the loop, with the error if any."""
+        ...
+
     def finish(self) -> None:
         """Complete the staging; the MsgSnap goes to the group next. Raise an exception to refuse the snapshot."""
         ...

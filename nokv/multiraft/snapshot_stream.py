@@ -129,6 +129,7 @@ class SnapshotStreams:
             yield raft_pb2.SnapshotAck(accepted=True)
             await self._stage(requests, offer, staging)
             if staging is not None:
+                await _verified(staging)
                 staging.finish()
                 staging = None
         except (NoKVError, OSError) as error:
@@ -176,6 +177,13 @@ class SnapshotStreams:
                 staging.write(name, data)
         if total != offer.total_bytes:
             raise Corruption(f"snapshot stream: {total} of {offer.total_bytes} bytes arrived")
+
+
+async def _verified(staging: SnapshotStaging) -> None:
+    ended: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
+    staging.verify(lambda error: None if ended.done() else ended.set_result(error))
+    if (error := await ended) is not None:
+        raise error
 
 
 def _is_base_name(name: str) -> bool:

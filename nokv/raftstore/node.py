@@ -585,6 +585,8 @@ class StoreNode:
     def _change_members(self, operation: StoreOperation, done: Callable[[NoKVError | None], None]) -> None:
         async def step() -> None:
             try:
+                if operation.kind == "add-learner" and (above := self.store.options.split_above_bytes):
+                    await self.splitter.shrink(operation.region_id, above)
                 await self.changes.step(operation)
             except NoKVError as error:
                 logger.info("region %d: no %s now: %s", operation.region_id, operation.kind, error)

@@ -4,22 +4,23 @@ This module exports, stages and verifies snapshots, and publishes each with one 
 (docs/formats/region_snapshot.md). Raft catch-up, expansion and the admin export use the same payload. A crash before
 `publish` leaves only a staging directory, which the next start removes.
 
-`RegionSnapshots` runs on the store's loop. `export_region` and `verify_staged` may run on a background thread.
+`RegionSnapshots` runs on the store's loop. `export_region` and `open_staged` may run on a background thread.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 import re
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from nokv._ext.base.crc32c import crc32c
 from nokv.engine.directory.contents import remove_copies
-from nokv.engine.sst.external import write_external
+from nokv.engine.sst.external import CheckedTable, check_table, open_linked, write_external
 from nokv.env import Files, WritableFile
 from nokv.env.ownership import PARTIAL
 from nokv.errors import Busy, Corruption, PreconditionFailed
@@ -52,6 +53,8 @@ __all__ = [
     "verify_staged",
 ]
 
+logger = logging.getLogger("nokv.raftstore")
+
 MANIFEST_NAME = "manifest.json"
 MANIFEST_START = b'{\n "format": 1,\n "crc32c": '
 MANIFEST_BYTES_MAX = 4 << 20
@@ -66,6 +69,7 @@ class SnapshotFile:
     size: int
     crc32c: int
     entries: int = 0
+    linked: bool = False  # a table of the sender as it is, which only a store without entries in the range can take
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +91,10 @@ class SnapshotManifest:
     @property
     def total_bytes(self) -> int:
         return sum(file.size for file in self.files)
+
+    @property
+    def linked(self) -> list[str]:
+        return [file.name for file in self.files if file.linked]
 
     @property
     def files_digest(self) -> str:
@@ -123,8 +131,15 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
         body["counts_versions"] = True
     if manifest.undated is not None:
         body["undated"] = [list(span) for span in manifest.undated]
+    if manifest.linked:
+        body["linked"] = manifest.linked
     text = json.dumps(body, sort_keys=True, separators=(",", ":"))
-    return json.dumps({"format": 1, "crc32c": crc32c(text.encode()), "manifest": body}, indent=1).encode() + b"\n"
+    outer = {"format": _format_of(body), "crc32c": crc32c(text.encode()), "manifest": body}
+    return json.dumps(outer, indent=1).encode() + b"\n"
+
+
+def _format_of(body: dict[str, Any]) -> int:
+    return 2 if "linked" in body else 1
 
 
 def decode_manifest(data: bytes, where: str = "region snapshot manifest") -> SnapshotManifest:
@@ -135,8 +150,8 @@ def decode_manifest(data: bytes, where: str = "region snapshot manifest") -> Sna
         outer = json.loads(data)
         body = outer["manifest"]
         text = json.dumps(body, sort_keys=True, separators=(",", ":"))
-        if outer["format"] != 1:
-            raise Corruption("unknown format of a snapshot manifest", path=where, expected=1, found=outer["format"])
+        if (found := outer["format"]) != (expected := _format_of(body)):
+            raise Corruption("unknown format of a snapshot manifest", path=where, expected=expected, found=found)
         if outer["crc32c"] != crc32c(text.encode()):
             raise Corruption("wrong checksum of a snapshot manifest", path=where)
         manifest = _manifest(body)
@@ -149,7 +164,12 @@ def decode_manifest(data: bytes, where: str = "region snapshot manifest") -> Sna
 
 def _manifest(body: dict[str, Any]) -> SnapshotManifest:
     region = body["region"]
-    files = tuple(SnapshotFile(str(n), _natural(s), _natural(c), _natural(e)) for n, s, c, e in body["files"])
+    linked = set(body.get("linked", ()))
+    files = tuple(
+        SnapshotFile(str(n), _natural(s), _natural(c), _natural(e), n in linked) for n, s, c, e in body["files"]
+    )
+    if not linked <= {file.name for file in files}:
+        raise ValueError("a linked table is not among the files")
     if len(files) > FILES_MAX or len({file.name for file in files}) != len(files):
         raise ValueError("too many files, or a name twice")
     for file in files:
@@ -203,10 +223,13 @@ def export_region(
     region: Region,
     applied: ApplyState,
     merged: tuple[Frozen, ...] = (),
+    *,
+    link: bool = False,
 ) -> SnapshotManifest:
     """Write the region's tables and manifest durably into the new `directory`. Any thread may call this."""
     files.makedirs(directory)
-    exported = db.export_sst(directory, region_ranges(view, region), snapshot=view)
+    ranges = region_ranges(view, region)
+    exported = db.export_linked(directory, ranges, view) if link else db.export_sst(directory, ranges, snapshot=view)
     manifest = SnapshotManifest(
         region=region,
         applied_index=applied.index,
@@ -214,7 +237,7 @@ def export_region(
         max_ts=applied.max_ts,
         conf_state=applied.conf_state,
         families={name: db.family(name).id for name in (*MVCC_FAMILIES, *promoted_families(view))},
-        files=tuple(SnapshotFile(f.name, f.size, f.crc32c, f.entries) for f in exported),
+        files=tuple(SnapshotFile(f.name, f.size, f.crc32c, f.entries, f.linked) for f in exported),
         collected_ts=read_collected(view, region.region_id),
         merged=merged,
         counts_versions=counts_versions(view, region.region_id),
@@ -255,6 +278,19 @@ def verify_staged(files: Files, directory: str, manifest: SnapshotManifest) -> N
             raise Corruption("wrong checksum of a snapshot file", path=path, expected=file.crc32c, found=checksum)
 
 
+def open_staged(files: Files, directory: str, manifest: SnapshotManifest) -> list[CheckedTable]:
+    """Sync and verify the received files, and return their tables. Any thread may call this."""
+    verify_staged(files, directory, manifest)
+    tables = []
+    for file in manifest.files:
+        path = os.path.join(directory, file.name)
+        files.sync_file(path)
+        if file.entries:
+            tables.append(open_linked(files, path, file.crc32c) if file.linked else check_table(files, path))
+    files.sync_dir(directory)
+    return tables
+
+
 class Staging:
     """Receives one snapshot into its own directory. A mistake of the sender raises Corruption."""
 
@@ -267,6 +303,7 @@ class Staging:
         self._written: dict[str, int] = {}
         self._name = ""
         self._handle: WritableFile | None = None
+        self._tables: list[CheckedTable] | None = None
 
     def write(self, file: str, data: bytes, /) -> None:
         if file not in self._expected:
@@ -283,14 +320,21 @@ class Staging:
         assert self._handle is not None
         self._handle.write(data)
 
+    def verify(self, done: Callable[[BaseException | None], None], /) -> None:
+        self._close_file()
+        self._snapshots.prepare(self._open_tables, done)
+
     def finish(self) -> None:
         self._close_file()
-        for name, size in self._expected.items():
-            if size == 0 and name not in self._written:
-                write_file(self._files, os.path.join(self._directory, name), b"")
-        verify_staged(self._files, self._directory, self._manifest)
-        self._files.sync_dir(self._directory)
-        self._snapshots.staged(self._directory, self._manifest)
+        self._snapshots.staged(self._directory, self._manifest, self._open_tables())
+
+    def _open_tables(self) -> list[CheckedTable]:
+        if self._tables is None:
+            for name, size in self._expected.items():
+                if size == 0 and name not in self._written:
+                    write_file(self._files, os.path.join(self._directory, name), b"")
+            self._tables = open_staged(self._files, self._directory, self._manifest)
+        return self._tables
 
     def abort(self) -> None:
         self._close_file()
@@ -299,10 +343,7 @@ class Staging:
     def _close_file(self) -> None:
         handle, self._handle = self._handle, None
         if handle is not None:
-            try:
-                handle.sync()
-            finally:
-                handle.close()
+            handle.close()
 
 
 @dataclass(slots=True)
@@ -312,12 +353,14 @@ class _Export:
     manifest: SnapshotManifest
     ticks_left: int
     sending: int = 0
+    offered: set[int] = field(default_factory=set)  # the peers that it was sent to
 
 
 @dataclass(slots=True)
 class _Staged:
     directory: str
     manifest: SnapshotManifest
+    tables: list[CheckedTable]
     ticks_left: int
 
 
@@ -342,6 +385,7 @@ class RegionSnapshots:
         self._ready: dict[int, _Export] = {}
         self._running: dict[int, int] = {}  # region id -> the applied index of the export that is being made
         self._staged: dict[tuple[int, int, int], _Staged] = {}
+        self._rewrite: set[int] = set()  # the regions whose next export links no tables
         self._sequence = 0
         self.exports = 0
         self.installs = 0
@@ -389,10 +433,13 @@ class RegionSnapshots:
         directory = self._next_directory(self._export_root, region_id, peer.applied.index)
         view = self._store.db.snapshot()  # at exactly the applied index: apply runs on this thread
         region, applied, merged = peer.region, peer.applied, self._merges.into(region_id)
+        learns = any(member.role is PeerRole.LEARNER for member in region.peers)
+        link = learns and self._store.new_format.v3 and region_id not in self._rewrite
+        self._rewrite.discard(region_id)
 
         def work() -> SnapshotManifest:
             try:
-                return export_region(self._store.db, self._files, directory, view, region, applied, merged)
+                return export_region(self._store.db, self._files, directory, view, region, applied, merged, link=link)
             finally:
                 view.close()
 
@@ -403,6 +450,8 @@ class RegionSnapshots:
                 self._remove_directory(directory)
                 return
             self.exports += 1
+            linked = sum(file.size for file in manifest.files if file.linked)
+            logger.info("region %d: a snapshot of %d bytes, %d of them linked", region_id, manifest.total_bytes, linked)
             self._retire(region_id)
             metadata = SnapshotMetadata(manifest.applied_index, manifest.applied_term, manifest.conf_state)
             snapshot = RaftSnapshot(metadata, encode_manifest(manifest))
@@ -416,6 +465,12 @@ class RegionSnapshots:
         if ready is None or message.snapshot is None or ready.snapshot.data != message.snapshot.data:
             # The export was replaced. An empty payload fails the receiver's verification, so Raft asks for a new one.
             return SnapshotPayload()
+        if ready.manifest.linked and message.to in ready.offered:
+            # The peer has not taken the linked tables. It may have entries in their range, or run an earlier release.
+            self._rewrite.add(region_id)
+            self._retire(region_id)
+            return SnapshotPayload()
+        ready.offered.add(message.to)
         ready.sending += 1
         ready.ticks_left = EXPORT_TICKS_MAX
         directory, manifest, files = ready.directory, ready.manifest, self._files
@@ -457,6 +512,7 @@ class RegionSnapshots:
         if len(self._staged) >= STAGED_MAX:
             raise Busy(f"{len(self._staged)} snapshots wait to be installed")
         self.check(manifest, offer.message.to)
+        self._check_blank(manifest)
         return Staging(self, manifest, self.staging_directory(offer.group_id), self._files)
 
     def staging_directory(self, region_id: int) -> str:
@@ -465,13 +521,31 @@ class RegionSnapshots:
         self._files.makedirs(directory)
         return directory
 
-    def staged(self, directory: str, manifest: SnapshotManifest) -> None:
+    def prepare(self, verify: Callable[[], object], done: Callable[[BaseException | None], None]) -> None:
+        """Run `verify` in the background, and flush, so that little is left for the loop to do in `publish`."""
+
+        def work() -> None:
+            verify()
+            self._store.db.flush()
+
+        self._store.background(work, lambda _, error: done(error))
+
+    def _check_blank(self, manifest: SnapshotManifest) -> None:
+        """Raise PreconditionFailed if the snapshot has linked tables, and this store has entries in their range."""
+        region, db = manifest.region, self._store.db
+        peer = self._store.router.find(region.region_id)
+        if manifest.linked and ((peer is not None and peer.hosted) or db.has_entries(region_ranges(db, region))):
+            raise PreconditionFailed(f"this store has had data of region {region.region_id}: it takes no linked tables")
+
+    def staged(self, directory: str, manifest: SnapshotManifest, tables: list[CheckedTable]) -> None:
         """Register the verified snapshot in `directory`, so that Raft may be told about it."""
+        if manifest.linked:
+            self._check_blank(manifest)
         key = (manifest.region.region_id, manifest.applied_index, manifest.applied_term)
         old = self._staged.pop(key, None)
         if old is not None:
             self._remove_directory(old.directory)
-        self._staged[key] = _Staged(directory, manifest, EXPORT_TICKS_MAX)
+        self._staged[key] = _Staged(directory, manifest, tables, EXPORT_TICKS_MAX)
 
     def discard(self, directory: str) -> None:
         self._remove_directory(directory)
@@ -504,13 +578,13 @@ class RegionSnapshots:
         applied = ApplyState(
             metadata.index, metadata.term, manifest.max_ts, True, metadata.conf_state, manifest.undated
         )
-        groups: list[list[str]] = []
+        groups: list[Sequence[str | CheckedTable]] = []
         deletions = self.staging_directory(peer.region_id)
         if cleared := self._write_tombstones(deletions, manifest.region):
             groups.append(cleared)
-        data = [os.path.join(directory, file.name) for file in manifest.files if file.entries]
-        if data:
-            groups.append(data)
+        for linked in (True, False):  # the rewritten tables hold the newer versions
+            if tables := [table for table in staged.tables if table.linked is linked]:
+                groups.append(tables)
         local_id = self._store.meta.family.id
         meta_path = os.path.join(directory, "meta.sst")
         before = [one.applier.region for one in (peer, *replaced) if one.applier.region is not None]
@@ -554,7 +628,9 @@ class RegionSnapshots:
     def tick(self) -> None:
         for region_id, ready in list(self._ready.items()):
             ready.ticks_left -= 1
-            if ready.ticks_left <= 0 and ready.sending == 0:
+            peer = self._store.router.find(region_id)
+            outdated = peer is None or not peer.hosted or peer.region.epoch != ready.manifest.region.epoch
+            if outdated or (ready.ticks_left <= 0 and ready.sending == 0):
                 self._retire(region_id)
         for key, staged in list(self._staged.items()):
             staged.ticks_left -= 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import struct
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from nokv._ext.base.batch import WriteBatch, decode_batch
@@ -458,7 +459,8 @@ MANIFEST = SnapshotManifest(REGION, 77, 6, 1 << 50, ConfState((101,), (201,)), {
 
 
 def snapshot_manifests() -> list[bytes]:
-    return [encode_manifest(MANIFEST)]
+    linked = replace(MANIFEST, files=(replace(FILES[0], linked=True), *FILES[1:]))
+    return [encode_manifest(MANIFEST), encode_manifest(linked)]
 
 
 def seal_json(data: bytearray) -> None:
@@ -494,7 +496,7 @@ class Received:
     def __init__(self) -> None:
         self.took = 0
 
-    def staged(self, directory: str, manifest: SnapshotManifest) -> None:
+    def staged(self, directory: str, manifest: SnapshotManifest, tables: list[Any]) -> None:
         self.took += 1
 
     def discard(self, directory: str) -> None: ...

@@ -36,7 +36,7 @@ from nokv.engine.manifest.log import RECORD as MANIFEST_RECORD
 from nokv.engine.manifest.log import ManifestWriter, read_current, read_manifest, write_current
 from nokv.engine.shared import requests
 from nokv.engine.shared.folder import HEADER, check_header
-from nokv.engine.sst.external import check_group, decode_families, write_external
+from nokv.engine.sst.external import check_table, decode_families, write_external
 from nokv.engine.wal import Wal
 from nokv.engine.wal.recovery import recover, segment_name
 from nokv.errors import Corruption, UsageError
@@ -496,7 +496,7 @@ def external_tables() -> list[bytes]:
 
 def parse_external(data: memoryview) -> None:
     """Read the parts of a table that an ingest reads."""
-    ((_, made),) = check_group(Given({"t.sst": data}), ["t.sst"], KEEP)  # type: ignore[arg-type]
+    made = check_table(Given({"t.sst": data}), "t.sst").table  # type: ignore[arg-type]
     decode_families(made)
     assert len(walk(made.cursor())) == made.properties["entries"]
 

@@ -17,6 +17,7 @@ class VersionFilter:
         bottom: bool = False,
         export: bool = False,
         tombstones: bool = False,
+        on_top: bool = False,
         now_ms: int = 0,
         ranges: Ranges | None = None,
         newest: int = 0,

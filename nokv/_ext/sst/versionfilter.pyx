@@ -36,6 +36,7 @@ cdef class VersionFilter:
 
     bottom      nothing below the output can hold an older version of any key in it
     export      the new tables are external: only what a reader at `snapshots[0]` sees, with sequence 0; deletes are left out
+    on_top      (with export) the new tables go above older ones, so the deletes are kept
     tombstones  (with export) write a delete for every key that the reader sees, instead of its value
     ranges      the range deletes of everything that is merged
     newest      no sequence in what is merged is greater; only of interest where entries have lost theirs, see `settled`
@@ -46,7 +47,7 @@ cdef class VersionFilter:
     """
 
     def __init__(self, snapshots=(), *, bint bottom=False, bint export=False, bint tombstones=False,
-                 uint64_t now_ms=0, Ranges ranges=None, uint64_t newest=0):
+                 bint on_top=False, uint64_t now_ms=0, Ranges ranges=None, uint64_t newest=0):
         ordered = sorted(set(snapshots))
         if export and len(ordered) != 1:
             raise UsageError("an export needs exactly one snapshot")
@@ -56,7 +57,7 @@ cdef class VersionFilter:
         self.count = <int>len(ordered)
         for i, s in enumerate(ordered):
             self.snapshots[<int>i] = s
-        self.bottom = bottom
+        self.bottom = not on_top if export else bottom
         self.export = export
         self.tombstones = tombstones
         self.settled = bottom and not ordered and not export and newest != 0
@@ -139,7 +140,7 @@ cdef class VersionFilter:
                 kind = KIND_DELETE
                 expired = True
                 self.expired += 1
-        if kind == KIND_DELETE and (self.export or (self.bottom and self.stripe(sequence) == 0)):
+        if kind == KIND_DELETE and self.bottom and self.stripe(sequence) == 0:
             self.dropped += 1
             return LEAVE_OUT
         return KEEP_AS_DELETE if expired else KEEP

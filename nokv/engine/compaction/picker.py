@@ -31,6 +31,7 @@ __all__ = [
     "deepen",
     "due_bytes",
     "level_bytes_max",
+    "overlapping",
     "pick_around",
     "pick_compaction",
     "pick_everything",
@@ -39,6 +40,7 @@ __all__ = [
     "pick_idle",
     "pick_oversized",
     "pick_range",
+    "pick_sinking",
     "touching",
 ]
 
@@ -132,6 +134,17 @@ def pick_compaction(levels: Levels, options: LsmOptions, l0_tables: float | None
     if best == 0:
         return _merge(levels, levels[0], 1, f"level 0 holds {len(levels[0])} tables")
     return _relieve(levels, best, f"level {best} is at {best_score:.2f} of its bound")
+
+
+def pick_sinking(levels: Levels, linked: Container[int]) -> Compaction | None:
+    """Return a move of one of the `linked` tables from level 0 to the deepest level that has a gap for it.
+
+    It may pass any table, because the directory had none of its keys when it was ingested."""
+    for table in (table for table in levels[0] if table.number in linked):
+        for level in range(len(levels) - 1, 1, -1):
+            if not overlapping(levels[level], table.smallest, table.largest):
+                return Compaction((table,), level, False, True, True, "ingested")
+    return None
 
 
 def _relieve(levels: Levels, level: int, reason: str) -> Compaction:

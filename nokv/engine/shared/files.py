@@ -8,7 +8,6 @@ import os
 from collections.abc import Iterator
 from typing import Any
 
-from nokv._ext.sst.blockcache import BlockCache
 from nokv.engine.directory.contents import SHARED_DIRECTORY
 from nokv.engine.sst.external import check_group, place
 from nokv.env.files import OsFiles
@@ -54,7 +53,7 @@ def staged(files: OsFiles, directory: str, groups: list[list[str]]) -> Iterator[
     """Check external tables, link or copy them into `shared/` for the duration of the block, and yield their names
     there."""
     for group in groups:
-        check_group(files, group, BlockCache(0))  # here, so that errors name the caller's paths
+        check_group(files, group)  # here, so that errors name the caller's paths
     targets = [[scratch_path(directory) for _ in group] for group in groups]
     try:
         for group, paths in zip(groups, targets, strict=True):

@@ -3,6 +3,9 @@
 An external table holds one version of each key, all with sequence 0, and the names of the families its ids stand for.
 The directory that takes it in gives it one sequence as a whole (`FileMeta.global_sequence`), so no byte of it is
 rewritten. Exports use table format 2, because the receiver may run an older release.
+
+An export may also *link* tables of the directory, which then travel as they are, with their own sequences. These mean
+nothing beside the receiver's, so it takes such a table only where it has no entry at all.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueSink
 from nokv._ext.sst.versionfilter import VersionFilter
+from nokv.engine.compaction.picker import overlapping
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import WrittenTable, join, table_name, table_number, write_table
@@ -31,18 +35,23 @@ from nokv.env.whole import write_all
 from nokv.errors import Corruption, PreconditionFailed, Unavailable, UsageError
 
 __all__ = [
+    "CheckedTable",
     "ExportedFile",
     "check_group",
+    "check_table",
     "decode_families",
     "encode_families",
     "export",
     "ingested_meta",
+    "key_bounds",
+    "open_linked",
     "place",
     "write_external",
 ]
 
 COPY_BYTES = 1 << 20
 LOWEST_TRAILER = bytes(8)  # below every real trailer of the same key
+LINKED_SEQUENCE_MAX = 1 << 55  # half of all sequences
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,10 +64,21 @@ class ExportedFile:
     entries: int
     smallest: bytes
     largest: bytes
+    linked: bool = False
 
     @classmethod
-    def of(cls, name: str, meta: FileMeta) -> ExportedFile:
-        return cls(name, meta.size, meta.crc32c, meta.entries, meta.smallest, meta.largest)
+    def of(cls, name: str, meta: FileMeta, *, linked: bool = False) -> ExportedFile:
+        return cls(name, meta.size, meta.crc32c, meta.entries, meta.smallest, meta.largest, linked)
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedTable:
+    """An open table that is ready to be ingested. The file must not change any more."""
+
+    table: Table
+    size: int
+    crc32c: int
+    linked: bool = False
 
 
 def encode_families(families: Mapping[str, int]) -> bytes:
@@ -78,23 +98,8 @@ def decode_families(table: Table) -> dict[str, int]:
     return found
 
 
-def export(
-    files: Files,
-    version: Version,
-    directory: str,
-    ranges: Sequence[tuple[int, bytes | None, bytes | None]],
-    sequence: int,
-    options: LsmOptions,
-    *,
-    families: Mapping[str, int],
-    created_ms: int,
-    expired_ms: int = 0,
-    tombstones: bool = False,
-) -> list[ExportedFile]:
-    """Write the external tables for `export_tables` in tree/ingest.py.
-
-    The files and their names are synced when this returns. If it raises, no file is left.
-    """
+def key_bounds(ranges: Sequence[tuple[int, bytes | None, bytes | None]]) -> list[tuple[bytes, bytes | None]]:
+    """Convert (family id, start, end) ranges to sorted bounds of family || user key. They must not overlap."""
     bounds = []
     for family, start, end in ranges:
         if start is not None and end is not None and start > end:
@@ -110,21 +115,76 @@ def export(
     for (_, end_before), (start_after, _) in itertools.pairwise(bounds):
         if end_before is None or end_before > start_after:
             raise UsageError("the ranges of an export overlap", hint="give each key once")
+    return bounds
+
+
+def _linkable(version: Version, bounds: Sequence[tuple[bytes, bytes | None]], sequence: int) -> list[Table]:
+    """Return the tables that lie wholly within `bounds`, hold the oldest versions of their keys, and need no other
+    file. Whatever else a reader at `sequence` sees of these keys can be written into tables above them."""
+    metas, deleted = version.files(), version.ranges()
+
+    def qualifies(table: Table) -> bool:
+        meta = table.meta
+        return (
+            any(first <= meta.smallest and (last is None or meta.largest < last) for first, last in bounds)
+            and meta.global_sequence is None
+            and meta.max_sequence <= sequence
+            and not table.properties["value_files"]
+            and not any(overlapping(deeper, meta.smallest, meta.largest) for deeper in metas[meta.level + 1 :])
+            and not any(ranges.cut(meta.smallest, meta.largest + b"\0") for ranges in deleted)
+        )
+
+    return [table for level in version.levels[1:] for table in level if qualifies(table)]
+
+
+def export(
+    files: Files,
+    version: Version,
+    directory: str,
+    ranges: Sequence[tuple[int, bytes | None, bytes | None]],
+    sequence: int,
+    options: LsmOptions,
+    *,
+    families: Mapping[str, int],
+    created_ms: int,
+    expired_ms: int = 0,
+    tombstones: bool = False,
+    link: bool = False,
+) -> list[ExportedFile]:
+    """Write the external tables for `export_tables` in tree/ingest.py.
+
+    The files and their names are synced when this returns. If it raises, no file is left.
+    """
+    bounds = key_bounds(ranges)
     named = {name: family for name, family in families.items() if any(family == r[0] for r in ranges)}
     files.makedirs(directory)
     if any(table_number(name) is not None for name in files.listdir(directory)):
         raise PreconditionFailed(f"{directory} holds tables already", hint="give a new or an empty directory")
+    linked = {f"linked-{table_name(t.meta.number)}": t for t in (_linkable(version, bounds, sequence) if link else ())}
+    if linked:
+        left_out = {table.meta.number for table in linked.values()}
+        rest = [[table for table in level if table.meta.number not in left_out] for level in version.levels]
+        version = Version(rest, version.values)
     source = version.cursor()
     parts = version.ranges()
     ranges_below = Ranges.merged(parts, [sequence]) if parts else None
     made: list[WrittenTable] = []
     # An exported table holds its large values itself.
     sink = ValueSink(version.values, inlines=True) if version.values else None
+    placed: list[str] = []
     try:
+        for name, table in linked.items():
+            place(files, table.path, join(directory, name))
+            placed.append(join(directory, name))
         for first, last in bounds:
             source.seek(first + LOWEST_TRAILER)
             versions = VersionFilter(
-                [sequence], export=True, tombstones=tombstones, ranges=ranges_below, now_ms=expired_ms
+                [sequence],
+                export=True,
+                tombstones=tombstones,
+                on_top=bool(linked),
+                ranges=ranges_below,
+                now_ms=expired_ms,
             )
             more = source.valid
             while more:
@@ -146,10 +206,11 @@ def export(
         files.sync_dir(directory)
     except Exception:
         with contextlib.suppress(OSError):
-            for written in made:
-                files.remove(written.path)
+            for path in (*placed, *(written.path for written in made)):
+                files.remove(path)
         raise
-    return [ExportedFile.of(table_name(w.number), w.meta(0)) for w in made]
+    as_they_are = [ExportedFile.of(name, table.meta, linked=True) for name, table in linked.items()]
+    return as_they_are + [ExportedFile.of(table_name(w.number), w.meta(0)) for w in made]
 
 
 def write_external(
@@ -180,26 +241,38 @@ def write_external(
     return ExportedFile.of(path.rsplit("/", 1)[-1], written.meta(0)) if written.properties else None
 
 
-def check_group(files: Files, paths: Sequence[str], cache: BlockCache) -> list[tuple[str, Table]]:
-    """Open the tables and verify every byte. Refuse tables that are not external, or that overlap each other."""
-    tables = []
-    for path in paths:
-        if not files.exists(path):
-            raise UsageError(f"{path}: there is no such file to ingest", hint="check the path")
-        table = Table(_content(files, path), path, cache)
-        table.verify()
-        p = table.properties
-        if not p["external"] or p["min_sequence"] or p["max_sequence"]:
-            raise UsageError(f"{path}: not an external table", hint="make it with export_sst")
-        if p["value_files"]:
-            raise UsageError(f"{path}: its values are stored in separate value files", hint="make it with export_sst")
-        data = _content(files, path)
-        p["size"], p["crc32c"] = memoryview(data).nbytes, crc32c(data)
-        tables.append((path, table))
-    tables.sort(key=lambda item: item[1].properties["smallest"])
-    for (path, before), (other, after) in itertools.pairwise(tables):
+def check_table(files: Files, path: str) -> CheckedTable:
+    """Open an external table and verify every byte. Any thread may call this."""
+    if not files.exists(path):
+        raise UsageError(f"{path}: there is no such file to ingest", hint="check the path")
+    data = _content(files, path)
+    table = Table(data, path, BlockCache(0))
+    table.verify()
+    p = table.properties
+    if not p["external"] or p["min_sequence"] or p["max_sequence"]:
+        raise UsageError(f"{path}: not an external table", hint="make it with export_sst")
+    if p["value_files"]:
+        raise UsageError(f"{path}: its values are stored in separate value files", hint="make it with export_sst")
+    return CheckedTable(table, memoryview(data).nbytes, crc32c(data))
+
+
+def open_linked(files: Files, path: str, checksum: int) -> CheckedTable:
+    """Open a table that an export has linked. The caller has verified that the file has its writer's `checksum`."""
+    data = _content(files, path)
+    table = Table(data, path, BlockCache(0))
+    p = table.properties
+    if p["external"] or p["value_files"] or p["range_deletes"] or p["max_sequence"] > LINKED_SEQUENCE_MAX:
+        raise Corruption("a table that no export would link", path=path)
+    return CheckedTable(table, memoryview(data).nbytes, checksum, linked=True)
+
+
+def check_group(files: Files, group: Sequence[str | CheckedTable]) -> list[CheckedTable]:
+    """Check the tables that are given as paths, and refuse tables that overlap each other."""
+    tables = [check_table(files, one) if isinstance(one, str) else one for one in group]
+    tables.sort(key=lambda one: one.table.properties["smallest"])
+    for before, after in itertools.pairwise(one.table for one in tables):
         if before.properties["largest"] >= after.properties["smallest"]:
-            raise UsageError(f"{path} and {other} overlap", hint="put them into different groups")
+            raise UsageError(f"{before.path} and {after.path} overlap", hint="put them into different groups")
     return tables
 
 
@@ -256,17 +329,17 @@ def _removed_after_error(files: Files, path: str) -> Iterator[None]:
         raise
 
 
-def ingested_meta(table: Table, number: int, sequence: int) -> FileMeta:
-    p = table.properties
+def ingested_meta(checked: CheckedTable, number: int, sequence: int) -> FileMeta:
+    p = checked.table.properties
     return FileMeta(
         number=number,
         level=0,
-        size=p["size"],
-        crc32c=p["crc32c"],
+        size=checked.size,
+        crc32c=checked.crc32c,
         entries=p["entries"],
         smallest=p["smallest"],
         largest=p["largest"],
-        min_sequence=sequence,
-        max_sequence=sequence,
-        global_sequence=sequence,
+        min_sequence=p["min_sequence"] if checked.linked else sequence,
+        max_sequence=p["max_sequence"] if checked.linked else sequence,
+        global_sequence=None if checked.linked else sequence,
     )

@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from nokv._ext.read.version import Version
 from nokv.engine.manifest.edit import FileMeta, VersionEdit
 from nokv.engine.sst import external
-from nokv.engine.sst.external import ExportedFile
+from nokv.engine.sst.external import CheckedTable, ExportedFile
 from nokv.engine.sst.table import join, table_name
 from nokv.engine.tree.values import value_name
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import may_link
 from nokv.errors import InvariantError, NotFound, PreconditionFailed, UsageError
 
-__all__ = ["export_tables", "ingest_tables", "link_tables"]
+__all__ = ["export_tables", "first_sequence", "has_entries", "ingest_tables", "link_tables"]
 
 
 def export_tables(
@@ -29,12 +29,13 @@ def export_tables(
     *,
     version: Version | None = None,
     tombstones: bool = False,
+    link: bool = False,
 ) -> list[ExportedFile]:
     """Write the data that is visible at `sequence` in the (family, start, end) ranges as external tables in
     `directory`.
 
     The caller holds a snapshot at `sequence` and has flushed. With `tombstones`, the tables delete these keys
-    instead."""
+    instead. With `link`, the tables that allow it are hard-linked, and only the rest is written."""
     now_ms = versions.now_ms()
     return external.export(
         versions.files,
@@ -47,6 +48,7 @@ def export_tables(
         created_ms=now_ms,
         expired_ms=now_ms,  # a value that has expired by now would be absent in the copy anyway
         tombstones=tombstones,
+        link=link,
     )
 
 
@@ -72,12 +74,34 @@ def link_tables(versions: VersionSet, directory: str) -> list[ExportedFile]:
     return linked
 
 
-def ingest_tables(versions: VersionSet, groups: Sequence[Sequence[str]], sequences: Sequence[int]) -> list[FileMeta]:
+def has_entries(versions: VersionSet, ranges: Sequence[tuple[str, bytes | None, bytes | None]]) -> bool:
+    """Return True if a table has a value, a delete or a range delete in one of the (family, start, end) ranges."""
+    bounds = external.key_bounds([(_family(versions, name), start, end) for name, start, end in ranges])
+    return any(_touches(versions.current, first, last) for first, last in bounds)
+
+
+def _touches(version: Version, first: bytes, last: bytes | None) -> bool:
+    cursor = version.cursor()
+    cursor.seek(first + external.LOWEST_TRAILER)
+    if cursor.valid and (last is None or cursor.entry[0] < last):
+        return True
+    return any(ranges.cut(first, last) for ranges in version.ranges())
+
+
+def first_sequence(groups: Sequence[Sequence[str | CheckedTable]], newest: int) -> int:
+    """Return the sequence for the first group, which lies above `newest` and above every entry of a linked table."""
+    checked = (one for group in groups for one in group if isinstance(one, CheckedTable))
+    return 1 + max([newest, *(one.table.properties["max_sequence"] for one in checked)])
+
+
+def ingest_tables(
+    versions: VersionSet, groups: Sequence[Sequence[str | CheckedTable]], sequences: Sequence[int]
+) -> list[FileMeta]:
     """Add groups of external tables, each group at its own sequence. Later groups override earlier ones.
 
     This is one manifest edit, so it is atomic, and durable on return. The caller has flushed all older data, and passes
     sequences above all existing ones. The source files stay in place. They are hard-linked, or copied if they are on
-    another file system.
+    another file system. Linked tables keep their sequences, and are refused where the directory has any entry.
     """
     if len(groups) != len(sequences) or list(sequences) != sorted(set(sequences)):
         raise UsageError("ingest needs one rising sequence per group")
@@ -85,20 +109,25 @@ def ingest_tables(versions: VersionSet, groups: Sequence[Sequence[str]], sequenc
         raise InvariantError(f"ingest at sequence {sequences[0]}, but {versions.last_sequence} is already in a table")
     families: dict[str, int] = {}
     checked = [
-        (path, sequence, table)
+        (one, sequence)
         for group, sequence in zip(groups, sequences, strict=True)
-        for path, table in external.check_group(versions.files, group, versions.cache)
+        for one in external.check_group(versions.files, group)
     ]
-    for path, _, table in checked:
-        families.update(_new_families(versions, path, external.decode_families(table)))
+    for one, _ in checked:
+        path, p = one.table.path, one.table.properties
+        families.update(_new_families(versions, path, external.decode_families(one.table)))
+        if one.linked and _touches(versions.current, p["smallest"], p["largest"] + b"\0"):
+            raise PreconditionFailed(f"{path} is a linked table, and this directory has entries in its range")
     placed: list[str] = []
     try:
         added = []
-        for path, sequence, table in checked:
-            number, target = versions.new_file()
+        for one, sequence in checked:
+            path, (number, target) = one.table.path, versions.new_file()
             external.place(versions.files, path, target, link=may_link(versions.files, path, target))
             placed.append(target)
-            added.append(external.ingested_meta(table, number, sequence))
+            added.append(external.ingested_meta(one, number, sequence))
+            if one.linked:
+                versions.sinking.add(number)
         if added:
             versions.apply(VersionEdit(added=added, families=families, last_sequence=max(sequences)))
     except Exception:

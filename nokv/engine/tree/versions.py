@@ -36,6 +36,7 @@ from nokv.engine.compaction.picker import (
     pick_idle,
     pick_oversized,
     pick_range,
+    pick_sinking,
 )
 from nokv.engine.compaction.run import CompactionRunner
 from nokv.engine.compaction.survey import Survey, stored_bytes
@@ -119,6 +120,7 @@ class VersionSet:
         self._removing = 0  # the files that `remove_inputs` has taken from that list
         self._leftovers: list[str] = []  # files that an earlier process has left
         self.remove_error = ""
+        self.sinking: set[int] = set()  # the linked tables that were ingested since the open
         self.avoids_damage = False  # background compactions go around a damaged table, instead of failing
         self._damaged: dict[int, str] = {}  # such tables by number, each with its error
         self.lock = lock if lock is not None else threading.RLock()
@@ -518,7 +520,7 @@ class VersionSet:
         if self.runner.unfinished is not None:
             return self.runner.unfinished.compaction
         levels = self.current.files()
-        compaction = pick_compaction(levels, self.options, loaded)
+        compaction = pick_sinking(levels, self.sinking) or pick_compaction(levels, self.options, loaded)
         if compaction is None:
             garbage = tables_garbage(self.current, expired_ms)
             compaction = pick_garbage(levels, self.options, garbage, min(snapshots, default=None)) if garbage else None

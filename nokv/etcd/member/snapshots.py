@@ -73,6 +73,9 @@ class _Staging:
             self._file.close()
             self._file = None
 
+    def verify(self, done: Callable[[BaseException | None], None], /) -> None:
+        done(None)  # the tables are verified when they are installed
+
     def finish(self) -> None:
         self._end_file()
         self._finished()

@@ -15,7 +15,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING
 
-from nokv.errors import Busy, Indeterminate, NoKVError, PreconditionFailed
+from nokv.errors import Busy, Indeterminate, NoKVError, NotSupported, PreconditionFailed
 from nokv.metaroot.events import RegionSplitCancelled
 from nokv.raftstore.ports import IdsPort
 from nokv.raftstore.split.hotkeys import NOTED_MIN, KeyNotes, load_middle
@@ -106,6 +106,17 @@ class Splitter:
             for peer in self._store.leaders.led():
                 if self._store.sizes.of(peer.region_id).used_bytes > above_bytes and self._may_grow_apart(peer):
                     await self._split_if_large(peer, above_bytes)
+
+    async def shrink(self, region_id: int, above_bytes: int) -> None:
+        """Halve a region until it has at most `above_bytes`, so that a new replica gets its data in parts."""
+        store = self._store
+        while region_size(store.db, store.router.hosted(region_id).region).used_bytes > above_bytes:
+            try:
+                async with self._one:
+                    await self.split(region_id, b"", TIMEOUT_MS)
+            except (PreconditionFailed, NotSupported) as error:
+                logger.warning("region %d is replicated in one piece: %s", region_id, error)
+                return
 
     def _may_grow_apart(self, peer: StorePeer) -> bool:
         """Return True if the region may be split automatically now.

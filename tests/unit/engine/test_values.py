@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 
 import nokv
 from nokv._ext.base.crc32c import crc32c
-from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv._ext.sst.valuefile import ValueFile, ValueSink
 from nokv.engine.compaction.picker import pick_everything
@@ -365,7 +364,7 @@ def test_an_external_table_refers_to_no_value_file(stated: bool) -> None:
             changed.write(bytes(data))
             changed.close()
         with pytest.raises((nokv.UsageError, nokv.Corruption), match="value file"):
-            check_group(files, ["t.sst" if stated else "u.sst"], BlockCache(0))
+            check_group(files, ["t.sst" if stated else "u.sst"])
 
 
 # -- the parser -------------------------------------------------------------------------------------------------------

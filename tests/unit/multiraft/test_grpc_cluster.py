@@ -146,6 +146,9 @@ class Node(GroupCallbacks):
     def write(self, file: str, data: bytes) -> None:
         self.staged += data
 
+    def verify(self, done) -> None:
+        done(None)
+
     def finish(self) -> None:
         pass
 

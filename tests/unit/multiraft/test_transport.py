@@ -332,6 +332,9 @@ class Staging:
     def write(self, file: str, data: bytes) -> None:
         self.files[file] = self.files.get(file, b"") + data
 
+    def verify(self, done) -> None:
+        done(None)
+
     def finish(self) -> None:
         self.state = "finished"
 

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
 
+from nokv.control import StoreOperation
 from nokv.errors import Unavailable
 from nokv.metaroot.events import RegionSplitCancelled, RegionSplitCommitted, RegionSplitPlanned, RootEvent
 from nokv.pb import admin_pb2
 from nokv.raftstore.service.client import PeerStores
 from nokv.raftstore.split import leader
 from nokv.raftstore.split.leader import Splitter
+from nokv.raftstore.split.sizes import region_size
 from nokv.raftstore.store_directory import Ability
 from tests.unit.raftstore.test_node import PLAIN, Client, Cluster, MemoryControl, seed
 
@@ -182,3 +185,15 @@ async def test_a_promoted_region_is_left_alone_until_it_has_its_replicas(tmp_pat
     await cluster.expand(2, 201)
     await cluster.nodes[1].wait_until(lambda: found._may_grow_apart(peer), 10, "it has two voters")
     await cluster.close()
+
+
+async def test_a_large_region_is_split_before_a_coordinator_adds_a_replica(cluster: Cluster) -> None:
+    node, ended = cluster.nodes[1], asyncio.get_running_loop().create_future()
+    await cluster.start(3)
+    node.store.other_stores.learn_address(3, cluster.nodes[3].address)
+    limit = region_size(node.db, node.regions()[0]).used_bytes // 3
+    node.store.options = replace(node.store.options, split_above_bytes=limit)
+    node._change_members(StoreOperation(1, "add-learner", 1, 0, target_store=3), ended.set_result)
+    assert await ended is None
+    (grown,) = [region for region in node.regions() if region.peer_on(3)]
+    assert len(node.regions()) > 1 and region_size(node.db, grown).used_bytes <= limit

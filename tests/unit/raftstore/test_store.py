@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import nokv
 from nokv._ext.cluster import command
 from nokv.errors import (
     Busy,
@@ -337,3 +338,28 @@ def test_a_replica_that_just_came_outlives_a_restart(sim: Sim) -> None:
         store.restart()
         assert not len(store.store.lost)
     assert sim.get([b"k"]) == [b"old"]
+
+
+def test_a_new_replica_gets_tables_as_they_are_unless_its_store_has_had_the_range(sim: Sim) -> None:
+    with nokv.open(sim.directory / "store-1", table_bytes=1024) as db:
+        db.put_many((b"old-%04d" % number, b"%d" % number) for number in range(2000))
+        db.compact()
+    source, target = sim.seed(PLAIN), sim.empty(2)
+
+    def checksums(store) -> set[int]:
+        return {meta.crc32c for level in store.db.view.version.files() for meta in level}
+
+    sim.put({b"old-0500": None, b"old-0600": b"new"})
+    sim.expand(2, 201)
+    assert len(checksums(source) & checksums(target)) > 3
+    assert target.digest() == source.digest()
+    sim.loop.run_for(0.5)
+    assert not list(Path(source.workdir, "raft", "export").iterdir())
+
+    sim.remove(201)
+    sim.loop.run_until(lambda: target.db.get(b"old-1999") is None)  # the deletes would hide linked tables
+    sim.expand(2, 202)
+    assert target.digest() == source.digest()
+    target.restart()
+    sim.settle()
+    assert target.digest() == source.digest()

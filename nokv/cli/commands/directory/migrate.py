@@ -70,8 +70,7 @@ leave_option = click.option(
 def migrate() -> None:
     """Turn a standalone directory into a replicated cluster in place: plan, init, serve, expand.
 
-    Stop all writes to the directory before `init`. There is no online cut-over, and the migration itself neither splits
-    nor rebalances regions.
+    Stop all writes to the directory before `init`. There is no online cut-over.
     """
 
 
@@ -338,6 +337,14 @@ def _members(rows: list[dict[str, Any]]) -> str:
     metavar="STORE:PEER[@ADDR]",
     help="A replica to add: its store id, a new peer id and, without --db, the store's address (repeatable).",
 )
+@click.option(
+    "--part-size",
+    "part_mib",
+    type=click.IntRange(0, 1 << 20),
+    default=256,
+    show_default=True,
+    help="Split a promoted directory into regions of at most this many MiB, and replicate those; 0 does not split.",
+)
 def expand(
     addr: str,
     region_id: int,
@@ -347,18 +354,22 @@ def expand(
     dry_run: bool,
     output: str,
     targets: tuple[str, ...],
+    part_mib: int,
     coordinators: list[str],
 ) -> None:
     """Add replicas to a region, one at a time. If the command is interrupted, run it again.
 
-    Each new replica joins as a learner, receives a snapshot, and votes only once its store hosts the region.
+    Each new replica joins as a learner, receives a snapshot, and votes only once its store hosts the region. A large
+    promoted directory goes to all targets in parts, and --wait applies to each part.
     """
     from nokv.migrate.expand import expand as run_expand
+    from nokv.migrate.parts import PART_BYTES
     from nokv.migrate.rollout import parse_target
 
     parsed = [parse_target(text) for text in targets]
     workdir_part = ("--workdir", workdir) if workdir else ()
     target_part = [part for text in targets for part in ("--target", text)]
+    target_part += ("--part-size", str(part_mib)) if part_mib << 20 != PART_BYTES else ()
     coordinator_part = ("--db", ",".join(coordinators)) if coordinators else ()
     command = _rerun(
         "expand", "--addr", addr, "--region", str(region_id), *workdir_part, *target_part, *coordinator_part
@@ -381,6 +392,7 @@ def expand(
             command=command,
             resolve=resolve if coordinators else None,
             dry_run=dry_run,
+            part_bytes=part_mib << 20,
             **_tools(workdir, wait_s, poll_s),
         )
     if dry_run:
@@ -393,6 +405,7 @@ def expand(
         "targets": result.targets,
         "membership_before": result.membership_before,
         "membership_after": result.membership_after,
+        **({"parts": result.parts, "bytes": result.bytes} if result.parts else {}),
     }
 
     def human(p: dict[str, Any]) -> str:

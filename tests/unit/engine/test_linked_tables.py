@@ -1,0 +1,98 @@
+"""Exports that link tables as they are, against a dict, and the refusal of such tables where they could be hidden."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+import nokv
+from nokv.engine.sst.external import check_table, open_linked
+from nokv.env.files import OsFiles
+from nokv.errors import PreconditionFailed
+from nokv.testing.executor import StepExecutor
+
+SMALL = {"table_bytes": 4096, "value_file_threshold": 1000}
+RANGE = [("plain", b"0200", b"1800")]
+
+
+def key(number: int) -> bytes:
+    return b"%04d" % number
+
+
+def change(db, rng: random.Random, count: int) -> None:
+    for _ in range(count):
+        number, choice = rng.randrange(2000), rng.random()
+        if choice < 0.01:
+            db.delete_range(key(number), key(number + 30))
+        elif choice < 0.4:
+            db.delete(key(number))
+        else:
+            db.put(key(number), rng.randbytes(2000 if choice > 0.99 else 40))
+        if rng.random() < 0.01:
+            db.flush()
+
+
+def export(folder: Path, rng: random.Random):
+    """Return the groups of a linking export from a directory with history, and the pairs that they should hold."""
+    with nokv.open(folder / "source", **SMALL) as db:
+        db.put_many((key(number), rng.randbytes(40)) for number in range(2000))
+        with db.snapshot() as pinned:  # it makes the bottom tables keep several versions of a key
+            if rng.random() < 0.5:
+                pinned.close()
+            change(db, rng, 100)
+            db.compact()
+        change(db, rng, 200)
+        with db.snapshot() as view:
+            change(db, rng, 100)
+            files = db.export_linked(str(folder / "out"), RANGE, view)
+            expected = dict(view.scan(*RANGE[0][1:]))
+    linked = [open_linked(OsFiles(), f"{folder}/out/{f.name}", f.crc32c) for f in files if f.linked]
+    rest = [check_table(OsFiles(), f"{folder}/out/{f.name}") for f in files if not f.linked]
+    assert linked and rest
+    return [linked, rest], expected
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_the_receiver_sees_what_the_snapshot_saw(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    groups, expected = export(tmp_path, rng)
+    expected |= {b"0": b"below", b"2": b"above"}
+    with nokv.open(tmp_path / "target", **SMALL) as db:
+        db.put_many([(b"0", b"below"), (b"2", b"above")])
+        db.ingest_sst(groups)
+        assert dict(db.scan()) == expected
+        for one in rng.sample(sorted(expected), 50):  # the receiver's own sequences were far below the linked ones
+            db.put(one, b"later")
+            expected[one] = b"later"
+        db.flush()
+        assert {one: db.get(one) for one in expected} == expected
+    with nokv.open(tmp_path / "target", **SMALL) as db:
+        assert dict(db.scan()) == expected
+        assert not db.verify().damaged
+        db.compact()
+        assert dict(db.scan()) == expected
+
+
+def test_linked_tables_sink_without_being_rewritten(tmp_path: Path) -> None:
+    (linked, _), _ = export(tmp_path, random.Random(1))
+    executor = StepExecutor()
+    with nokv.open(tmp_path / "target", executor=executor) as db:
+        db.ingest_sst([linked])
+        executor.drain()
+        assert {meta.crc32c for meta in db.view.version.files()[-1]} == {one.crc32c for one in linked}
+
+
+@pytest.mark.parametrize("history", ["put", "delete", "delete_range"])
+def test_linked_tables_are_refused_beside_any_entry(tmp_path: Path, history: str) -> None:
+    groups, _ = export(tmp_path, random.Random(1))
+    first = groups[0][0].table.properties["smallest"][1:]
+    with nokv.open(tmp_path / "target") as db:
+        assert not db.has_entries(RANGE)
+        getattr(db, history)(*{"put": (first, b""), "delete": (first,), "delete_range": (b"0", b"2")}[history])
+        before = dict(db.scan())
+        with pytest.raises(PreconditionFailed, match="has entries in its range"):
+            db.ingest_sst(groups)
+        assert db.has_entries(RANGE)
+        assert dict(db.scan()) == before
