@@ -7,6 +7,7 @@ A call that cannot be sent soon is left to the event loop. Any thread may use th
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import threading
@@ -22,6 +23,7 @@ from nokv.client.routing.attempt import error_of, unanswered
 from nokv.client.routing.calls import ALONE, SLACK_S, SLACK_SHARE, Call, Request, requests_of
 from nokv.client.routing.retry import judge
 from nokv.client.routing.sender import SILENCE_S
+from nokv.client.routing.succession import WRITE_DOUBT_S
 from nokv.client.routing.waves import NOT_SENT
 from nokv.client.transport import BATCH_PATH, CONNECT_TIMEOUT_S, HANGS_S, IDLE_S, LAST_READ, MESSAGE_BYTES_MAX
 from nokv.errors import Closed, Corruption
@@ -38,6 +40,8 @@ REST_S, REST_S_MAX = 1.0, 60.0
 """The pause after a connection has failed. Each further failure doubles it."""
 WAIT_S = 0.025
 """A call waits this long for another thread's wave, one of whose calls may be waiting for a lock."""
+LOOK_S = 0.01
+"""An overdue write looks this long for its answer after each question about the leader."""
 WAVE_BYTES_MAX = 1 << 20
 _SEND = object()
 """Tells a waiting thread that the connection is free."""
@@ -191,8 +195,14 @@ class DirectCalls:
         stream.send(encode_request(groups), deadline)
         pieces: dict[int, list[bytes]] = {}
         while waiting:
-            until = deadline if write else min(deadline, time.monotonic() + SILENCE_S)
-            replies, cluster_v3 = decode_response(stream.receive(until))
+            until = min(deadline, time.monotonic() + (WRITE_DOUBT_S if write else SILENCE_S))
+            try:
+                message = stream.receive(until)
+            except TimeoutError:
+                if not write:
+                    raise
+                message = self._receive_overdue(stream, list(waiting.values()), deadline)
+            replies, cluster_v3 = decode_response(message)
             if cluster_v3:
                 sender.cluster_v3 = True
             for reply in replies:
@@ -205,6 +215,22 @@ class DirectCalls:
                 if number in waiting:
                     _deliver(waiting[number], self._results(waiting[number], reply, packed))
                     del waiting[number]
+
+    def _receive_overdue(self, stream: BlockingStream, requests: list[Request], deadline: float) -> bytes:
+        """Go on waiting for a silent store. Raise TimeoutError at the deadline, or when it has lost these regions."""
+        while (left_s := deadline - time.monotonic()) > 0 and not self._closed:
+            replaced = self._thread.run(self._replaced(requests, left_s))
+            with contextlib.suppress(TimeoutError):
+                return stream.receive(time.monotonic() + LOOK_S)
+            if replaced:
+                break
+        raise TimeoutError
+
+    async def _replaced(self, requests: list[Request], left_s: float) -> bool:
+        ask = self._sender.succession.ask
+        asked = {ask(one.route, one.route.leader.store_id) for one in requests if one.route.leader is not None}
+        await asyncio.wait(asked, timeout=left_s)
+        return all(task.done() and not task.cancelled() and task.result() for task in asked)
 
     def _results(self, request: Request, reply: RegionReply, packed: bytes) -> list[Any]:
         if reply.error and (refusal := error_of(reply)):  # the next attempt of each caller corrects the route
@@ -223,7 +249,9 @@ class DirectCalls:
         if _was_unread(error, number):
             return [ALONE] * len(request.calls)
         if isinstance(error, TimeoutError):
-            return request.failed(unanswered("the store did not answer a write within the deadline"))
+            return request.failed(
+                unanswered("the store did not answer a write within the deadline, or while it led the region")
+            )
         return request.failed(unanswered(f"the connection broke while a write was under way: {error}"))
 
     # -- connections --------------------------------------------------------------------------------------------------

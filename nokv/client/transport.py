@@ -31,7 +31,7 @@ from nokv.rpc.regions import peer_from_pb, region_from_pb
 from nokv.rpc.tls import Tls, refusal
 from nokv.rpc.transport import Channels, Dialer, short_details
 
-__all__ = ["Coordinators", "Reply", "Silent", "StorePool", "StoreStream", "StreamBroken", "StreamTracer"]
+__all__ = ["Coordinators", "Overdue", "Reply", "Silent", "StorePool", "StoreStream", "StreamBroken", "StreamTracer"]
 
 IN_FLIGHT_MAX = 16_384  # requests per stream; beyond it `submit` raises Busy and the caller backs off
 MESSAGE_BYTES = 4 << 20  # no further request is added to a message of this size
@@ -73,6 +73,13 @@ class Silent(NoKVError):
         self.store_hangs = store_hangs
 
 
+class Overdue(Exception):
+    """The stream has been silent for `doubt_s`. The request is still open, and `reply` is its future from now on."""
+
+    def __init__(self, reply: asyncio.Future[Reply]) -> None:
+        self.reply = reply
+
+
 class StreamTracer(Protocol):
     """Observes the requests of streams, on their event loop. `address` is that of the store. It must not raise."""
 
@@ -84,13 +91,16 @@ class StreamTracer(Protocol):
 
 
 class _Pending:
-    __slots__ = ("deadline", "future", "parts", "sent", "silence_s", "since", "timer")
+    __slots__ = ("deadline", "doubt_s", "future", "parts", "sent", "silence_s", "since", "timer")
 
-    def __init__(self, future: asyncio.Future[Reply], since: float, deadline: float, silence_s: float) -> None:
+    def __init__(
+        self, future: asyncio.Future[Reply], since: float, deadline: float, silence_s: float, doubt_s: float
+    ) -> None:
         self.future = future
         self.since = since
         self.deadline = deadline
         self.silence_s = silence_s
+        self.doubt_s = doubt_s
         self.sent = False
         self.parts: list[bytes] | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -140,12 +150,14 @@ class StoreStream:
         *,
         deadline: float,
         silence_s: float = TIMEOUT_S_MAX * 1e6,
+        doubt_s: float = math.inf,
         more: bool = False,
     ) -> asyncio.Future[Reply]:
         """Queue a request, set its `request_id`, and return the future of its reply.
 
-        The future fails with Silent at the deadline, or when the stream has been silent for `silence_s`. A caller that
-        cancels it must call `forget`. `more` says that other requests follow in this event-loop iteration.
+        The future fails with Silent at the deadline, or when the stream has been silent for `silence_s`. Before
+        that, it may fail with Overdue. A caller that cancels it must call `forget`. `more` says that other requests
+        follow in this event-loop iteration.
         """
         future: asyncio.Future[Reply] = self._loop.create_future()
         if self._broken:
@@ -158,11 +170,12 @@ class StoreStream:
         if self._tracer is not None:
             self._tracer.submitted(self.address, group)
         now = self._loop.time()
-        pending = self._waiting[group.request_id] = _Pending(future, now, deadline, silence_s)
-        if deadline < self._timer_due or now + silence_s < self._timer_due:
+        pending = self._waiting[group.request_id] = _Pending(future, now, deadline, silence_s, doubt_s)
+        due = now + (silence_s if silence_s < doubt_s else doubt_s)
+        if deadline < self._timer_due or due < self._timer_due:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer_due = min(deadline, now + silence_s)
+            self._timer_due = min(deadline, due)
             self._timer = self._loop.call_at(self._timer_due, self._start_timers)
         if more or len(self._waiting) > 1 or not self._send_now(pending, group):
             self._queue.append(group)
@@ -188,9 +201,15 @@ class StoreStream:
     def _check(self, request_id: int) -> None:
         pending = self._waiting[request_id]
         now = self._loop.time()
-        due = min(pending.deadline, max(pending.since, self._heard) + pending.silence_s)
+        heard = max(pending.since, self._heard)
+        due = min(pending.deadline, heard + pending.silence_s)
         if now < due:
-            pending.timer = self._loop.call_at(due, self._check, request_id)
+            if now >= heard + pending.doubt_s:
+                pending.doubt_s = math.inf
+                if not (first := pending.future).done():
+                    pending.future = self._loop.create_future()
+                    first.set_exception(Overdue(pending.future))
+            pending.timer = self._loop.call_at(min(due, heard + pending.doubt_s), self._check, request_id)
             return
         sent = self.forget(request_id)
         if not pending.future.done():

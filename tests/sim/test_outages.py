@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from nokv.errors import Indeterminate
 from nokv.etcd.member import snapshots
 from nokv.pb.admin_pb2 import RemovePeerRequest
 from nokv.rpc.http2.status import RpcError
@@ -63,6 +64,41 @@ def test_old_and_new_clients_get_past_a_frozen_coordinator(timeout_s: float) -> 
         new = connect(sim.rpc, sim.judge, [holder.config.address, standby.config.address], sim._rng())
         for client in (db, new):
             await transact(client, timeout_s=timeout_s)
+
+    in_cluster(script)
+
+
+@pytest.mark.parametrize("call", ["get", "put", "transaction"])
+def test_a_frozen_leader_costs_a_client_only_the_election(call: str) -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        now = asyncio.get_running_loop().time
+        store = next(store for store, peer in sim.operator.leaders() if peer.region.contains(b"0-a"))
+        async with db.transaction(timeout_s=30) as txn:
+            txn.put(b"0-b", await txn.get(b"0-a"))
+            if call == "transaction":
+                began = store.life.pause() or now()
+        if call != "transaction":
+            began = store.life.pause() or now()
+        if call == "put":
+            with pytest.raises(Indeterminate, match="another store leads"):
+                await db.put(b"0-b", b"2", timeout_s=30)
+            await db.put(b"0-b", b"1")
+        assert await db.get(b"0-b", timeout_s=30) == b"1"
+        assert now() - began < 2.6
+
+    in_cluster(script)
+
+
+def test_a_write_waits_for_a_silent_store_that_still_leads() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        for store in sim.stores:
+            store.life.pause()
+        write = asyncio.ensure_future(db.put(b"0-a", b"2", timeout_s=30))
+        await asyncio.sleep(6)
+        assert not write.done()
+        for store in sim.stores:
+            store.life.resume()
+        await write
 
     in_cluster(script)
 

@@ -7,6 +7,7 @@ queue was full, or there was no connection. A write whose outcome is unknown rai
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
@@ -21,7 +22,8 @@ from nokv.client.routing.followers import FollowerReads, Replica
 from nokv.client.routing.locator import Locator
 from nokv.client.routing.retry import Action, judge
 from nokv.client.routing.routes import Route, RouteCache
-from nokv.client.transport import Coordinators, Reply, Silent, StorePool, StreamBroken
+from nokv.client.routing.succession import READ_DOUBT_S, WRITE_DOUBT_S, Succession
+from nokv.client.transport import Coordinators, Overdue, Reply, Silent, StorePool, StreamBroken
 from nokv.errors import (
     AmbiguousTimestamp,
     Busy,
@@ -66,6 +68,7 @@ class Sender:
         stats |= {"route_lookups": 0, "follower_reads": 0}
         self.cache = RouteCache()
         self.followers = FollowerReads(pool, deadlines.randrange)
+        self.succession = Succession(pool, self.cache, self.group)
         self.cluster_v3 = False
         """True once a store has said that the format cluster-v3 is on, which it then stays."""
         self._seen_ts = 0
@@ -84,6 +87,7 @@ class Sender:
             self._seen_ts = timestamp
 
     async def close(self) -> None:
+        self.succession.close()
         await self.pool.close()
         await self.control.close()
 
@@ -209,14 +213,24 @@ class Sender:
         stream = self.pool.stream(address)
         try:
             if write:
-                future = stream.submit(group, deadline=deadline, more=more)
+                future = stream.submit(group, deadline=deadline, doubt_s=WRITE_DOUBT_S, more=more)
             else:
                 silence_s = self._silence_s.get(region.region_id, SILENCE_S)
-                future = stream.submit(group, deadline=deadline, silence_s=silence_s, more=more)
+                doubt_s = READ_DOUBT_S if region.region_id in self._silence_s else math.inf
+                future = stream.submit(group, deadline=deadline, silence_s=silence_s, doubt_s=doubt_s, more=more)
         except Busy as error:
             raise Again(error) from None
         try:
-            reply, results = await future
+            try:
+                reply, results = await future
+            except Overdue as overdue:
+                if await self.succession.outlasts(overdue.reply, route, store_id):
+                    self.cache.avoid_store(store_id)
+                    cause = f"{address} is silent, and another store leads region {region.region_id} now"
+                    if stream.forget(group.request_id) and write:
+                        raise unanswered(f"a write was under way, but {cause}") from None
+                    raise Again(Unavailable(cause), at_once=True) from None
+                reply, results = await overdue.reply
         except asyncio.CancelledError:
             stream.forget(group.request_id)
             raise

@@ -254,3 +254,22 @@ def test_an_interrupt_leaves_a_client_that_works(stops: None) -> None:
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
+
+
+async def test_a_write_stops_waiting_for_a_silent_store_only_when_another_leads(
+    cluster: Any, db: ClusterClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(direct, "WRITE_DOUBT_S", 0.01)
+    questions = []
+
+    def asked(group: Any) -> None:
+        questions.append(group)
+        if len(questions) == 3:
+            cluster.leaders[1] = 3
+
+    cluster.stores[1].hook, cluster.stores[2].hook = lambda _: "silence", asked
+    with pytest.raises(errors.Indeterminate, match="did not answer a write"):
+        await blocking(lambda: db.put(b"k", b"1", timeout_s=3600))
+    assert len(questions) == 3
+    await blocking(lambda: db.put(b"k", b"2"))
+    assert cluster.data() == {b"k": b"2"}

@@ -1,0 +1,87 @@
+"""Finds out whether a silent store has lost a region, so that its requests need not wait for their deadlines.
+
+Silence alone proves nothing: the store may only be slow, and a write that is given up has an unknown outcome. But once
+the other voters have another leader, the silent store can no longer commit anything. It belongs to one event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from nokv._ext.cluster.command import pack_gets
+from nokv._ext.cluster.protowire import RegionCommands
+from nokv.client.routing.attempt import error_of
+from nokv.client.routing.routes import Route, RouteCache
+from nokv.client.transport import Reply, Silent, StorePool, StreamBroken
+from nokv.errors import Busy
+from nokv.region import Peer
+from nokv.rpc.errors import RegionErrorKind
+from nokv.rpc.regions import peer_from_pb
+
+__all__ = ["READ_DOUBT_S", "WRITE_DOUBT_S", "Succession"]
+
+WRITE_DOUBT_S = 2.0
+"""The silence after which a write asks the other voters. With default options, they have elected a leader by then."""
+READ_DOUBT_S = 0.25
+"""The same for a read, if an earlier read of its region has met silence too."""
+ASK_S = 1.0
+PAUSE_S = 0.15
+"""The time between two rounds of questions about one region."""
+
+
+class Succession:
+    """`group` is `Sender.group`. All requests that wait for one region share one round of questions at a time."""
+
+    def __init__(self, pool: StorePool, cache: RouteCache, group: Callable[..., RegionCommands]) -> None:
+        self._pool = pool
+        self._cache = cache
+        self._group = group
+        self._closed = False
+        self._rounds: dict[tuple[int, int], asyncio.Task[bool]] = {}
+
+    def ask(self, route: Route, store_id: int) -> asyncio.Task[bool]:
+        """Return a task that says whether a store other than `store_id` leads the region, and routes to that store."""
+        key = (route.region.region_id, store_id)
+        if key not in self._rounds:
+            self._rounds[key] = asyncio.get_running_loop().create_task(self._round(route, store_id))
+            self._rounds[key].add_done_callback(lambda _: self._rounds.pop(key))
+        return self._rounds[key]
+
+    async def outlasts(self, reply: asyncio.Future[Reply], route: Route, store_id: int) -> bool:
+        """Wait for the `reply` of a store. Return True if that store has lost the region first."""
+        while not (reply.done() or self._closed):
+            asked = self.ask(route, store_id)
+            either: list[asyncio.Future[Reply] | asyncio.Task[bool]] = [reply, asked]
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            if not reply.done() and not asked.cancelled() and asked.result():
+                return True
+        return False
+
+    def close(self) -> None:
+        """Cancel the questions, so that they open no stream after the pool was closed."""
+        self._closed = True
+        for task in self._rounds.values():
+            task.cancel()
+
+    async def _round(self, route: Route, store_id: int) -> bool:
+        for other, address in route.candidates():
+            leader = await self._leader_at(route, other, address) if other != store_id else None
+            if leader is not None and leader.store_id != store_id:
+                self._cache.set_leader(route.region.region_id, leader)
+                return True
+        await asyncio.sleep(PAUSE_S)
+        return False
+
+    async def _leader_at(self, route: Route, store_id: int, address: str) -> Peer | None:
+        """Send a read without keys, which only the leader answers. Return the leader, if that store knows one."""
+        group = self._group(route, store_id, pack_gets([]), write=False, read_ts=0, left_s=ASK_S)
+        try:
+            deadline = asyncio.get_running_loop().time() + ASK_S
+            reply, _ = await self._pool.stream(address).submit(group, deadline=deadline)
+        except (Busy, Silent, StreamBroken):
+            return None
+        if not reply.error or (error := error_of(reply)) is None:
+            return route.region.peer_on(store_id)
+        named = error.kind == RegionErrorKind.NOT_LEADER and error.not_leader.leader.peer_id
+        return peer_from_pb(error.not_leader.leader) if named else None
