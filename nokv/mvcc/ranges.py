@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from hashlib import blake2b
 
-from nokv._ext.cluster.mvcc import decode_key, encode_key
+from nokv._ext.cluster.mvcc import TS_MAX, decode_key, encode_key
 from nokv.errors import Corruption, NotFound
 from nokv.keyspace import PREFIX_BYTES, RESERVED, intersection
 from nokv.mvcc.locks import KIND_DELETE, Lock, encode_lock
@@ -28,6 +28,8 @@ __all__ = ["Piece", "RangeDeletes", "RangeKind", "RangeRecord", "decode_range", 
 Piece = tuple[bytes, bytes, int]
 """(low, high, floor): keys that share one floor. An empty `high` means no bound, and floor 0 means no tombstone."""
 
+REWRITES_MAX = 1024
+"""After this many keys were written under a region's tombstones, scans walk through what these hide."""
 _TAG = 1 << 4 | 9  # record version 1, kind 9
 _HASH_BYTES = 10  # a key of this length is neither that of a lock nor that of an outcome
 _VALUE = struct.Struct(">BBQQII")  # tag, kind, start_ts, commit_ts, ttl_ms, length of the upper bound
@@ -143,10 +145,55 @@ class _Floors:
         return at
 
 
+class Rewrites:
+    """The keys that were written under range records, so that a scan can jump over everything else that they hide.
+
+    It is kept only in memory. A floor is *known* if every commit at or above it, within its tombstones, is of a key in
+    `keys`. That holds if the tombstones, or their locks, were noted before the region had reached their timestamp.
+    """
+
+    __slots__ = ("_known", "_since", "keys")
+
+    def __init__(self, unknown: Iterable[RangeRecord] = ()) -> None:
+        self.keys: list[bytes] = []  # sorted
+        self._known = {tombstone.commit_ts: False for tombstone in unknown}
+        self._since: dict[tuple[int, bytes, bytes], int] = {}  # a range lock -> the region's timestamp before it
+
+    @property
+    def has_locks(self) -> bool:
+        return bool(self._since)
+
+    @property
+    def useful(self) -> bool:
+        return self.has_locks or any(self._known.values())
+
+    def knows(self, floor: int) -> bool:
+        return self._known.get(floor, False)
+
+    def between(self, low: bytes, high: bytes) -> list[bytes]:
+        return self.keys[bisect_left(self.keys, low) : bisect_left(self.keys, high) if high else None]
+
+    def note(self, added: Iterable[RangeRecord], ranges: RangeDeletes, ts_before: int) -> None:
+        """Note the records that were `added` to `ranges` when no commit of the region was above `ts_before`."""
+        for record in added:
+            since = self._since.setdefault((record.start_ts, record.low, record.high), ts_before)
+            if record.kind is RangeKind.TOMBSTONE:
+                self._known[record.commit_ts] = self._known.get(record.commit_ts, True) and since < record.commit_ts
+        locked = {(lock.start_ts, lock.low, lock.high) for lock in ranges.locks.values()}
+        self._since = {lock: since for lock, since in self._since.items() if lock in locked}
+        if len(self._known) > 2 * len(ranges.tombstones):
+            self._known = {one.commit_ts: self.knows(one.commit_ts) for one in ranges.tombstones.values()}
+
+    def add(self, key: bytes) -> None:
+        at = bisect_left(self.keys, key)
+        if self.keys[at : at + 1] != [key]:
+            self.keys.insert(at, key)
+
+
 class RangeDeletes:
     """The range records of one region. The owner calls `apply` for every record that it writes or deletes."""
 
-    __slots__ = ("_dropped", "_floors", "locks", "records", "tombstones")
+    __slots__ = ("_added", "_dropped", "_floors", "locks", "records", "rewrites", "tombstones")
 
     def __init__(self, stored: Iterable[tuple[bytes, bytes]] = ()) -> None:
         """Load the range records from `stored`, the region's pairs in the family `lock`."""
@@ -155,9 +202,12 @@ class RangeDeletes:
         self.tombstones: dict[bytes, RangeRecord] = {}
         self._dropped: dict[bytes, int] = {}  # prefix of a family -> commit_ts of its drop
         self._floors: _Floors | None = None  # rebuilt on demand after a tombstone has been removed
+        self._added: list[RangeRecord] = []  # since the last call of `written`
         for key, value in stored:
             if is_range_record(value):
                 self.apply(key, value)
+        self._added.clear()
+        self.rewrites = Rewrites(self.tombstones.values())
 
     def apply(self, key: bytes, value: bytes | None) -> None:
         """Add or replace the record with this key, or remove it if `value` is None."""
@@ -168,6 +218,7 @@ class RangeDeletes:
         if value is None:
             return
         record = self.records[key] = decode_range(key, value)
+        self._added.append(record)
         if record.kind is RangeKind.DROPPED:
             self._dropped[record.low[:PREFIX_BYTES]] = record.commit_ts
         elif record.kind is RangeKind.TOMBSTONE:
@@ -176,6 +227,23 @@ class RangeDeletes:
                 self._floors.add(record)
         else:
             self.locks[key] = record
+
+    def written(self, keys: Iterable[bytes], ts_before: int) -> None:
+        """Keep `rewrites` up to date. While there are `records`, the owner calls this after each batch of commits.
+
+        `keys` are those of the batch, and no earlier commit is above `ts_before`."""
+        if self._added:
+            added, self._added = self._added, []
+            if not self.rewrites.has_locks and self.records.keys() <= {record.key for record in added}:
+                self.rewrites = Rewrites()  # the keys under earlier tombstones would only take up room
+            self.rewrites.note(added, self, ts_before)
+        rewrites = self.rewrites
+        for key in keys if rewrites.useful else ():
+            if self._newest().at(key) or (self.locks and self.lock_in(key, key + b"\0", TS_MAX, ())):
+                if len(rewrites.keys) >= REWRITES_MAX:
+                    self.rewrites = Rewrites(self.tombstones.values())  # a long scan may still use the old one
+                    return
+                rewrites.add(key)
 
     def cut(self, at: bytes) -> list[tuple[bytes, bytes | None]]:
         """Return the deletes and puts after which no record reaches across the key `at`."""

@@ -208,7 +208,7 @@ class MvccReader:
             size += sum(map(len, chain.from_iterable(found)))
             full = 0 < limit <= len(pairs) or 0 < bytes_max <= size  # then only find out whether anything is left
             found, more = scan_visible(
-                self._write.scan(encode_key(low), encode_key(high) if high else None, reverse=reverse),
+                self._commits(low, high, floor, reverse),
                 () if floor else self._promoted.scan(low, high, reverse=reverse),
                 self._default.get,
                 ts,
@@ -237,6 +237,17 @@ class MvccReader:
             for low, high in _spans(start, end, families=families):
                 self._check_range(low, high, ts, passing)
         return pairs, more
+
+    def _commits(self, low: bytes, high: bytes, floor: int, reverse: bool) -> Iterator[Pair]:
+        """Return the commit records of [low, high). Those below `floor` are left out if the others are known."""
+        rewrites, scan = self._ranges.rewrites, self._write.scan
+        if not (floor and rewrites.knows(floor)):
+            return scan(encode_key(low), encode_key(high) if high else None, reverse=reverse)
+        keys = rewrites.between(low, high)
+        return chain.from_iterable(
+            scan(encode_key(key), versioned_key(key, floor) + b"\0", reverse=reverse)
+            for key in (reversed(keys) if reverse else keys)
+        )
 
     def _pieces(self, spans: list[KeyRange], ts: int, reverse: bool) -> Iterator[Piece]:
         for low, high in reversed(spans) if reverse else spans:

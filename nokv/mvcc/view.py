@@ -97,6 +97,7 @@ class RegionView:
         view.engine, view.promoted = snapshot, PromotedData(snapshot, self.promoted.families)
         view._families = {name: snapshot.family(name) for name in MVCC_FAMILIES}
         view.ranges = RangeDeletes((key, encode_range(record)) for key, record in self.ranges.records.items())
+        view.ranges.rewrites = self.ranges.rewrites  # later keys do no harm
         return view
 
     def for_transaction(self, start_ts: int) -> RegionView:

@@ -7,14 +7,14 @@ and peer.py handles the other consequences of a region change. The applier runs 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from nokv._ext.base.batch import WriteBatch
+from nokv._ext.base.batch import WriteBatch, decode_batch
 from nokv._ext.cluster.applying import AppliedWrites, apply_plain
 from nokv._ext.cluster.command import is_part
-from nokv._ext.cluster.mvcc import apply_batch
+from nokv._ext.cluster.mvcc import apply_batch, split_versioned_key
 from nokv._ext.cluster.transaction import apply_records, holds_records
 from nokv.metaroot.events import RegionPublished, RootEvent
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader
@@ -236,6 +236,13 @@ class Applier:
     def _write(self, batch: WriteBatch, state: ApplyState) -> None:
         batch.put(self._applied_key, encode_applied(state), self._meta.family)
         self._db.write(batch, log=False)
+        if self.view.ranges.records:
+            self.view.ranges.written(self._committed_keys(batch), self.state.max_ts)
+
+    def _committed_keys(self, batch: WriteBatch) -> Iterator[bytes]:
+        for _, family, key, _ in decode_batch(batch.payload(1))[1]:
+            if family == self._write_family:
+                yield split_versioned_key(key)[0]
 
     def _apply_split(self, payload: bytes, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
         """Give the upper part of the range to a new region. No data moves, but range records are cut in two."""

@@ -13,6 +13,7 @@ import pytest
 
 from nokv.engine.db import DB
 from nokv.engine.handles import Family, Snapshot, SnapshotFamily
+from nokv.mvcc import ranges
 from nokv.raftstore.kv import scans
 from nokv.raftstore.membership import removal
 from tests.sim.cluster.node import SimTasks
@@ -28,7 +29,7 @@ class Meter:
     """Counts the rows of every engine scan, except in work that a real store gives to a thread."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.rows = self.most = 0
+        self.rows = self.most = self.total = 0
         self.culprit: object = None
         self._in_thread = False
         for owner in (DB, Family, Snapshot, SnapshotFamily):
@@ -57,6 +58,7 @@ class Meter:
         def rows(found: Iterator[Any]) -> Iterator[Any]:
             for row in found:
                 self.rows += not self._in_thread
+                self.total += not self._in_thread
                 yield row
 
         return lambda *arguments, **options: rows(scan(*arguments, **options))
@@ -118,6 +120,27 @@ async def topology(stage: Stage, db: Any) -> None:
         await operator.change(kind)
         await asyncio.sleep(0.3)
     assert operator.done["move"] >= 3
+
+
+@pytest.mark.parametrize("rewritten", [3, ranges.REWRITES_MAX + 1])
+def test_a_scan_jumps_over_a_deleted_range(rewritten: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    meter = Meter(monkeypatch)
+
+    async def script(stage: Stage) -> None:
+        db = await stage.client()
+        await load(db)
+        held = await db.snapshot()
+        await db.clear()
+        again = KEYS[500 : 500 + rewritten]
+        await db.put_many(dict.fromkeys(again, b"again"))
+        await db.delete(again.pop())
+        meter.total = 0
+        for reverse in (False, True):
+            assert [key async for key, _ in db.scan(reverse=reverse)] == sorted(again, reverse=reverse)
+        assert meter.total < ROWS or rewritten > ranges.REWRITES_MAX
+        assert [key async for key, _ in held.scan(b"3-", b"3-a")] == KEYS
+
+    play(script)
 
 
 @pytest.mark.parametrize(
