@@ -114,7 +114,7 @@ def targets_in(part: Region, targets: Sequence[Target]) -> list[Target]:
     A peer id only has to be unique in its region, so the parts share it. A target keeps a replica that it has already,
     which a coordinator may have added, and gets another id if a split has used its own."""
     chosen = []
-    free = max(one.peer_id for one in (*part.peers, *targets))
+    free = max([peer.peer_id for peer in part.peers] + [target.peer_id for target in targets])
     for target in targets:
         if (there := part.peer_on(target.store_id)) is not None:
             target = replace(target, peer_id=there.peer_id)

@@ -16,7 +16,6 @@ from nokv.client.routing.routes import Route, RouteCache
 from nokv.client.transport import Reply, Silent, StorePool, StreamBroken
 from nokv.errors import Busy
 from nokv.region import Peer
-from nokv.rpc.errors import RegionErrorKind
 from nokv.rpc.regions import peer_from_pb
 
 __all__ = ["READ_DOUBT_S", "WRITE_DOUBT_S", "Succession"]
@@ -83,5 +82,5 @@ class Succession:
             return None
         if not reply.error or (error := error_of(reply)) is None:
             return route.region.peer_on(store_id)
-        named = error.kind == RegionErrorKind.NOT_LEADER and error.not_leader.leader.peer_id
+        named = error.HasField("not_leader") and error.not_leader.leader.peer_id
         return peer_from_pb(error.not_leader.leader) if named else None

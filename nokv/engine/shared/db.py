@@ -50,7 +50,7 @@ from nokv.engine.shared.folder import TIMEOUT_S, WATCHING_BYTE, Word, retire
 from nokv.engine.shared.handles import SharedFamily, SharedTransaction
 from nokv.engine.shared.member import Member, sleep_on
 from nokv.engine.shared.tail import Tail, Tails
-from nokv.engine.sst.external import ExportedFile
+from nokv.engine.sst.external import CheckedTable, ExportedFile
 from nokv.engine.tree.ingest import export_tables, link_tables
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal.recovery import segment_name
@@ -412,9 +412,10 @@ class SharedDB(SharedCore, DB):
         with typed_os_errors(directory, "linked to"), self._flushed() as versions:
             return link_tables(versions, directory)
 
-    def _ingest(self, groups: list[list[str]]) -> None:
+    def _ingest(self, groups: list[list[str | CheckedTable]]) -> None:
+        paths = [[one if isinstance(one, str) else one.table.path for one in group] for group in groups]
         self._check_open()
-        with typed_os_errors(self.path, "written"), staged(self._setup.files, self.path, groups) as names:
+        with typed_os_errors(self.path, "written"), staged(self._setup.files, self.path, paths) as names:
             folder = f"{self._absolute_path}/{SHARED_DIRECTORY}"  # only a holder of release 0.2.0 needs whole paths
             self._ask("ingest", [[f"{folder}/{name}" for name in group] for group in names])
 

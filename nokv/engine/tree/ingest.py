@@ -91,7 +91,7 @@ def _touches(version: Version, first: bytes, last: bytes | None) -> bool:
 def first_sequence(groups: Sequence[Sequence[str | CheckedTable]], newest: int) -> int:
     """Return the sequence for the first group, which lies above `newest` and above every entry of a linked table."""
     checked = (one for group in groups for one in group if isinstance(one, CheckedTable))
-    return 1 + max([newest, *(one.table.properties["max_sequence"] for one in checked)])
+    return 1 + max([newest, *(int(one.table.properties["max_sequence"]) for one in checked)])
 
 
 def ingest_tables(
