@@ -5,6 +5,7 @@ keeps Cython's bounds checks, C assertions and symbols; `NOKV_SANITIZE=1` adds A
 in CFLAGS is respected. There is no `-march=native`, because CRC32C picks its instructions at run time.
 """
 
+import gc
 import multiprocessing
 import os
 import shutil
@@ -18,7 +19,6 @@ from setuptools.command.build_ext import build_ext
 DEBUG = os.environ.get("NOKV_DEBUG_EXT") == "1"
 SANITIZE = os.environ.get("NOKV_SANITIZE") == "1"
 PROCESSORS = os.cpu_count() or 1
-WORKERS = PROCESSORS if multiprocessing.get_start_method() == "fork" else 0  # spawn runs this file again
 
 SOURCES = sorted(Path("nokv/_ext").glob("*/*.pyx"))
 HEADERS = sorted(str(header) for header in Path("nokv/_ext").glob("*/*.h"))  # Cython knows the .pxd files
@@ -27,9 +27,40 @@ if not SOURCES:
         "nokv/_ext holds no .pyx files: this copy of the source is incomplete, and nokv cannot work without them"
     )
 
-compile_args = ["-Wall", "-Wno-unused-function", "-Wno-unused-variable"]
-if not any(flag.startswith("-O") for flag in os.environ.get("CFLAGS", "").split()):
-    compile_args.append("-Og" if SANITIZE else "-O2")  # with the sanitizers, -O1 compiles twice as long
+# Cython generates this module. It holds the support code, such as memory views, that the others would each repeat.
+RUNTIME = "nokv._ext.runtime.utility"
+
+# These modules spend their time in the interpreter or in the kernel. -O2 would double their compile time.
+LIGHTLY_OPTIMIZED = (
+    "runtime.*",
+    "cluster.*",
+    "redis.*",
+    "rpc.*",
+    "threads.*",
+    "base.disk",
+    "base.fields",
+    "base.guard",
+    "read.probe",
+    "read.readahead",
+    "sst.salvage",
+    "sst.table",
+    "sst.tablefile",
+    "sst.tableproperties",
+)
+
+DIRECTIVES = {
+    "language_level": 3,
+    "binding": False,
+    "embedsignature": True,
+    "auto_pickle": False,
+    "boundscheck": DEBUG,
+    "wraparound": False,
+    "initializedcheck": DEBUG,
+    "cdivision": True,
+    "emit_code_comments": DEBUG,
+}
+
+compile_args = ["-Wall", "-Wno-unused-function", "-Wno-unused-variable", "-DCYTHON_COMPRESS_STRINGS=0"]
 link_args: list[str] = []
 if sys.platform == "linux":
     compile_args.append("-fno-plt")  # one jump less in each call of the interpreter and of memcpy
@@ -44,12 +75,46 @@ else:
 compile_args.append("-UNDEBUG" if DEBUG else "-DNDEBUG")  # the interpreter's own flags bring -DNDEBUG
 
 
+def optimization(name: str) -> list[str]:
+    if any(flag.startswith("-O") for flag in os.environ.get("CFLAGS", "").split()):
+        return []
+    if SANITIZE:
+        return ["-Og"]  # with the sanitizers, -O1 compiles twice as long
+    _, _, group, module = name.split(".")
+    return ["-O1" if {f"{group}.*", f"{group}.{module}"} & set(LIGHTLY_OPTIMIZED) else "-O2"]
+
+
+def extension(name: str, source: str) -> Extension:
+    return Extension(
+        name,
+        [source],
+        include_dirs=["nokv/_ext/base", "nokv/_ext/threads"],
+        depends=HEADERS,
+        extra_compile_args=compile_args + optimization(name),
+        extra_link_args=link_args,
+    )
+
+
 class BuildExtensions(build_ext):
     """Compiles in parallel. An editable install takes the extensions that `build_ext --inplace` has already made."""
 
     def finalize_options(self) -> None:
         super().finalize_options()
         self.parallel = self.parallel or PROCESSORS
+
+    def build_extensions(self) -> None:
+        """Run Cython first. It runs only here, because an installer also runs this file twice to read the metadata."""
+        gc.set_threshold(200_000)  # Cython would spend a quarter of its time in the garbage collector
+        translated = cythonize(
+            self.extensions,
+            nthreads=PROCESSORS if multiprocessing.get_start_method() == "fork" else 0,  # spawn runs this file again
+            shared_utility_qualified_name=RUNTIME,
+            compiler_directives=DIRECTIVES,
+        )
+        sources = {ext.name: ext.sources for ext in translated}
+        for ext in self.extensions:
+            ext.sources = sources[ext.name]
+        super().build_extensions()
 
     def build_extension(self, ext: Extension) -> None:
         built = Path(*ext.name.split(".")).with_name(Path(self.get_ext_filename(ext.name)).name)
@@ -62,31 +127,10 @@ class BuildExtensions(build_ext):
             super().build_extension(ext)
 
 
-extensions = [
-    Extension(
-        ".".join(path.with_suffix("").parts),
-        [str(path)],
-        include_dirs=["nokv/_ext/base", "nokv/_ext/threads"],
-        depends=HEADERS,
-        extra_compile_args=compile_args,
-        extra_link_args=link_args,
-    )
-    for path in SOURCES
-]
-
 setup(
     cmdclass={"build_ext": BuildExtensions},
-    ext_modules=cythonize(
-        extensions,
-        nthreads=WORKERS,
-        compiler_directives={
-            "language_level": 3,
-            "binding": False,
-            "embedsignature": True,
-            "boundscheck": DEBUG,
-            "wraparound": False,
-            "initializedcheck": DEBUG,
-            "cdivision": True,
-        },
-    ),
+    ext_modules=[
+        extension(RUNTIME, RUNTIME.replace(".", "/") + ".c"),
+        *(extension(".".join(path.with_suffix("").parts), str(path)) for path in SOURCES),
+    ],
 )

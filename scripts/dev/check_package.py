@@ -55,7 +55,7 @@ def check_contents(clone: Path, sdist: Path, wheel: Path) -> None:
     lost = [name for name in listed if DATA.search(name) and name not in names]
     if lost:
         raise SystemExit(f"{wheel.name} lacks {', '.join(lost)}: see package-data in pyproject.toml")
-    wanted = {name.removesuffix(".pyx") for name in listed if name.endswith(".pyx")}
+    wanted = {name.removesuffix(".pyx") for name in listed if name.endswith(".pyx")} | {"nokv/_ext/runtime/utility"}
     built = {name.partition(".")[0] for name in names if name.endswith(".so")}
     if wanted != built:
         raise SystemExit(f"{wheel.name} lacks extensions: {', '.join(sorted(wanted - built))}")

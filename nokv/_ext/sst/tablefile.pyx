@@ -3,6 +3,8 @@
 A file of the operating system is written through its descriptor without the GIL. Any other file gets a Python call.
 """
 
+from cpython.buffer cimport PyBUF_READ
+from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free
 
@@ -74,7 +76,7 @@ cdef class TableFile:
             return
         with nogil:
             self.crc = crc32c(self.crc, self.gathered.data, self.gathered.size)
-        self.write_all(<const uint8_t[:self.gathered.size]>self.gathered.data)
+        self.write_all(PyMemoryView_FromMemory(<char*>self.gathered.data, <Py_ssize_t>self.gathered.size, PyBUF_READ))
         self.gathered.size = 0
 
     cdef write(self, bytes data):
