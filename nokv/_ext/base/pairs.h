@@ -11,8 +11,15 @@
 
 enum { NOKV_PAIRS_KEPT = 256, NOKV_PAIR_BYTES_MAX = 4096 };
 
-/* Reuse depends on the layout of these objects, which is known up to Python 3.13. */
-#define NOKV_PAIRS_REUSED (PY_VERSION_HEX < 0x030E0000)
+/* Reuse depends on the layout of these objects, which is known up to Python 3.15. Without the GIL, a count of one proves
+ * nothing unless this thread owns the object, and only Python 3.14 and later can tell. */
+#if !defined(Py_GIL_DISABLED)
+#define NOKV_PAIRS_REUSED (PY_VERSION_HEX < 0x03100000)
+#define nokv_is_unused(item) (Py_REFCNT(item) == 1)
+#else
+#define NOKV_PAIRS_REUSED (PY_VERSION_HEX >= 0x030E0000 && PY_VERSION_HEX < 0x03100000)
+#define nokv_is_unused(item) PyUnstable_Object_IsUniquelyReferenced(item)
+#endif
 
 typedef struct nokv_kept_pair {
     PyObject* pair;                     /* may be NULL */
@@ -41,7 +48,7 @@ static PyObject* nokv_new_pair(const uint8_t* key, size_t key_size, const uint8_
 static inline int nokv_refill(nokv_kept_pair* kept, int i, const uint8_t* data, size_t size) {
     PyObject *item = PyTuple_GET_ITEM(kept->pair, i), *fresh;
     size_t room = kept->room[i];
-    if (Py_REFCNT(item) == 1 && room - size <= room / 8) {      /* it fits, and wastes little if the caller keeps it */
+    if (nokv_is_unused(item) && room - size <= room / 8) {      /* it fits, and wastes little if the caller keeps it */
         char* bytes = PyBytes_AS_STRING(item);
         memcpy(bytes, data, size);
         bytes[size] = 0;
@@ -66,7 +73,10 @@ static inline PyObject* nokv_pair(size_t at, const uint8_t* key, size_t key_size
 #if NOKV_PAIRS_REUSED
     if (at < NOKV_PAIRS_KEPT && key_size + value_size <= NOKV_PAIR_BYTES_MAX) {
         nokv_kept_pair* kept = &nokv_kept_pairs[at];
-        if (kept->pair != NULL && Py_REFCNT(kept->pair) == 1) {
+        if (kept->pair != NULL && nokv_is_unused(kept->pair)) {
+#if PY_VERSION_HEX >= 0x030E0000
+            ((PyTupleObject*)kept->pair)->ob_hash = -1;
+#endif
             if (!nokv_refill(kept, 0, key, key_size) || !nokv_refill(kept, 1, value, value_size)) return NULL;
         } else {
             PyObject* pair = nokv_new_pair(key, key_size, value, value_size);       /* a finalizer may scan meanwhile */
