@@ -148,7 +148,10 @@ def parse_header_block(data: Any) -> list[Headers]:
 def reference_header_block(data: bytes) -> list[Any]:
     decoder = hpack.Decoder(16 << 10)
     try:
-        return [[tuple(field) for field in decoder.decode(data)] for _ in range(2)]
+        return [
+            [tuple(text.decode(errors="replace") for text in field) for field in decoder.decode(data, raw=True)]
+            for _ in range(2)
+        ]
     except hpack.HPACKError as error:
         raise Refused(str(error)) from None
 

@@ -119,7 +119,10 @@ cdef class HeaderDecoder:
         free(self._scratch.data)
 
     def decode(self, bytes block not None):
-        """Return a list of (name, value). Raises ValueError if the block is malformed, too large or not UTF-8."""
+        """Return a list of (name, value). Raises ValueError if the block is malformed or too large.
+
+        HTTP allows any bytes in a value. Those that are not UTF-8 become U+FFFD.
+        """
         cdef Reader r = reader(block, len(block))
         cdef list headers = []
         cdef Py_ssize_t total = 0
@@ -175,7 +178,7 @@ cdef class HeaderDecoder:
                 raise MemoryError
             size[0] = _expand(data, size[0], self._scratch.data)
             data = self._scratch.data
-        return PyUnicode_DecodeUTF8(<const char*>data, size[0], NULL)
+        return PyUnicode_DecodeUTF8(<const char*>data, size[0], "replace")
 
     cdef int _evict(self) except -1:
         while self._table_bytes > self._table_bytes_max:
