@@ -62,6 +62,7 @@ cdef extern from "Python.h":        # these skip reference counting, which would
     PyObject* PyList_GET_ITEM(PyObject* items, Py_ssize_t i) nogil
     PyObject* PyTuple_GET_ITEM(PyObject* items, Py_ssize_t i) nogil
     Py_ssize_t Py_SIZE(PyObject* item) nogil
+    const bint FREE_THREADED "CYTHON_COMPILING_IN_CPYTHON_FREETHREADING"
 
 cdef enum:
     DURABILITY_SYNC = 2
@@ -421,6 +422,8 @@ cdef class WritableStore(Store):
         cdef SegmentWriter writer
         cdef uint64_t need
         self.check_open()
+        if FREE_THREADED and type(pairs) is list:       # another thread could change the list in the middle of a loop
+            pairs = tuple(pairs)
         while family < self.family_count:
             # Measure again after each wait, because another thread may have changed the list.
             need = _plain_size(pairs)
