@@ -15,9 +15,10 @@ import re
 import stat
 import sys
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import BinaryIO
 
+from nokv._ext.base.disk import may_chown
 from nokv.env.whole import replacing
 from nokv.errors import PreconditionFailed, UsageError
 
@@ -135,8 +136,9 @@ def _whole(path: str, old: os.stat_result | None, *, private: bool) -> Iterator[
     with replacing(path, mode) as stream:
         new = os.fstat(stream.fileno())
         if old is not None and old.st_gid != new.st_gid and new.st_mode & 0o060:
-            try:
-                os.fchown(stream.fileno(), -1, old.st_gid)
-            except OSError:  # we are not in the old group, and ours must not gain its access
+            if may_chown():
+                with suppress(OSError):
+                    os.fchown(stream.fileno(), -1, old.st_gid)
+            if os.fstat(stream.fileno()).st_gid != old.st_gid:  # our group must not gain the access of the old one
                 os.fchmod(stream.fileno(), new.st_mode & 0o606)
         yield stream

@@ -52,6 +52,7 @@ cdef extern from *:
     #include <sys/mman.h>
     #include <sys/stat.h>
     #include <unistd.h>
+    #include "sandbox.h"
 
     /* Device, inode, hard links, ns of the last change, size. 0, or errno. */
     static int nokv_about(int at, const char* path, int follow, long long* found) {
@@ -127,6 +128,20 @@ cdef extern from *:
         return failed == EINVAL || failed == ENOTSUP ? 0 : failed;      /* some network file systems cannot */
     }
 
+    /* Extend a file to `size` with zeros. Return 0, or an errno. */
+    static int nokv_write_zeros(int fd, long long size) {
+        static char zeros[65536];
+        struct stat about;
+        long long at;
+        ssize_t n;
+        if (fstat(fd, &about) != 0) return errno;
+        for (at = about.st_size; at < size; at += n) {
+            n = pwrite(fd, zeros, size - at < (long long)sizeof zeros ? (size_t)(size - at) : sizeof zeros, (off_t)at);
+            if (n <= 0) return n < 0 ? errno : EIO;
+        }
+        return 0;
+    }
+
     /* A file system that is interrupted gives back what it has allocated: with a timer of the application it would start over forever.
        So signals wait for the end. */
     static int nokv_allocate(int fd, long long size) {
@@ -142,6 +157,8 @@ cdef extern from *:
         sigdelset(&later, SIGILL);
         blocked = pthread_sigmask(SIG_SETMASK, &later, &before) == 0;
         failed = posix_fallocate(fd, 0, (off_t)size);
+        /* Where the file system has no fallocate, glibc writes the blocks itself, and musl does not. */
+        if (failed == EOPNOTSUPP || failed == ENOSYS || failed == EINVAL) failed = nokv_write_zeros(fd, size);
         if (blocked) pthread_sigmask(SIG_SETMASK, &before, NULL);
         return failed;
     #endif
@@ -218,6 +235,10 @@ cdef extern from *:
         return 0;
     }
 
+    /* A sandbox for a service may forbid chown. Root calls it all the same, or it would lock a directory's owner out. */
+    static int nokv_may_chown(void) { return geteuid() == 0 || nokv_unfiltered(); }
+    static int nokv_chown(int fd, uid_t user, gid_t group) { return nokv_may_chown() ? fchown(fd, user, group) : -1; }
+
     /* Give the new file or directory `fd` the owner and the group of its parent, which is NULL if it is unknown or sticky.
 
        With `permissions`, set its mode too: that of the database's files, `model`. Without a model it keeps what the umask has left,
@@ -233,8 +254,8 @@ cdef extern from *:
             int for_group = parent->st_mode & S_IWGRP && (parent->st_mode & S_ISGID || !(parent->st_mode & S_IWOTH));
             if (!model) mode = ((mode & parent->st_mode) | 0700 | (for_group ? parent->st_mode & 070 : 0)) & all;
             if (S_ISDIR(own.st_mode)) mode |= parent->st_mode & S_ISGID;
-            if (own.st_uid != parent->st_uid && fchown(fd, parent->st_uid, parent->st_gid) == 0) own.st_gid = parent->st_gid;
-            if (own.st_gid != parent->st_gid && fchown(fd, (uid_t)-1, parent->st_gid) != 0)
+            if (own.st_uid != parent->st_uid && nokv_chown(fd, parent->st_uid, parent->st_gid) == 0) own.st_gid = parent->st_gid;
+            if (own.st_gid != parent->st_gid && nokv_chown(fd, (uid_t)-1, parent->st_gid) != 0)
                 mode &= ~(mode_t)070 | (mode & 07) << 3;        /* another group gets no more than everybody does */
         }
         if (permissions && (own.st_mode & 07777) != mode) (void)fchmod(fd, mode);
@@ -316,6 +337,8 @@ cdef extern from *:
     }
     """
     int AT_FDCWD
+    bint nokv_may_chown() noexcept nogil
+    int nokv_allocate(int fd, long long size) noexcept nogil
     void nokv_touch(const char* p, size_t size) noexcept nogil
     int nokv_has_name(int fd) noexcept nogil
     int nokv_open_directory(int at, const char* path) noexcept nogil
@@ -501,6 +524,21 @@ def inherit(int fd, Directory at not None, str name not None, *, bint permission
     the mode of its database's files, as far as this user may. `create_file` and `LogMap` do this by themselves."""
     cdef bytes encoded = c_path(name)
     nokv_inherit_at(fd, at.fd, encoded, permissions)
+
+
+def may_chown():
+    """Return False if a system call filter might kill this process for a call of chown."""
+    return nokv_may_chown()
+
+
+def allocate(int fd, long long size):
+    """Extend a file to `size` bytes, and allocate their blocks."""
+    cdef int failed = EINTR
+    while failed == EINTR:
+        with nogil:
+            failed = nokv_allocate(fd, size)
+    if failed:
+        raise _error(failed)
 
 
 def write_all(int fd, const unsigned char[::1] data):

@@ -6,6 +6,7 @@
 #include <stdint.h>
 #include <sys/mman.h>
 #include <sys/uio.h>
+#include "sandbox.h"
 #if defined(__linux__)
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -27,7 +28,7 @@ static inline void nokv_unmap_pages(void* p, size_t size) { (void)p; (void)size;
 static inline void nokv_advise(const struct iovec* ranges, int count, int advice) {
 #if defined(__linux__) && defined(SYS_process_madvise)
     const int pidfd_self = -10000;
-    if (count > 1 && syscall(SYS_process_madvise, pidfd_self, ranges, (size_t)count, advice, 0u) >= 0) return;
+    if (count > 1 && nokv_unfiltered() && syscall(SYS_process_madvise, pidfd_self, ranges, (size_t)count, advice, 0u) >= 0) return;
 #endif
     for (int i = 0; i < count; i++) (void)madvise(ranges[i].iov_base, ranges[i].iov_len, advice);
 }

@@ -9,6 +9,7 @@
 #include <unistd.h>
 #endif
 #include "clock.h"
+#include "sandbox.h"
 
 typedef struct nokv_handoff {
     int needed;                         /* tasks that need the GIL, whether or not they have it */
@@ -38,7 +39,7 @@ static inline void nokv_leave_processor(int processor) {
     const int bits = 8 * (int)sizeof(unsigned long);
     long i;
     nokv_mask_bytes = 0;
-    if (processor < 0 || processor >= bits * NOKV_MASK_WORDS) return;
+    if (processor < 0 || processor >= bits * NOKV_MASK_WORDS || !nokv_unfiltered()) return;
     const long size = syscall(SYS_sched_getaffinity, 0, sizeof nokv_mask, nokv_mask);
     if (size <= 0) return;
     for (i = 0; i < size / (long)sizeof(unsigned long); i++) {

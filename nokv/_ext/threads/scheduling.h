@@ -10,10 +10,11 @@
 #include <sched.h>
 #include <stdint.h>
 #include "clock.h"
+#include "sandbox.h"
 
 /* Let waking threads preempt this thread, and keep it from preempting others. Its share of the processor is unchanged. This uses
    SCHED_BATCH and a long slice, which Linux 6.12 and later weigh against the waker's (kernel documentation, sched-eevdf).
-   Nothing changes if the system refuses, or if the thread has a policy other than the default, such as a real-time one. */
+   Nothing changes in a sandbox, if the system refuses, or if the thread has a policy other than the default, such as a real-time one. */
 static inline int nokv_step_aside(void) {
 #if defined(__linux__) && defined(SYS_sched_setattr) && defined(SCHED_BATCH)
     struct {
@@ -23,7 +24,7 @@ static inline int nokv_step_aside(void) {
         uint32_t priority;
         uint64_t runtime, deadline, period;
     } attributes = {sizeof attributes, SCHED_BATCH, 0, 0, 0, 20 * 1000 * 1000, 0, 0};
-    if (sched_getscheduler(0) != SCHED_OTHER) return 0;
+    if (!nokv_unfiltered() || sched_getscheduler(0) != SCHED_OTHER) return 0;
     attributes.nice = getpriority(PRIO_PROCESS, 0);
     return syscall(SYS_sched_setattr, 0, &attributes, 0) == 0;
 #else

@@ -12,7 +12,7 @@ cdef extern from *:
             uint32_t priority;
             uint64_t runtime, deadline, period;
         } attributes = {sizeof attributes, SCHED_OTHER, 0, 0, 0, 500 * 1000, 0, 0};
-        if (sched_getscheduler(0) != SCHED_OTHER) return 0;
+        if (!nokv_unfiltered() || sched_getscheduler(0) != SCHED_OTHER) return 0;
         attributes.nice = getpriority(PRIO_PROCESS, 0);
         return syscall(SYS_sched_setattr, 0, &attributes, 0) == 0;
     #else
@@ -27,7 +27,7 @@ def wake_promptly():
     """Let the calling thread preempt others when it wakes up, without increasing its share of the processor.
 
     A write wakes a store's event loop four or five times, and on a busy machine each could wait for the end of another thread's
-    time slice. Return False if the system refuses, or if the thread has a policy other than the default."""
+    time slice. Return False in a sandbox, if the system refuses, or if the thread has a policy other than the default."""
     return bool(nokv_wake_promptly())
 
 

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from nokv._ext.base.crc32c import crc32c
-from nokv._ext.base.disk import Directory, LogMap, inherit
+from nokv._ext.base.disk import Directory, LogMap, inherit, may_chown
 from nokv._ext.shared.controlpage import ControlPage, Descriptor
 from nokv._ext.threads.process import collector_paused
 from nokv.engine.directory.checks import LOCK_FILE
@@ -278,9 +278,13 @@ class Folder:
         """Give a file that we created to the directory's owner, and to its group if the group may write the
         directory."""
         outer = os.fstat(self.directory.fd)
-        in_group = not os.geteuid() or outer.st_gid in (os.getegid(), *os.getgroups())
-        with contextlib.suppress(PermissionError):  # another member owns it, or we are not in the group
-            os.chown(name, -1 if os.geteuid() else outer.st_uid, outer.st_gid, dir_fd=at, follow_symlinks=False)
+        own = os.stat(name, dir_fd=at, follow_symlinks=False)
+        user = own.st_uid if os.geteuid() else outer.st_uid
+        in_group = own.st_gid == outer.st_gid
+        if (own.st_uid != user or not in_group) and may_chown():
+            with contextlib.suppress(PermissionError):  # another member owns it, or we are not in the group
+                os.chown(name, user, outer.st_gid, dir_fd=at, follow_symlinks=False)
+                in_group = True
         with contextlib.suppress(PermissionError):
             os.chmod(name, mode | mode >> 3 if in_group and outer.st_mode & stat.S_IWGRP else mode, dir_fd=at)
 

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from typing import IO
 
+from nokv._ext.base.disk import allocate
 from nokv._ext.redis.keyspace import SPACES
 from nokv.redis.core.call import Call
 from nokv.redis.server.database import DirectoryDatabase
@@ -149,7 +150,7 @@ class DiskSpace:
         held = 0 if self._reserve is None else os.fstat(self._reserve.fileno()).st_size
         if free < RESERVE_BELOW_FREE_BYTES and (size := min(RESERVE_BYTES_MAX, total // 4, (free + held) // 2)) > held:
             self._reserve = self._reserve or tempfile.TemporaryFile(dir=self._db.path)  # noqa: SIM115
-            await asyncio.to_thread(os.posix_fallocate, self._reserve.fileno(), 0, size)
+            await asyncio.to_thread(allocate, self._reserve.fileno(), size)
         return False
 
     def _release_reserve(self) -> bool:
