@@ -8,8 +8,10 @@ in CFLAGS is respected. There is no `-march=native`, because CRC32C picks its in
 import gc
 import multiprocessing
 import os
+import re
 import shutil
 import sys
+import sysconfig
 from pathlib import Path
 
 from Cython.Build import cythonize
@@ -19,6 +21,7 @@ from setuptools.command.build_ext import build_ext
 DEBUG = os.environ.get("NOKV_DEBUG_EXT") == "1"
 SANITIZE = os.environ.get("NOKV_SANITIZE") == "1"
 PROCESSORS = os.cpu_count() or 1
+FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED")) and sys.version_info >= (3, 14)
 
 SOURCES = sorted(Path("nokv/_ext").glob("*/*.pyx"))
 HEADERS = sorted(str(header) for header in Path("nokv/_ext").glob("*/*.h"))  # Cython knows the .pxd files
@@ -48,6 +51,9 @@ LIGHTLY_OPTIMIZED = (
     "sst.tableproperties",
 )
 
+# The Python code of the servers and of their client relies on the GIL, so importing one of these modules enables it.
+NEED_THE_GIL = ("cluster", "redis", "rpc")
+
 DIRECTIVES = {
     "language_level": 3,
     "binding": False,
@@ -64,6 +70,8 @@ compile_args = ["-Wall", "-Wno-unused-function", "-Wno-unused-variable", "-DCYTH
 link_args: list[str] = []
 if sys.platform == "linux":
     compile_args.append("-fno-plt")  # one jump less in each call of the interpreter and of memcpy
+if "-flto" in (sysconfig.get_config_var("CFLAGS") or ""):  # as in conda's Python; each module is a single file
+    compile_args.append("-fno-lto")
 if SANITIZE:
     compile_args += ["-fsanitize=address,undefined", "-fno-omit-frame-pointer", "-fno-sanitize-recover=undefined"]
     link_args += ["-fsanitize=address,undefined"]
@@ -84,11 +92,34 @@ def optimization(name: str) -> list[str]:
     return ["-O1" if {f"{group}.*", f"{group}.{module}"} & set(LIGHTLY_OPTIMIZED) else "-O2"]
 
 
+def with_engine_lock(code: str) -> str:
+    """Make each function of Cython's output that Python can call hold the engine lock (nokv/_ext/runtime/lock.h)."""
+    entry = r"__pyx_(?:pw|gb)_\w+"  # the wrappers of functions, methods and properties, and the bodies of generators
+    definition = re.compile(rf"^static [^;(]*\b({entry})\([^;{{]*\{{$", re.MULTILINE)
+    if missed := set(re.findall(rf"\b{entry}", code)) - set(definition.findall(code)):
+        raise SystemExit(f"this version of Cython defines {min(missed)} in an unknown way")
+    code = definition.sub(r"\g<0> NOKV_LOCKED", code)
+
+    # Cython locks an object for each access to a public attribute. Waiting for that lock would release ours.
+    accessor = re.compile(r"^static [^;(]*__pyx_pf_\w+__(?:get|set|del)__\([^;{]*\{$.*?^\}", re.MULTILINE | re.DOTALL)
+    code = accessor.sub(
+        lambda found: re.sub(r"__Pyx_PyCriticalSection\b.*;|__Pyx_PyCriticalSection_.*;", "", found[0]), code
+    )
+
+    start = r"\(PyObject \*__pyx_pyinit_module\)\n#endif\n\{"
+    code, count = re.subn(start, r"\g<0> if (nokv_find_lock() < 0) return -1;", code)
+    if count != 1 or ("__pyx_pf_" in code and "NOKV_LOCKED" not in code):
+        raise SystemExit("this version of Cython generates code that setup.py cannot make safe without the GIL")
+    return code.replace('#include "Python.h"', '#include "lock.h"', 1)
+
+
 def extension(name: str, source: str) -> Extension:
+    declared = FREE_THREADED and name.split(".")[2] not in NEED_THE_GIL
     return Extension(
         name,
         [source],
         include_dirs=["nokv/_ext/base", "nokv/_ext/threads"],
+        define_macros=[("CYTHON_FREETHREADING_COMPATIBLE", "1")] if declared else [],
         depends=HEADERS,
         extra_compile_args=compile_args + optimization(name),
         extra_link_args=link_args,
@@ -123,8 +154,16 @@ class BuildExtensions(build_ext):
             target = Path(self.get_ext_fullpath(ext.name))
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(built, target)
-        else:
-            super().build_extension(ext)
+            return
+        if FREE_THREADED and ext.name != RUNTIME:
+            source = Path(ext.sources[0])
+            locked = Path(self.build_temp, f"{ext.name}.c")
+            locked.parent.mkdir(parents=True, exist_ok=True)
+            locked.write_text(with_engine_lock(source.read_text("utf-8")), "utf-8")
+            shutil.copystat(source, locked)  # so that an unchanged module is not compiled again
+            ext.sources = [str(locked)]
+            ext.include_dirs += [str(source.parent), "nokv/_ext/runtime"]
+        super().build_extension(ext)
 
 
 setup(

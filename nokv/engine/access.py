@@ -147,6 +147,8 @@ class Access:
 
     def let_writers_in(self, store: WritableStore) -> None:
         store.ready = store.state == 0 and not self.refusal and not self.exiting_thread
+        if store.state or self.refusal:  # without the GIL, a refusal may come between the test and the assignment
+            store.ready = False
 
     def refuse_writes(self, store: WritableStore, reason: str) -> None:
         """Make the database read-only, for this reason."""

@@ -57,7 +57,7 @@ def open_db(
     expects, and applications leave it unchanged.
 
     Raises NotFound (no database and create=False), Locked, ModeError, Corruption (with file and offset), UsageError,
-    and NotSupported (a newer format, or a Python that runs without the GIL)."""
+    and NotSupported (a newer format, or Python 3.13 without the GIL)."""
     check_interpreter()
     name = directory_name(path)
     if durability not in DURABILITIES:
@@ -100,11 +100,11 @@ def open_db(
 
 
 def check_interpreter() -> None:
-    """Raise NotSupported if Python runs without the GIL. The compiled engine uses the GIL as its lock."""
-    if not getattr(sys, "_is_gil_enabled", lambda: True)():
+    """Raise NotSupported if Python 3.13 runs without the GIL. The engine lock that replaces it needs Python 3.14."""
+    if sys.version_info < (3, 14) and not getattr(sys, "_is_gil_enabled", lambda: True)():
         raise NotSupported(
-            "NoKV needs the GIL, and this Python runs without it: threads would crash it or lose writes",
-            hint="start Python without PYTHON_GIL=0 and -X gil=0",
+            "NoKV needs the GIL before Python 3.14: without it, threads would crash this process or lose writes",
+            hint="use Python 3.14 or later, or start Python without PYTHON_GIL=0 and -X gil=0",
         )
 
 

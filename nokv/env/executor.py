@@ -103,10 +103,10 @@ class ThreadExecutor:
             if self._closed:
                 raise Closed("the executor is closed")
             self._thread.ensure()
-            self._steps.put(step)
             if self._idle and not self._expected:
                 self._expected = True
                 gilhandoff.expect()
+            self._steps.put(step)  # last, so that the thread finds `_expected` set
 
     def drain(self) -> None:
         """Wait until no task is queued or running. A task must not call this, because it would wait for itself."""
@@ -148,7 +148,8 @@ class ThreadExecutor:
                 self._steps.put(step)
                 return
             self._idle = False
-            expected, self._expected = self._expected, False
+            if expected := self._expected:  # `submit` may be setting it right now
+                self._expected = False
             gilhandoff.begin(expected)
             try:
                 if step is _end:

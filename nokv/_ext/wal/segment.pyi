@@ -40,6 +40,8 @@ class WalCore:
     soft_limit: int
     waiting: int
     failure: str | None
+    def count_append(self, size: int) -> None: ...
+    def count_waiting(self, change: int) -> None: ...
 
 class SegmentReader:
     number: int

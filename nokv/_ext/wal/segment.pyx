@@ -316,6 +316,14 @@ cdef class WalCore:
         self.waiting = 0
         self.failure = None
 
+    # Without the GIL, `+=` in Python code could lose an update.
+    def count_append(self, uint64_t size):
+        self.appended += 1
+        self.appended_bytes += size
+
+    def count_waiting(self, int change):
+        self.waiting += change
+
 
 cdef class SegmentReader:
     """Reads the records of one segment from any buffer. `offset` is where the next record would start."""

@@ -235,16 +235,14 @@ class Wal(WalCore):
             if self.failure is None and writer is not None and writer.mapped:
                 offset = writer.try_append(record_type, payload)
                 if offset >= 0:
-                    self.appended += 1
-                    self.appended_bytes += len(payload)
+                    self.count_append(len(payload))
                     return LogPosition(writer.number, offset)
             self.make_room(len(payload))
             with self._lock:
                 writer = self.active
                 if writer is not None and not writer.mapped and writer.fits(len(payload)):
                     position = LogPosition(writer.number, writer.append(record_type, payload))
-                    self.appended += 1
-                    self.appended_bytes += len(payload)
+                    self.count_append(len(payload))
                     return position
 
     def append_many(self, records: Sequence[tuple[int, bytes]]) -> list[LogPosition]:
@@ -256,8 +254,8 @@ class Wal(WalCore):
         writer = self.active
         if writer is not None and self.failure is None and writer.fits(payload_size):
             return  # without a lock, which the creation of a segment holds while it waits for the disk
-        self.waiting += 1
         try:
+            self.count_waiting(1)
             with self._making, self._lock:
                 self._check_usable()
                 if payload_size > PAYLOAD_BYTES_MAX:
@@ -272,7 +270,7 @@ class Wal(WalCore):
                 spare, self._spare = self._spare, None
                 self._rotate(spare or self._create_next(payload_size))
         finally:
-            self.waiting -= 1
+            self.count_waiting(-1)
 
     def _rotate(self, writer: SegmentWriter) -> None:
         assert self.active is not None

@@ -111,7 +111,7 @@ class Writer(WritePort):
             self._access.check_writable(store)
             # A thread that held this lock has cleared it, and an interrupt may have kept it from setting it again.
             store._exclusive = False
-            store.ready = True
+            self._access.let_writers_in(store)
         (self._room_for_deletes if deletes else self._room_for)(store, size)
         return False
 
