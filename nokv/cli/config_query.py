@@ -7,7 +7,6 @@ selects a single field.
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable
 from typing import Any, NoReturn
 
@@ -18,8 +17,9 @@ try:
 except ModuleNotFoundError as error:
     if (error.name or "").partition(".")[0] == "nokv":
         raise
-    sys.stderr.write(f"nokv-config: error: it needs the package {error.name}\n  next: pip install 'nokv[server]'\n")
-    raise SystemExit(2) from None
+    from nokv.cli.missing import exit_without_extra
+
+    exit_without_extra("nokv-config", "server", str(error.name))
 
 from nokv.errors import UsageError
 

@@ -25,8 +25,9 @@ from typing import TYPE_CHECKING, Any, NoReturn
 try:
     import click
 except ImportError:  # no command works without click
-    sys.stderr.write("nokv: error: the command line needs the server extra\n  next: pip install 'nokv[server]'\n")
-    raise SystemExit(2) from None
+    from nokv.cli.missing import exit_without_extra
+
+    exit_without_extra("nokv", "server", "click")
 
 from nokv.cli.examples import epilog_of
 from nokv.cli.paths import interpret_paths

@@ -20,7 +20,7 @@ import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-DATA = re.compile(r"^nokv/(dashboard/static/|.*\.lua$)")
+DATA = re.compile(r"^nokv/(dashboard/static/|.*\.(lua|dat)$)")
 IN_THE_WHEEL = re.compile(r"(\.py|\.pyi|\.so|/py\.typed)$|\.dist-info/|" + DATA.pattern)
 
 
@@ -111,7 +111,10 @@ def main() -> int:
         installed = install(python, top / "from-git", f"git+{clone.as_uri()}", CFLAGS="-O0")
         (elsewhere / "again").mkdir()
         run(installed, "-c", program, cwd=elsewhere / "again")
-        print("git address: the embedded example runs")
+        for command in ("nokv", "nokv-config", "nokv-etcd", "nokv-redis", "nokv-shell"):
+            for flag in ("--version", "--help"):
+                run(installed.with_name(command), flag, cwd=elsewhere)
+        print("git address: the embedded example runs, and the commands answer without their extras")
     return 0
 
 

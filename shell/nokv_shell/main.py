@@ -8,16 +8,15 @@ import sys
 
 __all__ = ["main"]
 
-MISSING = "nokv-shell needs packages that are not installed ({name}): pip install 'nokv[shell]'"
-
 
 def main() -> int:
     """Run the shell and return its exit code, which has the same meaning as that of `nokv`."""
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # silence gRPC's log of failed handshakes; we report the cause
     missing = [name for name in ("click", "prompt_toolkit", "pygments") if importlib.util.find_spec(name) is None]
     if missing:
-        print(MISSING.format(name=", ".join(missing)), file=sys.stderr)
-        return 2
+        from nokv.cli.missing import exit_without_extra
+
+        exit_without_extra("nokv-shell", "shell", missing[0])
     from nokv_shell.program import program
 
     return int(program(standalone_mode=True) or 0)

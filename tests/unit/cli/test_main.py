@@ -143,6 +143,9 @@ def test_without_its_extra_a_program_says_what_to_install(program: str) -> None:
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
     assert done.returncode == 2
     assert "pip install 'nokv[server]'" in done.stderr and "Traceback" not in done.stderr
+    for flag, shown in (("--version", f"nokv {nokv.__version__}\n"), ("--help", "Usage: nokv")):
+        done = subprocess.run([sys.executable, "-c", script, flag], capture_output=True, text=True, check=True)
+        assert done.stdout.startswith(shown) and "pip install 'nokv[server]'" in done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("output", ["table", "json", "jsonl"])

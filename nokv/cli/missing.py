@@ -1,0 +1,37 @@
+"""Answers `--version` and `--help` where the packages that a command needs are not installed."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import NoReturn
+
+from nokv._version import __version__
+
+__all__ = ["exit_without_extra"]
+
+HELP = """Usage: {program} [--version] [--help]
+
+The library `nokv` is installed, but this command needs its `{extra}` extra:
+
+  pip install 'nokv[{extra}]'
+
+Extras: server (the `nokv` command, clusters and etcd), redis, shell, dashboard, s3, tls, all."""
+
+
+def exit_without_extra(program: str, extra: str, package: str) -> NoReturn:
+    """End the program, which needs `package` from `extra`. The exit code is 0 for --version and --help, otherwise 2."""
+    words, started_as = sys.argv[1:], os.path.basename(sys.argv[0])
+    if started_as in ("nokv-etcd", "nokv-redis"):
+        program, extra = started_as, started_as.removeprefix("nokv-")
+    elif program == "nokv" and words[:1] in (["etcd"], ["redis"], ["shell"], ["dashboard"]):
+        extra = words[0]
+    if words == ["--version"]:
+        print(f"nokv {__version__}")
+        sys.stderr.write(f"{program} needs the {extra} extra for everything else: pip install 'nokv[{extra}]'\n")
+        raise SystemExit(0)
+    if words == ["help"] or {"-h", "--help"} & set(words):
+        print(HELP.format(program=program, extra=extra))
+        raise SystemExit(0)
+    sys.stderr.write(f"{program}: error: it needs the package {package}\n  next: pip install 'nokv[{extra}]'\n")
+    raise SystemExit(2)
