@@ -17,7 +17,7 @@ TEST_JOBS ?= $(shell expr $(JOBS) + 2)
 ARTIFACTS ?= artifacts
 
 # Use the first interpreter on PATH that is new enough. Pass PYTHON=... to choose another.
-PYTHON ?= $(shell for p in python3 python3.14 python3.13 python3.12 python3.11; do \
+PYTHON ?= $(shell for p in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do \
   if "$$p" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then \
     command -v "$$p"; break; fi; done)
 
@@ -25,7 +25,7 @@ EXT_SOURCES := $(wildcard nokv/_ext/*/*.pyx nokv/_ext/*/*.pxd nokv/_ext/*/*.h) s
 LINTED := nokv shell bench examples tests scripts setup.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build test test-quick test-full test-long test-lowest test-asan demo docs lint format package bench clean distclean
+.PHONY: help setup build test test-quick test-full test-long test-lowest test-asan demo docs lint format package wheel bench clean distclean
 
 help:
 	@echo "make demo         fill a directory, promote it to a cluster, replicate it, inject a fault and check the data"
@@ -38,6 +38,7 @@ help:
 	@echo "make lint         run ruff, mypy --strict, pyright, stubtest and the import-layer test"
 	@echo "make docs         build the manual as a searchable site in build/docs/site, and fail on a broken link"
 	@echo "make package      build a source distribution and a wheel, then install and try them elsewhere"
+	@echo "make wheel        build a wheel for this machine in dist/"
 	@echo "make build        create .venv with pinned dependencies, and build the extensions in place"
 	@echo "make bench        compare NoKV with the installed peers, and write the results to $(ARTIFACTS)/bench.md"
 	@echo "make clean        remove build outputs and caches"
@@ -140,6 +141,14 @@ format: $(VENV)/.lint
 # Package the last commit and try it as a user would, in fresh environments outside this folder.
 package: $(VENV)/.created
 	$(PY) scripts/dev/check_package.py
+
+# On Linux, auditwheel checks which system libraries the wheel needs, and gives it the matching manylinux or musllinux tag.
+wheel: $(VENV)/.created
+	rm -rf build/wheel
+	$(PIP) wheel --no-deps --wheel-dir build/wheel .
+	if [ "$$(uname)" = Linux ]; then $(PIP) install auditwheel patchelf; \
+	  PATH="$(abspath $(VENV))/bin:$$PATH" auditwheel repair --wheel-dir dist build/wheel/*.whl; \
+	else mkdir -p dist; cp build/wheel/*.whl dist/; fi
 
 bench: build $(VENV)/.bench
 	mkdir -p $(ARTIFACTS)

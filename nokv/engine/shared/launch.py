@@ -84,6 +84,11 @@ def _run(python: str, setup: Setup, waiting: Callable[[], object] | None, slot: 
     options = dataclasses.asdict(setup.options) | dataclasses.asdict(setup.lsm_options)
     settings = json.dumps({"path": setup.path, "options": options, "slot": slot})
     paths = [os.path.dirname(nokv.__path__[0]), *(path for path in sys.path if os.path.isabs(path))]
+    command, environment = [python, "-I", "-S", *["-B"] * sys.dont_write_bytecode, "-c", PROGRAM], None
+    if getattr(sys, "frozen", False):
+        # The helper may outlive us, so it unpacks its own files. A fork would end the process that removes them again.
+        command = ["/bin/sh", "-c", '"$@" &', "sh", python, "nokv helper"]
+        environment = os.environ | {"PYINSTALLER_RESET_ENVIRONMENT": "1"}
     with contextlib.ExitStack() as stack:
         # In a daemon that has closed its standard streams, the directory may have one of their numbers.
         directory = fcntl.fcntl(setup.files.held_directory().fd, fcntl.F_DUPFD_CLOEXEC, 3)
@@ -94,7 +99,8 @@ def _run(python: str, setup: Setup, waiting: Callable[[], object] | None, slot: 
             stack.enter_context(ours)
             with theirs:
                 process = subprocess.Popen(
-                    [python, "-I", "-S", *["-B"] * sys.dont_write_bytecode, "-c", PROGRAM, *arguments],
+                    [*command, *arguments],
+                    env=environment,
                     pass_fds=[directory],
                     stdin=subprocess.DEVNULL,
                     stdout=theirs.fileno(),
@@ -120,7 +126,9 @@ def _receive(connection: socket.socket, waiting: Callable[[], object], timeout_s
 
 def _interpreter() -> str | None:
     """Return the path of a Python interpreter, or None. `sys.executable` is the application itself in a frozen program,
-    and the server under uWSGI."""
+    and the server under uWSGI. With our hook for PyInstaller, the application can run as a helper."""
+    if hasattr(sys, "_nokv_can_be_helper"):
+        return sys.executable
     installed = f"{sys.base_exec_prefix}/bin/python{sys.version_info.major}.{sys.version_info.minor}"
     for path in () if getattr(sys, "frozen", False) else (sys.executable or "", installed):
         if os.path.basename(path).lower().startswith("python") and os.access(path, os.X_OK):

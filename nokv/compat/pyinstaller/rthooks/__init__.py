@@ -1,0 +1,1 @@
+"""Scripts that PyInstaller runs before a frozen program. `../rthooks.dat` lists them."""
