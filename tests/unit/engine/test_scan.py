@@ -114,3 +114,14 @@ def test_a_scan_that_failed_does_not_look_like_one_that_ended(tmp_path: Path) ->
                     assert caught.value.hint
                 scan.close()
                 assert list(scan) == []
+
+
+def test_a_reused_pair_forgets_its_hash(tmp_path: Path) -> None:
+    """Scans refill the pairs that nothing refers to. Bytes cache their hash, and so do tuples from Python 3.14 on."""
+    pairs = [(b"%04d" % n, b"value %04d" % n) for n in range(1000)]
+    with nokv.open(tmp_path) as db:
+        db.put_many(pairs)
+        assert [hash(pair) for pair in db.scan()] == [hash(pair) for pair in pairs]
+        first = id(next(db.scan(limit=1)))
+        taken = [(n, None) for n in range(10)]  # these would get the memory of a pair that had been freed
+        assert id(next(db.scan(limit=1))) == first not in map(id, taken)

@@ -15,6 +15,11 @@ import nokv
 from nokv._ext.threads.scheduling import let_pass, step_aside, wake_promptly
 
 linux_only = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="these are system calls of Linux")
+FILTERED = sys.platform == "linux" and "Seccomp:\t2" in Path("/proc/self/status").read_text()
+pytestmark = pytest.mark.skipif(
+    FILTERED and os.environ.get("NOKV_ALL_SYSCALLS") != "1",
+    reason="a container needs NOKV_ALL_SYSCALLS=1 for the hints",
+)
 
 
 def cpu_seconds(pid: int) -> float:

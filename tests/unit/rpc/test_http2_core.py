@@ -213,3 +213,10 @@ def test_a_large_message_is_framed_in_bursts() -> None:
         side.resume_burst()
         bursts.append(side.take())
     assert max(map(len, bursts)) < 1100 and b"".join(bursts).count(b"\xaa") == 20_000
+
+
+@pytest.mark.parametrize("field", [b"\0\x06x-user\x04Jos\xe9", b"\x40\x02\xff\xfe\x01a"], ids=["value", "indexed name"])
+def test_a_header_that_is_not_utf8_ends_no_call(field: bytes) -> None:
+    side, _ = settings_received()
+    side.receive(frame(HEADERS, 4, 1, REQUEST + field) + frame(HEADERS, 4, 3, REQUEST))
+    assert sorted(side.streams) == [1, 3] and side.take().count(b":status\x03200") == 2
