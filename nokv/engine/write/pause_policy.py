@@ -2,7 +2,8 @@
 
 While a flush or a compaction of level 0 is behind, a writer gets the memtable in slices. After each slice it pauses for
 a share of the time that it would otherwise wait later in one piece. RocksDB's delayed write rate has the same purpose.
-If a flush takes longer than estimated, the writer continues past the memtable's size, with ever longer pauses.
+If a flush takes longer than estimated, the writer continues past the memtable's size, with ever longer pauses and
+ever smaller slices.
 
 A pause takes a hundred times as long as a put. Slices are therefore made large enough that fewer than one put in a
 thousand pauses, as long as that keeps each pause below `RARE_PAUSE_S`.
@@ -22,6 +23,7 @@ __all__ = [
     "due_s",
     "level0_pause_s",
     "longest_pause_s",
+    "overshoot_bytes",
     "overshoot_pause_s",
     "pause_s",
     "slice_bytes",
@@ -47,6 +49,13 @@ def longest_pause_s(capacity: int, written: int) -> float:
 def overshoot_pause_s(capacity: int, written: int, earlier: int) -> float:
     """Return the pause in a full memtable, after `earlier` such pauses. The end of the flush ends it."""
     return min(longest_pause_s(capacity, written) * 2.0 ** min(earlier, SLICES), RARE_PAUSE_S)
+
+
+def overshoot_bytes(capacity: int, room: int) -> int:
+    """Return the size of the next slice of a full memtable, which may still grow by `room` bytes.
+
+    The slices shrink with the room, so that a late flush causes many bounded pauses before a writer has to stall."""
+    return max(min(capacity // SLICES, room // OVERSHOOT), 1)
 
 
 def slice_bytes(*, capacity: int, write_bytes: float, pause_s_per_byte: float) -> int:

@@ -22,6 +22,7 @@ from nokv.engine.write.pause_policy import (
     SLICES,
     due_s,
     level0_pause_s,
+    overshoot_bytes,
     overshoot_pause_s,
     pause_s,
     slice_bytes,
@@ -146,14 +147,15 @@ class Pacer:
         self._overshoots += 1
         if not self.backlog_is_full(store):
             return False
-        self._hand_out(store, most - capacity)
+        self._hand_out(store, overshoot_bytes(capacity, most - used))
         return True
 
-    def _hand_out(self, store: WritableStore, more: int = 0) -> None:
+    def _hand_out(self, store: WritableStore, overshoot: int = 0) -> None:
+        """Hand out the next slice. `overshoot` is its size if the memtable is full already."""
         capacity = self._options.write_buffer_bytes
         used = store.view.mem.used_bytes
         if (store.view.immutables and self._beside) or self._level0_is_due():
-            store.room_bytes = min(capacity + more, used + (self._least_bytes if more else self._next_bytes))
+            store.room_bytes = used + overshoot if overshoot else min(capacity, used + self._next_bytes)
             self._slice_counts = store.sequence, store.batches
             self._slice_ns = self._clock.monotonic_ns()
             self._slice_bytes = used

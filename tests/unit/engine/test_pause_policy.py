@@ -22,6 +22,7 @@ from nokv.engine.write.pause_policy import (
     SLICES,
     due_s,
     level0_pause_s,
+    overshoot_bytes,
     overshoot_pause_s,
     pause_s,
     slice_bytes,
@@ -258,9 +259,14 @@ def test_pauses_are_rare_or_else_short(write_bytes, pause_s_per_write, writes):
     assert size / write_bytes == pytest.approx(writes, abs=1)
 
 
-def test_a_flush_may_be_200_ms_late_before_a_writer_stalls():
-    pauses = [overshoot_pause_s(20 << 20, (20 << 20) // SLICES, earlier) for earlier in range(SLICES // OVERSHOOT + 1)]
-    assert pauses[0] == PAUSE_S_MAX and max(pauses) == RARE_PAUSE_S and sum(pauses) >= 0.2
+def test_a_flush_may_be_most_of_a_second_late_before_a_writer_of_1_kb_values_stalls():
+    capacity, pauses = 20 << 20, []
+    room, written = capacity // OVERSHOOT, capacity // SLICES
+    while room > 0:
+        pauses.append(overshoot_pause_s(capacity, written, len(pauses)))
+        written = max(overshoot_bytes(capacity, room), 1100)
+        room -= written
+    assert pauses[0] == PAUSE_S_MAX and max(pauses) == RARE_PAUSE_S and sum(pauses) >= 0.8
 
 
 @pytest.mark.parametrize("batches", [False, True])
