@@ -14,7 +14,7 @@ from typing import Any
 
 from nokv.errors import UsageError
 
-__all__ = ["record_codec"]
+__all__ = ["record_codec", "spell_floats"]
 
 Functions = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
 
@@ -48,12 +48,12 @@ def record_codec(kind: Any) -> Functions | None:
         data = msgspec.json.encode(value)
         spelled: list[float] = []
         if b"null" in data:  # msgspec also writes NaN and the infinities as null
-            plain = _spell_floats(msgspec.to_builtins(value), spelled)
+            plain = spell_floats(msgspec.to_builtins(value), spelled)
             data = msgspec.json.encode(plain) if spelled else data
         found = decode(data)
         if spelled:
             kept: list[float] = []
-            _spell_floats(msgspec.to_builtins(found), kept)
+            spell_floats(msgspec.to_builtins(found), kept)
             if len(kept) != len(spelled):
                 raise ValueError(f"JSON holds {spelled[0]} only in a field that is declared as float")
         return data
@@ -61,15 +61,15 @@ def record_codec(kind: Any) -> Functions | None:
     return encode, decode
 
 
-def _spell_floats(plain: Any, spelled: list[float]) -> Any:
+def spell_floats(plain: Any, spelled: list[float]) -> Any:
     """Return a copy of `plain` with text in place of each float that is not finite. Add those floats to `spelled`."""
     if isinstance(plain, float) and not math.isfinite(plain):
         spelled.append(plain)
         return str(plain)
     if isinstance(plain, dict):
-        return {name: _spell_floats(item, spelled) for name, item in plain.items()}
+        return {name: spell_floats(item, spelled) for name, item in plain.items()}
     if isinstance(plain, (list, tuple)):
-        return [_spell_floats(item, spelled) for item in plain]
+        return [spell_floats(item, spelled) for item in plain]
     return plain
 
 

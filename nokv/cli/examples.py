@@ -27,7 +27,7 @@ EXAMPLES = {
     "repair:check": ["check --db data"],
     "repair:repair": ["repair --db data"],
     "check_history:check_history": ["check-history history.jsonl --model register"],
-    "transfer:import_": ["import people.csv --db data"],
+    "transfer:import_": ["import people.csv --db data", "import cars.json --key-column Name --number-rows --db data"],
     "transfer:export": ["export people.csv --db data"],
     "backup:digest": ["digest --db c"],
     "backup:create": ["backup create backups --db data"],

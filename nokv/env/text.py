@@ -36,7 +36,7 @@ _OTHER_KINDS = (
     (b"\xfd7zX", "packed with xz", "unpack it: xzcat FILE"),
     (b"BZh", "packed with bzip2", "unpack it: bzcat FILE"),
     (b"SQLi", "a database of SQLite", "have it write a CSV file"),
-    (b"PAR1", "a Parquet file", "have its program write a CSV file"),
+    (b"PAR1", "a Parquet file", "nokv import reads it unpacked, without --format"),
 )
 
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from nokv.env.text import open_text, packed_errors
+from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, UsageError
 from nokv.transfer.rows import ENDINGS, NotRows, kind_of, read_rows
 
@@ -86,10 +86,10 @@ def _file(source: Path, counts: Counts) -> Iterator[tuple[bytes, bytes]]:
     """Yield what `nokv import` would store. For a valid file without keys and values, yield each line by its number."""
     counts.files = 1
     name = str(source)
-    kind = kind_of(name)
     try:
         with open(source, "rb") as raw, packed_errors(name):
-            for key, value, _ in read_rows(open_text(raw, name), kind, name):
+            text = open_text(raw, name)
+            for key, value, _ in read_rows(text, kind_of(name, beginning(text)), name):
                 yield from chunks(key, value, counts)
             return
     except NotRows:

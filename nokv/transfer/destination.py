@@ -28,7 +28,8 @@ _FORMATS = {
     ending: name
     for name, endings in {
         "gzip": "gz",
-        "JSON Lines": "jsonl ndjson json",
+        "JSON Lines": "jsonl ndjson",
+        "JSON": "json",
         "CSV": "csv",
         "TSV": "tsv tab",
         "a Redis dump": "rdb",

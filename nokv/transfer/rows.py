@@ -1,6 +1,6 @@
-"""Reads and writes rows of keys and values as JSON Lines, CSV or TSV. Pure: it works only on text streams.
+"""Reads and writes rows of keys and values as JSON Lines, a JSON array, CSV or TSV. Pure: it works on text streams.
 
-In JSON Lines a row is `{"key": K, "value": V}`, where each is either text or `{"b64": "..."}`. The output of `nokv scan
+In JSON a row is `{"key": K, "value": V}`, where each is either text or `{"b64": "..."}`. The output of `nokv scan
 --output jsonl` can be read too. Any other JSON value is stored as its JSON text.
 
 A CSV file has a header that names the columns `key` and `value` in any order, followed by rows of text. Bytes that are
@@ -29,15 +29,22 @@ from typing import Any, Protocol, TextIO
 from nokv.api.types import Row
 from nokv.errors import UsageError
 from nokv.literal import printable_json
+from nokv.transfer.bad_rows import BadRow, shown
+from nokv.transfer.json_array import JsonArray
+from nokv.transfer.key_columns import KeyColumns
 
 __all__ = [
     "COLUMNS",
     "ENDINGS",
     "FORMATS",
+    "KEY_COLUMN_HINT",
     "KINDS",
+    "LEFT_OUT_MAX",
     "Layout",
     "NotRows",
     "Row",
+    "check_sizes",
+    "expiry_of",
     "kind_of",
     "read_batches",
     "read_rows",
@@ -45,7 +52,7 @@ __all__ = [
 ]
 
 FORMATS = ("jsonl", "csv")
-KINDS = (*FORMATS, "tsv")
+KINDS = (*FORMATS, "tsv", "json")
 COLUMNS = ("key", "value", "expires_at_ms")
 SEPARATORS = ",;\t|"
 EXPIRY_MS_LIMIT = 1 << 53  # a copy of the engine's limit, because the engine is not loaded for a cluster
@@ -61,7 +68,7 @@ LONG_LINE_CHARACTERS = 1 << 20
 """A longer line is read to its end only if it begins like a row. A header cannot be longer."""
 TITLE_LINES_MAX = 20
 LEFT_OUT_MAX = 20  # maximum number of ignored JSON fields whose names are reported
-SHOWN_CHARACTERS = 40
+KEY_COLUMN_HINT = "to store each row as JSON under some of its columns: --key-column NAME; or else: --number-rows"
 _QUOTES_HINT = "--verbatim takes quotes as text, as awk and cut write them; --quoted reads them as a spreadsheet does"
 
 # A spreadsheet shows and saves a number of 12 or more digits in this form, which loses the other digits.
@@ -72,6 +79,7 @@ _ODD_KEY = re.compile(r"b64:|text:|\ufeff|\Z|" + _SHORTENED)
 _JSON_FIELDS = frozenset({*COLUMNS, "schema_version", "kind"})  # `nokv scan --output jsonl` adds the last two
 _EXPIRY_FIELD = re.compile(r"(?:^|_)p?ttl|expir|^exp$|time_?to_?live", re.IGNORECASE)
 _JSON_NAME = re.compile(r'\s*[{,]\s*("(?:[^"\\]|\\.)*+")\s*:\s*')
+_STRING_OR_SPACE = re.compile(r'("(?:[^"\\]|\\.)*+")|[ \t\r\n]+')
 _INVALID = re.compile("[\udc80-\udcff]")
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # a spreadsheet's own first line
 _KINDS = {
@@ -80,21 +88,13 @@ _KINDS = {
     ".tab": "tsv",
     ".jsonl": "jsonl",
     ".ndjson": "jsonl",
-    ".json": "jsonl",
+    ".json": "json",
 }
 ENDINGS = tuple(_KINDS)
 
 
 class NotRows(UsageError):
     """The text is valid, but does not have the shape of rows of keys and values."""
-
-
-class _Bad(ValueError):
-    """An error in one row, with a hint on how to fix it."""
-
-    def __init__(self, what: str, hint: str = "") -> None:
-        super().__init__(what)
-        self.hint = hint
 
 
 class Writable(Protocol):
@@ -110,17 +110,28 @@ class Layout:
     skip: int = 0  # lines above the header, or above the first row if `columns` are given
     verbatim: bool = False  # take every cell as literal text
     cell_characters_max: int = CELL_CHARACTERS_MAX
-    key_column: str | None = None  # this column or JSON field is the key, and the whole row is the value, as JSON
+    key_column: str | tuple[str, ...] = ()  # these columns are the key, and the whole row is the value, as JSON
     quoted: bool = False  # quotes enclose cells in a tab-separated file, as they always do in CSV
+    number_rows: bool = False  # the number of the row is the key, or its last part
+    pad_rows: bool = False  # the missing cells at the end of a short row are empty
+
+    def keys(self) -> KeyColumns | None:
+        """Return a new maker of keys, or None if the rows are keys and values already."""
+        columns = (self.key_column,) if isinstance(self.key_column, str) else self.key_column
+        return KeyColumns(columns, numbered=self.number_rows) if columns or self.number_rows else None
 
 
 def kind_of(path: str, beginning: str | None = None) -> str:
-    """Return the format that the file's extension names, ignoring case and `.gz`, or else guess from `beginning`."""
+    """Return the format that the file's extension names, ignoring case and `.gz`, or else guess from `beginning`.
+
+    Both kinds of JSON are found under the names of either, so `beginning` decides between them."""
     name = path.lower().removesuffix(".gz")
-    for ending, kind in _KINDS.items():
-        if name.endswith(ending):
-            return kind
-    return "csv" if beginning and beginning[0] not in "{[" else "jsonl"
+    kind = next((kind for ending, kind in _KINDS.items() if name.endswith(ending)), None)
+    if beginning is None or kind in ("csv", "tsv"):
+        return kind or "jsonl"
+    if beginning.startswith("["):
+        return "json"
+    return "csv" if beginning and kind is None and beginning[0] != "{" else "jsonl"
 
 
 def read_rows(stream: TextIO, kind: str, name: str, layout: Layout = Layout()) -> Iterator[Row]:
@@ -142,8 +153,9 @@ def read_batches(
     Python's cost per row determines how long an import takes. A part of the file that needs no special handling is
     therefore converted as a whole, and only the other parts are read row by row.
     """
-    if kind == "jsonl":
-        return _json_batches(stream, name, layout.key_column, set() if left_out is None else left_out)
+    if kind in ("jsonl", "json"):
+        read = _json_batches if kind == "jsonl" else _array_batches
+        return read(stream, name, layout.keys(), set() if left_out is None else left_out)
     return _csv_batches(stream, kind, name, layout)
 
 
@@ -178,61 +190,57 @@ def _refuse(name: str, line: int, kind: str, error: BaseException, text: str = "
             what = "half a character (a surrogate without its other half): the text was cut inside an emoji"
             hint = "write the whole character, or take the half out"
         else:
-            what = f"this is not UTF-8: {_shown(error.object[max(error.start - 10, 0) : error.start + 10])}"
+            what = f"this is not UTF-8: {shown(error.object[max(error.start - 10, 0) : error.start + 10])}"
             hint = "--encoding names another one, for example cp1252"
     elif isinstance(error, UnicodeError):
         what, hint = f"this is not text: {error}", "--encoding names its encoding"
     return UsageError(f"{name}:{line}: {what}", hint=hint or f"is it {kind}? --format says what it is")
 
 
-def _shown(text: str) -> str:
-    """Quote a piece of the file on one line, with escapes for control characters and invalid bytes."""
-    piece = text[:SHOWN_CHARACTERS] + "..." if len(text) > SHOWN_CHARACTERS else text
-    return "'" + "".join(c if c.isprintable() else ascii(c)[1:-1].replace("\\udc", "\\x") for c in piece) + "'"
-
-
-def _check_sizes(key: bytes, value: bytes) -> None:
+def check_sizes(key: bytes, value: bytes) -> None:
     if len(key) > KEY_BYTES_MAX:
-        raise _Bad(f"a key of {len(key)} bytes is too long (at most {KEY_BYTES_MAX})", "shorten the key")
+        raise BadRow(f"a key of {len(key)} bytes is too long (at most {KEY_BYTES_MAX})", "shorten the key")
     if len(value) > VALUE_BYTES_MAX:
-        raise _Bad(f"a value of {len(value)} bytes is too long (at most {VALUE_BYTES_MAX})", "cut it into several keys")
+        raise BadRow(
+            f"a value of {len(value)} bytes is too long (at most {VALUE_BYTES_MAX})", "cut it into several keys"
+        )
 
 
-def _expiry(value: Any) -> int | None:
+def expiry_of(value: Any) -> int | None:
     """Parse `expires_at_ms` from a cell or a JSON value. Common mistakes, such as dates, get their own errors."""
     if value is None or (isinstance(value, str) and not value.strip()):
         return None
     what = "expires_at_ms must be Unix time in milliseconds"
-    shown = _shown(value) if isinstance(value, str) else repr(value)
+    given = shown(value) if isinstance(value, str) else repr(value)
     if isinstance(value, str):
         text = value.strip()
         if re.match(r"\d(?:[.,]\d+)?E\+\d+\Z", text, re.IGNORECASE):
-            raise _Bad(f"{what}, and {shown} lost its last digits", "format the column as a number without decimals")
+            raise BadRow(f"{what}, and {given} lost its last digits", "format the column as a number without decimals")
         if re.fullmatch(r"[0-9]+(?:\.0+)?", text):  # programs without nullable integers add .0
             value = int(text.partition(".")[0])
         elif re.match(r"\d{1,4}[-./]\d{1,2}[-./]\d{1,4}", text):
-            raise _Bad(f"{what}, and {shown} is a date", "for example 1790000000000")
+            raise BadRow(f"{what}, and {given} is a date", "for example 1790000000000")
     elif isinstance(value, float) and value.is_integer():
         value = int(value)
     if type(value) is not int or not 0 < value <= EXPIRY_MS_LIMIT:
-        raise _Bad(f"{what}, not {shown}", "for example 1790000000000")
+        raise BadRow(f"{what}, not {given}", "for example 1790000000000")
     if value < EXPIRY_MS_LEAST:
-        raise _Bad(f"{what}, and {shown} is too small for it", "seconds take three more zeros, as in 1790000000000")
+        raise BadRow(f"{what}, and {given} is too small for it", "seconds take three more zeros, as in 1790000000000")
     return value
 
 
-# -- JSON Lines -------------------------------------------------------------------------------------------------------
+# -- JSON -------------------------------------------------------------------------------------------------------------
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
         names = [name for name, _ in pairs]
         twice = next(name for name in names if names.count(name) > 1)
-        raise _Bad(f"the field {_shown(twice)} appears twice", "keep one of them")
+        raise BadRow(f"the field {shown(twice)} appears twice", "keep one of them")
     return found
 
 
 def _no_constant(name: str) -> None:
-    raise _Bad(f"{name} is not JSON", "write null, or put it in quotes")
+    raise BadRow(f"{name} is not JSON", "write null, or put it in quotes")
 
 
 _DECODER = json.JSONDecoder(object_pairs_hook=_object, parse_constant=_no_constant)
@@ -255,38 +263,61 @@ def _fields(text: str) -> Iterator[tuple[str, int]]:
         at = _DECODER.raw_decode(text, found.end())[1]
 
 
+def _source(text: str, name: str) -> str:
+    """Return the source text of one field of a JSON object."""
+    at = next(at for field, at in _fields(text) if field == name)
+    return text[at : _DECODER.raw_decode(text, at)[1]]
+
+
 def _json_row(row: dict[str, Any], text: str, left_out: set[str]) -> Row:
     key, value = _as_bytes(row["key"]), _as_bytes(row["value"])
     if key is None:
-        raise _Bad('key must be text or {"b64": "..."}', 'put it in quotes: a number 5 is "key": "5"')
+        raise BadRow('key must be text or {"b64": "..."}', 'put it in quotes: a number 5 is "key": "5"')
     if value is None:  # The source text is stored, because a parsed number can lose digits.
-        at = next(at for field, at in _fields(text) if field == "value")
-        value = text[at : _DECODER.raw_decode(text, at)[1]].encode()
+        value = _source(text, "value").encode()
     for field in sorted(row.keys() - _JSON_FIELDS):
         if _EXPIRY_FIELD.search(field):
-            raise _Bad(
-                f"the field {_shown(field)} would be ignored, and the key would never expire",
+            raise BadRow(
+                f"the field {shown(field)} would be ignored, and the key would never expire",
                 "give the expiry as expires_at_ms, in Unix milliseconds, or remove the field",
             )
         if len(left_out) < LEFT_OUT_MAX:
-            left_out.add(_shown(field))
-    return key, value, _expiry(row.get("expires_at_ms"))
+            left_out.add(shown(field))
+    return key, value, expiry_of(row.get("expires_at_ms"))
 
 
-def _keyed_json_row(row: Any, text: str, key_column: str) -> Row:
-    if type(row) is not dict or key_column not in row:
-        raise _Bad(f"expected an object with the field {_shown(key_column)}", _json_hint(text) or "check --key-column")
-    found = row[key_column]
-    key = str(found).encode() if type(found) is int else _as_bytes(found)
-    if not key:
-        raise _Bad(f"the field {_shown(key_column)} must be a whole number or text that is not empty", "fill it in")
-    return key, text.strip().encode(), None
+def _keyed_json_row(row: Any, text: str, keys: KeyColumns) -> Row:
+    if type(row) is not dict:
+        raise BadRow("expected an object", _json_hint(text))
+    for name in keys.names:
+        if name not in row:
+            hint = "--key-column takes one of: " + ", ".join(map(shown, islice(row, LEFT_OUT_MAX)))
+            raise BadRow(f"expected an object with the field {shown(name)}", hint)
+    cells = [row[name] for name in keys.names]
+    if any(type(cell) is float for cell in cells):  # Take the source text, because a parsed number can lose digits.
+        cells = [_source(text, name) if type(row[name]) is float else row[name] for name in keys.names]
+    key = _as_bytes(cells[0]) if keys.is_text else None
+    return key or keys.key(cells), text.strip().encode(), None
 
 
-def _begins_like_a_row(beginning: str, key_column: str | None) -> bool:
+def _any_json_row(row: Any, text: str, keys: KeyColumns | None, left_out: set[str], first_at: str) -> Row:
+    """Convert one parsed row. `first_at` is the file and line if this is the first row, and is empty otherwise."""
+    if keys is not None:
+        found = _keyed_json_row(row, text, keys)
+    elif type(row) is dict and "key" in row and "value" in row:
+        found = _json_row(row, text, left_out)
+    elif first_at:
+        raise NotRows(f'{first_at}: expected {{"key": ..., "value": ...}}', hint=_json_hint(text) or KEY_COLUMN_HINT)
+    else:
+        raise BadRow('expected {"key": ..., "value": ...}')
+    check_sizes(*found[:2])
+    return found
+
+
+def _begins_like_a_row(beginning: str, keys: KeyColumns | None) -> bool:
     """Return True if this part of a long line opens an object that names a field of a row and is not closed yet."""
-    wanted = {"key", "value"} if key_column is None else {key_column}
-    named = False
+    wanted = {"key", "value"} if keys is None else set(keys.names)
+    named = not wanted and beginning.lstrip().startswith("{")
     try:
         for field, _ in _fields(beginning):
             named = named or field in wanted
@@ -300,28 +331,28 @@ def _from_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError) as error:
-        raise _Bad(
-            f"{_shown(text)} is not base64: {error}", "text that begins with b64: is written text:b64:"
+        raise BadRow(
+            f"{shown(text)} is not base64: {error}", "text that begins with b64: is written text:b64:"
         ) from None
 
 
-def _json_batches(stream: TextIO, name: str, key_column: str | None, left_out: set[str]) -> Iterator[list[Row]]:
+def _json_batches(stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str]) -> Iterator[list[Row]]:
     above = 0  # lines before this part
     good = False  # True once a valid row has shown that this is a file of rows
 
     def check_long(beginning: str, index: int) -> None:
-        if not _begins_like_a_row(beginning.removeprefix("\ufeff"), key_column):
-            field = "key" if key_column is None else key_column
+        if not _begins_like_a_row(beginning.removeprefix("\ufeff"), keys):
+            field = keys.names[0] if keys and keys.names else "key"
             raise (UsageError if good or index else NotRows)(
-                f"{name}:{above + index + 1}: this long line does not begin like a row: {_shown(beginning)}",
-                hint=_json_hint(beginning) or f"write one object on each line, with its field {_shown(field)} first",
+                f"{name}:{above + index + 1}: this long line does not begin like a row: {shown(beginning)}",
+                hint=_json_hint(beginning) or f"write one object on each line, with its field {shown(field)} first",
             )
 
     try:
         while lines := _next_lines(stream, check_long):
-            batch = _plain_json(lines) if key_column is None else None
+            batch = _plain_json(",".join(lines), len(lines)) if keys is None else None
             if batch is None:
-                batch = _careful_json(lines, above, name, good, key_column, left_out)
+                batch = _careful_json(lines, above, name, good, keys, left_out)
             good = good or bool(batch)
             above += len(lines)
             yield batch
@@ -329,24 +360,53 @@ def _json_batches(stream: TextIO, name: str, key_column: str | None, left_out: s
         raise _refuse(name, above + 1, "jsonl", error) from None
 
 
-def _plain_json(lines: list[str]) -> list[Row] | None:
-    """Convert lines that have only a text `key` and a text `value`, all at once. Return None for other lines."""
-    text = ",".join(lines)
-    count = len(lines)
-    if text.count('"key"') != count or text.count('"value"') != count or '"expires_at_ms"' in text:
+def _array_batches(stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str]) -> Iterator[list[Row]]:
+    array = JsonArray(stream, _DECODER)
+    batch: list[Row] = []
+    size = 0
+    first = True
+    try:
+        while array.advance():
+            if keys is None and not batch and (plain := array.take_many(_plain_json)):
+                yield plain
+            else:
+                row, text = array.take()
+                if "\n" in text:  # indentation would take much of the space
+                    text = _STRING_OR_SPACE.sub(r"\1", text)
+                batch.append(_any_json_row(row, text, keys, left_out, f"{name}:{array.line}" if first else ""))
+                size += len(text)
+                if size >= BATCH_CHARACTERS:
+                    yield batch
+                    batch, size = [], 0
+            first = False
+    except UsageError:
+        raise
+    except (ValueError, RecursionError) as error:
+        raise _refuse(name, array.line, "json", error) from None
+    yield batch
+
+
+def _plain_json(text: str, lines: int | None = None) -> list[Row] | None:
+    """Convert objects with commas between them, all at once, if they have only a text `key` and a text `value`.
+
+    Return None for any other text, or if there is not one object for each of the `lines`."""
+    count = text.count('"key"')
+    if lines not in (None, count) or text.count('"value"') != count or '"expires_at_ms"' in text:
         return None
-    if max(map(len, lines)) > PLAIN_CHARACTERS_MAX:
+    if len(text) > BATCH_CHARACTERS + LONG_LINE_CHARACTERS:
         return None
     try:
         found = json.loads(f"[{text}]")
         batch: list[Row] = [(row["key"].encode(), row["value"].encode(), None) for row in found]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None
-    return batch if len(batch) == count and sum(map(len, found)) == 2 * count else None
+    if len(batch) != count or sum(map(len, found)) != 2 * count:
+        return None
+    return batch if max(map(len, map(itemgetter(0), batch)), default=0) <= KEY_BYTES_MAX else None
 
 
 def _careful_json(
-    lines: list[str], above: int, name: str, good: bool, key_column: str | None, left_out: set[str]
+    lines: list[str], above: int, name: str, good: bool, keys: KeyColumns | None, left_out: set[str]
 ) -> list[Row]:
     batch: list[Row] = []
     line = above
@@ -356,22 +416,13 @@ def _careful_json(
             if text.isspace():
                 continue
             text = text.removeprefix("\ufeff")  # concatenated files may each have a byte order mark
-            row = _DECODER.decode(text)
-            if key_column is not None:
-                batch.append(_keyed_json_row(row, text, key_column))
-            elif type(row) is not dict or "key" not in row or "value" not in row:
-                if good or batch:
-                    raise _Bad('expected {"key": ..., "value": ...}')
-                hint = _json_hint(text) or "--key-column FIELD stores each object under the value of that field"
-                raise NotRows(f'{name}:{line}: expected {{"key": ..., "value": ...}}', hint=hint)
-            else:
-                batch.append(_json_row(row, text, left_out))
-            _check_sizes(*batch[-1][:2])
+            first_at = "" if good or batch else f"{name}:{line}"
+            batch.append(_any_json_row(_DECODER.decode(text), text, keys, left_out, first_at))
     except json.JSONDecodeError as error:
         if invalid := _INVALID.search(text):  # the encoding may be the only problem
             encoding = UnicodeEncodeError("utf-8", text, invalid.start(), invalid.end(), "")
             raise _refuse(name, line, "jsonl", encoding, text) from None
-        broken = _Bad(f"{error.msg} at column {error.colno}", "" if good or batch else _json_hint(text))
+        broken = BadRow(f"{error.msg} at column {error.colno}", "" if good or batch else _json_hint(text))
         raise _refuse(name, line, "jsonl", broken) from None
     except (ValueError, RecursionError) as error:  # UnicodeError too
         if isinstance(error, UsageError):
@@ -382,7 +433,7 @@ def _careful_json(
 
 def _json_hint(text: str) -> str:
     if text.lstrip().startswith("["):
-        return "a row is an object on a line of its own: jq -c '.[]' FILE makes them of a list"
+        return "is it one JSON array? --format json"
     if text.strip() in ("{", '{"rows": ['):
         return "each object stands on one line: jq -c . FILE"
     return "" if text.lstrip().startswith("{") else "is it CSV? --format csv"
@@ -397,11 +448,11 @@ def _from_cell(text: str) -> bytes:
     if text.startswith("b64:"):
         return _from_base64(text[4:])
     if not text:
-        raise _Bad("the key is empty", "fill it in; b64: means the empty key")
+        raise BadRow("the key is empty", "fill it in; b64: means the empty key")
     if text[0] == "\ufeff":
-        raise _Bad(f"a second file begins here: {_shown(text)}", "import joined files one by one")
-    raise _Bad(
-        f"{_shown(text)} is a long number that a spreadsheet shortened",
+        raise BadRow(f"a second file begins here: {shown(text)}", "import joined files one by one")
+    raise BadRow(
+        f"{shown(text)} is a long number that a spreadsheet shortened",
         "format its column as text and save it again, or take it as it is: --verbatim",
     )
 
@@ -435,6 +486,7 @@ class _Table:
     columns: list[str]  # empty if the file is empty
     spaced: bool = False  # a blank after each separator, as in the header `key, value`
     quoted: bool = False  # the header has quotes, so the program that wrote the file quotes cells
+    keys: KeyColumns | None = None
 
 
 def _begin(lines: Iterator[str], kind: str, name: str, layout: Layout) -> _Table:
@@ -452,8 +504,8 @@ def _begin(lines: Iterator[str], kind: str, name: str, layout: Layout) -> _Table
         above, first = above + 1, next(lines, "")
     if not first:
         return _Table([], above, separators[0], [])
-    if layout.key_column is not None:
-        return _keyed_table(first, above + 1, separators, name, layout.key_column)
+    if (keys := layout.keys()) is not None:
+        return _keyed_table(first, above + 1, separators, name, keys)
     found = _header(first, separators)
     if found is None:
         raise _no_header(first, lines, above, separators, name)
@@ -462,26 +514,28 @@ def _begin(lines: Iterator[str], kind: str, name: str, layout: Layout) -> _Table
         if column not in COLUMNS:
             wanted = ",".join(known if known in COLUMNS else "-" for known in names)
             raise UsageError(
-                f"{name}:{above + 1}: the column {_shown(column)} is none of {', '.join(COLUMNS)}",
+                f"{name}:{above + 1}: the column {shown(column)} is none of {', '.join(COLUMNS)}",
                 hint=f"to leave it out: --skip-lines {above + 1} --columns {wanted}",
             )
         if names.count(column) > 1:
-            raise UsageError(f"{name}:{above + 1}: the column {_shown(column)} appears twice", hint="keep one of them")
+            raise UsageError(f"{name}:{above + 1}: the column {shown(column)} appears twice", hint="keep one of them")
     spaced = first.count(separator) == first.count(f"{separator} ")
     return _Table([], above + 1, separator, names, spaced, '"' in first)
 
 
-def _keyed_table(header: str, line: int, separators: str, name: str, key_column: str) -> _Table:
+def _keyed_table(header: str, line: int, separators: str, name: str, keys: KeyColumns) -> _Table:
     """Read the header of a table whose rows become JSON objects. The names keep their case."""
-    separator = max(separators, key=lambda one: (key_column in (found := _names(header, one, fold=False)), len(found)))
+    wanted = set(keys.names)
+    separator = max(separators, key=lambda one: (wanted <= set(found := _names(header, one, fold=False)), len(found)))
     names = _names(header, separator, fold=False)
-    if key_column not in names:
-        hint = "--key-column takes one of: " + ", ".join(map(_shown, names[:LEFT_OUT_MAX]))
-        raise UsageError(f"{name}:{line}: there is no column {_shown(key_column)}", hint=hint)
+    for column in keys.names:
+        if column not in names:
+            hint = "--key-column takes one of: " + ", ".join(map(shown, names[:LEFT_OUT_MAX]))
+            raise UsageError(f"{name}:{line}: there is no column {shown(column)}", hint=hint)
     if len(set(names)) != len(names):
         raise UsageError(f"{name}:{line}: two columns have the same name", hint="rename one of them")
     spaced = header.count(separator) == header.count(f"{separator} ")
-    return _Table([], line, separator, names, spaced, '"' in header)
+    return _Table([], line, separator, names, spaced, '"' in header, keys)
 
 
 def _header_lines(stream: TextIO, name: str) -> Iterator[str]:
@@ -489,7 +543,7 @@ def _header_lines(stream: TextIO, name: str) -> Iterator[str]:
     for number, text in enumerate(iter(lambda: stream.readline(LONG_LINE_CHARACTERS), ""), 1):
         if len(text) == LONG_LINE_CHARACTERS:
             hint = _json_hint(text) if text.lstrip()[:1] == "[" else "the first line must name the columns"
-            raise NotRows(f"{name}:{number}: this line is too long for a header: {_shown(text)}", hint=hint)
+            raise NotRows(f"{name}:{number}: this line is too long for a header: {shown(text)}", hint=hint)
         yield text
 
 
@@ -499,18 +553,21 @@ def _no_header(first: str, lines: Iterator[str], above: int, separators: str, na
     for ahead, text in enumerate(islice(lines, TITLE_LINES_MAX), number + 1):
         if _header(text, separators) is not None:
             return UsageError(
-                f"{name}:{number}: {_shown(first.strip())} is not a header; the header is on line {ahead}",
+                f"{name}:{number}: {shown(first.strip())} is not a header; the header is on line {ahead}",
                 hint=f"--skip-lines {ahead - 1} leaves out the lines above it",
             )
     if first.lstrip()[:1] in ("{", "["):
-        return UsageError(f"{name}:{number}: this looks like JSON, not CSV", hint="is it? --format jsonl")
+        return UsageError(
+            f"{name}:{number}: this looks like JSON, not CSV",
+            hint=f"is it? --format {'json' if '[' in first.lstrip()[0] else 'jsonl'}",
+        )
     width = max(len(_names(first, separator)) for separator in separators)
     columns = ",".join(["key", "value", *["-"] * (width - 2)])
     return NotRows(
         f"{name}:{number}: the first line must name the columns key,value or key,value,expires_at_ms, not "
-        + _shown(first.strip()),
+        + shown(first.strip()),
         hint=f"without a header: --columns {columns}; with another one: --skip-lines {number} as well; "
-        "to store each row as JSON under one of its columns: --key-column NAME",
+        + KEY_COLUMN_HINT,
     )
 
 
@@ -527,7 +584,9 @@ def _csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterat
         def check_long(beginning: str, index: int) -> None:
             cells = beginning.rstrip(f"{table.separator} \r").count(table.separator) + 1
             if cells > PLAIN_CHARACTERS_MAX + len(table.columns) and not index and '"' not in beginning:
-                error = _Bad(f"at least {cells} columns instead of {len(table.columns)}", "write one row on each line")
+                error = BadRow(
+                    f"at least {cells} columns instead of {len(table.columns)}", "write one row on each line"
+                )
                 raise _refuse(name, above + 1, kind, error)
 
         while lines := lines or _next_lines(stream, check_long):
@@ -546,7 +605,7 @@ def _csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterat
 def _plain_csv(lines: list[str], table: _Table, layout: Layout) -> list[Row] | None:
     """Convert lines of two plain text cells each, all at once. Return None for any other lines."""
     text = "".join(lines)
-    if layout.key_column is not None:
+    if table.keys is not None:
         return None
     if table.columns != ["key", "value"] or '"' in text or max(map(len, lines)) > PLAIN_CHARACTERS_MAX:
         return None
@@ -578,7 +637,7 @@ def _careful_csv(
             source.append(text)
             held = 0 if number == ended else held + len(text)
             if held > layout.cell_characters_max:
-                raise _Bad(
+                raise BadRow(
                     f"a quote that opens here is not closed within {layout.cell_characters_max >> 20} MiB",
                     "close it; --cell-mib allows longer cells",
                 )
@@ -586,8 +645,9 @@ def _careful_csv(
 
     columns = table.columns
     width = len(columns)
-    keyed = layout.key_column is not None
-    key_at = columns.index("key" if layout.key_column is None else layout.key_column)
+    keys, keyed = table.keys, table.keys is not None
+    key_columns = [columns.index(column) for column in (["key"] if keys is None else keys.names)]
+    key_at = key_columns[0] if key_columns else 0
     value_at = key_at if keyed else columns.index("value")
     expiry_column = columns.index("expires_at_ms") if "expires_at_ms" in columns and not keyed else width
     batch: list[Row] = []
@@ -602,32 +662,37 @@ def _careful_csv(
     try:
         while ended < len(lines) and (cells := next(reader, None)) is not None:
             if maybe_unquoted and not unquoted and _reads_both_ways(source, cells, table):
-                raise _Bad(
+                raise BadRow(
                     "a cell begins with a quote, which may enclose the cell or be part of its text", _QUOTES_HINT
                 )
             if len(cells) != width or not cells[key_at]:
                 if not any(cell.strip() for cell in cells):
                     ended = reader.line_num
                     continue  # an empty row of a spreadsheet
-                _fit(cells, columns, table.separator)
+                _fit(cells, columns, table.separator, pad=layout.pad_rows)
             key_text, value_text = cells[key_at], cells[value_at]
             if keyed:
                 value_text = json.dumps(dict(zip(columns, cells, strict=True)), ensure_ascii=False)
-            if layout.verbatim:
+            if keys is not None and not keys.is_text:
+                parts = [cells[at] for at in key_columns]
+                if not layout.verbatim:
+                    parts = [_from_cell(part).decode() if _ODD_VALUE.match(part) else part for part in parts]
+                key, value = keys.key(parts), value_text.encode()
+            elif layout.verbatim:
                 key, value = key_text.encode(), value_text.encode()
             else:
                 key = _from_cell(key_text) if _ODD_KEY.match(key_text) else key_text.encode()
                 value = _from_cell(value_text) if _ODD_VALUE.match(value_text) else value_text.encode()
             if len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
-                _check_sizes(key, value)
-            batch.append((key, value, _expiry(cells[expiry_column]) if expiry_column < width else None))
+                check_sizes(key, value)
+            batch.append((key, value, expiry_of(cells[expiry_column]) if expiry_column < width else None))
             ended = reader.line_num
     except csv.Error as error:
         bad = _quote_error(str(error))
         if maybe_unquoted and bad.hint:
             bad.hint += "; --verbatim takes quotes as text"
         raise _refuse(name, above + ended + 1, kind, bad) from None
-    except (_Bad, UnicodeError) as error:
+    except (BadRow, UnicodeError) as error:
         raise _refuse(name, above + ended + 1, kind, error) from None
     return batch, reader.line_num
 
@@ -649,24 +714,32 @@ def _reads_both_ways(source: list[str], cells: list[str], table: _Table) -> bool
     return any(text.startswith('"') and '"' not in cell for text, cell in zip(plain[0], cells, strict=True))
 
 
-def _fit(cells: list[str], columns: list[str], separator: str) -> None:
+def _fit(cells: list[str], columns: list[str], separator: str, *, pad: bool) -> None:
     """Fit a row to the number of columns, or raise an error. Spreadsheets add and drop empty cells at the end."""
     width = len(columns)
     while len(cells) > width and not cells[-1].strip():
         cells.pop()
-    if len(cells) == width - 1 and columns[-1] == "expires_at_ms":
-        cells.append("")
+    if pad or (len(cells) == width - 1 and columns[-1] == "expires_at_ms"):
+        cells += [""] * (width - len(cells))
+    if len(cells) < width:
+        raise BadRow(
+            f"{len(cells)} columns instead of {width}: the row is shorter than the header, and ends before "
+            + shown(columns[len(cells)]),
+            "is the file complete? --pad-rows takes the missing cells as empty",
+        )
     if len(cells) != width:
-        shown = {"\t": "tab", ",": "comma", ";": "semicolon"}.get(separator, repr(separator))
-        raise _Bad(f"{len(cells)} columns instead of {width}", f"a {shown} inside a cell needs quotes around the cell")
+        named = {"\t": "tab", ",": "comma", ";": "semicolon"}.get(separator, repr(separator))
+        raise BadRow(
+            f"{len(cells)} columns instead of {width}", f"a {named} inside a cell needs quotes around the cell"
+        )
 
 
-def _quote_error(message: str) -> _Bad:
+def _quote_error(message: str) -> BadRow:
     if "unexpected end of data" in message:
-        return _Bad("a quote that opens here is not closed", "close it")
+        return BadRow("a quote that opens here is not closed", "close it")
     if "expected after" in message:
-        return _Bad("a quote ends before its cell does", 'a cell with quotes is written "5"" pipe"')
-    return _Bad(message)
+        return BadRow("a quote ends before its cell does", 'a cell with quotes is written "5"" pipe"')
+    return BadRow(message)
 
 
 # -- writing ----------------------------------------------------------------------------------------------------------
@@ -698,15 +771,19 @@ def write_rows(
 
     With `terminal`, control characters are written as JSON escapes or in base64, which read back to the same bytes.
     """
-    if kind == "jsonl":
+    if kind in ("jsonl", "json"):
+        before, between, after = ("", "", "\n") if kind == "jsonl" else ("[\n", ",\n", "")
         encode = json.JSONEncoder(ensure_ascii=False).encode
         for row in rows:
             key, value, expiry = row
             fields = {"key": _to_json(key), "value": _to_json(value)}
             if expiry is not None:
                 fields["expires_at_ms"] = expiry
-            stream.write((printable_json(encode(fields)) if terminal else encode(fields)) + "\n")
+            stream.write(before + (printable_json(encode(fields)) if terminal else encode(fields)) + after)
+            before = between
             yield row
+        if kind == "json":
+            stream.write("\n]\n" if before == between else "[]\n")
         return
     writer = csv.writer(stream, lineterminator="\n", delimiter="\t" if kind == "tsv" else ",")
     writer.writerow(COLUMNS if expiring else COLUMNS[:2])

@@ -106,7 +106,7 @@ def test_spreadsheets_save_tables_in_many_ways(text: str) -> None:
         (b'{"key": "a", "value": "1", "value": "2"}\n', ["x:1: the field 'value' appears twice"]),
         (b'{"key": 5, "value": "a"}\n', ["x:1: key must be text"]),
         (b'{"key": "a", "value": "1"}\n{"key": "b"}\n', ["x:2: expected"]),
-        (b'[{"key": "a", "value": "1"}]\n', ["x:1: expected", "jq -c '.[]'"]),
+        (b'[["a", "1"]]\n', ["x:1: expected an object"]),
         (b'{\n"key": "a",\n"value": "1"}\n', ["x:1: ", "jq -c ."]),
         (b'{"key":"a","value":"1"} {"key":"b","value":"2"}\n', ["x:1: Extra data"]),
         (b"{" * 100_000, ["x:1: "]),

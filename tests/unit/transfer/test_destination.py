@@ -95,7 +95,9 @@ def test_after_an_error_everything_is_as_before(tmp_path: Path) -> None:
         pass
 
 
-@pytest.mark.parametrize("name", ["a.parquet", "a.XLSX", "a.zip", "a.csv.zst", "a.tar.gz", "a.csv.gz.gz", "a.sqlite"])
+@pytest.mark.parametrize(
+    "name", ["a.parquet.gz", "a.XLSX", "a.zip", "a.csv.zst", "a.tar.gz", "a.csv.gz.gz", "a.sqlite"]
+)
 @pytest.mark.parametrize("command", ["export", "export --format csv", "redis export", "etcd export"])
 def test_a_name_that_stands_for_another_format_is_refused(tmp_path: Path, workdir: str, name, command, capsys) -> None:
     assert run([*command.split(), str(tmp_path / name), "--workdir", workdir]) == 2
@@ -108,6 +110,6 @@ def test_each_export_takes_only_the_names_of_its_own_formats(tmp_path: Path, wor
     for name in ("rows", "rows.txt", "rows.2026-03-01", "rows.gz"):
         assert run(["export", str(tmp_path / name), "--workdir", workdir]) == 0
     assert "warning" not in capsys.readouterr().err
-    for words in (["a.json"], ["a.csv", "--format", "jsonl"]):
+    for words in (["a.json", "--format", "jsonl"], ["a.csv", "--format", "jsonl"]):
         assert run(["export", str(tmp_path / words[0]), *words[1:], "--workdir", workdir]) == 0
         assert "gets JSON Lines" in capsys.readouterr().err

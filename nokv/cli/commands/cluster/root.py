@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
-from itertools import islice
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby, islice
 from typing import Any, TypeVar, cast
 
 import click
@@ -18,6 +19,8 @@ from nokv.operator.messages import message_values
 from nokv.operator.truth import Truth, members, read_stopped_truth, read_truth, root_events, root_state
 
 __all__ = ["root", "root_options"]
+
+ROUTINE_KINDS = ("lease-renewed", "allocator-fenced")
 
 COMMANDS = {
     "log": ("nokv.cli.commands.cluster.root:log", "Print the events of the rooted log."),
@@ -106,9 +109,13 @@ def _compact(value: Any) -> str:
 @click.option(
     "--kind", default="", help='Print only events whose kind contains this text. "lease" also includes hand-overs.'
 )
+@click.option("--all", "unfolded", is_flag=True, help="Print each lease renewal and allocator fence on its own line.")
 @output_option
-def log(addresses: list[str], from_revision: int, limit: int, kind: str, output: str) -> None:
-    """Print the events of the rooted log, oldest first."""
+def log(addresses: list[str], from_revision: int, limit: int, kind: str, unfolded: bool, output: str) -> None:
+    """Print the events of the rooted log, oldest first.
+
+    A run of lease renewals and allocator fences is folded into one line, except in JSON or if --kind asks for them.
+    """
     wanted = ("lease", "handoff") if kind == "lease" else (kind,)  # grant, seal, confirm and close
 
     found = root_events(addresses, current_tls(), from_revision=from_revision)
@@ -118,9 +125,29 @@ def log(addresses: list[str], from_revision: int, limit: int, kind: str, output:
         token = row.get("token", {})
         rest = {k: v for k, v in row.items() if k not in ("token", "kind", "time_ms")}
         details = " ".join(f"{name} {_compact(value)}" for name, value in rest.items())
-        return f"{token.get('revision', 0):>6}  {row.get('kind', '?'):<26} {details}"
+        return f"{token.get('revision', 0):>6}  {row.get('kind', '?'):<26} {row.get('summary', details)}"
 
-    emit_rows("root-log", islice(rows, limit or None), output, human)
+    events = islice(rows, limit or None)
+    fold = output == "table" and not unfolded and kind in ("", "lease")
+    emit_rows("root-log", folded(events) if fold else events, output, human)
+
+
+def folded(events: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Replace each run of routine events by one row with a `summary`."""
+    for routine, run in groupby(events, lambda event: event.get("kind") in ROUTINE_KINDS):
+        if not routine:
+            yield from run
+            continue
+        first = last = next(run)
+        counts = Counter([first["kind"]])
+        for last in run:  # noqa: B031 - it continues after the first
+            counts[last["kind"]] += 1
+        if first is last:
+            yield first
+        else:
+            kinds = ", ".join(f"{count} {kind}" for kind, count in counts.items())
+            summary = f"{kinds}, to revision {last['token']['revision']} (--all lists them)"
+            yield {"token": first["token"], "kind": "...", "summary": summary}
 
 
 @click.command()

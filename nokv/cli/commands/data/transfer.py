@@ -6,6 +6,7 @@ The formats and the file handling are in `nokv.transfer`. Export writes exactly 
 from __future__ import annotations
 
 import codecs
+import io
 import os
 import stat
 import sys
@@ -13,7 +14,7 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import click
 
@@ -32,7 +33,6 @@ from nokv.transfer.rows import (
     CELL_CHARACTERS_MAX,
     COLUMNS,
     FORMATS,
-    KINDS,
     Layout,
     Row,
     kind_of,
@@ -50,7 +50,8 @@ __all__ = ["FORMATS", "Progress", "export", "import_", "read_rows", "reading", "
 BATCH_ROWS = 1000
 BATCH_BYTES = 1 << 20
 PROGRESS_INTERVAL_S = 0.2
-KIND_NAMES = {"jsonl": "JSON Lines", "csv": "CSV", "tsv": "TSV"}
+KIND_NAMES = {"jsonl": "JSON Lines", "csv": "CSV", "tsv": "TSV", "json": "JSON", "parquet": "Parquet"}
+PARQUET_MAGIC = b"PAR1"
 SEPARATOR_NAMES = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "pipe": "|"}
 
 
@@ -215,7 +216,7 @@ def _noting_progress(store: _Loader) -> Iterator[None]:
 @click.option(
     "--format",
     "kind",
-    type=click.Choice(KINDS),
+    type=click.Choice(list(KIND_NAMES)),
     help="File format.  [default: detected from the extension, or else the content]",
 )
 @click.option("--encoding", callback=_encoding, help="Encoding of a file without a byte-order mark.  [default: utf-8]")
@@ -244,9 +245,17 @@ def _noting_progress(store: _Loader) -> Iterator[None]:
 )
 @click.option(
     "--key-column",
-    metavar="NAME",
-    help="Use this column or field as the key, and store the whole row as a JSON object.",
+    metavar="NAME[:TYPE]",
+    multiple=True,
+    help="Use this column or field as the key, and store the whole row as a JSON object. Repeat it for a key of "
+    "several parts. TYPE is str, int, float, date, datetime or uuid.",
 )
+@click.option(
+    "--number-rows",
+    is_flag=True,
+    help="Store the whole row as a JSON object, with its number, from 0, as the key or as the last part of the key.",
+)
+@click.option("--pad-rows", is_flag=True, help="Take the missing cells of a short CSV row as empty.")
 @click.option(
     "--cell-mib",
     type=click.IntRange(1, 1024),
@@ -271,7 +280,9 @@ def import_(
     skip_lines: int,
     verbatim: bool,
     quoted_cells: bool,
-    key_column: str | None,
+    key_column: tuple[str, ...],
+    number_rows: bool,
+    pad_rows: bool,
     cell_mib: int,
     confirm: str,
     dry_run: bool,
@@ -280,9 +291,10 @@ def import_(
 ) -> None:
     """Store every row of FILE (- for standard input), or the contents of a LevelDB or RocksDB directory.
 
-    FILE is JSON Lines, {"key": "...", "value": "..."}, or CSV whose header names the columns key and value. It may be
-    compressed with gzip. A value that is a JSON object, list or number is stored as JSON text. With --key-column, any
-    table or sequence of objects can be imported.
+    FILE is JSON Lines, {"key": "...", "value": "..."}, one JSON array of such objects, or CSV or Parquet with the
+    columns key and value. Text may be compressed with gzip. A value that is a JSON object, list or number is stored as
+    JSON text. With --key-column or --number-rows, any table or sequence of objects can be imported. A key that is not
+    one column of text is encoded for `db.typed`.
 
     A CSV cell b64:... holds bytes. The prefix text: is removed if the rest starts with b64:, text: or a formula
     character (= + - @), which reverses the escaping of `nokv export`.
@@ -295,9 +307,11 @@ def import_(
     foreign = {k: d for k, d in (("leveldb", from_leveldb), ("rocksdb", from_rocksdb)) if d is not None}
     _check_source(file, foreign)
     made = target.workdir is not None and not os.path.exists(target.workdir)
-    if key_column is not None and (columns is not None or foreign):
-        raise UsageError("--key-column is for a file that names its columns", hint="leave out --key-column")
-    layout = Layout(separator, columns, skip_lines, verbatim, cell_mib << 20, key_column, quoted_cells)
+    layout = Layout(
+        separator, columns, skip_lines, verbatim, cell_mib << 20, key_column, quoted_cells, number_rows, pad_rows
+    )
+    if layout.keys() is not None and (columns is not None or foreign):
+        raise UsageError("--key-column and --number-rows are for a file that names its columns", hint="leave them out")
     if foreign and (kind or encoding or layout != Layout()):
         raise UsageError("--format, --encoding, --columns and the like are for a file", hint="leave them out")
     if column_family is not None and from_rocksdb is None:
@@ -364,11 +378,8 @@ def _import_file(
         left_out: set[str] = set()
         try:
             with _noting_progress(store), packed_errors(file):
-                stream = open_text(raw, file, encoding)
-                kind = kind or kind_of(file, beginning(stream))
-                if kind == "jsonl" and layout != Layout(key_column=layout.key_column):
-                    raise UsageError("this is JSON Lines: --separator, --columns and the like are for CSV")
-                store.all(read_batches(stream, kind, file, layout, left_out))
+                kind, batches = _file_batches(raw, file, kind, encoding, layout, left_out)
+                store.all(batches)
         finally:
             progress.update(store.rows, position(), final=True)
     if left_out:
@@ -376,6 +387,25 @@ def _import_file(
     if store.expired:
         note(f"warning  {counted(store.expired, 'row')} had expired already, so reads do not find them")
     return store.rows, kind
+
+
+def _file_batches(
+    raw: BinaryIO, file: str, kind: str | None, encoding: str | None, layout: Layout, left_out: set[str]
+) -> tuple[str, Iterator[list[Row]]]:
+    """Detect the format of a file, and return it with the rows."""
+    for_csv = layout != Layout(key_column=layout.key_column, number_rows=layout.number_rows)
+    head = raw.peek(len(PARQUET_MAGIC)) if isinstance(raw, io.BufferedReader) else b""
+    if kind == "parquet" or (kind is None and (head.startswith(PARQUET_MAGIC) or promised_format(file) == "Parquet")):
+        from nokv.transfer.parquet import read_parquet
+
+        if for_csv or encoding:
+            raise UsageError("this is Parquet: --encoding, --separator, --columns and the like are for text")
+        return "parquet", read_parquet(raw, file, layout.keys())
+    stream = open_text(raw, file, encoding)
+    kind = kind or kind_of(file, beginning(stream))
+    if for_csv and kind in ("jsonl", "json"):
+        raise UsageError(f"this is {KIND_NAMES[kind]}: --separator, --columns and the like are for CSV")
+    return kind, read_batches(stream, kind, file, layout, left_out)
 
 
 def _batches(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Row]]:
@@ -413,7 +443,7 @@ def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]], 
 @click.option(
     "--format",
     "kind",
-    type=click.Choice(KINDS),
+    type=click.Choice(list(KIND_NAMES)),
     help="File format.  [default: detected from the extension, or else jsonl]",
 )
 @click.option("--bom", is_flag=True, help="Start with a byte-order mark, so that Excel recognizes UTF-8.")
@@ -429,9 +459,9 @@ def export(
     bom: bool,
     timeout_s: float,
 ) -> None:
-    """Write keys and values in key order to FILE (- for standard output), as JSON Lines or CSV.
+    """Write keys and values in key order to FILE (- for standard output), as JSON, CSV or Parquet.
 
-    A name that ends in .gz is compressed, and one that stands for another format, such as .parquet or .zip, is refused.
+    A name that ends in .gz is compressed, and one that stands for another format, such as .xlsx or .zip, is refused.
     `nokv import` reads the file back byte for byte. A CSV cell that a spreadsheet would evaluate as a formula is
     prefixed with text:.
 
@@ -445,24 +475,30 @@ def export(
         for name, text in (("prefix", prefix), ("start", start), ("end", end))
         if text is not None
     }
-    hint = "name it .jsonl, .csv or .tsv, each also with .gz; - writes to standard output, for a converter"
-    check_format(file, ("gzip", *KIND_NAMES.values()), hint=hint)
-    kind, name = kind or kind_of(file), file.lower().removesuffix(".gz")
+    hint = "name it .parquet, or .jsonl, .json, .csv or .tsv, each also with .gz; - writes to standard output"
+    name = file.lower().removesuffix(".gz")
+    kind = kind or ("parquet" if promised_format(name) == "Parquet" else kind_of(file))
+    texts = [each for each in KIND_NAMES.values() if each != "Parquet"]
+    check_format(file, ["Parquet"] if kind == "parquet" else ["gzip", *texts], hint=hint)
     if promised_format(name) not in (None, KIND_NAMES[kind]):
         note(f"warning  {file} gets {KIND_NAMES[kind]} despite its name; import it with --format {kind}")
-    elif name.endswith(".json"):
-        note(f"warning  {file} gets JSON Lines, one object on each line; `jq -s .` makes one JSON document of it")
+    if kind == "parquet":
+        from nokv.transfer.parquet import text_columns, write_parquet
     progress = Progress("exported", None)
     rows = 0
     with open_target(target, write=False, timeout_s=timeout_s) as db:
         private = target.workdir is None or is_private(target.workdir)
         with writing(file, private=private, force=force) as stream:
-            if bom:
-                stream.write("\ufeff")
-            expiring = kind != "jsonl" and db.expiring(**bounds)  # is there a third column?
-            for rows, _ in enumerate(
-                write_rows(db.rows(**bounds), stream, kind, expiring=expiring, terminal=stream.isatty()), 1
-            ):
+            if kind == "parquet":
+                if bom or stream.isatty():
+                    raise UsageError("Parquet is not text", hint="write it to a file or a pipe, without --bom")
+                text, expiring = text_columns(db.rows(**bounds)), db.expiring(**bounds)
+                written = write_parquet(db.rows(**bounds), cast(BinaryIO, stream.stream), text, expiring=expiring)
+            else:
+                stream.write("\ufeff" if bom else "")
+                expiring = kind in ("csv", "tsv") and db.expiring(**bounds)  # is there a third column?
+                written = write_rows(db.rows(**bounds), stream, kind, expiring=expiring, terminal=stream.isatty())
+            for rows, _ in enumerate(written, 1):
                 progress.update(rows, None)
         progress.update(rows, None, final=True)
         left_out = db.left_out()

@@ -1,0 +1,83 @@
+"""Makes the key of a row from some of its columns, for `nokv import --key-column` and `--number-rows`. Pure.
+
+One column without a type gives its text. Any other key has the encoding of `db.typed` (docs/formats/typed.md), so
+`--key-column name --key-column year:int` is read with `db.typed(key=(str, int), value=json)`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from datetime import date, datetime
+from typing import Any
+from uuid import UUID
+
+from nokv.api.codecs import key_codec
+from nokv.errors import UsageError
+from nokv.transfer.bad_rows import BadRow, shown
+
+__all__ = ["KeyColumns"]
+
+
+def _whole_number(text: str) -> int:
+    if not re.fullmatch(r"[+-]?[0-9]+(?:\.0+)?", text):  # programs without nullable integers add .0
+        raise ValueError("it is not a whole number")
+    return int(text.partition(".")[0])
+
+
+_TYPES: dict[str, tuple[type, Callable[[str], Any]]] = {
+    "str": (str, str),
+    "int": (int, _whole_number),
+    "float": (float, float),
+    "date": (date, date.fromisoformat),
+    "datetime": (datetime, datetime.fromisoformat),
+    "uuid": (UUID, UUID),
+}
+
+
+class KeyColumns:
+    """`columns` are names, each of which may end in a type, as in "year:int". `numbered` appends the row's number."""
+
+    def __init__(self, columns: Sequence[str], *, numbered: bool = False) -> None:
+        split = [column.rpartition(":") for column in columns]
+        typed = [
+            (name, kind) if colon and kind in _TYPES else (name + colon + kind, "str") for name, colon, kind in split
+        ]
+        self.names = [name for name, _ in typed]
+        if len(set(self.names)) != len(self.names):
+            raise UsageError("--key-column names a column twice", hint="name each column once")
+        self._types = [kind for _, kind in typed]
+        kinds = [_TYPES[kind][0] for kind in self._types] + [int] * numbered
+        self.is_text = kinds == [str]
+        self._encode = key_codec(tuple(kinds) if len(kinds) > 1 else kinds[0]).encode
+        self._numbered = numbered
+        self._rows = 0
+
+    def key(self, cells: Sequence[object]) -> bytes:
+        """Return the key of the next row, given its values in the order of `names`. Raise BadRow."""
+        parts = [self._part(*each) for each in zip(self.names, self._types, cells, strict=True)]
+        if self._numbered:
+            parts.append(self._rows)
+        self._rows += 1
+        try:
+            key = self._encode(tuple(parts) if len(parts) > 1 else parts[0])
+        except UnicodeError:
+            raise
+        except (ValueError, OverflowError) as error:
+            raise BadRow(f"{shown(repr(parts))} cannot be a key: {error}", "choose another --key-column") from None
+        if not key:
+            raise BadRow(f"the key {shown(self.names[0])} is empty", "fill it in, or add --number-rows")
+        return key
+
+    @staticmethod
+    def _part(name: str, kind: str, cell: object) -> Any:
+        if cell is None or isinstance(cell, (dict, list, bytes)):
+            raise BadRow(f"the key {shown(name)} must be text or a number", "fill it in, or use --number-rows instead")
+        text = (
+            str(cell).lower() if isinstance(cell, bool) else cell.isoformat() if isinstance(cell, date) else str(cell)
+        )
+        try:
+            return _TYPES[kind][1](text if kind == "str" else text.strip())
+        except ValueError:
+            hint = f"write it as in ISO 8601, or take it as text: {name}:str" if "date" in kind else f"try {name}:str"
+            raise BadRow(f"the key {shown(name)} is not of the type {kind}: {shown(text)}", hint) from None

@@ -1,0 +1,160 @@
+"""Import and export of JSON arrays and Parquet, and keys that are made from columns."""
+
+import io
+import json
+import math
+import sys
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from pathlib import Path
+from unittest import mock
+
+import pyarrow
+import pyarrow.parquet
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import nokv
+from nokv.transfer import json_array, parquet
+from nokv.transfer.rows import Layout, read_rows
+from tests.e2e.commands import call, ok
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def stored(key=bytes, value=bytes, path="db"):
+    with nokv.open(path, read_only=True) as db:
+        return dict(db.typed(key=key, value=value))
+
+
+def array_rows(text, chunk, **layout):
+    with mock.patch.object(json_array, "CHUNK_CHARACTERS", chunk):
+        return list(read_rows(io.StringIO(text), "json", "f", Layout(**layout)))
+
+
+TEXT = st.text('ab{}[],"\\ \né\U0001f600', max_size=5)
+VALUES = st.recursive(
+    TEXT | st.integers() | st.booleans() | st.none() | st.floats(allow_nan=False, allow_infinity=False),
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(TEXT, inner, max_size=2),
+    max_leaves=3,
+)
+
+
+@given(st.lists(st.tuples(TEXT, TEXT | VALUES), max_size=5), st.integers(1, 80), st.sampled_from([None, 2]), st.data())
+def test_an_array_is_read_as_json_loads_reads_it_wherever_its_chunks_end(pairs, chunk, indent, data):
+    text = json.dumps([{"key": key, "value": value} for key, value in pairs], indent=indent)
+    for (key, value), row in zip(pairs, array_rows(text, chunk), strict=True):
+        assert (row[0].decode(), row[1].decode() if isinstance(value, str) else json.loads(row[1])) == (key, value)
+    assert [json.loads(row[1]) for row in array_rows(text, chunk, number_rows=True)] == json.loads(text)
+    at = data.draw(st.integers(0, len(text) - 1))
+    for damaged in (text[:at], text[:at] + text[at + 1 :], text[:at] + "," + text[at:], text + text):
+        try:
+            found = array_rows(damaged, chunk)
+        except nokv.UsageError:
+            continue
+        assert [row[0].decode() for row in found] == [row["key"] for row in json.loads(damaged)]
+
+
+def test_an_error_in_an_array_names_its_line_without_reading_on():
+    good = '{"key": "a", "value": "b"},\n' * 20_000
+    stream = io.StringIO(f'[\n{good}{{"key": oops}},\n{good}]')
+    with pytest.raises(nokv.UsageError, match=r"f:20002: Expecting value: 'oops"):
+        list(read_rows(stream, "json", "f"))
+    assert stream.tell() < 1.6 * len(good)
+
+
+@dataclass
+class Sale:
+    shop: str
+    year: int
+    share: float
+
+
+SALES = [{"shop": "a:b", "year": 2000, "share": 0.5}, {"shop": "a:b", "year": 999, "share": 1.0}]
+
+
+@pytest.mark.parametrize("name", ["f.csv", "f.json", "f.jsonl", "f.parquet"])
+def test_every_format_gives_the_same_typed_keys(name):
+    Path("f.csv").write_text("shop,year,share\na:b,2000,0.5\na:b,999,1.0\n")
+    Path("f.json").write_text(json.dumps(SALES, indent=2))
+    Path("f.jsonl").write_text("\n".join(map(json.dumps, SALES)))
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(SALES), "f.parquet")
+    late, early = (Sale(**sale) for sale in SALES)
+    assert "--key-column" in call("import", name, "--db", "none").stderr
+    for path, options, kind, expected in [
+        ("1", "--key-column shop --key-column year:int", (str, int), {("a:b", 999): early, ("a:b", 2000): late}),
+        ("2", "--key-column share", str, {"0.5": late, "1.0": early}),
+        ("3", "--number-rows", int, {0: late, 1: early}),
+        ("4", "--key-column shop --number-rows", (str, int), {("a:b", 0): late, ("a:b", 1): early}),
+    ]:
+        ok("import", name, "--workdir", path, *options.split())
+        assert list(stored(kind, Sale, path).items()) == list(expected.items())
+    assert "not of the type int" in call("import", name, "--workdir", "5", "--key-column", "share:int").stderr
+    assert "'shop', 'year'" in call("import", name, "--workdir", "5", "--key-column", "nr").stderr
+
+
+def test_a_short_row_is_refused_with_that_cause_or_is_padded():
+    Path("f.csv").write_text("id,name,note\n1,Ada\n")
+    error = call("import", "f.csv", "--workdir", "db", "--key-column", "id").stderr
+    assert "f.csv:2" in error and "shorter than the header" in error and "--pad-rows" in error
+    ok("import", "f.csv", "--workdir", "db", "--key-column", "id", "--pad-rows")
+    assert stored(str, json) == {"1": {"id": "1", "name": "Ada", "note": ""}}
+
+
+@pytest.mark.parametrize("name", ["f.parquet", "f.json", "f.json.gz"])
+@pytest.mark.parametrize("pairs", [{}, {b"": b"", "é".encode(): b"text"}, {b"a": b"1", b"b": b"2", b"\xff": b"\0\xfe"}])
+def test_an_export_reads_back(name, pairs, monkeypatch):
+    monkeypatch.setattr(parquet, "GROUP_ROWS_MAX", 2)
+    with nokv.open("db") as db:
+        db.put_many(pairs, ttl=timedelta(hours=1) if len(pairs) == 3 else None)
+    ok("export", name, "--db", "db")
+    ok("import", name, "--workdir", "copy")
+    assert stored(path="copy") == pairs and ok("export", "-", "--db", "copy") == ok("export", "-", "--db", "db")
+    if name == "f.json":
+        assert len(json.loads(Path(name).read_text())) == len(pairs)
+    elif name == "f.parquet":
+        kinds = ["binary", "binary", "int64"] if len(pairs) == 3 else ["string", "string"]
+        assert list(map(str, pyarrow.parquet.read_schema(name).types)) == kinds
+
+
+@dataclass
+class Cells:
+    day: date
+    at: datetime
+    price: Decimal
+    raw: bytes
+    took: timedelta
+    scores: list[float]
+
+
+def test_the_types_of_parquet_reach_a_dataclass():
+    at = datetime(2026, 1, 2, 3, tzinfo=UTC)
+    cells = Cells(at.date(), at, Decimal("1.10"), b"\xff", timedelta(seconds=1.5), [math.inf])
+    columns = {name: [cell] for name, cell in vars(cells).items()}
+    columns["at"] = pyarrow.array([at], pyarrow.timestamp("ns", "Asia/Tokyo"))
+    pyarrow.parquet.write_table(pyarrow.table(columns), "f.parquet")
+    ok("import", "f.parquet", "--workdir", "db", "--key-column", "day:date", "--key-column", "at:datetime")
+    assert stored((date, datetime), Cells) == {(at.date(), at): cells}
+
+
+def test_a_damaged_parquet_file_is_refused():
+    with nokv.open("db") as db:
+        db.put_many({b"%d" % n: b"value %d" % n for n in range(100)})
+    ok("export", "f.parquet", "--db", "db")
+    data = Path("f.parquet").read_bytes()
+    for damaged in (data[:-20], data[:100] + bytes([data[100] ^ 1]) + data[101:], b"key,value\n"):
+        Path("g.parquet").write_bytes(damaged)
+        assert "cannot be read as Parquet" in call("import", "g.parquet", "--workdir", "copy").stderr
+    assert not stored(path="copy")
+
+
+def test_parquet_without_pyarrow_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    monkeypatch.delitem(sys.modules, "nokv.transfer.parquet")
+    nokv.open("db").close()
+    assert "nokv[parquet]" in call("export", "f.parquet", "--db", "db").stderr and not Path("f.parquet").exists()
