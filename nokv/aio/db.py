@@ -12,25 +12,34 @@ from typing import Any, TypeVar
 
 from nokv._ext.base.batch import WriteBatch
 from nokv.aio.handles import AsyncFamily, AsyncSnapshot, Reads, Writes
-from nokv.aio.threads import Host
+from nokv.aio.threads import Host, threaded
 from nokv.aio.transaction import AsyncTransaction
 from nokv.aio.watch import AsyncWatcher
 from nokv.api.derived import run_async_transaction
 from nokv.api.types import Isolation
 from nokv.engine.db import DB
 from nokv.engine.sst.external import ExportedFile
-from nokv.engine.tree.verify import VerifyReport
 
 __all__ = ["AsyncDB"]
 
 T = TypeVar("T")
-Path = str | os.PathLike[str]
 
 
 class AsyncDB(Reads, Writes):
     """An open directory, as returned by `nokv.aio.open`. `async with` closes it."""
 
     _target: DB
+
+    write = threaded(DB.write)
+    drop_family = threaded(DB.drop_family)
+    flush = threaded(DB.flush)
+    refresh = threaded(DB.refresh)
+    sync = threaded(DB.sync)
+    checkpoint = threaded(DB.checkpoint)
+    ingest_sst = threaded(DB.ingest_sst)
+    verify = threaded(DB.verify)
+    check = threaded(DB.check)
+    stats = threaded(DB.stats)
 
     def __init__(self, host: Host, inner: DB) -> None:
         self._host = host
@@ -40,10 +49,6 @@ class AsyncDB(Reads, Writes):
     def write_batch(self, sync: bool | None = None) -> BatchBlock:
         """Collect writes in an `async with` block, and apply them atomically at its end unless it raises."""
         return BatchBlock(self, sync)
-
-    async def write(self, batch: WriteBatch, *, sync: bool | None = None) -> None:
-        """Apply all operations of the batch, in order, atomically."""
-        await self._host.call(self._target.write, batch, sync=sync)
 
     def watch(self, *, prefix: bytes = b"", family: str | None = None) -> AsyncWatcher:
         """Return an asynchronous iterator of the changes from now on, as `DB.watch` does."""
@@ -74,10 +79,6 @@ class AsyncDB(Reads, Writes):
         """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""
         return AsyncFamily(self._host, self._target, await self._host.call(self._target.family, name, create=create))
 
-    async def drop_family(self, name: str) -> None:
-        """Delete the family and everything in it. Its handles raise NotFound afterwards."""
-        await self._host.call(self._target.drop_family, name)
-
     def families(self) -> Families:
         """Return the id of each family by its name. The result may be awaited, as on a cluster."""
         return Families(self._target.families())
@@ -87,40 +88,13 @@ class AsyncDB(Reads, Writes):
         """The durability of a write without `sync=True`: "process", "interval" or "sync"."""
         return self._target.durability
 
-    async def flush(self) -> None:
-        await self._host.call(self._target.flush)
-
-    async def refresh(self) -> bool:
-        """Make a read-only database see what the writer has done since. Return False if nothing has changed."""
-        return await self._host.call(self._target.refresh)
-
-    async def sync(self) -> None:
-        """Write to disk everything that has been written so far."""
-        await self._host.call(self._target.sync)
-
-    async def checkpoint(self, directory: Path) -> None:
-        await self._host.call(self._target.checkpoint, directory)
-
     async def export_sst(
         self,
-        directory: str | Path,
+        directory: str | os.PathLike[str],
         ranges: Sequence[tuple[str, bytes | None, bytes | None]] | None = None,
         **options: Any,
     ) -> list[ExportedFile]:
         return await self._host.call(self._target.export_sst, directory, ranges, **options)
-
-    async def ingest_sst(self, tables: Sequence[str | Path | Sequence[str]]) -> None:
-        await self._host.call(self._target.ingest_sst, tables)
-
-    async def verify(self) -> VerifyReport:
-        return await self._host.call(self._target.verify)
-
-    async def check(self) -> VerifyReport:
-        return await self._host.call(self._target.check)
-
-    async def stats(self) -> dict[str, Any]:
-        """Return counters and gauges, grouped by subject."""
-        return await self._host.call(self._target.stats)
 
     @property
     def closed(self) -> bool:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
 from types import TracebackType
-from typing import Any, Literal, TypeVar, cast, overload
+from typing import Any, Literal, TypeVar, overload
 
 from nokv._ext.db.db import Family, Snapshot, SnapshotFamily
 from nokv.aio.scan import AsyncIterator, AsyncScan
-from nokv.aio.threads import Host
+from nokv.aio.threads import Host, threaded
 from nokv.api.derived import MISSING, count_rows
 from nokv.api.typed_method import async_typed
 from nokv.api.types import UNREAD, BytesLike, Pairs, Ttl
@@ -109,24 +109,19 @@ class Writes:
     _host: Host
     _target: Any  # a DB or a Family
 
+    get_versioned = threaded(DB.get_versioned)
+    ttl = threaded(DB.ttl)
+    popitem = threaded(DB.popitem)
+    update = threaded(DB.update)
+    setdefault = threaded(DB.setdefault)
+    clear = threaded(DB.clear)
+    delete = threaded(DB.delete)
+    delete_range = threaded(DB.delete_range)
+    compact = threaded(DB.compact)
+    put_many = threaded(DB.put_many)
+
     async def _blocking(self, function: Callable[[Any], T]) -> T:
         return await self._host.call(function, self._target)
-
-    async def get_versioned(self, key: Buffer) -> tuple[bytes | None, int]:
-        """Return the value of `key` and its version, which `expect` takes. A missing key gives (None, 0)."""
-        return cast("tuple[bytes | None, int]", await self._host.call(self._target.get_versioned, key))
-
-    async def ttl(self, key: Buffer) -> int | None:
-        """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
-        return cast("int | None", await self._host.call(self._target.ttl, key))
-
-    async def popitem(self, *, sync: bool | None = None) -> tuple[bytes, bytes]:
-        """Atomically delete the first key and return it with its value. Raise NotFound if there is none."""
-        return cast("tuple[bytes, bytes]", await self._host.call(self._target.popitem, sync=sync))
-
-    async def update(self, other: Any = (), /) -> None:
-        """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
-        await self._host.call(self._target.update, other)
 
     @overload
     async def pop(self, key: Buffer, *, sync: bool | None = None) -> bytes: ...
@@ -135,16 +130,6 @@ class Writes:
     async def pop(self, key: Buffer, default: Any = MISSING, *, sync: bool | None = None) -> Any:
         """Atomically delete `key` and return its value. If it is missing, return `default` or raise NotFound."""
         return await self._host.call(self._target.pop, key, default, sync=sync)
-
-    async def setdefault(
-        self, key: Buffer, default: Buffer | None = None, *, ttl: Ttl = None, sync: bool | None = None
-    ) -> bytes:
-        """Return the value of `key`. If it is missing, atomically store `default` with `ttl` and return that."""
-        return cast(bytes, await self._host.call(self._target.setdefault, key, default, ttl=ttl, sync=sync))
-
-    async def clear(self, *, sync: bool | None = None) -> None:
-        """Delete every key atomically. The cost does not depend on their number."""
-        await self._host.call(self._target.clear, sync=sync)
 
     @overload
     async def put(self, key: Buffer, value: BytesLike, *, ttl: Ttl = None, sync: bool | None = None) -> None: ...
@@ -157,29 +142,6 @@ class Writes:
     ) -> Any:
         """Store `value` under `key`. See `DB.put` for `ttl` and `expect`."""
         return await self._host.call(self._target.put, key, value, ttl=ttl, expect=expect, sync=sync)
-
-    async def delete(self, key: Buffer, *, expect: int | None = None, sync: bool | None = None) -> None:
-        """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
-        await self._host.call(self._target.delete, key, expect=expect, sync=sync)
-
-    async def delete_range(
-        self,
-        start: Buffer | None = None,
-        end: Buffer | None = None,
-        *,
-        prefix: Buffer | None = None,
-        sync: bool | None = None,
-    ) -> None:
-        """Delete every key with start <= key < end, or with this prefix, atomically. None means no bound."""
-        await self._host.call(self._target.delete_range, start, end, prefix=prefix, sync=sync)
-
-    async def compact(self, start: bytes | None = None, end: bytes | None = None) -> None:
-        """Rewrite the tables that overlap start <= key < end without overwritten, deleted and expired values."""
-        await self._host.call(self._target.compact, start, end)
-
-    async def put_many(self, pairs: Pairs, *, ttl: Ttl = None, atomic: bool = True, sync: bool | None = None) -> None:
-        """Store all pairs atomically."""
-        await self._host.call(self._target.put_many, pairs, ttl=ttl, sync=sync)
 
 
 class AsyncFamily(Reads, Writes):

@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Callable
+import inspect
+from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from nokv.errors import Closed, UsageError
 
-__all__ = ["Host", "outcome"]
+__all__ = ["Host", "outcome", "threaded"]
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -55,6 +56,24 @@ class Host:
 
             self.closing = closer.submit(shut)
         await outcome(self.closing)
+
+
+def threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+    """Derive a coroutine method from a blocking one, with its signature and docstring.
+
+    It calls the method of that name of the handle `_target`, on a thread of `_host`."""
+
+    async def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        found: T = await self._host.call(getattr(self._target, method.__name__), *args, **kwargs)
+        return found
+
+    signature = inspect.signature(method)
+    own, *others = signature.parameters.values()
+    if not any(each.kind is each.POSITIONAL_ONLY for each in others):  # compiled methods show `self, /`
+        signature = signature.replace(parameters=[own.replace(kind=own.POSITIONAL_OR_KEYWORD), *others])
+    derived: Any = call
+    derived.__name__, derived.__doc__, derived.__signature__ = method.__name__, method.__doc__, signature
+    return call
 
 
 async def outcome(future: concurrent.futures.Future[T]) -> T:

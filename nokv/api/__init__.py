@@ -26,6 +26,7 @@ if TYPE_CHECKING:
         Store,
         Transaction,
     )
+    from nokv.api.stats import Stats
 
 __all__ = [
     "AsyncKeyspace",
@@ -35,6 +36,7 @@ __all__ = [
     "Batch",
     "Keyspace",
     "Reader",
+    "Stats",
     "Store",
     "Transaction",
 ]
@@ -44,6 +46,6 @@ def __getattr__(name: str) -> Any:
     """Load the protocols on first use, so that `nokv.open` does not pay for them."""
     if name not in __all__:
         raise AttributeError(f"module 'nokv.api' has no attribute {name!r}")
-    from nokv.api import protocols
+    from nokv.api import protocols, stats
 
-    return getattr(protocols, name)
+    return getattr(stats if name == "Stats" else protocols, name)

@@ -135,7 +135,7 @@ def _has_unlogged_writes(db: nokv.DB) -> bool:
     with nokv.open(db.path, read_only=True, files=db._files) as reader:
         assert isinstance(reader._parts, Reader)
         layers = reader._parts._layers
-        late = bool(layers) and layers[-1].first > reader.stored_sequence + 1
+        late = bool(layers) and layers[-1].first > reader._stored_sequence + 1
         return reader.sequence < sequence or late or any(layer.gap for layer in layers)
 
 

@@ -18,9 +18,10 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict
-from functools import partial
+from functools import partial, wraps
+from operator import attrgetter
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import nokv
 from nokv._ext.base.batch import WriteBatch
@@ -57,6 +58,7 @@ from nokv.env.signals import finish_first
 from nokv.errors import NoKVError, NotFound, NotSupported, UsageError
 
 if TYPE_CHECKING:
+    from nokv.api.stats import Stats
     from nokv.engine.transaction import Transaction
     from nokv.engine.watch import Source, Watcher
 
@@ -113,6 +115,11 @@ class Parts(Protocol):
     def abandon(self) -> None:
         """Release the files of a database that was garbage collected without a close. The threads have stopped."""
         ...
+
+
+def _released(method: Callable[..., T]) -> Callable[..., T]:
+    """Return a method that calls the internal `method`, which earlier releases had under a public name."""
+    return wraps(method)(lambda self, *args, **kwargs: getattr(self, method.__name__)(*args, **kwargs))
 
 
 # The compiled core is a base class instead of a member, so that put and get do not pay for an indirection.
@@ -237,7 +244,7 @@ class DB(Core, DirectoryMapping):
         self.flush()
         compactor.merge(self, merge)
 
-    def reclaim(self) -> None:
+    def _reclaim(self) -> None:
         """Flush if the deletes in memory would free much space, and start the compactions that are due.
 
         A directory does this by itself when it is idle. A server, which decides when to flush, calls it."""
@@ -247,13 +254,13 @@ class DB(Core, DirectoryMapping):
         background.compactor.submit_idle(self)
         background.versions.remove_obsolete()
 
-    def enable_table_format(self) -> None:
+    def _enable_table_format(self) -> None:
         """Let a directory of a cluster write table format 3, which releases up to 0.2.0 cannot read.
 
         Any other directory writes format 3 or 4 already. The option `table_format` takes precedence."""
         self._versions.default_format = max(self._versions.default_format, 3)
 
-    def on_flush(self, callback: Callable[[], None]) -> None:
+    def _call_after_flush(self, callback: Callable[[], None]) -> None:
         """Register `callback()` to run on the thread that finishes a flush, after its manifest edit is durable."""
         self._on_flush.append(callback)
 
@@ -291,7 +298,7 @@ class DB(Core, DirectoryMapping):
         writer.logged(self, sync)
 
     @property
-    def stored_sequence(self) -> int:
+    def _stored_sequence(self) -> int:
         """An upper bound of the sequence numbers in tables."""
         return self._versions.last_sequence
 
@@ -458,7 +465,7 @@ class DB(Core, DirectoryMapping):
         """Return the size on disk of the tables and value files."""
         return stored_bytes(self._versions.current)
 
-    def outline(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]], pieces: int = 1) -> list[Piece]:
+    def _outline(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]], pieces: int = 1) -> list[Piece]:
         """Estimate the size and key distribution of the tables in each (family, start, end).
 
         Their data is not read. Each table contributes at most `pieces` + 1 points.
@@ -531,7 +538,7 @@ class DB(Core, DirectoryMapping):
         """Return True if a table has anything in these ranges, even a delete. Linked tables are refused there."""
         return has_entries(self._versions, ranges)
 
-    def link_tables(self, directory: str) -> list[ExportedFile]:
+    def _link_tables(self, directory: str) -> list[ExportedFile]:
         """Flush, and hard-link every live table into `directory`. The errors are those of `export_sst`."""
         from nokv.engine.directory.checks import directory_name, typed_os_errors
 
@@ -678,6 +685,7 @@ class DB(Core, DirectoryMapping):
     # -- properties and statistics ------------------------------------------------------------------------------------
     @property
     def closed(self) -> bool:
+        """True after `close`."""
         return self.state != 0
 
     @property
@@ -694,12 +702,13 @@ class DB(Core, DirectoryMapping):
 
     @property
     def mode(self) -> str:
+        """The mode of the directory, which is "standalone" unless it has been promoted."""
         return read_mode(self.path, self._files).mode
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> Stats:
         """Return counters and gauges, grouped by subject. This does not read from disk."""
         self._check_open()
-        return self._parts.stats(self)
+        return cast("Stats", self._parts.stats(self))
 
     def __repr__(self) -> str:
         return f"<nokv.DB {self.path!r} {'closed' if self.closed else 'open'}>"
@@ -709,7 +718,6 @@ class DB(Core, DirectoryMapping):
         """Release the directory, and all memory and files that no open iterator uses. Closing twice is harmless.
 
         The memtable is flushed. If it is small or the flush fails, its data stays in the synced log for the next open.
-        `on_flush` callbacks are not called.
 
         An interrupt (Ctrl-C) ends the wait but not the close. The directory stays locked until no background thread can
         write to it, and another `close` resumes the wait."""
@@ -813,6 +821,14 @@ class DB(Core, DirectoryMapping):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+    # These names were released, so they keep working. `dir` and the reference leave them out.
+    reclaim = _released(_reclaim)
+    enable_table_format = _released(_enable_table_format)
+    on_flush = _released(_call_after_flush)
+    stored_sequence = property(attrgetter("_stored_sequence"))
+    outline = _released(_outline)
+    link_tables = _released(_link_tables)
 
 
 def _before_fork() -> None:

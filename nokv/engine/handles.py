@@ -73,12 +73,15 @@ class ReadMapping(Mapping[bytes, bytes]):
         return count_rows(self.scan(start, end, prefix=prefix, values=False))
 
     def keys(self) -> KeysView[bytes]:
+        """Return a view of the keys, in their order. An iteration reads one snapshot."""
         return keys_of(self)
 
     def items(self) -> ItemsView[bytes, bytes]:
+        """Return a view of the pairs, in the order of the keys. An iteration reads one snapshot."""
         return Items(self)
 
     def values(self) -> ValuesView[bytes]:
+        """Return a view of the values, in the order of the keys. An iteration reads one snapshot."""
         return Values(self)
 
     typed = blocking_typed
@@ -126,6 +129,9 @@ INTERNALS = frozenset(
         "flushed_get",
         "enable_table_format",
         "reclaim",
+        "link_tables",
+        "on_flush",
+        "outline",
         "stored_sequence",
         "snapshot_sequences",
     )

@@ -52,7 +52,7 @@ class Database(Protocol):
     _now_ms: Callable[[], int]
 
     @property
-    def stored_sequence(self) -> int: ...
+    def _stored_sequence(self) -> int: ...
     def snapshot(self) -> Snapshot: ...
     def _check_open(self) -> None: ...
     def _family_number(self, family: object) -> int: ...
@@ -284,7 +284,7 @@ class Transaction(TransactionMethods):
                 continue  # no part of this range was read
             looked.append((_head(family, first), _after(family) if end is None else _head(family, end)))
         looked.sort()
-        found = self._changed(self._db, sequence, looked, self._db.stored_sequence > sequence)
+        found = self._changed(self._db, sequence, looked, self._db._stored_sequence > sequence)
         if found is not None:
             raise Conflict(
                 "something that this transaction read was written meanwhile",

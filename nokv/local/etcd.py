@@ -64,6 +64,7 @@ class EtcdThread:
             raise server.refusal
 
     def close(self) -> None:
+        """Stop the member. Raise the error that has stopped it, if there was one."""
         self._closing.cancel()
         self._thread.join()
         failure, self._failure = self._failure, None

@@ -64,7 +64,7 @@ def export_seed(db: Any, workdir: str, region_id: int, peer_id: int, files: File
     check_seed_names(workdir, files)
     remove_seed(workdir, files)
     files.makedirs(staging)
-    exported = db.link_tables(staging)
+    exported = db._link_tables(staging)
     manifest = SeedManifest(
         region_id,
         peer_id,

@@ -275,7 +275,7 @@ class RegionStore(StoreContext):
             self.meta.save_format_v3()
             self.new_format.v3 = True
             self.other_stores.older.clear()  # All stores have been upgraded since they reported missing abilities.
-        self.db.enable_table_format()
+        self.db._enable_table_format()
 
     def region_changed(self, peer: StorePeer) -> None:
         self._meet_members(peer)

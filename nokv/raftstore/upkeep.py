@@ -33,7 +33,7 @@ class Upkeep:
         self._flushing: asyncio.Task[None] | None = None
         self._stopped = False
         loop = asyncio.get_running_loop()
-        store.db.on_flush(lambda: self._after_flush(loop))
+        store.db._call_after_flush(lambda: self._after_flush(loop))
 
     def stop(self) -> None:
         self._stopped = True

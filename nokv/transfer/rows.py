@@ -531,6 +531,7 @@ def _keyed_table(header: str, line: int, separators: str, name: str, keys: KeyCo
     for column in keys.names:
         if column not in names:
             hint = "--key-column takes one of: " + ", ".join(map(shown, names[:LEFT_OUT_MAX]))
+            hint += "; if the header is further down: --skip-lines N"
             raise UsageError(f"{name}:{line}: there is no column {shown(column)}", hint=hint)
     if len(set(names)) != len(names):
         raise UsageError(f"{name}:{line}: two columns have the same name", hint="rename one of them")

@@ -1,14 +1,19 @@
 """Generate the reference pages of the manual from the docstrings of the public API and from the commands.
 
 The API is read from the imported objects, because many methods are compiled and have no Python source to parse.
+The examples are in `api_examples.txt`.
 """
 
 from __future__ import annotations
 
+import doctest
+import functools
 import inspect
 import pkgutil
 import re
 from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import click
@@ -16,12 +21,16 @@ import click
 import nokv
 from nokv.cli.main import SECTIONS
 from nokv.cli.tree import context_of, every_command, summaries
+from nokv.engine.handles import INTERNALS
 
 SIGNATURE_WIDTH = 80
 API = {
     "embedded": (
         "Embedded database",
-        [f"nokv:{name}" for name in ("open", "DB", "Family", "Snapshot", "Transaction", "WriteBatch", "Iterator")],
+        [
+            f"nokv:{name}"
+            for name in ("open", "DB", "Family", "Snapshot", "Transaction", "WriteBatch", "Iterator", "Typed")
+        ],
     ),
     "cluster": (
         "Cluster client",
@@ -34,7 +43,8 @@ API = {
     "asyncio": (
         "Asyncio",
         [
-            *(f"nokv.aio:{name}" for name in nokv.aio.__all__),
+            "nokv.aio:open",
+            *(f"nokv.aio:{name}" for name in nokv.aio.__all__ if name != "open"),
             "nokv.client:connect_async",
             "nokv.client:AsyncClusterClient",
         ],
@@ -55,38 +65,159 @@ API = {
 }
 """Maps the name of a page to its title and its objects."""
 
+HIDDEN = INTERNALS | {"payload", "keeps_ttl", "known_route", "seen_ts"}
+CONSTRUCTED = ("nokv.Cache", "nokv.local.etcd.EtcdThread")  # the other classes come from a function or a method
+MODELS = ("Iterator", "Transaction", "Snapshot", "Typed", "ClusterClient")
+"""Classes whose examples also stand for the classes that have their name in theirs. All fall back on `DB`."""
+TTL_WARNING = "**A number as `ttl` is milliseconds**, unlike `--ttl` and a cache's `expire`. Prefer a `timedelta`."
+SETUP = """import asyncio
+from datetime import timedelta
+from pathlib import Path
+import nokv, nokv.client
+
+db = nokv.open("data")
+db.put_many({b"user:1": b"Ada", b"user:2": b"Grace", b"user:3": b"Edsger"})"""
+EXAMPLES = {
+    name: text.strip()
+    for names, text in re.findall(
+        r"(?ms)^== (.*?)\n(.*?)(?=^== |\Z)", Path(__file__).with_name("api_examples.txt").read_text()
+    )
+    for name in names.split()
+}
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A function or a class, as "nokv.open", or a member of a class, as "DB.put"."""
+
+    page: str
+    name: str
+    value: Any
+    owner: type | None = None
+
+    @property
+    def is_callable(self) -> bool:
+        return self.name in CONSTRUCTED or (callable(self.value) and not inspect.isclass(self.value))
+
+    @property
+    def member(self) -> str:
+        return self.name.rpartition(".")[2]
+
+    def link(self, text: str | None = None) -> str:
+        return f"[`{text or self.name}`]({self.page}.md#{self.name.replace('.', '').lower()})"
+
+
+@functools.cache
+def entries() -> list[Entry]:
+    found = []
+    for page, (_, paths) in API.items():
+        for path in paths:
+            value = pkgutil.resolve_name(path)
+            found.append(Entry(page, path.replace(":", "."), value))
+            if inspect.isclass(value) and not issubclass(value, BaseException):
+                found += _members(page, value)
+    return found
+
+
+def _members(page: str, kind: type) -> Iterator[Entry]:
+    for member in sorted(name for name in dir(kind) if name[0] != "_" and name not in HIDDEN):
+        value = getattr(kind, member)
+        is_ours = next(base for base in kind.__mro__ if member in vars(base)).__module__.startswith("nokv")
+        if is_ours and (callable(value) or (inspect.isdatadescriptor(value) and inspect.getdoc(value))):
+            yield Entry(page, f"{kind.__name__}.{member}", value, kind)
+
+
+@functools.cache
+def _by_name() -> dict[str, Entry]:
+    """Return the entries by their names. Classes are also listed without their module."""
+    return {e.member: e for e in entries() if inspect.isclass(e.value)} | {e.name: e for e in entries()}
+
+
+def _counterparts(entry: Entry) -> list[Entry]:
+    """Return the entry, and those that describe the same method of a more basic class."""
+    if entry.owner is None or entry.page == "tools":
+        return [entry]
+    models = [model for model in MODELS if model in entry.owner.__name__] + ["DB", "AsyncDB"]
+    return [entry, *filter(None, (_by_name().get(f"{model}.{entry.member}") for model in models))]
+
+
+def example_for(entry: Entry) -> Entry | None:
+    """Return the entry under which the example for this one stands."""
+    return next((each for each in _counterparts(entry) if each.name in EXAMPLES), None)
+
+
+def description(entry: Entry) -> str:
+    texts = (inspect.getdoc(each.value) or "" for each in _counterparts(entry))
+    return next((text for text in texts if text and not text.startswith("D.")), "")  # "D." begins those of `Mapping`
+
+
+def example_names(*, cluster: bool) -> list[str]:
+    """Return one name for each example that needs a cluster, or for each that needs none."""
+    names = {text: name for name, text in reversed(EXAMPLES.items()) if ("address" in text) == cluster}
+    return sorted(names.values())
+
+
+def run_example(name: str, **more: object) -> None:
+    """Run an example in the current folder. Raise AssertionError if it prints something else than it says."""
+    names: dict[str, Any] = {"__name__": "example", **more}
+    runner, printed = doctest.DocTestRunner(verbose=False), []
+    source = "".join(f">>> {line}\n" for line in SETUP.splitlines() if line) + EXAMPLES[name]
+    test = doctest.DocTestParser().get_doctest(source, names, name, None, 0)
+    try:
+        runner.run(test, out=printed.append, clear_globs=False)
+    finally:
+        test.globs["db"].close()
+    assert not runner.failures, "".join(printed)
+
 
 def pages() -> dict[str, str]:
     """Return the Markdown of each page, by file name."""
     found = {"commands.md": "\n\n".join(_commands()) + "\n"}
-    for page, (title, names) in API.items():
-        found[f"{page}.md"] = "\n\n".join([f"# {title}", *(part for name in names for part in _object(name))]) + "\n"
+    for page, (title, _) in API.items():
+        parts = [f"# {title}"]
+        if page == "embedded":
+            parts += ["The examples are tested, and begin in this state:", f"```python\n{SETUP}\n```"]
+        elif page != "errors":
+            parts.append("The examples begin in [this state](embedded.md), and `address` is that of a coordinator.")
+        parts += [part for entry in entries() if entry.page == page for part in _entry(entry)]
+        found[f"{page}.md"] = "\n\n".join(parts) + "\n"
     return found
 
 
-def _object(path: str) -> Iterator[str]:
-    value, name = pkgutil.resolve_name(path), path.replace(":", ".")
-    yield f"## `{name}`"
-    if not inspect.isclass(value):
-        yield from (_signature(name, value), _prose(inspect.getdoc(value)))
-        return
-    if issubclass(value, BaseException):
-        yield "Subclass of " + ", ".join(f"`{base.__name__}`" for base in value.__bases__) + "."
-    yield _prose(inspect.getdoc(value))
-    if issubclass(value, BaseException):
-        return
-    if path in ("nokv:Cache", "nokv.local.etcd:EtcdThread"):  # the other classes come from a function or a method
-        yield _signature(name, value)
-    for member in sorted(dir(value)):
-        owner = next(base for base in value.__mro__ if member in vars(base)) if member[0] != "_" else object
-        if not owner.__module__.startswith("nokv"):
-            continue
-        attribute = getattr(value, member)
-        text = inspect.getdoc(attribute) if callable(attribute) or inspect.isdatadescriptor(attribute) else None
-        if callable(attribute):
-            yield from (f"### `{value.__name__}.{member}()`", _signature(member, attribute), _prose(text))
-        elif text:
-            yield from (f"### `{value.__name__}.{member}`", _prose(text))
+def _entry(entry: Entry) -> Iterator[str]:
+    yield f"## `{entry.name}`" if entry.owner is None else f"### `{entry.name}{'()' * entry.is_callable}`"
+    if inspect.isclass(entry.value) and issubclass(entry.value, BaseException):
+        yield _linked("Subclass of " + ", ".join(f"`{base.__name__}`" for base in entry.value.__bases__) + ".", entry)
+    signature = _signature(entry.member if entry.owner else entry.name, entry.value) if entry.is_callable else ""
+    yield from (signature, _linked(_prose(description(entry)), entry))
+    if re.search(r"\bttl[:=]", signature):
+        yield TTL_WARNING
+    if (example := example_for(entry)) is entry:
+        yield f"```pycon\n{EXAMPLES[entry.name]}\n```"
+    elif example is not None:
+        yield f"See {example.link()} for an example."
+    if entry.owner is None and (members := [each for each in entries() if each.owner is entry.value]):
+        rows = [f"| {each.link(each.member)} | {_prose(_first_sentence(description(each)))} |" for each in members]
+        yield "\n".join(["| Member | Summary |", "|---|---|", *rows])
+
+
+def _first_sentence(text: str) -> str:
+    return re.split(r"(?<=\.) (?=[A-Z`])", " ".join(text.partition("\n\n")[0].split()))[0]
+
+
+def _linked(text: str, entry: Entry) -> str:
+    """Turn the names of errors, and other entries' names in backticks, into links."""
+    owner = entry.owner or entry.value
+    parameters = inspect.signature(entry.value).parameters if entry.is_callable and entry.value.__doc__ else {}
+
+    def link(found: re.Match[str]) -> str:
+        name = found[1] or found[2] or ""
+        target = _by_name().get(name) or _by_name().get(f"{getattr(owner, '__name__', '')}.{name}")
+        if target is None or target is entry or name in parameters or (found[2] and target.page != "errors"):
+            return found[0]
+        return target.link(name)
+
+    return re.sub(r"(?s)```.*?```|`([\w.]+)`|`[^`]*`|\b([A-Z]\w+)\b", link, text)
 
 
 def _signature(name: str, function: Any) -> str:
@@ -99,7 +230,7 @@ def _signature(name: str, function: Any) -> str:
     if len(text) > SIGNATURE_WIDTH:  # one parameter per line; a comma before "name:", "name=" or "*" ends one
         text = re.sub(r", (?=\*|\w+[:=])", ",\n    ", text).replace("(", "(\n    ", 1)
     text = re.sub(r"(: |-> )(['\"])(.*?)\2", r"\1\3", text)  # annotations are strings
-    return f"```python\n{re.sub(r'<[^<>]* at 0x[0-9a-f]+>', '...', text)}\n```"
+    return f"```python\n{re.sub(r'<[^=]*? at 0x[0-9a-f]+>|Ellipsis', '...', text)}\n```"
 
 
 def _prose(text: str | None) -> str:

@@ -70,7 +70,7 @@ class DirectoryTarget:
                 raise
 
     def stats(self) -> dict[str, Any]:
-        return self._open().stats()
+        return dict(self._open().stats())
 
     def view(self) -> None:
         return None

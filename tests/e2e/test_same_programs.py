@@ -20,6 +20,7 @@ import nokv.aio
 from nokv.client import AsyncClusterClient
 from nokv.client.absent import ABSENT
 from nokv.local.cluster import LocalCluster
+from scripts.dev import reference
 from tests.counts import count
 from tests.e2e.commands import ok
 from tests.model import programs
@@ -31,8 +32,12 @@ PLACES = ["directory", "cluster"]
 
 
 @pytest.fixture(scope="module")
-def coordinators(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, ...]]:
-    folder = tmp_path_factory.mktemp("programs") / "c"
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("programs") / "c"
+
+
+@pytest.fixture(scope="module")
+def coordinators(folder: Path) -> Iterator[tuple[str, ...]]:
     ok("cluster", "up", "--dir", folder, "--meta-roots", 1, "--detach")
     found = LocalCluster.load(folder)
     try:
@@ -83,6 +88,14 @@ async def test_composite_keys_and_dataclasses(coordinators: tuple[str, ...]) -> 
         assert db.pop(b"array") == b"\0\1\2"
         db.drop_family("orders")
         db.drop_family("takings")
+
+
+def test_the_examples_of_the_reference(
+    coordinators: tuple[str, ...], folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in reference.example_names(cluster=True):
+        reference.run_example(name, address=coordinators[0], cluster=folder)
 
 
 def test_sessions_that_expire(db: Any) -> None:
@@ -308,7 +321,7 @@ def test_versions(coordinators: tuple[str, ...]) -> None:
 
 def test_every_verb_is_there_or_says_why_not(coordinators: tuple[str, ...], tmp_path: Path) -> None:
     with nokv.open(tmp_path / "data") as directory, nokv.connect(coordinators) as cluster:
-        internal = {"link_tables", "on_flush", "outline", "passed", "table_bytes", "write_if", "path"}
+        internal = {"passed", "table_bytes", "write_if", "path"}
         names = {name for name in dir(directory) if not name.startswith("_")} - internal
         assert names - set(dir(cluster)) == set()
         for name in ABSENT:

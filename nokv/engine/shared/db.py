@@ -58,6 +58,9 @@ from nokv.env.exit import after_atexit
 from nokv.env.ports import Buffer, Files
 from nokv.errors import Busy, Closed, Indeterminate, NoKVError, NotSupported, ReadOnly
 
+if TYPE_CHECKING:
+    from nokv.api.stats import Stats
+
 __all__ = ["SharedDB"]
 
 UNMAP_S = 5.0  # a member that does not read unmaps removed tables after this time
@@ -406,8 +409,8 @@ class SharedDB(SharedCore, DB):
             families, values = dict(versions.families), list(versions.values.metas.values())
             write_checkpoint(versions.files, self.path, target, tables, families, versions.last_sequence, values)
 
-    def link_tables(self, directory: str) -> list[ExportedFile]:
-        """Flush, and hard-link every table into `directory`. See `DB.link_tables`."""
+    def _link_tables(self, directory: str) -> list[ExportedFile]:
+        """Flush, and hard-link every table into `directory`. See `DB._link_tables`."""
         directory = directory_name(directory)
         with typed_os_errors(directory, "linked to"), self._flushed() as versions:
             return link_tables(versions, directory)
@@ -432,10 +435,10 @@ class SharedDB(SharedCore, DB):
         versions = self._versions
         return export_tables(versions, directory, ranges, versions.last_sequence, tombstones=tombstones)
 
-    def on_flush(self, callback: Callable[[], None]) -> None:
+    def _call_after_flush(self, callback: Callable[[], None]) -> None:
         raise NotSupported("a shared database has no on_flush: another process may do the flush")
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> Stats:
         """Return the holder's counters and gauges. The read and write counters cover only this handle."""
         found: dict[str, Any] = self._ask("stats")
         tail, (member, page) = self._fresh(), self._membership()
@@ -451,7 +454,7 @@ class SharedDB(SharedCore, DB):
             "is_holder": member.holder is not None,
             "takeovers": page[Word.TERM] - 1,
         }
-        return found
+        return cast("Stats", found)
 
     @property
     def _is_removed(self) -> bool:

@@ -285,7 +285,7 @@ class Holder:
         self._page.wake()
 
     def on_stats(self) -> dict[str, Any]:
-        return self._engine.stats()
+        return dict(self._engine.stats())
 
     # -- closing ------------------------------------------------------------------------------------------------------
     def hurry(self) -> None:

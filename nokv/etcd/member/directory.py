@@ -153,7 +153,7 @@ class Directory:
                 write_mode(workdir, ModeRecord(CLUSTER, node_id, role=ROLE), files)
             self.raftlog = RaftLog.open(self.db.wal)
             if not self.has_log:  # a new member has no release to go back to; its first flush makes the choice durable
-                self.db.enable_table_format()
+                self.db._enable_table_format()
             self._undo_unfinished()
             self.machine = Machine(self.db, PARSERS)
             self.keyspace = self.machine.keyspace
@@ -312,7 +312,7 @@ def _load(workdir: str, dump: Dump, source: bytes) -> None:
             return
         if db.get(_IMPORTED_ROW) is not None:
             raise PreconditionFailed(f"{workdir} holds imported data already", hint="use a new directory")
-        db.enable_table_format()
+        db._enable_table_format()
         if any(db.scan(limit=1)):
             db.delete_range(None, None)
         machine = Machine(db, PARSERS)

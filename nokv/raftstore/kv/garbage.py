@@ -218,7 +218,7 @@ class GarbageCollector:
                 raise error
 
         self._reclaim_due_ns = None
-        store.background(store.db.reclaim, done)
+        store.background(store.db._reclaim, done)
 
     def _begin_asked(self) -> None:
         while self._asked and self._sweep is None:

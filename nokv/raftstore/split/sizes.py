@@ -120,7 +120,7 @@ def middle_key(db: DB, region: Region) -> bytes:
 
 
 def _outline(db: DB, region: Region, pieces: int) -> list[Piece]:
-    return db.outline(region_ranges(db, region), pieces)
+    return db._outline(region_ranges(db, region), pieces)
 
 
 def _user_key(piece: Piece, promoted: PromotedData) -> bytes:
