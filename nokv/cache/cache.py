@@ -127,6 +127,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         return _Items(self)
 
     def values(self) -> ValuesView[Any]:
+        """Return a view of the values. An iteration sees one state, and does not count as a use."""
         return _Values(self)
 
     def __len__(self) -> int:
@@ -398,6 +399,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
     # -- the handle ---------------------------------------------------------------------------------------------------
     def close(self) -> None:
+        """Release the directory or the connection."""
         self._store.closed = True
         self._store.release()
 
