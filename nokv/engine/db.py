@@ -521,7 +521,7 @@ class DB(Core, DirectoryMapping):
                 self._versions, directory, ranges, view.sequence, version=self.view.version, tombstones=tombstones
             )
 
-    def export_linked(
+    def _export_linked(
         self, directory: str, ranges: Sequence[tuple[str, bytes | None, bytes | None]], snapshot: Snapshot
     ) -> list[ExportedFile]:
         """Like `export_sst`, but hard-link the tables that can travel as they are, and write only the rest.
@@ -534,7 +534,7 @@ class DB(Core, DirectoryMapping):
             version = self.view.version
             return export_tables(self._versions, directory, ranges, snapshot.sequence, version=version, link=True)
 
-    def has_entries(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]]) -> bool:
+    def _has_entries(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]]) -> bool:
         """Return True if a table has anything in these ranges, even a delete. Linked tables are refused there."""
         return has_entries(self._versions, ranges)
 

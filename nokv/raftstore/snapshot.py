@@ -229,7 +229,7 @@ def export_region(
     """Write the region's tables and manifest durably into the new `directory`. Any thread may call this."""
     files.makedirs(directory)
     ranges = region_ranges(view, region)
-    exported = db.export_linked(directory, ranges, view) if link else db.export_sst(directory, ranges, snapshot=view)
+    exported = db._export_linked(directory, ranges, view) if link else db.export_sst(directory, ranges, snapshot=view)
     manifest = SnapshotManifest(
         region=region,
         applied_index=applied.index,
@@ -534,7 +534,7 @@ class RegionSnapshots:
         """Raise PreconditionFailed if the snapshot has linked tables, and this store has entries in their range."""
         region, db = manifest.region, self._store.db
         peer = self._store.router.find(region.region_id)
-        if manifest.linked and ((peer is not None and peer.hosted) or db.has_entries(region_ranges(db, region))):
+        if manifest.linked and ((peer is not None and peer.hosted) or db._has_entries(region_ranges(db, region))):
             raise PreconditionFailed(f"this store has had data of region {region.region_id}: it takes no linked tables")
 
     def staged(self, directory: str, manifest: SnapshotManifest, tables: list[CheckedTable]) -> None:

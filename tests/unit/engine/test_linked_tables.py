@@ -46,7 +46,7 @@ def export(folder: Path, rng: random.Random):
         change(db, rng, 200)
         with db.snapshot() as view:
             change(db, rng, 100)
-            files = db.export_linked(str(folder / "out"), RANGE, view)
+            files = db._export_linked(str(folder / "out"), RANGE, view)
             expected = dict(view.scan(*RANGE[0][1:]))
     linked = [open_linked(OsFiles(), f"{folder}/out/{f.name}", f.crc32c) for f in files if f.linked]
     rest = [check_table(OsFiles(), f"{folder}/out/{f.name}") for f in files if not f.linked]
@@ -89,10 +89,10 @@ def test_linked_tables_are_refused_beside_any_entry(tmp_path: Path, history: str
     groups, _ = export(tmp_path, random.Random(1))
     first = groups[0][0].table.properties["smallest"][1:]
     with nokv.open(tmp_path / "target") as db:
-        assert not db.has_entries(RANGE)
+        assert not db._has_entries(RANGE)
         getattr(db, history)(*{"put": (first, b""), "delete": (first,), "delete_range": (b"0", b"2")}[history])
         before = dict(db.scan())
         with pytest.raises(PreconditionFailed, match="has entries in its range"):
             db.ingest_sst(groups)
-        assert db.has_entries(RANGE)
+        assert db._has_entries(RANGE)
         assert dict(db.scan()) == before
