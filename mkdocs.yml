@@ -64,6 +64,7 @@ nav:
           - reference/commands.md
           - docs/shell.md
       - docs/guarantees.md
+      - docs/stability.md
       - docs/upgrading.md
       - docs/performance.md
       - docs/benchmarks.md
