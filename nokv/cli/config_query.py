@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 try:
     import click
 
-    from nokv.local.topology import Topology, load_scoped
+    from nokv.local.topology import CoordinatorSection, StoreSection, Topology, load_scoped
 except ModuleNotFoundError as error:
     if (error.name or "").partition(".")[0] == "nokv":
         raise
@@ -105,7 +105,8 @@ def _command(name: str, rows: Callable[[Topology], list[Row]], text: str, *, hid
     )
     @click.option("--field", help="Print only this field.")
     def command(path: str, form: str, scope: str, field: str | None) -> None:
-        _print(rows(load_scoped(path, scope)), form, field)
+        only = StoreSection if rows is _stores else CoordinatorSection if rows is _coordinator else None
+        _print(rows(load_scoped(path, scope, only)), form, field)
 
 
 _command("stores", _stores, "List the stores: store_id, addr, work_dir.")

@@ -236,8 +236,10 @@ def _check(found: Topology, path: str) -> None:
             raise UsageError(f"{path}: regions {first} and {second} overlap")
 
 
-def load_scoped(path: str, scope: str) -> Topology:
-    """Load a topology file, with each `addr` and `work_dir` set to the value for `scope` ("host" or "docker")."""
+def load_scoped(path: str, scope: str, only: type | None = None) -> Topology:
+    """Load a topology file, with each `addr` and `work_dir` set to the value for `scope` ("host" or "docker").
+
+    With `only`, sections of another class stay as they are, and need no `docker_addr`."""
     found = load_topology(path)
     sections: list[tuple[str, RootPeer | CoordinatorSection | StoreSection]] = [
         *((f"meta_root.peers node {peer.node_id}", peer) for peer in found.meta_root.peers),
@@ -245,6 +247,8 @@ def load_scoped(path: str, scope: str) -> Topology:
         *((f"store {store.store_id}", store) for store in found.stores),
     ]
     for what, section in sections:
+        if only is not None and not isinstance(section, only):
+            continue
         if scope != "host":
             if not section.docker_addr:
                 raise UsageError(f"{path}: {what} has no docker_addr", hint="give it one, or use --scope host")

@@ -176,3 +176,11 @@ def test_pd_is_another_name_for_the_coordinator(tmp_path: Path, capsys: pytest.C
     path.write_text(json.dumps({"pd": block, "coordinator": block, "stores": []}))
     with pytest.raises(UsageError, match="twice"):
         load_topology(str(path))
+
+
+def test_one_part_is_printed_although_another_has_no_docker_address(tmp_path, capsys) -> None:
+    path = tmp_path / "topology.json"
+    path.write_text('{"pd": {"addr": "a:1", "docker_addr": "pd:1"}, "stores": [{"store_id": 1, "addr": "a:2"}]}')
+    options = ["--field", "addr", "--scope", "docker", "--config", str(path)]
+    assert config_query.run(["pd", *options]) == 0 and capsys.readouterr().out == "pd:1\n"
+    assert config_query.run(["stores", *options]) == 2
