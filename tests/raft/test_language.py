@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nokv.testing.raft_datadriven import ScriptError, run_text
+from tests.raft.datadriven import ScriptError, run_text
 
 GROUP = "add-nodes 3 voters=(1,2,3) index=10\n----\n\nlog-level none\n----\n\ncampaign 1\n----\n\nstabilize\n----\n\n"
 COMMANDS = [

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from nokv.testing.raft_datadriven import parse, run_file, run_text
-from nokv.testing.raft_datadriven.__main__ import main
+from tests.raft.datadriven import parse, run_file, run_text
+from tests.raft.datadriven.__main__ import main
 
 ROOT = Path(__file__).parents[2]
 OWN = ROOT / "tests" / "data" / "raft"
@@ -65,3 +67,9 @@ def test_outputs_with_blank_lines_use_doubled_markers() -> None:
     result = run_text("quorum", text)
     assert result.mismatches[0][0].expected == "old\n\nold\n"
     assert result.text == "vote cfg=(1) votes=(y)\n----\nVoteWon\n\n# end\n"
+
+
+def test_the_released_name_of_the_command(tmp_path: Path) -> None:
+    script = next((OWN / "quorum").glob("*.txt"))
+    command = [sys.executable, "-m", "nokv.testing.raft_datadriven", "--kind", "quorum", script]
+    assert subprocess.check_output(command, cwd=tmp_path, encoding="utf-8") == script.read_text(encoding="utf-8")

@@ -8,14 +8,14 @@ import pytest
 
 from nokv.errors import InvariantError
 from nokv.raft.progress import Inflights, Progress
-from nokv.testing.raft_diagrams import redraw
+from tests.raft.diagrams import redraw
 
 PAGE = Path(__file__).parents[3] / "docs" / "raft.md"
 
 
 def test_the_page_is_fresh() -> None:
     page = PAGE.read_text(encoding="utf-8")
-    assert redraw(page) == page, "run: python -m nokv.testing.raft_diagrams docs/raft.md"
+    assert redraw(page) == page, "run: python -m tests.raft.diagrams docs/raft.md"
 
 
 def test_a_transition_that_is_not_in_the_table_is_refused() -> None:

@@ -26,9 +26,9 @@ from nokv.raft import (
     decode_conf_change,
 )
 from nokv.raft.types import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, NO_LIMIT
-from nokv.testing.raft_datadriven.calculators import parse_changes
-from nokv.testing.raft_datadriven.describe import describe_entry, describe_message, describe_ready
-from nokv.testing.raft_datadriven.script import Case, ScriptError, number
+from tests.raft.datadriven.calculators import parse_changes
+from tests.raft.datadriven.describe import describe_entry, describe_message, describe_ready
+from tests.raft.datadriven.script import Case, ScriptError, number
 
 __all__ = ["Interaction"]
 

@@ -1,7 +1,7 @@
 """Runs the script files of the data-driven Raft tests, in the format of etcd-io/raft's testdata.
 
-    python -m nokv.testing.raft_datadriven --kind interaction|confchange|quorum FILE            print actual outputs
-    python -m nokv.testing.raft_datadriven --kind interaction|confchange|quorum --check FILE    compare them instead
+    python -m tests.raft.datadriven --kind interaction|confchange|quorum FILE            print actual outputs
+    python -m tests.raft.datadriven --kind interaction|confchange|quorum --check FILE    compare them instead
 
 A case consists of a command line, input lines, `----` and the expected output, which ends at a blank line. Output that
 contains blank lines is enclosed in doubled markers. `interaction` scripts drive RawNodes and control the delivery of
@@ -11,7 +11,7 @@ for examples, and read `interaction.py` first.
 
 from __future__ import annotations
 
-from nokv.testing.raft_datadriven.runner import Result, run_file, run_text
-from nokv.testing.raft_datadriven.script import Case, ScriptError, parse
+from tests.raft.datadriven.runner import Result, run_file, run_text
+from tests.raft.datadriven.script import Case, ScriptError, parse
 
 __all__ = ["Case", "Result", "ScriptError", "parse", "run_file", "run_text"]

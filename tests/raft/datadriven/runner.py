@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from nokv.testing.raft_datadriven.calculators import ConfChangeScript, QuorumScript
-from nokv.testing.raft_datadriven.interaction import Interaction
-from nokv.testing.raft_datadriven.script import Case, ScriptError, parse
+from tests.raft.datadriven.calculators import ConfChangeScript, QuorumScript
+from tests.raft.datadriven.interaction import Interaction
+from tests.raft.datadriven.script import Case, ScriptError, parse
 
 __all__ = ["KINDS", "Result", "run_file", "run_text"]
 

@@ -1,4 +1,4 @@
-"""Regenerates a page's state diagrams from Raft's transition tables: `python -m nokv.testing.raft_diagrams FILE`."""
+"""Regenerates a page's state diagrams from Raft's transition tables: `python -m tests.raft.diagrams FILE`."""
 
 from __future__ import annotations
 

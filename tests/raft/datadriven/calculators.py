@@ -16,8 +16,8 @@ from nokv.raft.quorum import (
     majority_vote,
 )
 from nokv.raft.types import NO_LIMIT
-from nokv.testing.raft_datadriven.describe import CHANGE_LETTERS
-from nokv.testing.raft_datadriven.script import Case, ScriptError, number
+from tests.raft.datadriven.describe import CHANGE_LETTERS
+from tests.raft.datadriven.script import Case, ScriptError, number
 
 __all__ = ["ConfChangeScript", "QuorumScript", "parse_changes"]
 
