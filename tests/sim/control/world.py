@@ -78,6 +78,8 @@ class _Complaints(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         error = record.exc_info[1] if record.exc_info else None
+        if error is None and "read-only until it is reopened" in record.getMessage():
+            return  # This is the engine's proper reaction to a disk error that the simulator has injected.
         self._problems.append(f"{record.getMessage()}: {type(error).__name__}: {error}")
 
 
