@@ -10,6 +10,7 @@ on demand. Everything runs on one event loop.
 from __future__ import annotations
 
 import asyncio
+import copy
 import itertools
 import math
 from collections import deque
@@ -443,6 +444,18 @@ class StorePool:
             )
         return stream
 
+    async def reaches(self, address: str, timeout_s: float) -> bool:
+        """Return True if the store answers on a new connection, where no large request can be in the way."""
+        channel = self._channels.dial(address)
+        try:
+            check = method(channel, health_pb2.DESCRIPTOR, "Health", "Check")
+            await check(health_pb2.HealthCheckRequest(), timeout=timeout_s)
+        except RpcError as error:
+            return error.code() not in (StatusCode.DEADLINE_EXCEEDED, StatusCode.UNAVAILABLE)
+        finally:
+            await channel.close(None)
+        return True
+
     async def clear_lock(self, address: str, key: bytes, start_ts: int, read_ts: int, timeout_s: float) -> int:
         """Call `Kv.ClearLock` of kv.proto, and return its `min_commit_ts`."""
         call = method(self._channels.get(address), kv_pb2.DESCRIPTOR, "Kv", "ClearLock")
@@ -533,7 +546,8 @@ class Coordinators:
         """Return the first answer of any coordinator, or None if that answer is NOT_FOUND.
 
         Each one is asked once. While a call is open, those that have refused are asked again, because a standby may
-        have taken over.
+        have taken over. After the first one, a standby is asked to relay a request for timestamps, because only this
+        client may be unable to reach the lease holder.
         """
         loop = asyncio.get_running_loop()
         deadline, hedge_s = loop.time() + timeout_s, min(HEDGE_S, timeout_s / (2 * len(self._addresses)))
@@ -545,6 +559,9 @@ class Coordinators:
                 ended = []
                 if todo and (left_s := deadline - loop.time()) > 0:
                     address = todo.pop(0)
+                    if (calls or refusals) and name == "GetTimestamp":
+                        request = copy.copy(request)
+                        request.relay = True
                     if len(self._addresses) == 1 and not refusals:  # a single coordinator needs no task
                         ended.append((address, await self._ask(address, name, request, left_s)))
                     else:
@@ -556,10 +573,12 @@ class Coordinators:
                         todo = [address for address in refusals if address not in calls.values()]
                 for address, answer in ended:
                     if not isinstance(answer, _Refusal):
-                        if self._addresses[0] != address:
+                        if self._addresses[0] != address and not getattr(answer, "relayed", False):
                             self._addresses = [address, *(other for other in self._addresses if other != address)]
                         return answer
                     refusals[address] = answer
+                    if answer.leader in self._addresses:
+                        self._addresses = sorted(self._addresses, key=answer.leader.__ne__)
                     if answer.leader and answer.leader not in (*refusals, *calls.values()):
                         todo = [answer.leader, *(other for other in todo if other != answer.leader)]
         finally:

@@ -24,7 +24,7 @@ from nokv.metaroot.ports import RootLog
 from nokv.metaroot.server import ROOT_SERVICE, RootConfig, RootServer, ServerPorts
 from nokv.pb import coordinator_pb2, coordinator_pb2_grpc, root_pb2_grpc
 from nokv.rpc.service import add_common_services
-from nokv.rpc.transport import bind
+from nokv.rpc.transport import Channels, bind
 
 __all__ = ["CoordinatorConfig", "CoordinatorServer"]
 
@@ -83,6 +83,7 @@ class CoordinatorServer:
         self._ports = ports if ports is not None else ServerPorts()
         self._root: RootLog | None = None
         self._server: Any = None
+        self._channels = Channels(self._ports.dial)
 
     async def start(self) -> None:
         """Start the server, and return once it answers requests. It may get the lease only later."""
@@ -132,7 +133,7 @@ class CoordinatorServer:
             ),
             cluster=ports.cluster,
         )
-        service = CoordinatorService(self.node, ports.clock, config.root_peers or {1: self.address})
+        service = CoordinatorService(self.node, ports.clock, config.root_peers or {1: self.address}, self._channels)
         coordinator_pb2_grpc.add_CoordinatorServicer_to_server(service, self._server)
         await add_common_services(self._server, *names)
         await self._server.start()
@@ -145,6 +146,7 @@ class CoordinatorServer:
         if self._server is not None:
             await self._server.stop(grace=0.2)
             self._server = None
+        await self._channels.close()
         if self._root is not None:
             await self._root.close()
             self._root = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Mapping
 from functools import partial
 from typing import Any, NoReturn
@@ -37,8 +38,11 @@ from nokv.pb import coordinator_pb2 as pb
 from nokv.pb import coordinator_pb2_grpc, root_pb2
 from nokv.rpc.callers import ATTEMPT_S_MAX
 from nokv.rpc.errors import NOT_LEASE_HOLDER
+from nokv.rpc.http2.status import RpcError
+from nokv.rpc.methods import method
 from nokv.rpc.regions import peer_from_pb, region_from_pb, store_from_pb, store_to_pb
 from nokv.rpc.release import formats_on, own_release
+from nokv.rpc.transport import Channels
 
 __all__ = ["CoordinatorService"]
 
@@ -46,6 +50,7 @@ SCAN_ROUTES_MAX = 10_000
 WINDOW_WAIT_S = 2.0
 STORE_WAIT_S = 0.9 * ATTEMPT_S_MAX
 """A store waits this long for a window. The error must reach it before it considers this server dead."""
+RELAY_CHECK_S = 0.05
 REPORTS_MAX = 10_000
 OPERATIONS_MAX = 1_000
 _PHASES = [phase.value for phase in TransitionPhase]
@@ -75,9 +80,13 @@ def _freshness(value: int) -> Freshness:
 
 
 class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
-    def __init__(self, node: CoordinatorNode, clock: Clock, roots: Mapping[int, str] | None = None) -> None:
-        """`roots` maps ids to the meta-root addresses to report while the truth names none, as after an upgrade."""
-        self._roots = [RootPeer(number, number, address, "") for number, address in (roots or {}).items()]
+    def __init__(self, node: CoordinatorNode, clock: Clock, roots: Mapping[int, str], channels: Channels) -> None:
+        """`roots` maps ids to the meta-root addresses to report while the truth names none, as after an upgrade.
+
+        `channels` lead to the other coordinators, and the caller closes them.
+        """
+        self._channels = channels
+        self._roots = [RootPeer(number, number, address, "") for number, address in roots.items()]
         self._node = node
         self._clock = clock
 
@@ -182,9 +191,33 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
                 first, era = self._node.renew_hold(request.held, request.hold_ms)
             else:
                 first, era = await self._node.read_timestamp(count, request.hold_ms, timeout_s=_timeout_s(context))
+        except NotLeaseHolder as error:
+            if request.relay and error.address and (answer := await self._relay(request, error.address, context)):
+                return answer
+            await _abort(context, error)
         except NoKVError as error:
             await _abort(context, error)
         return pb.TsoResponse(first=first, count=count, era=era)
+
+    async def _relay(self, request: pb.TsoRequest, holder: str, context: Context) -> pb.TsoResponse | None:
+        """Return the answer of the lease holder at `holder`, or None if it gives none or loses the lease first."""
+        request.relay = False
+        ask = method(self._channels.get(holder), pb.DESCRIPTOR, "Coordinator", "GetTimestamp")
+        call = asyncio.ensure_future(ask(request, timeout=_timeout_s(context)))
+        try:
+            while not call.done():
+                lease = self._node.view.truth.lease
+                if lease is None or lease.address != holder:
+                    return None
+                await asyncio.wait([call], timeout=RELAY_CHECK_S)
+            answer: pb.TsoResponse = call.result()
+        except RpcError:
+            return None
+        finally:
+            if not call.cancel() and not call.cancelled():
+                call.exception()  # mark it as retrieved
+        answer.relayed = True
+        return answer
 
     async def Tso(self, request_iterator: AsyncIterator[pb.TsoRequest], context: Any) -> AsyncIterator[pb.TsoResponse]:
         context.take_directly(partial(self._answer_tso, context))

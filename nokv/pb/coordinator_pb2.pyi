@@ -278,24 +278,28 @@ class AllocIdResponse(_message.Message):
     def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ...) -> None: ...
 
 class TsoRequest(_message.Message):
-    __slots__ = ("count", "hold_ms", "held")
+    __slots__ = ("count", "hold_ms", "held", "relay")
     COUNT_FIELD_NUMBER: _ClassVar[int]
     HOLD_MS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
+    RELAY_FIELD_NUMBER: _ClassVar[int]
     count: int
     hold_ms: int
     held: int
-    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ...) -> None: ...
+    relay: bool
+    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., relay: bool = ...) -> None: ...
 
 class TsoResponse(_message.Message):
-    __slots__ = ("first", "count", "era")
+    __slots__ = ("first", "count", "era", "relayed")
     FIRST_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     ERA_FIELD_NUMBER: _ClassVar[int]
+    RELAYED_FIELD_NUMBER: _ClassVar[int]
     first: int
     count: int
     era: int
-    def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ...) -> None: ...
+    relayed: bool
+    def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ..., relayed: bool = ...) -> None: ...
 
 class DateWritesRequest(_message.Message):
     __slots__ = ("count", "released")

@@ -182,3 +182,15 @@ class CompactRequest(_message.Message):
 class CompactResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class HandOverRequest(_message.Message):
+    __slots__ = ("from_store_id", "to_store_id")
+    FROM_STORE_ID_FIELD_NUMBER: _ClassVar[int]
+    TO_STORE_ID_FIELD_NUMBER: _ClassVar[int]
+    from_store_id: int
+    to_store_id: int
+    def __init__(self, from_store_id: _Optional[int] = ..., to_store_id: _Optional[int] = ...) -> None: ...
+
+class HandOverResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

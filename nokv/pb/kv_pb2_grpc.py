@@ -49,6 +49,11 @@ class KvStub(object):
                 request_serializer=nokv_dot_pb_dot_kv__pb2.CompactRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_kv__pb2.CompactResponse.FromString,
                 _registered_method=True)
+        self.HandOver = channel.unary_unary(
+                '/nokv.v1.Kv/HandOver',
+                request_serializer=nokv_dot_pb_dot_kv__pb2.HandOverRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_kv__pb2.HandOverResponse.FromString,
+                _registered_method=True)
         self.About = channel.unary_unary(
                 '/nokv.v1.Kv/About',
                 request_serializer=nokv_dot_pb_dot_kv__pb2.AboutRequest.SerializeToString,
@@ -77,6 +82,13 @@ class KvServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def HandOver(self, request, context):
+        """not implemented up to release 0.3.0
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def About(self, request, context):
         """between stores; not implemented by release 0.1.0
         """
@@ -101,6 +113,11 @@ def add_KvServicer_to_server(servicer, server):
                     servicer.Compact,
                     request_deserializer=nokv_dot_pb_dot_kv__pb2.CompactRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_kv__pb2.CompactResponse.SerializeToString,
+            ),
+            'HandOver': grpc.unary_unary_rpc_method_handler(
+                    servicer.HandOver,
+                    request_deserializer=nokv_dot_pb_dot_kv__pb2.HandOverRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_kv__pb2.HandOverResponse.SerializeToString,
             ),
             'About': grpc.unary_unary_rpc_method_handler(
                     servicer.About,
@@ -189,6 +206,33 @@ class Kv(object):
             '/nokv.v1.Kv/Compact',
             nokv_dot_pb_dot_kv__pb2.CompactRequest.SerializeToString,
             nokv_dot_pb_dot_kv__pb2.CompactResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HandOver(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Kv/HandOver',
+            nokv_dot_pb_dot_kv__pb2.HandOverRequest.SerializeToString,
+            nokv_dot_pb_dot_kv__pb2.HandOverResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -63,6 +63,7 @@ RULES: Mapping[str, Rule] = {
     "Kv/ClearLock": _READ,
     "Kv/About": _READ,
     "Kv/Compact": _WRITE,
+    "Kv/HandOver": _WRITE,
     "Admin/RegionStatus": _READ,
     "Admin/RegionDigest": _READ,
     "Admin/Expiries": _READ,

@@ -89,6 +89,39 @@ def test_a_frozen_leader_costs_a_client_only_the_election(call: str) -> None:
     in_cluster(script)
 
 
+@pytest.mark.parametrize("call", ["get", "put", "new client"])
+def test_a_client_that_cannot_reach_the_leader_has_the_leadership_moved(call: str) -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        now = asyncio.get_running_loop().time
+        cut(sim, [sim.judge], [store for store, peer in sim.operator.leaders() if peer.region.contains(b"0-a")])
+        began = now()
+        if call == "new client":
+            db = connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng())
+        if call == "put":
+            with pytest.raises(Indeterminate, match="another store leads"):
+                await db.put(b"0-a", b"1", timeout_s=30)
+        assert await db.get(b"0-a", timeout_s=30) == b"1"
+        assert now() - began < 3
+        await transact(db, timeout_s=5)
+
+    in_cluster(script)
+
+
+def test_a_client_that_cannot_reach_the_lease_holder_gets_timestamps_through_the_standby() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
+        cut(sim, [sim.judge], [holder])
+        new = connect(sim.rpc, sim.judge, [standby.config.address, holder.config.address], sim._rng())
+        for client in (db, new, db, new):
+            await transact(client, timeout_s=2)
+        assert holder.serving()
+        sim.links.blocked.clear()
+        standby.life.pause()
+        await transact(db, timeout_s=0.2)  # The client has not got used to the detour.
+
+    in_cluster(script)
+
+
 def test_a_write_waits_for_a_silent_store_that_still_leads() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         for store in sim.stores:

@@ -237,6 +237,7 @@ class Sender:
         except StreamBroken as error:
             self._try_elsewhere(route)
             if not stream.connected or stream.lost:
+                self.succession.get_around(route, store_id)
                 self.cache.avoid_store(store_id, but=region.region_id)
             if write and error.sent:
                 raise unanswered(f"the connection broke while a write was under way: {error}") from None

@@ -2,11 +2,15 @@
 
 Silence alone proves nothing: the store may only be slow, and a write that is given up has an unknown outcome. But once
 the other voters have another leader, the silent store can no longer commit anything. It belongs to one event loop.
+
+If only this client cannot reach the store, the other voters elect no leader. The client then asks one of them to get
+the leaderships of that store.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 
 from nokv._ext.cluster.command import pack_gets
@@ -14,7 +18,8 @@ from nokv._ext.cluster.protowire import RegionCommands
 from nokv.client.routing.attempt import error_of
 from nokv.client.routing.routes import Route, RouteCache
 from nokv.client.transport import Reply, Silent, StorePool, StreamBroken
-from nokv.errors import Busy
+from nokv.errors import Busy, NoKVError
+from nokv.pb import kv_pb2
 from nokv.region import Peer
 from nokv.rpc.regions import peer_from_pb
 
@@ -27,6 +32,8 @@ READ_DOUBT_S = 0.25
 ASK_S = 1.0
 PAUSE_S = 0.15
 """The time between two rounds of questions about one region."""
+REACH_S = 0.5
+"""A store is out of reach if a new connection to it takes this much longer than three to another store."""
 
 
 class Succession:
@@ -38,14 +45,31 @@ class Succession:
         self._group = group
         self._closed = False
         self._rounds: dict[tuple[int, int], asyncio.Task[bool]] = {}
+        self._hand_overs: dict[int, asyncio.Task[None]] = {}  # by the store that is out of reach
+        self._hand_overs_begun = 0
 
     def ask(self, route: Route, store_id: int) -> asyncio.Task[bool]:
         """Return a task that says whether a store other than `store_id` leads the region, and routes to that store."""
         key = (route.region.region_id, store_id)
+        self.get_around(route, store_id)
         if key not in self._rounds:
             self._rounds[key] = asyncio.get_running_loop().create_task(self._round(route, store_id))
             self._rounds[key].add_done_callback(lambda _: self._rounds.pop(key))
         return self._rounds[key]
+
+    def get_around(self, route: Route, store_id: int) -> None:
+        """In the background, have the leaderships of a store moved to another voter of `route` if it is unreachable."""
+        if self._closed or store_id in self._hand_overs:
+            return
+        addresses = dict(route.candidates())
+        address = addresses.pop(store_id, "")
+        if address and addresses:
+            self._hand_overs_begun += 1  # The voters take turns, because some may be out of reach too.
+            other = sorted(addresses)[self._hand_overs_begun % len(addresses)]
+            request = kv_pb2.HandOverRequest(from_store_id=store_id, to_store_id=other)
+            task = asyncio.get_running_loop().create_task(self._hand_over(request, address, addresses[other]))
+            self._hand_overs[store_id] = task
+            task.add_done_callback(lambda _: self._hand_overs.pop(store_id))
 
     async def outlasts(self, reply: asyncio.Future[Reply], route: Route, store_id: int) -> bool:
         """Wait for the `reply` of a store. Return True if that store has lost the region first."""
@@ -60,8 +84,17 @@ class Succession:
     def close(self) -> None:
         """Cancel the questions, so that they open no stream after the pool was closed."""
         self._closed = True
-        for task in self._rounds.values():
+        for task in (*self._rounds.values(), *self._hand_overs.values()):
             task.cancel()
+
+    async def _hand_over(self, request: kv_pb2.HandOverRequest, address: str, other_address: str) -> None:
+        now = asyncio.get_running_loop().time
+        began = now()
+        reaches = self._pool.reaches
+        if await reaches(other_address, 2 * ASK_S) and not await reaches(address, REACH_S + 3 * (now() - began)):
+            with contextlib.suppress(NoKVError):  # The store is down, or the cluster or our role does not allow it.
+                await self._pool.call(other_address, kv_pb2.DESCRIPTOR, "Kv", "HandOver", request, ASK_S)
+        await asyncio.sleep(REACH_S)
 
     async def _round(self, route: Route, store_id: int) -> bool:
         for other, address in route.candidates():

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from nokv.raftstore.service.client import PeerStores
     from nokv.raftstore.store import RegionStore
 
-__all__ = ["CutOffLeaders"]
+__all__ = ["CutOffLeaders", "hand_over_all"]
 
 logger = logging.getLogger("nokv.raftstore")
 
@@ -28,6 +28,16 @@ SILENT_HEARTBEATS = 3
 CHECKS_PER_HEARTBEAT = 4
 TRANSFERS_MAX = 256
 """Maximum number of leader transfers that one check starts."""
+
+
+def hand_over_all(store: RegionStore, targets: set[int], reason: str) -> None:
+    """Start to transfer the leaderships of `store` to the stores in `targets`, at most TRANSFERS_MAX of them."""
+    moved = 0
+    for mine in store.leaders.led():
+        if moved < TRANSFERS_MAX and not mine.raw.state.lead_transferee:
+            moved += store.topology.hand_over(mine, targets)
+    if moved:
+        logger.warning("%s: it hands %d of its regions to the stores %s", reason, moved, sorted(targets))
 
 
 class CutOffLeaders:
@@ -74,15 +84,7 @@ class CutOffLeaders:
         now_ns, wait_ns = store.now_ns(), self._interval_s * 1e9
         settled = {one for one in connected if now_ns - self._connected_ns.setdefault(one, now_ns) >= wait_ns}
         if settled and self._gate.unreachable:
-            self._hand_over(settled)
-
-    def _hand_over(self, connected: set[int]) -> None:
-        moved = 0
-        for mine in self._store.leaders.led():
-            if moved < TRANSFERS_MAX and not mine.raw.state.lead_transferee:
-                moved += self._store.topology.hand_over(mine, connected)
-        if moved:
-            logger.warning("this store reaches no coordinator: it hands %d of its regions to stores that do", moved)
+            hand_over_all(store, settled, "this store reaches no coordinator")
 
     async def _heard_by(self, store_id: int) -> int:
         address = self._store.address_of(store_id)

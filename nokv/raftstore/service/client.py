@@ -124,6 +124,13 @@ class PeerStores:
                 raise _translate(error, address) from error
         return int(about.heard_timestamp)
 
+    async def hand_over(self, address: str, request: kv_pb2.HandOverRequest) -> None:
+        async with self._dial(address, self._tls) as channel:
+            try:
+                await kv_pb2_grpc.KvStub(channel).HandOver(request, timeout=self._timeout_s)
+            except RpcError as error:
+                raise _translate(error, address) from error
+
     async def is_store(self, address: str, store_id: int) -> bool | None:
         """Return whether store `store_id` is at `address`, or None if that is unknown because nothing answers."""
         host, port = split_address(address)

@@ -27,6 +27,7 @@ from nokv.mvcc import TS_MAX
 from nokv.mvcc.locks import decode_lock, lock_key
 from nokv.mvcc.reader import FAMILY_LOCK
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc, raft_pb2
+from nokv.raftstore.control.cut_off import hand_over_all
 from nokv.raftstore.kv.changes import changes
 from nokv.raftstore.kv.compaction import compact
 from nokv.raftstore.kv.digest import region_digest
@@ -157,6 +158,20 @@ class KvService(kv_pb2_grpc.KvServicer):
         except NoKVError as error:
             await abort(context, error)
         return kv_pb2.CompactResponse()
+
+    async def HandOver(self, request: kv_pb2.HandOverRequest, context: Any) -> kv_pb2.HandOverResponse:
+        store = self._store
+        try:
+            if request.from_store_id == store.store_id:
+                hand_over_all(store, {request.to_store_id}, "a client cannot reach this store")
+            elif request.to_store_id == store.store_id and (address := store.address_of(request.from_store_id)):
+                if self._stores is not None:
+                    await self._stores.hand_over(address, request)
+            else:
+                raise PreconditionFailed(f"store {store.store_id} cannot pass this on to store {request.from_store_id}")
+        except NoKVError as error:
+            await abort(context, error)
+        return kv_pb2.HandOverResponse()
 
     async def Batch(self, request_iterator: AsyncIterator[_Batch], context: Any) -> AsyncIterator[bytes]:
         await context.send_initial_metadata(PIECES)

@@ -7,9 +7,9 @@ region's voters. The other processes stay frozen, dead, slow or cut off for good
 clients have the default options of the commands and of `nokv.connect`. From RECOVERY_S on, old clients and a new one
 must complete every kind of operation within SERVED_S, and the replicas of the core must catch up.
 
-Three kinds of partial cut are left out, because the product does not recover from them: a server that only clients
-cannot reach, a lease holder that reaches only some of the stores, and a follower that is cut off from a
-leader that still has a majority. The last one only keeps that follower behind.
+Two kinds of partial cut are left out, because the product does not recover from them: a lease holder that reaches only
+some of the stores, and a follower that is cut off from a leader that still has a majority. The second only keeps that
+follower behind.
 """
 
 from __future__ import annotations
@@ -133,16 +133,17 @@ class LivenessSim(ClusterSim):
         )
         all_stores = [[each.node_id for each in self.stores]] * calm  # A holder learns of its standby from a store.
         servers = list(self.processes)
-        everybody = [*servers, JUDGE, *range(FIRST_CLIENT, FIRST_CLIENT + CLIENTS_MAX)]
+        clients = [JUDGE, *range(FIRST_CLIENT, FIRST_CLIENT + CLIENTS_MAX)]
+        everybody = [*servers, *clients]
         stores = [store for store in self.stores if self._can_spare(store)] if self._is_settled() else []
         leaders = [store for store in stores if any(peer.is_leader for peer in store.hosted())]
         for candidates, some in (
             ([root for root in self.roots if root.leads] * 3 + self.roots, roots + coordinators),
             (
                 [each for each in self.coordinators if each.serving()] * 3 + self.coordinators,
-                roots + all_stores,
+                [*roots, *all_stores, clients],
             ),
-            (leaders * 3 + stores, roots + coordinators + each_store),
+            (leaders * 3 + stores, [*roots, *coordinators, *each_store, clients]),
         ):
             if candidates and draw.random() < 0.7:
                 self.outsiders.append(draw.choice(candidates))
