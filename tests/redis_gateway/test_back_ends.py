@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import shutil
@@ -17,8 +18,9 @@ from random import Random
 import pytest
 import redis
 
+import nokv
 from bench.redis_servers import Gateway, RealRedis
-from nokv._ext.redis.keyspace import Space
+from nokv._ext.redis.keyspace import SPACES, Space
 from nokv.cli.main import run
 from nokv.histories import list_append, read_records
 from nokv.local.cluster import LocalCluster
@@ -218,6 +220,71 @@ def test_the_libraries_of_scripts_treat_random_input_as_redis_does(ports, expres
             requests = [["EVAL", script, 0, *arguments] for arguments in inputs]
             replies = zip(inputs, ours.many(*requests), theirs.many(*requests), strict=True)
             assert not [case for case in replies if case[1] != case[2]]
+
+
+EXTREME_LINES = """
+    ZRANGEBYSCORE z 5 200 LIMIT N N, ZREVRANGEBYSCORE z 200 5 LIMIT N N, ZREVRANGEBYSCORE z 5 200 LIMIT N N,
+    ZRANGEBYLEX same [m2 + LIMIT N N, ZREVRANGEBYLEX same + [m2 LIMIT N N, ZRANGE z N N, ZRANGE z N N REV,
+    ZRANGESTORE to z 5 200 BYSCORE LIMIT N N, ZINTERCARD 1 z LIMIT N, SINTERCARD 1 t LIMIT N, LRANGE l N N, LINDEX l N,
+    LSET l N x, LPOS l 7 RANK 2 COUNT N MAXLEN N, SORT l LIMIT N N, GETRANGE s N N, GETRANGE long N N, BITCOUNT s N N,
+    BITCOUNT s N N BIT, BITPOS s 1 N N, GETBIT s N, SETRANGE s N x, BITFIELD s GET u8 N, XRANGE x - + COUNT N,
+    XREAD COUNT N STREAMS x 0, XPENDING x g IDLE N - + N, GEOSEARCH z FROMMEMBER m1 BYRADIUS 0 m COUNT N,
+    LTRIM l N N, LREM l N 7, LPOP l N, LMPOP 1 l LEFT COUNT N, ZPOPMIN z N, ZREMRANGEBYRANK z N N, XTRIM x MAXLEN N,
+    INCRBY n N, DECRBY n N, HINCRBY h f N, SELECT N, SETBIT s N 1
+"""
+
+
+def test_extreme_integers_get_the_answers_of_redis(ports):
+    numbers, different = (2**63 - 1, 2**63 - 100, 2**40, 3, 100 - 2**63), []
+    setup = [f"ZADD {key} " + " ".join(f"{n * step} m{n}" for n in range(300)) for key, step in (("z", 1), ("same", 0))]
+    setup += [
+        "RPUSH l 5 7 6 7 8",
+        "SADD t a",
+        "MSET s hello n 5",
+        "SETRANGE long 40000 x",
+        "HSET h f 5",
+        "XADD x 1 a b",
+    ]
+    with Wire(ports("directory")) as ours, Wire(ports("real")) as theirs:
+        for line in EXTREME_LINES.split(","):
+            for chosen in itertools.product(numbers, repeat=line.split().count("N")):
+                left = iter(chosen)
+                words = [next(left) if word == "N" else word for word in line.split()]
+                replies = [
+                    wire.many("SELECT 0", "FLUSHDB", *setup, "XGROUP CREATE x g 0", words)[-1]
+                    for wire in (ours, theirs)
+                ]
+                different += [(words, *replies)] * (replies[0] != replies[1])
+    assert not different
+
+
+def test_counters_and_places_get_the_answers_of_redis(ports):
+    random = Random(3)
+    requests = [["PFADD", "p", *range(at, at + size)] for at, size in enumerate([1] * 300 + [6000] + [1, 3000] * 200)]
+    requests = [each for request in requests for each in (request, "PFCOUNT p")]
+    requests.append(
+        ["GEOADD", "g", *(x for n in range(500) for x in (random.uniform(13, 14), random.uniform(52, 53), n))]
+    )
+    for shape in ("BYRADIUS 20 km", "BYBOX 30 10 km"):
+        requests += [
+            f"GEOSEARCH g FROMMEMBER {n} {shape} {order} WITHDIST" for n in range(9) for order in ("DESC", "COUNT 5")
+        ]
+    with Wire(ports("directory")) as ours, Wire(ports("real")) as theirs:
+        assert ours.many(*requests) == theirs.many(*requests)
+        assert ours("GET p")[16:] == theirs("GET p")[16:]
+
+
+def test_a_cluster_drops_the_rows_of_deleted_keys_and_expired_fields(cluster, ports):
+    def rows():
+        return len(list(db.scan(prefix=SPACES, values=False)))
+
+    with Wire(ports("cluster")) as wire, nokv.connect(cluster.coordinator_addresses[0]) as db:
+        before, fields = rows(), range(1500)
+        wire.many(*(["SADD", key, *range(300 if key < 2 else 40)] for key in range(100)), ["SET", "s", bytes(600_000)])
+        wire("HSET h", *(word for field in fields for word in (field, "x")))
+        assert wire("HPEXPIRE h 1 FIELDS 1500", *fields) == [1] * 1500 and wire("DEL s", *range(100)) == 101
+        until(lambda: not wire("HLEN h"))
+        until(lambda: rows() <= before + 2)  # the counts of two lanes
 
 
 def test_each_command_of_redis_has_its_arity_and_keys_or_is_refused_by_name(ports):

@@ -18,12 +18,13 @@ from nokv.redis.core.settings import Settings
 from nokv.redis.server import gateway
 from nokv.redis.server.cluster import ClusterDatabase
 from nokv.redis.server.connection import Connection
+from nokv.redis.server.database import DirectoryDatabase, Job
 from nokv.redis.server.eviction import Eviction
 from nokv.redis.storage.sizes import OUT_OF_MEMORY, Quota
 from tests.redis_gateway.test_rows import CountedSteps, command
 from tests.redis_gateway.wire import Wire
 from tests.sim.control.host import VirtualLoop
-from tests.support.waiting import until
+from tests.support.waiting import async_until, until
 
 
 @pytest.fixture
@@ -78,6 +79,60 @@ async def test_a_delete_lets_only_its_own_script_add_data_at_the_limit(steps):
     assert await command(steps, "EVAL redis.call('del','a')return(redis.call('incr','c')) 0") == 1
     with pytest.raises(CommandError, match="OOM"):
         await command(steps, "DEL b", "SET d 1")  # one step, like a round on a cluster
+
+
+async def test_writers_go_on_at_a_limited_rate_while_space_is_reclaimed(tmp_path, monkeypatch):
+    clock, compacting, finish = SimpleNamespace(now_s=0.0), asyncio.Event(), asyncio.Event()
+
+    async def compact():
+        compacting.set()
+        await finish.wait()
+        return 0
+
+    database = DirectoryDatabase(nokv.open(tmp_path))
+    server = gateway.Gateway(database, Settings(disk_bytes_max=1_000_000, eviction_policy="allkeys-lru"))
+    monkeypatch.setattr(server.space, "_compact", compact)
+    monkeypatch.setattr("nokv.redis.server.space._Round.progress", lambda _: clock.now_s)
+    await command(database, *(f"SET old{number} {'x' * 10_000}" for number in range(90)))
+    reclaiming = asyncio.create_task(server.space.reclaim())
+    await compacting.wait()
+    wires = [Transport(), Transport()]
+    for wire in wires:
+        (client := Connection(server)).connection_made(wire)
+        client.data_received(b"SET k %b\r\n" % (b"x" * 1000) * 200)
+    room = (1_000_000 - server.space.used_bytes()) // 1100
+    for clock.now_s, share in ((0.25, 0.25), (0.5, 0.5), (0.75, 0.75), (1, 1), (100, 2)):
+        await async_until(
+            lambda share=share: database.state.throttled and sum(len(one.lines) for one in wires) > room * share * 0.8
+        )
+        assert sum(len(wire.lines) for wire in wires) < room * share + 12
+    assert all(wire.lines for wire in wires)
+    reclaiming.cancel()
+    await asyncio.wait([reclaiming])
+    server.configure(Settings())
+    await async_until(lambda: sum(len(wire.lines) for wire in wires) == 400)
+    await database.close()
+
+
+def test_a_cluster_slows_its_writers_down_while_cleaning_lags():
+    async def scenario():
+        async def commit(_lane, jobs):
+            rounds.append(len(jobs))
+            raise ValueError
+
+        database, rounds = ClusterDatabase(None), []
+        database._commit, database.cleaning_lags = commit, True
+        for _ in range(200):
+            database.submit(Job(None, 0, True, (), lambda *_: None))
+        for expected in ([], [32], [32, 32]):
+            await asyncio.sleep(0.01)
+            assert rounds == expected
+            await database.drop_all([], [])
+        database.cleaning_lags = False
+        await asyncio.sleep(0.01)
+        assert rounds == [32, 32, 32, 104]
+
+    VirtualLoop().run(scenario(), 60)
 
 
 class Transport(asyncio.Transport):

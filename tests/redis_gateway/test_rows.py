@@ -7,6 +7,8 @@ import contextlib
 from bisect import bisect_left
 from collections import namedtuple
 from random import Random
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -23,7 +25,7 @@ from nokv.redis.core.call import Call
 from nokv.redis.core.settings import Settings
 from nokv.redis.core.state import GatewayState
 from nokv.redis.core.table import COMMANDS
-from nokv.redis.server.database import DirectoryDatabase
+from nokv.redis.server.database import DirectoryDatabase, Job
 from nokv.redis.server.gateway import Gateway
 from nokv.redis.server.listener import RedisServer
 from nokv.redis.server.sweeper import Sweeper
@@ -454,3 +456,51 @@ async def test_on_a_full_disk_a_pipeline_can_delete_but_not_add(tmp_path, monkey
             await asyncio.to_thread(until, lambda: wire("SET c 1") == "+OK")
     finally:
         await server.stop()
+
+
+async def test_an_overwritten_string_of_a_few_chunks_leaves_nothing_to_the_sweeper(steps):
+    await command(steps, "SET s " + "s" * 400_000)
+    await command(steps, "SET s " + "t" * 40_000)
+    await command(steps, "SETRANGE s 200000 u", "DEL s")
+    assert set(steps.db) == {Space(0).counters + b"\0"}
+
+
+@pytest.mark.parametrize(
+    ("line", "reply"),
+    [
+        ("HLEN h", 1),
+        ("HGET h 2999", None),
+        ("KEYS *", [b"h"]),
+        ("EVAL return(redis.call('hset','h',2999,1)) 0", 1),
+        ("", 0),
+    ],
+)
+async def test_fields_that_expire_together_are_removed_in_small_steps(tmp_path, line, reply):
+    fields, sizes = " ".join(map(str, range(3000))), []
+    database, now_ms = DirectoryDatabase(nokv.open(tmp_path)), 1 << 42
+    await command(
+        database, f"HSET h kept 1 {fields.replace(' ', ' x ')} x", f"HPEXPIREAT h {now_ms} FIELDS 3000 {fields}"
+    )
+    database.committed = lambda call: sizes.append(len(call.step.writes))
+    with mock.patch("nokv.redis.server.database.time", SimpleNamespace(time_ns=lambda: (now_ms + 1) * 10**6)):
+        if line:
+            assert await asyncio.gather(command(database, line), command(database, "SET other 1", "DEL other")) == [
+                reply,
+                1,
+            ]
+            assert sizes[0] < 10  # The other key did not wait.
+        while await Sweeper(database).remove_expired():
+            pass
+    assert sum(sizes) > 9000 and max(sizes) < 2000
+    await database.close()
+
+
+async def test_other_clients_go_on_while_keys_walks_a_large_database(tmp_path):
+    database, order = DirectoryDatabase(nokv.open(tmp_path)), []
+    await command(database, "MSET " + " ".join(f"{number} x" for number in range(3000)))
+    for words in ((b"KEYS", b"*"), (b"DBSIZE",)):
+        database.submit(
+            Job(lambda call, words=words: call.run(*words), 0, False, (), lambda reply, _: order.append(reply), True)
+        )
+    await database.close()
+    assert order[0] == len(order[1]) == 3000

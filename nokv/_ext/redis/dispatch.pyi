@@ -40,7 +40,7 @@ class Executor(Keyspace):
     def savepoint(self) -> tuple[Any, ...]: ...
     def roll_back(self, savepoint: tuple[Any, ...]) -> None: ...
     def stored_writes(self) -> dict[bytes, bytes | None]: ...
-    def write_to(self, db: Any) -> None: ...
+    def write_to(self, db: Any) -> int: ...
 
 class Session:
     ahead: deque[list[bytes] | ProtocolError]
@@ -52,6 +52,8 @@ class Session:
     transport: Any
     queued: list[Any] | None
     topics: dict[bytes, dict[bytes, None]]
+    denied: dict[str, str]
+    tracking: Any
     heard_s: float
     busy: bool
     closing: bool
@@ -62,6 +64,7 @@ class Session:
 
 @final
 class FastPath:
+    reports_changes: bool
     def __init__(
         self, call: Executor, db: Any, observer: Any, watchers: dict[Any, Any], blocked: dict[Any, Any]
     ) -> None: ...

@@ -96,6 +96,7 @@ cdef class Executor(Keyspace):
         cdef int db = self.db
         cdef int64_t elapsed_ns, began_ns = monotonic_ns()
         cdef CommandCounts* counts
+        cdef Session session
         global finished_ns
         if not self.depth:
             self.changed_before = changed
@@ -103,6 +104,12 @@ cdef class Executor(Keyspace):
         if self.refusal is not None and command.grows and changed == self.changed_before:
             self.stats.commands[command.index % COMMANDS_MAX].rejected += 1
             return CommandError(self.refusal)
+        if isinstance(self.client, Session):
+            session = <Session>self.client
+            if session.denied and command.name in session.denied:
+                return CommandError(session.denied[command.name])
+            if session.tracking is not None and command.reads:
+                session.tracking.note_read(command, words)
         self.command, self.counts_hits = command, command.reads
         self.depth += 1
         try:
@@ -151,8 +158,8 @@ cdef class Executor(Keyspace):
         return rows
 
     def write_to(self, db):
-        """Commit the step to a directory, as one record of its log."""
-        write_rows(self, db, WriteBatch())
+        """Commit the step to a directory, as one record of its log. Return about how much memory that takes."""
+        return write_rows(self, db, WriteBatch())
 
 
 cdef int64_t write_rows(Executor call, object db, WriteBatch batch) except -1:
@@ -170,7 +177,8 @@ cdef class Session:
 
     `ahead` holds requests that were taken from the parser and have not run yet. They go to the general path. While the
     client is `busy`, its next request waits. `reading` and `writing` are false while that direction of the transport is
-    paused, and `ended` means that the client sends nothing more.
+    paused, and `ended` means that the client sends nothing more. `denied` has the error for each command that its user
+    may not run. `tracking` is None, or is told of each read.
 
     A subclass provides `handle_input(data)` for input that the fast path does not take, `resume_guarded()`, which goes on
     with the general path and never raises, and `abandon(error)`, which closes the connection."""
@@ -183,7 +191,8 @@ cdef class Session:
     cdef public FastPath fast_path
     cdef public object transport
     cdef public list queued
-    cdef public dict topics
+    cdef public dict topics, denied
+    cdef public object tracking
     cdef public double heard_s
     cdef public bint busy, closing, ended, reading, writing
     cdef bint paused                    # its last turn on the fast path has left input in the parser
@@ -194,6 +203,7 @@ cdef class Session:
     def __cinit__(self):
         self.parser, self.output, self.ahead, self.topics, self.pending = Parser(), Output(), deque(), {}, []
         self.reading = self.writing = True
+        self.denied = {}
 
     def data_received(self, bytes data not None):
         if not self.closing:
@@ -218,6 +228,7 @@ cdef class FastPath:
     cdef object db, observer
     cdef WriteBatch batch
     cdef dict watchers, blocked
+    cdef public bint reports_changes    # treat every change as if `watchers` were not empty
     cdef list ready                     # the clients that wait for `serve_ready`
     cdef list uncommitted               # the clients with pending requests
     cdef int64_t pending_count, pending_bytes, served_count
@@ -363,7 +374,7 @@ cdef class FastPath:
         cdef Executor call = self.call
         if call.messages or call.slow or call.expired:
             return True
-        return len(call.changed) > 0 and len(self.watchers) + len(self.blocked) > 0
+        return len(call.changed) > 0 and len(self.watchers) + len(self.blocked) + self.reports_changes > 0
 
     cdef bint needs_commit(self) except -1:
         if not self.pending_count:

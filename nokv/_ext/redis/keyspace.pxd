@@ -15,6 +15,7 @@ cdef enum:
     EXPIRING_HASH = 7                   # only in a stored head; its Entry has the kind HASH
     NOT_STORED = -1
     COMMANDS_MAX = 512
+    CHUNK_BYTES = 16384                 # of a long string
 
 cdef struct CommandCounts:
     uint64_t calls, ns, rejected, failed

@@ -186,7 +186,7 @@ cdef inline uint64_t digest_of(bytes head_row) except? 0:
     return key_hash(0, <const uint8_t*>PyBytes_AS_STRING(head_row), len(head_row))
 
 
-cpdef int duration_rank(int64_t ms) noexcept:
+cdef inline int duration_rank(int64_t ms) noexcept:
     """Return a number from 0 to 255 that grows with the logarithm of a duration."""
     return <int>min(7 * log2(1.0 + max(ms, 0)), 255.0)
 
@@ -196,10 +196,35 @@ cdef inline int slot_rank(uint64_t slot, int64_t now_ms, bint by_count) noexcept
     return decayed_uses(slot, now_ms) * 8 + recency // 32 if by_count else recency
 
 
-def rank_in(bytes ranks not None, bytes head_row not None):
-    """Return the rank of a key in the result of `UseTable.ranks`."""
-    cdef uint64_t digest = digest_of(head_row), mask = len(ranks) - 1
-    return min(<uint8_t>ranks[digest & mask], <uint8_t>ranks[digest >> 32 & mask]) if ranks else 0
+def survey(Space space not None, list page not None, str policy not None, int64_t now_ms, UseTable uses, peer_ranks):
+    """Return the eviction rank of each (row, head) of a page, and its size if it is a string or else None.
+
+    A rank is a number from 0 to 255, where lower ones are evicted first, or -1 if the policy keeps the key.
+    `peer_ranks` are results of `UseTable.ranks` at other gateways. A size counts the key and the value."""
+    cdef bint keeps_all = policy == "noeviction", needs_expiry = policy.startswith("volatile")
+    cdef bint by_expiry = policy.endswith("ttl"), by_count = policy.endswith("lfu")
+    cdef bint by_chance = uses is None or policy.endswith("random")
+    cdef list ranks = [], sizes = []
+    cdef bytes row, head, theirs
+    cdef uint64_t digest, mask
+    cdef Entry entry
+    cdef int rank
+    for row, head in page:
+        entry, digest = decode_head(space, row, head), digest_of(row)
+        if keeps_all or (needs_expiry and not entry.expires_ms):
+            rank = -1
+        elif by_expiry:
+            rank = duration_rank(entry.expires_ms - now_ms)
+        elif by_chance:
+            rank = (digest ^ <uint64_t>now_ms) * 0x9E3779B97F4A7C15ULL >> 56
+        else:
+            rank = slot_rank(uses.last_use(digest), now_ms, by_count)
+            for theirs in peer_ranks:
+                mask = len(theirs) - 1
+                rank = max(rank, min(<uint8_t>theirs[digest & mask], <uint8_t>theirs[digest >> 32 & mask]))
+        ranks.append(rank)
+        sizes.append(len(row) - len(space.heads) + entry.size if entry.kind == STRING else None)
+    return ranks, sizes
 
 
 @cython.final
@@ -235,12 +260,8 @@ cdef class UseTable:
             slot[0] = <uint64_t>now_ms << 8 | max(uses, decayed_uses(slot[0], now_ms))
         return 0
 
-    def rank(self, bytes head_row not None, int64_t now_ms, bint by_count):
-        """Return a number from 0 to 255 that is higher for a key that was used more recently, or more often."""
-        return slot_rank(self.last_use(digest_of(head_row)), now_ms, by_count)
-
     def ranks(self, int64_t now_ms, bint by_count):
-        """Return the rank of every slot, in one byte each. Another gateway looks keys up with `rank_in`."""
+        """Return the rank of every slot, in one byte each. Another gateway passes them to `survey`."""
         cdef bytes ranks = PyBytes_FromStringAndSize(NULL, self.mask + 1)
         cdef uint64_t at
         for at in range(self.mask + 1):
@@ -436,7 +457,10 @@ cdef class Keyspace:
     cdef int free_rows(self, Entry entry) except -1:
         if not entry.rows:
             return 0
-        if entry.size > DELETED_AT_ONCE_MAX or entry.kind == STREAM:
+        if entry.kind == STRING and entry.size <= DELETED_AT_ONCE_MAX * CHUNK_BYTES:
+            for number in range((entry.size + CHUNK_BYTES - 1) // CHUNK_BYTES):
+                self.step.put(numbered(entry.rows, number, b""), None)
+        elif entry.size > DELETED_AT_ONCE_MAX or entry.kind == STREAM:
             self.discard(entry.rows)
         else:
             for row, _ in self.step.scan(entry.rows, entry.rows + b"\xff"):     # no tag or number begins with 0xFF

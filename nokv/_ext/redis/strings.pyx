@@ -8,14 +8,13 @@ of it. Bytes that a chunk lacks count as zeros.
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t
 
 from nokv._ext.redis.dispatch cimport Executor
-from nokv._ext.redis.keyspace cimport ANY_KIND, STRING, Entry, Keyspace, checked_sum, parse_integer
+from nokv._ext.redis.keyspace cimport ANY_KIND, CHUNK_BYTES, STRING, Entry, Keyspace, checked_sum, parse_integer
 from nokv._ext.redis.rows cimport is_word, numbered
 
 from nokv._ext.redis.replies import CommandError
 
 cdef enum:
     SHORT_BYTES_MAX = 32768
-    CHUNK_BYTES = 16384
     STRING_BYTES_MAX = 536870912
 
 STRING_BYTES_LIMIT = STRING_BYTES_MAX

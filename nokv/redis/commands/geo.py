@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from nokv._ext.redis.geohash import EARTH_RADIUS_M, LATITUDE_MAX, decode, distance, within
 from nokv._ext.redis.keyspace import Entry
-from nokv._ext.redis.ranks import Ranked, item_of, scored, zadd, zset_change
+from nokv._ext.redis.ranks import Ranked, item_of, zadd, zset_change
 from nokv._ext.redis.replies import NULL_ARRAY, CommandError, Decimal
 from nokv.redis.commands.sorted_sets import scores
 from nokv.redis.core.arguments import double, integer, options, syntax_error
@@ -18,8 +20,6 @@ from nokv.redis.storage.layout import ZSET
 family = Family("geo")
 
 BITS = 26  # the precision of each coordinate
-LATITUDE_MAX = 85.05112878
-EARTH_RADIUS_M = 6372797.560856
 UNITS = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _RADIANS = math.pi / 180
 _LETTERS = b"0123456789bcdefghjkmnpqrstuvwxyz"
@@ -59,7 +59,7 @@ def geodist(call: Call, key: bytes, one: bytes, other: bytes, *words: bytes) -> 
         raise syntax_error()
     unit = _unit(words[0]) if words else 1.0
     first, second = _points(call, call.open(key, ZSET), [one, other])
-    return first and second and b"%.4f" % (_distance(first, second) / unit)
+    return first and second and b"%.4f" % (distance(first, second) / unit)
 
 
 @dataclass(slots=True)
@@ -82,15 +82,6 @@ class _Search:
             raise CommandError(f"ERR {' or '.join(reversed(names))} cannot be negative")
         self.unit = _unit(words[-1])
         self.size = tuple(size * self.unit for size in sizes)
-
-    def distance(self, point: Point) -> float | None:
-        """Return the distance from the center in meters, or None if the point is outside."""
-        assert self.center is not None
-        distance = _distance(self.center, point)
-        if len(self.size) == 1:
-            return distance if distance <= self.size[0] else None
-        across = _distance(point, (self.center[0], point[1])), _distance(self.center, (self.center[0], point[1]))
-        return distance if all(each <= size / 2 for each, size in zip(across, self.size, strict=True)) else None
 
     def score_ranges(self) -> Iterator[tuple[int, int]]:
         """Yield the geohash ranges of at most 16 cells that cover the shape."""
@@ -139,7 +130,7 @@ def search(call: Call, *words: bytes, form: str) -> Reply:
         [name]
         + [b"%.4f" % (far / query.unit)] * (b"WITHDIST" in given)
         + [int(score)] * (b"WITHHASH" in given)
-        + ([_coordinates(_decode(score))] if b"WITHCOORD" in given else [])
+        + ([_coordinates(decode(score))] if b"WITHCOORD" in given else [])
         for far, name, score in found
     ]
     return [row if len(row) > 1 else row[0] for row in rows]
@@ -182,16 +173,15 @@ def _parse_options(call: Call, query: _Search, entry: Entry, words: Sequence[byt
 
 def _find(call: Call, query: _Search, entry: Entry, *, stops_early: bool) -> list[tuple[float, bytes, float]]:
     """Return (distance, member, score) of the members that the query selects."""
-    found, ranked = [], Ranked(call, entry)
+    assert query.center is not None
+    found, ranked = list[tuple[float, bytes, float]](), Ranked(call, entry)
     for low, high in query.score_ranges():
-        for name, score in scored(ranked.between(item_of(low, b""), item_of(high, b""))):
-            if (distance := query.distance(_decode(score))) is not None:
-                found.append((distance, name, score))
+        found += within(ranked.between(item_of(low, b""), item_of(high, b"")), query.center, query.size)
         if stops_early and len(found) >= query.count:
             del found[query.count :]
             break
     if query.order or (query.count and not stops_early):
-        found.sort(reverse=query.order == b"DESC")
+        return (heapq.nlargest if query.order == b"DESC" else heapq.nsmallest)(query.count or len(found), found)
     return found[: query.count or None]
 
 
@@ -210,7 +200,7 @@ def _point(words: Sequence[bytes]) -> Point:
 
 def _points(call: Call, entry: Entry, members: Sequence[bytes]) -> list[Point | None]:
     found = scores(call, entry, members)
-    return [_decode(found[member]) if member in found else None for member in members]
+    return [decode(found[member]) if member in found else None for member in members]
 
 
 def _member(call: Call, entry: Entry, member: bytes) -> Point | None:
@@ -233,24 +223,3 @@ def _interleave(column: int, row: int) -> int:
 
 def _encode(point: Point, latitude_max: float = LATITUDE_MAX) -> int:
     return _interleave(_cell(point[0], 180, BITS), _cell(point[1], latitude_max, BITS))
-
-
-def _decode(score: float) -> Point:
-    """Return the center of a geohash's cell."""
-    digits = f"{int(score) if 0 <= score < 1 << 64 else 0:064b}"
-
-    def center(cell: int, limit: float) -> float:
-        low, high = (-limit + each / (1 << BITS) * (2 * limit) for each in (cell, cell + 1))
-        return min((low + high) / 2, limit)
-
-    return center(int(digits[::2], 2), 180), center(int(digits[1::2], 2), LATITUDE_MAX)
-
-
-def _distance(one: Point, other: Point) -> float:
-    """Return the distance on the earth's surface in meters, by the haversine formula."""
-    first, second = one[1] * _RADIANS, other[1] * _RADIANS
-    if not (across := math.sin((other[0] * _RADIANS - one[0] * _RADIANS) / 2)):
-        return EARTH_RADIUS_M * abs(second - first)
-    along = math.sin((second - first) / 2)
-    square = along * along + math.cos(first) * math.cos(second) * across * across
-    return 2 * EARTH_RADIUS_M * math.asin(min(math.sqrt(square), 1))

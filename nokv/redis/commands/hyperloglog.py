@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from nokv._ext.redis import strings
-from nokv._ext.redis.hyperloglog import Sketch
+from nokv._ext.redis.hyperloglog import Sketch, pfadd_shortcut, pfcount_shortcut
 from nokv._ext.redis.keyspace import Entry
 from nokv.redis.core.call import OK, Call, Reply
 from nokv.redis.core.table import Family
@@ -14,7 +14,7 @@ from nokv.redis.storage.layout import STRING
 family = Family("hyperloglog")
 
 
-@family.writes("PFADD key [element ...]")
+@family.writes("PFADD key [element ...]", shortcut=pfadd_shortcut)
 def pfadd(call: Call, key: bytes, *elements: bytes) -> Reply:
     sketch = _union(call, [old := call.find(key, STRING)])
     if changed := sketch.add(elements) or old is None:
@@ -22,7 +22,7 @@ def pfadd(call: Call, key: bytes, *elements: bytes) -> Reply:
     return changed
 
 
-@family.reads("PFCOUNT key [key ...]")
+@family.reads("PFCOUNT key [key ...]", shortcut=pfcount_shortcut)
 def pfcount(call: Call, *keys: bytes) -> Reply:
     return _union(call, (call.find(key, STRING) for key in keys)).estimate()
 

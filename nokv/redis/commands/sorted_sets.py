@@ -142,7 +142,8 @@ class _Range:
         if self._ranks is not None:
             start, stop = slice_bounds(*self._ranks, size)
             return ranked.slice(size - stop, size - start)[::-1] if reverse else ranked.slice(start, stop)
-        count = 0 if offset < 0 else size if count < 0 else count
+        count = 0 if offset < 0 else size if count < 0 else min(count, size)
+        offset = min(offset, size)
         if self._mixed:
             return self._by_name_over_mixed_scores(reverse, max(offset, 0))[:count]
         if offset <= 0:

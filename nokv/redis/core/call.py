@@ -31,8 +31,23 @@ NO_REPLY = object()
 
 OVERDUE_MAX = 1000
 """Maximum number of expired keys that one KEYS or DBSIZE removes. The sweeper removes the rest."""
+EXPIRED_FIELDS_MAX = 512
+"""Maximum number of a hash's expired fields that one step removes, if the step can be put off."""
+KEYS_ON_LOOP_MAX = 2000
 LATE_COMMIT_MS = 60_000
 """How long after a flush another gateway may still commit into the old space."""
+
+
+@dataclass
+class ExpiryBacklog(Exception):
+    """A hash has too many expired fields for one step. The job is discarded, and runs again when they are gone."""
+
+    db: int
+    key: bytes
+
+
+class LongRead(Exception):
+    """A command reads too many keys for the event loop. Its job is discarded, and runs again on a snapshot."""
 
 
 @dataclass(slots=True)
@@ -62,6 +77,9 @@ class Call(Executor):
     command: Command
     on_thread = False
     """The step does not run on the event loop, so a script may take its time."""
+    may_put_off = may_leave_loop = False
+    """The owner of the step handles ExpiryBacklog and LongRead, respectively."""
+    _fields_left: int | None = None  # the sweeper's budget
     quota = NO_QUOTA
     """On a cluster: `maxmemory` as this step has loaded or stored it."""
 
@@ -136,7 +154,12 @@ class Call(Executor):
         return True
 
     def expire_fields(self, entry: Entry) -> None:
-        removed = field_expiry.remove_expired(self, entry)
+        limit = self._fields_left or (EXPIRED_FIELDS_MAX if self.may_put_off else entry.size + 1)
+        removed = field_expiry.remove_expired(self, entry, limit)
+        if self._fields_left is not None:
+            self._fields_left -= removed
+        elif 0 < entry.field_expiry_ms < self.now_ms:
+            raise ExpiryBacklog(self.db, entry.key)
         self.save(entry, b"hexpired" if removed else b"", restamp=removed > 0)
 
     def persist_field(self, entry: Entry, field: bytes) -> None:
@@ -152,7 +175,9 @@ class Call(Executor):
 
     def keys(self, prefix: bytes = b"") -> Iterator[bytes]:
         space, skip = self.space, len(self.space.heads)
-        for row, head in self.step.walk(*span(space.heads + prefix)):
+        for count, (row, head) in enumerate(self.step.walk(*span(space.heads + prefix))):
+            if count == KEYS_ON_LOOP_MAX and self.may_leave_loop:
+                raise LongRead
             entry = decode_head(space, row[skip:], head)
             if not (entry.expires_ms or entry.field_expiry_ms) or self.is_alive(entry):
                 yield entry.key
@@ -161,10 +186,18 @@ class Call(Executor):
         """Return the keys whose time in this expiry index has passed."""
         return [row[len(index) + 8 :] for row, _ in self.step.scan(index, index + u64(self.now_ms), limit=limit)]
 
-    def remove_overdue(self, keys: Sequence[bytes]) -> None:
+    def remove_overdue(self, keys: Sequence[bytes]) -> bool:
+        """Remove those of these keys that have expired, and some expired fields. Return True if more may be left."""
         self.step.prefetch([self.space.heads + key for key in keys])
-        for key in keys:
-            self.find(key)
+        self._fields_left = max(EXPIRED_FIELDS_MAX, len(keys))
+        try:
+            for key in keys:
+                self.find(key)
+                if not self._fields_left:
+                    return True
+            return False
+        finally:
+            self._fields_left = None
 
     def counts(self, space: Space) -> tuple[int, int]:
         """Return the number of keys, and how many of them have an expiry time."""

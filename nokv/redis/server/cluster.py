@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -26,7 +26,7 @@ from nokv._ext.redis.keyspace import WATCH_MARKERS, Stats
 from nokv._ext.redis.snapshot import CACHE_BYTES_LIMIT, Scan, SnapshotRows
 from nokv._ext.redis.step import Step
 from nokv.errors import Conflict, NotSupported, RetryError, Unavailable, UsageError
-from nokv.redis.core.call import Call
+from nokv.redis.core.call import Call, ExpiryBacklog
 from nokv.redis.server.database import Database, Job, SnapshotReader
 from nokv.redis.storage import layout
 from nokv.redis.storage.layout import PRIORITY, u64
@@ -49,6 +49,12 @@ PRIORITY_MS_MAX = 10_000
 PRIORITY_ROWS_MAX = 50_000
 STALL_S = 0.1
 """When a round has taken this long on a thread or has yielded for this long, the spare lane takes over its queue."""
+DROPPED_ONE_BY_ONE_MAX = 256
+"""Fewer rows of a prefix are deleted in a batch with others, because a range delete takes its own transaction."""
+DROPPED_TOGETHER_MAX = 2048
+PACED_ROUND_KEYS_MAX = 32
+PACED_ROUND_S_MAX = 0.25
+"""While cleaning lags, each round of writes is small, and waits this long at most for a batch of the sweeper."""
 _MOVED = object()  # the result of a job that moves to the queue of writes
 
 
@@ -138,6 +144,7 @@ class ClusterDatabase(Database):
         self._reader = _Lane(deque(), False)
         self._writer, self._spare = (_Lane(writes, True, bytes([slot])) for slot in slots)
         self._stalled = False  # the writer's round is slow
+        self._dropped = asyncio.Event()
         self._has_watch_markers = False  # as the last round has seen it
 
     def submit(self, job: Job) -> None:
@@ -184,6 +191,27 @@ class ClusterDatabase(Database):
     async def drop(self, prefix: bytes) -> None:
         await self.client.delete_range(prefix=prefix)
 
+    async def drop_all(self, prefixes: Sequence[bytes], rows: Sequence[bytes]) -> None:
+        async def few_rows(prefix: bytes) -> list[bytes]:
+            found = [row async for row in self.client.scan(prefix=prefix, values=False, limit=DROPPED_ONE_BY_ONE_MAX)]
+            if len(found) < DROPPED_ONE_BY_ONE_MAX:
+                return found
+            await self.drop(prefix)
+            return []
+
+        doomed = [row for found in await asyncio.gather(*map(few_rows, prefixes)) for row in found] + list(rows)
+        size = DROPPED_TOGETHER_MAX
+        while doomed:
+            try:
+                async with self.client.write_batch() as batch:
+                    for row in doomed[:size]:
+                        batch.delete(row)
+                del doomed[:size]
+            except (UsageError, NotSupported):  # etcd takes only small transactions
+                if not (size := min(size, len(doomed)) // 2):
+                    raise
+        self._dropped.set()
+
     async def close(self) -> None:
         while tasks := [lane.task for lane in (self._reader, self._writer, self._spare) if lane.task]:
             await asyncio.gather(*tasks)
@@ -206,8 +234,13 @@ class ClusterDatabase(Database):
         queue, keys_max = lane.queue, ROUND_KEYS_MAX
         try:
             while queue and (lane is not self._spare or self._stalled):
-                jobs, keys = [], 0
-                while queue and keys < keys_max:
+                jobs, keys, wanted = [], 0, keys_max
+                if lane is self._writer and self.cleaning_lags:
+                    wanted = min(keys_max, PACED_ROUND_KEYS_MAX)
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(self._dropped.wait(), PACED_ROUND_S_MAX)
+                    self._dropped.clear()
+                while queue and keys < wanted:
                     jobs.append(queue.popleft())
                     keys += len(jobs[-1].keys) or 1
                 try:
@@ -237,6 +270,8 @@ class ClusterDatabase(Database):
             if result is _MOVED:
                 job.writes = True
                 self.submit(job)
+            elif isinstance(result, ExpiryBacklog):
+                self._put_off(job, result)
             else:
                 job.done(result, db)
         self.answered(call)
@@ -295,6 +330,7 @@ class ClusterDatabase(Database):
         call.spaces = layout.decode_catalog(step.get(layout.CATALOG))
         call.events = (step.get(layout.EVENTS) or b"").decode("latin-1")
         call.load_quota()
+        call.may_put_off = True
         call.stats, call.slot, call.on_thread, lane.results = Stats(), lane.slot, on_thread, []
         if lane.writes:
             call.heads_read = {}

@@ -20,7 +20,7 @@ from nokv._ext.redis.step import Step
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import ReadOnly
 from nokv.redis.commands.registry import install_commands
-from nokv.redis.core.call import Call
+from nokv.redis.core.call import Call, ExpiryBacklog, LongRead
 from nokv.redis.core.state import GatewayState
 from nokv.redis.storage import layout
 from nokv.server.cold_reads import ColdReads
@@ -72,6 +72,9 @@ class Database(ABC):
         self.conflicts = 0
         self.is_busy = False
         """A script has kept all other jobs waiting for longer than `busy-reply-threshold`."""
+        self.cleaning_lags = False
+        """Rows become unused faster than the sweeper drops them. A cluster then slows its writers down."""
+        self._put_off_jobs: dict[tuple[int, bytes], list[Job]] = {}
 
     async def start(self) -> None:
         """Check the format of the data, or write the catalog if there is none."""
@@ -113,6 +116,31 @@ class Database(ABC):
     async def drop(self, prefix: bytes) -> None:
         """Delete rows that are no longer in use. This is not atomic."""
 
+    async def drop_all(self, prefixes: Sequence[bytes], rows: Sequence[bytes]) -> None:
+        """Drop the rows with these prefixes, and then delete `rows`, which refer to them."""
+        for prefix in prefixes:
+            await self.drop(prefix)
+        if rows:
+            await self.run(lambda call: [call.step.put(row, None) for row in rows])
+
+    def _put_off(self, job: Job, backlog: ExpiryBacklog) -> None:
+        """Submit a job again when the expired fields of a hash are gone. Other jobs run between the steps of that."""
+
+        def go_on(more: bool | Exception, _db: int) -> None:
+            if more is True:
+                asyncio.get_running_loop().call_soon(self.submit, step)
+                return
+            for waiting in self._put_off_jobs.pop((backlog.db, backlog.key)):
+                if isinstance(more, Exception):
+                    waiting.done(more, waiting.db)
+                else:
+                    self.submit(waiting)
+
+        step = Job(lambda call: call.remove_overdue([backlog.key]), backlog.db, True, [backlog.key], go_on)
+        (jobs := self._put_off_jobs.setdefault((backlog.db, backlog.key), [])).append(job)
+        if len(jobs) == 1:
+            go_on(True, backlog.db)
+
     @abstractmethod
     async def close(self) -> None:
         """Finish the jobs that were submitted, and close the store."""
@@ -129,6 +157,7 @@ class DirectoryDatabase(Database):
         self.db = db
         self.free_space: Callable[[], bool] = lambda: False
         """Called when a commit has failed. Returns True if it has made room, so that the job should run again."""
+        self._long_reads: set[asyncio.Task[None]] = set()
         self.slow_job: asyncio.Task[None] | None = None
         self._queue: deque[Job] = deque()
         self._cold_reads = ColdReads()
@@ -138,7 +167,9 @@ class DirectoryDatabase(Database):
         self._loaded = asyncio.Event()
 
     def new_call(self) -> Call:
-        return Call(self.state, Step(self.db, time.time_ns() // 1000))
+        call = Call(self.state, Step(self.db, time.time_ns() // 1000))
+        call.may_put_off = call.may_leave_loop = True
+        return call
 
     def submit(self, job: Job) -> None:
         if self.slow_job is not None:
@@ -146,12 +177,18 @@ class DirectoryDatabase(Database):
             return
         call = self.new_call()
         call.select(job.db)
+        call.may_leave_loop = job.may_refuse and not job.writes
         try:
             result = without_waiting(job.function, call) if job.loads_left else job.function(call)
         except NotInMemory:
             self._load(job, call)
         except NeedsThread:
             self.slow_job = asyncio.create_task(self._run_on_thread(job))
+        except ExpiryBacklog as backlog:
+            self._put_off(job, backlog)
+        except LongRead:
+            self._long_reads.add(task := asyncio.create_task(self._run_beside(job)))
+            task.add_done_callback(self._long_reads.discard)
         except Exception as error:  # the submitter of the job gets it
             job.done(error, job.db)
         else:
@@ -195,7 +232,7 @@ class DirectoryDatabase(Database):
     def _commit(self, job: Job, call: Call, result: Any) -> None:
         sequence = self.db.sequence
         try:
-            call.write_to(self.db)
+            self.state.room_bytes -= call.write_to(self.db) * (call.client is not None)
         except Exception as error:  # the submitter of the job gets it
             disk_refused = isinstance(error, ReadOnly | OSError) and self.db.sequence == sequence
             if disk_refused and self.free_space():
@@ -213,7 +250,7 @@ class DirectoryDatabase(Database):
     async def _run_on_thread(self, job: Job) -> None:
         call = self.new_call()
         call.select(job.db)
-        call.on_thread = True
+        call.on_thread, call.may_put_off, call.may_leave_loop = True, False, False
         timer = asyncio.get_running_loop().call_later(self.state.settings.busy_ms / 1000, self._refuse_waiting)
         try:
             try:
@@ -227,6 +264,17 @@ class DirectoryDatabase(Database):
             self._commit(job, call, result)
         while self._queue and self.slow_job is None:
             self.submit(self._queue.popleft())
+
+    async def _run_beside(self, job: Job) -> None:
+        def read(call: Call) -> Any:
+            call.select(job.db)
+            return job.function(call)
+
+        try:
+            result = await self.read_snapshot(read)
+        except Exception as error:  # the submitter of the job gets it
+            result = error
+        job.done(result, job.db)
 
     def _refuse_waiting(self) -> None:
         self.is_busy = True
@@ -264,6 +312,7 @@ class DirectoryDatabase(Database):
                 self.db.delete(key)
 
     async def close(self) -> None:
+        await asyncio.gather(*self._long_reads)
         while self.slow_job is not None or self._loading:
             self._loaded.clear()
             await (self.slow_job or self._loaded.wait())

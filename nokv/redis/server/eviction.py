@@ -6,21 +6,24 @@ and one evicts. A key that has been written since the snapshot is kept.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 
-from nokv._ext.redis.keyspace import Entry, Space, UseTable, decode_head, duration_rank, rank_in
+from nokv._ext.redis.keyspace import Entry, Space, UseTable, decode_head, survey
 from nokv._ext.redis.snapshot import RowsMissing
 from nokv.eviction import Census
 from nokv.redis.core.call import Call
 from nokv.redis.core.state import GatewayState
 from nokv.redis.server.database import Database, SnapshotReader
 from nokv.redis.storage import layout
-from nokv.redis.storage.sizes import estimated_bytes
+from nokv.redis.storage.layout import Pair
+from nokv.redis.storage.sizes import HEAD_BYTES, estimated_bytes
 
-EVICT_FROM, EVICT_TO, FULL_FROM = 0.9, 0.75, 0.95  # shares of `maxmemory`
-KEYS_AT_ONCE = 256
+EVICT_FROM, EVICT_TO, FULL_FROM = 0.85, 0.75, 0.95  # shares of `maxmemory`
+KEYS_AT_ONCE = 512
 SAMPLES = 5
+KEPT = -1  # the rank of a key that the policy never evicts
 
 
 def track_uses(state: GatewayState, bytes_max: int, policy: str) -> None:
@@ -59,33 +62,31 @@ class Eviction:
         """The part of that which the policy never evicts."""
 
     async def count(self) -> None:
-        async for _, space, entries in self._pages():
-            for entry, size in zip(entries, await self._read(partial(_sizes, entries)), strict=True):
-                self.live_bytes += size
-                if (rank := self._rank(space, entry)) is None:
-                    self.kept_bytes += size
-                else:
-                    self._census.add(rank, size)
+        async for _, space, page, ranks, sizes in self._pages():
+            totals = defaultdict[int, int](int)
+            for rank, size in zip(ranks, await self._sizes(space, page, sizes), strict=True):
+                totals[rank] += size
+            self.live_bytes += sum(totals.values())
+            self.kept_bytes += totals.pop(KEPT, 0)
+            for rank, size in totals.items():
+                self._census.add(rank, size)
 
     async def evict(self, share: float, is_wanted: Callable[[Call], bool]) -> None:
         """Evict this share of the counted bytes, as far as the policy allows, and as long as `is_wanted` agrees."""
 
         def remove(chosen: list[Entry], call: Call) -> list[bool]:
-            removed = []
-            for entry in chosen:
-                removed.append(is_wanted(call) and _remove_unchanged(call, entry))
-                call.step.moved_bytes = 0
-            return removed
+            return [_remove_unchanged(call, entry) for entry in chosen] if is_wanted(call) else [False] * len(chosen)
 
         if not self._census.sizes:
             return
         cutoff = self._census.cutoff(max(sum(self._census.sizes.values()) - int(self.live_bytes * share), 0))
         cutoff.owed = 1 - 1e-9  # round up, or a key that holds most of the data would never go
-        async for db, space, entries in self._pages():
-            chosen = [each for each in entries if (rank := self._rank(space, each)) is not None and cutoff.evicts(rank)]
-            if not chosen:
+        async for db, space, page, ranks, known in self._pages():
+            places = [at for at, rank in enumerate(ranks) if KEPT < rank <= cutoff.stamp and cutoff.evicts(rank)]
+            if not places:
                 continue
-            sizes = await self._read(partial(_sizes, chosen))
+            chosen = [_entry(space, page[at]) for at in places]
+            sizes = await self._sizes(space, [page[at] for at in places], [known[at] for at in places])
             # A cluster joins jobs into rounds, and takes a round apart again if it is too large.
             groups = [[entry] for entry in chosen] if self._database.state.has_peers else [chosen]
             results = await self._database.run_all([partial(remove, group) for group in groups], db=db)
@@ -93,34 +94,31 @@ class Eviction:
                 self.live_bytes -= size * removed
                 self._database.state.evicted_keys += removed
 
-    def _rank(self, space: Space, entry: Entry) -> int | None:
-        """Return a number from 0 to 255, where keys with lower ones are evicted first, or None to keep the key."""
-        policy, uses, row = self._policy, self._database.state.uses, space.heads + entry.key
-        if policy == "noeviction" or (policy.startswith("volatile") and not entry.expires_ms):
-            return None
-        if policy.endswith("ttl"):
-            return duration_rank(entry.expires_ms - self._now_ms)
-        if policy.endswith("random") or uses is None:
-            return hash((row, self._now_ms)) & 255
-        rank = uses.rank(row, self._now_ms, policy.endswith("lfu"))
-        for ranks in self._peer_ranks:
-            rank = max(rank, rank_in(ranks, row))
-        return rank
+    async def _sizes(self, space: Space, page: list[Pair], known: list[int | None]) -> list[int]:
+        """Return the estimated size of each key, given the sizes of the strings."""
+        collections = [_entry(space, pair) for pair, size in zip(page, known, strict=True) if size is None]
+        sampled = iter(await self._read(partial(_sampled_sizes, collections)) if collections else ())
+        return [next(sampled) if size is None else HEAD_BYTES + size for size in known]
 
-    async def _pages(self) -> AsyncIterator[tuple[int, Space, list[Entry]]]:
+    async def _pages(self) -> AsyncIterator[tuple[int, Space, list[Pair], list[int], list[int | None]]]:
+        """Yield the heads of all keys in pages, each with its database and the results of `survey`."""
         for db, space in enumerate(await self._read(lambda call: layout.decode_catalog(call.step.get(layout.CATALOG)))):
-            start = b""
-            while entries := await self._read(partial(_page, space, start)):
-                yield db, space, entries
-                start = entries[-1].key + b"\0"
+            start, end = layout.span(space.heads)
+            while page := await self._read(partial(_page, start, end)):
+                uses = self._database.state.uses
+                yield db, space, page, *survey(space, page, self._policy, self._now_ms, uses, self._peer_ranks)
+                start = page[-1][0] + b"\0"
 
 
-def _page(space: Space, start: bytes, call: Call) -> list[Entry]:
-    rows = call.step.scan(space.heads + start, layout.span(space.heads)[1], limit=KEYS_AT_ONCE)
-    return [decode_head(space, row[len(space.heads) :], head) for row, head in rows]
+def _page(start: bytes, end: bytes, call: Call) -> list[Pair]:
+    return call.step.scan(start, end, limit=KEYS_AT_ONCE)
 
 
-def _sizes(entries: list[Entry], call: Call) -> list[int]:
+def _entry(space: Space, pair: Pair) -> Entry:
+    return decode_head(space, pair[0][len(space.heads) :], pair[1])
+
+
+def _sampled_sizes(entries: list[Entry], call: Call) -> list[int]:
     sizes = []
     for entry in entries:
         call.step.moved_bytes = 0
@@ -132,6 +130,7 @@ def _sizes(entries: list[Entry], call: Call) -> list[int]:
 
 
 def _remove_unchanged(call: Call, seen: Entry) -> bool:
+    call.step.moved_bytes = 0
     if (head := call.step.get(call.space.heads + seen.key)) is None:
         return False
     if (entry := decode_head(call.space, seen.key, head)).stamp != seen.stamp:

@@ -104,7 +104,7 @@ class Gateway:
 
     def _resume_throttled(self) -> None:
         clients, self.throttled_clients = self.throttled_clients, []
-        for client in clients:
+        for client in clients[1:] + clients[:1]:  # The first may use up all room, so they take turns at that place.
             self.loop.call_soon(client.resume)
 
     def _drop_subscribers(self) -> None:

@@ -61,7 +61,7 @@ class RedisServer(Gateway):
             repeat(self.close_idle, 0.5),
             repeat(self._sample_rates, 0.5),
             repeat(sweeper.remove_expired, 0.5 if peers else 0.1),
-            repeat(sweeper.empty_trash, 2.0 if peers else 0.5),
+            repeat(sweeper.empty_trash, 0.5),
             repeat(sweeper.remove_unused_parts, 2.0 if peers else 0.5),
         ]
         if self.space:

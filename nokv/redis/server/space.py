@@ -1,19 +1,23 @@
 """Manages the disk space of a directory: `maxmemory` with its eviction policies, and a reserve for a full disk.
 
 An LSM tree holds deleted data until a compaction. So when the data nears `maxmemory`, the directory is first compacted,
-which shows how much is live. If that is still too much, keys are evicted (`eviction.py`). Writes wait while the data
-exceeds the limit.
+which shows how much is live. If that is still too much, keys are evicted (`eviction.py`), and it is compacted again.
+
+Such a round takes time in proportion to the data, so writers do not wait for its end. They get the room that is left
+below the limit piece by piece, at a rate that makes it last for the round.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import shutil
 import tempfile
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import IO
 
 from nokv._ext.base.disk import allocate
@@ -36,9 +40,32 @@ logger = logging.getLogger("nokv.redis")
 
 DISK_FULL = "MISCONF the disk is full: only reads and commands that delete data are allowed"
 CHECKS_PER_LIMIT = 256
+PACED_BYTES_MAX = 64 << 10
+"""During a round, the fast path reports its writes after this many bytes."""
+PACED_WAIT_S = 0.002
+ROUND_S_PER_BYTE, ROUND_S_PER_KEY = 5e-9, 2e-6
+"""A guess of a round's processor time. It is corrected by what the last round took."""
 RESERVE_BYTES_MAX = 160 << 20
 """Enough for a flush of both memtables and a few log segments."""
 RESERVE_BELOW_FREE_BYTES = 8 << 30
+
+
+@dataclass(slots=True)
+class _Round:
+    """Its clock is the processor time of the process, which stands still while a busy machine holds the round up."""
+
+    room_bytes: int
+    expected_s: float
+    written_bytes: int = 0
+    began_s: float = field(default_factory=time.process_time)
+
+    def progress(self) -> float:
+        return (time.process_time() - self.began_s) / self.expected_s
+
+    def is_ahead(self) -> bool:
+        """Return True if writers must wait. A round that takes too long grants room more and more slowly."""
+        share = progress if (progress := self.progress()) < 1 else 1 + math.log(progress)
+        return self.written_bytes >= self.room_bytes * share
 
 
 class DiskSpace:
@@ -54,6 +81,10 @@ class DiskSpace:
         # Ages count up to the last time that writes ran. After a long wait, all keys would look equally old.
         self._active_ms = 0
         self._compacted_sequence = -1
+        self._round: _Round | None = None
+        self._round_factor = 1.0
+        self._granted_bytes = self._state.room_bytes
+        self._timer: asyncio.TimerHandle | None = None
         self._reserve: IO[bytes] | None = None
         self._released_bytes = 0  # not 0 while the disk counts as full
         database.free_space = self._release_reserve
@@ -67,9 +98,7 @@ class DiskSpace:
         """Apply the current settings."""
         settings = self._state.settings
         track_uses(self._state, settings.disk_bytes_max, settings.eviction_policy)
-        self._reclaim_from = int(
-            settings.disk_bytes_max * (1 if settings.eviction_policy == "noeviction" else EVICT_FROM)
-        )
+        self._reclaim_from = int(settings.disk_bytes_max * EVICT_FROM)
         self._over_limit, self._compacted_sequence, self._active_ms = False, -1, time.time_ns() // 1_000_000
         self._check_size()
 
@@ -89,36 +118,60 @@ class DiskSpace:
         used = self.used_bytes() if limit else 0
         self._over_limit &= used > limit * FULL_FROM
         state.refusal = DISK_FULL if self._released_bytes else OUT_OF_MEMORY if self._over_limit else None
-        was_throttled, state.throttled = state.throttled, used > limit and state.refusal is None
-        state.room_bytes = 0 if state.refusal else (limit or 1 << 62) // CHECKS_PER_LIMIT
+        room, must_wait = (limit or 1 << 62) // CHECKS_PER_LIMIT, used > limit
+        if self._round is not None and limit:
+            self._round.written_bytes += self._granted_bytes - state.room_bytes
+            room, must_wait = min(room, PACED_BYTES_MAX), self._round.is_ahead()
+            if must_wait and self._timer is None:
+                self._timer = asyncio.get_running_loop().call_later(PACED_WAIT_S, self._check_again)
+        was_throttled, state.throttled = state.throttled, must_wait and state.refusal is None
+        state.room_bytes = self._granted_bytes = 0 if state.refusal else room
         has_changed = self._db.sequence != self._compacted_sequence
         if state.throttled or ((used > self._reclaim_from or state.refusal) and has_changed):
             self._reclaim_due.set()
         if was_throttled and not state.throttled:
             self._on_resume()
 
+    def _check_again(self) -> None:
+        self._timer = None
+        if self._round is not None:
+            self._check_size()
+
+    async def _begin_round(self, limit: int) -> _Round:
+        async with self._database.snapshot() as read:
+            keys = await read(lambda call: sum(call.counts(space)[0] for space in call.spaces))
+        used = self.used_bytes()
+        expected_s = (0.01 + used * ROUND_S_PER_BYTE + keys * ROUND_S_PER_KEY) * self._round_factor
+        self._round = _Round(max(limit - used, limit // 32), expected_s)
+        return self._round
+
     async def reclaim(self) -> bool:
-        """Wait until space is short, and then compact and evict."""
+        """Wait until space is short, and then compact and evict until there is enough."""
         await self._reclaim_due.wait()
-        settings, began_s, evicted = self._state.settings, time.monotonic(), self._state.evicted_keys
+        settings, began_s, evicts = self._state.settings, time.monotonic(), True
         limit, policy = settings.disk_bytes_max, settings.eviction_policy
         try:
+            await self._begin_round(limit)
             live = await self._compact()
-            if settings is self._state.settings and needs_eviction(live, limit, policy):
+            while evicts and settings is self._state.settings and needs_eviction(live, limit, policy):
+                current, evicted = await self._begin_round(limit), self._state.evicted_keys
                 async with self._database.snapshot() as read:
                     eviction = Eviction(self._database, read, policy, self._active_ms)
                     await eviction.count()
                     await eviction.evict(1 - limit * EVICT_TO / live, lambda _call: settings is self._state.settings)
-                live = await self._compact() if self._state.evicted_keys != evicted else live
+                if evicts := self._state.evicted_keys != evicted:
+                    live = await self._compact()
+                    self._round_factor = min(max(self._round_factor * current.progress(), 0.1), 10)
         except Exception:
             self._over_limit = settings is self._state.settings  # writes must not wait for space that will not come
             self._compacted_sequence = -1  # try again: a compaction of the engine may have taken the room for a moment
             raise
         else:
             if settings is self._state.settings:
-                self._over_limit = bool(limit) and live > limit * FULL_FROM and self._state.evicted_keys == evicted
+                self._over_limit = bool(limit) and live > limit * FULL_FROM
                 self._reclaim_from = next_threshold(live, limit)
         finally:
+            self._round = None
             self._reclaim_due.clear()
             self._check_size()
         if self._state.refusal:  # compacting for a few deletes may take at most half of the time
@@ -129,7 +182,7 @@ class DiskSpace:
         """Drop all deleted data, and return the size of the tables afterwards."""
         for job in (self._sweeper.empty_trash, self._sweeper.remove_unused_parts):
             while await job():
-                pass
+                await asyncio.sleep(0)
         self._compacted_sequence = self._db.sequence
         has_room = not self._released_bytes or shutil.disk_usage(self._db.path).free > self._db.table_bytes()
         # On a full disk, rewriting all tables would use up the room that deletes need. The engine rewrites single ones.

@@ -21,12 +21,18 @@ from nokv.redis.storage.layout import CURSORS, Pair, span, u64
 logger = logging.getLogger("nokv.redis")
 
 EXPIRED_AT_ONCE_MAX = 512
+EXPIRED_IN_A_ROUND_MAX = 4096
+"""On a cluster, writers get several rounds for each of the sweeper's."""
 DROPPED_AT_ONCE_MAX = 64
+LAG_MS_MAX = 1500
+TRASH_REVISIT_S = 10.0
 AFTER_FAILURE_S = 0.5
+SLICE_S_MAX = 0.01
 
 
 async def repeat(job: Callable[[], Awaitable[bool]], pause_s: float) -> None:
-    failing = False
+    """Run `job` forever. While it has more to do, it gets as much time as the rest of the event loop, up to a limit."""
+    failing, clock, busy_until_s = False, asyncio.get_running_loop().time, 0.0
     while True:
         try:
             more, failing = await job(), False
@@ -35,32 +41,48 @@ async def repeat(job: Callable[[], Awaitable[bool]], pause_s: float) -> None:
                 expected = isinstance(error, NoKVError | OSError)
                 logger.warning("%s failed and will be retried: %s", job.__name__, error, exc_info=not expected)
             more, failing = False, True
-        await asyncio.sleep(AFTER_FAILURE_S if failing else 0 if more else pause_s)
+        if not more:
+            await asyncio.sleep(AFTER_FAILURE_S if failing else pause_s)
+        elif (paused_s := clock()) >= busy_until_s:
+            await asyncio.sleep(0)
+            busy_until_s = clock() + min(clock() - paused_s, SLICE_S_MAX)
 
 
 class Sweeper:
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._at_once = EXPIRED_AT_ONCE_MAX
+        self._at_once = self._at_once_max = EXPIRED_IN_A_ROUND_MAX if database.state.has_peers else EXPIRED_AT_ONCE_MAX
         self._positions: dict[bytes, bytes] = {}  # where the walk over each prefix goes on
+        self._revisit_s = 0.0
 
     async def remove_expired(self) -> bool:
-        limit = self._at_once
+        limit, more = self._at_once, False
         overdue = await self._database.run(partial(_overdue, limit), writes=False)
         for db, keys in overdue.items():
             try:
-                await self._database.run(partial(Call.remove_overdue, keys=keys), db=db)
+                more |= await self._database.run(partial(Call.remove_overdue, keys=keys), db=db)
             except (UsageError, NotSupported):  # etcd takes only small transactions
                 if len(keys) == 1:
                     raise
                 self._at_once = len(keys) // 2
                 return True
-        self._at_once = min(limit + 1, EXPIRED_AT_ONCE_MAX)
-        return any(len(keys) == limit for keys in overdue.values())
+        self._at_once = min(limit + 1, self._at_once_max)
+        return more or any(len(keys) == limit for keys in overdue.values())
 
     async def empty_trash(self) -> bool:
-        rows, prefixes = await self._database.run(_trash, writes=False)
-        await self._drop(prefixes, rows)
+        """A cluster's scan has to step over the deleted rows, so it returns to the start only for late commits."""
+        database, now_s = self._database, asyncio.get_running_loop().time()
+        if now_s >= self._revisit_s or not database.state.has_peers:
+            self._positions[TRASH], self._revisit_s = TRASH, now_s + TRASH_REVISIT_S
+        lags = False
+        try:
+            rows, prefixes, lag_ms = await database.run(partial(_trash, self._positions[TRASH]), writes=False)
+            await database.drop_all(prefixes, rows)
+            lags = len(rows) == DROPPED_AT_ONCE_MAX and lag_ms > LAG_MS_MAX
+        finally:
+            database.cleaning_lags = lags
+        if rows:
+            self._positions[TRASH] = rows[0]
         return len(rows) == DROPPED_AT_ONCE_MAX
 
     async def remove_unused_parts(self) -> bool:
@@ -72,14 +94,14 @@ class Sweeper:
             return [row for (row, _), value in pairs if not points_to(value, row.removeprefix(PART_OWNERS))]
 
         rows = await self._next_page(PART_OWNERS, unused)
-        await self._drop([PARTS + row.removeprefix(PART_OWNERS) for row in rows], rows)
+        await self._database.drop_all([PARTS + row.removeprefix(PART_OWNERS) for row in rows], rows)
         return bool(rows)
 
     async def remove_watch_markers(self) -> bool:
         def stale(call: Call, page: list[Pair]) -> list[bytes]:
             return [row for row, marker in page if int.from_bytes(marker[-8:]) < call.now_ms]
 
-        await self._drop([], rows := await self._next_page(WATCH_MARKERS, stale))
+        await self._database.drop_all([], rows := await self._next_page(WATCH_MARKERS, stale))
         return bool(rows)
 
     async def _next_page(self, prefix: bytes, choose: Callable[[Call, list[Pair]], list[bytes]]) -> list[bytes]:
@@ -89,13 +111,6 @@ class Sweeper:
 
         self._positions[prefix], chosen = await self._database.run(read, writes=False)
         return chosen
-
-    async def _drop(self, prefixes: list[bytes], rows: list[bytes]) -> None:
-        for prefix in prefixes:
-            await self._database.drop(prefix)
-            await asyncio.sleep(0)
-        if rows:
-            await self._database.run(lambda call: [call.step.put(row, None) for row in rows])
 
 
 def _overdue(limit: int, call: Call) -> dict[int, list[bytes]]:
@@ -112,8 +127,11 @@ def _overdue(limit: int, call: Call) -> dict[int, list[bytes]]:
     return found
 
 
-def _trash(call: Call) -> tuple[list[bytes], list[bytes]]:
-    """Return the trash rows that are due, and the prefixes to drop: theirs, and that of the oldest stale cursors."""
-    rows = [row for row, _ in call.step.scan(TRASH, TRASH + u64(call.now_ms), limit=DROPPED_AT_ONCE_MAX)]
+def _trash(start: bytes, call: Call) -> tuple[list[bytes], list[bytes], int]:
+    """Return the trash rows that are due, the prefixes to drop, and how long the last of these rows has been due.
+
+    The prefixes are those of the rows, and that of the oldest stale cursors."""
+    rows = [row for row, _ in call.step.scan(start, TRASH + u64(call.now_ms), limit=DROPPED_AT_ONCE_MAX)]
+    lag_ms = call.now_ms - int.from_bytes(rows[-1][len(TRASH) :][:8]) if rows else 0
     cursors = call.step.scan(CURSORS, CURSORS + u64(max(call.now_ms // CURSOR_PERIOD_MS - 1, 0) << 32), limit=1)
-    return rows, [row[len(TRASH) + 8 :] for row in rows] + [row[:-4] for row, _ in cursors]
+    return rows, [row[len(TRASH) + 8 :] for row in rows] + [row[:-4] for row, _ in cursors], lag_ms

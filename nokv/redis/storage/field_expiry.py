@@ -41,13 +41,13 @@ def remove_field(keyspace: Keyspace, entry: Entry, field: bytes) -> None:
     entry.size -= 1
 
 
-def remove_expired(keyspace: Keyspace, entry: Entry) -> int:
-    """Remove the fields that have expired, and return their number."""
+def remove_expired(keyspace: Keyspace, entry: Entry, limit: int) -> int:
+    """Remove up to `limit` fields that have expired, and return their number."""
     step, prefix, size = keyspace.step, entry.rows + BY_TIME, entry.size
-    entry.field_expiry_ms = 0
-    for row, _ in step.walk(*span(prefix)):
+    start, entry.field_expiry_ms = prefix + u64(entry.field_expiry_ms), 0
+    for row, _ in step.walk(start, span(prefix)[1]):
         at_ms, field = int.from_bytes(row[len(prefix) : len(prefix) + 8]), row[len(prefix) + 8 :]
-        if at_ms >= keyspace.now_ms:
+        if at_ms >= keyspace.now_ms or size - entry.size == limit:
             entry.field_expiry_ms = at_ms
             break
         for each in (row, entry.rows + TIMES + field, entry.rows + FIELDS + field):
