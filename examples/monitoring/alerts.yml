@@ -68,6 +68,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Leaders change often on {{ $labels.instance }}."
+      - alert: NoKVGatewayCutOff
+        expr: nokv_redis_cut_off == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The Redis gateway {{ $labels.instance }} cannot reach its cluster. Run nokv status."
       - alert: NoKVEtcdAlarm
         expr: etcd_debugging_server_alarms == 1
         for: 1m

@@ -207,6 +207,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_redis_connections_accepted": (COUNTER, "Connections accepted."),
         "nokv_redis_connections_rejected": (COUNTER, "Connections refused."),
         "nokv_redis_connections_active": (GAUGE, "Open connections."),
+        "nokv_redis_cut_off": (GAUGE, "1 while the gateway cannot reach its cluster."),
         "nokv_redis_connections_blocked": (GAUGE, "Connections that wait in a blocking command."),
     },
     "The dashboard": {

@@ -1,4 +1,4 @@
-"""A Celery program for test_job_queues.py. It contains nothing specific to NoKV."""
+"""A Celery program for the tests of job queues. It contains nothing specific to NoKV."""
 
 import hashlib
 import os
@@ -12,6 +12,15 @@ from tests.support.waiting import until
 def make_app(url):
     app = Celery("jobs", broker=url, backend=url, set_as_current=False)
     app.conf.update(task_acks_late=True, worker_prefetch_multiplier=1, result_backend_always_retry=True)
+    app.conf.broker_transport_options = app.conf.result_backend_transport_options = {"master_name": "mymaster"}
+
+    @app.task(name="note", shared=False, ignore_result=True)
+    def note(number, folder, waits):
+        if waits:
+            Path(folder, f"started-{number}").touch()
+            until(Path(folder, f"killed-{number}").exists)
+        with open(Path(folder, "done"), "a") as file:
+            file.write(f"{number}\n")
 
     @app.task(name="digest", shared=False)
     def digest(text, folder):

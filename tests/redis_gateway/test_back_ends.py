@@ -17,6 +17,7 @@ from random import Random
 
 import pytest
 import redis
+from redis.cache import CacheConfig
 
 import nokv
 from bench.redis_servers import Gateway, RealRedis
@@ -294,7 +295,7 @@ def test_each_command_of_redis_has_its_arity_and_keys_or_is_refused_by_name(port
             for wire in (ours, theirs)
         )
         assert {name for name in their.keys() - our.keys() if b"|" not in name} == UNSUPPORTED
-        different = {name for name in our if our[name] != their.get(name)}
+        different = {name for name in our if our[name] != their.get(name) and not name.startswith(b"sentinel")}
         assert different - set(FIELD_EXPIRY) == {
             b"client|setinfo",
             b"spublish",
@@ -303,7 +304,7 @@ def test_each_command_of_redis_has_its_arity_and_keys_or_is_refused_by_name(port
         }  # Channels are not keys.
         for name in UNSUPPORTED:
             assert ours(name.decode()) == f"-ERR unknown command '{name.decode()}': NoKV does not support it"
-        assert ours("CLIENT TRACKING ON") == "-ERR unknown subcommand 'TRACKING': NoKV does not support it"
+        assert ours("CLIENT PAUSE 1") == "-ERR unknown subcommand 'PAUSE': NoKV does not support it"
 
 
 # -- clients ----------------------------------------------------------------------------------------------------------
@@ -409,6 +410,69 @@ def test_scripts_and_clients_are_known_everywhere(pair):
         assert worker.read() == "*-1" and b" name=worker " in admin.many("MULTI", "CLIENT LIST", "EXEC")[2][0]
         assert admin("CLIENT ID") != number and admin("CLIENT KILL ID", number) == 1
         assert worker.file.read() == b""
+
+
+def test_users_hold_at_every_gateway_and_in_transactions_and_scripts(pair):
+    def codes(*lines):
+        return [str(reply).split()[0] for reply in ann.many(*lines)]
+
+    with Wire(pair[0]) as admin, Wire(pair[1]) as ann:
+        assert admin("ACL SETUSER ann on >secret ~* +@read +@transaction +eval -strlen") == "+OK"
+        assert codes("AUTH ann wrong", "AUTH ann secret", "GET k") == ["-WRONGPASS", "+OK", "$-1"]
+        assert set(codes("SET k 1", "STRLEN k", "FLUSHALL", "CONFIG GET port", "ACL LIST", "SYNC")) == {"-NOPERM"}
+        assert codes("MULTI", "SET k 1", "EXEC") == ["+OK", "-NOPERM", "-EXECABORT"]
+        assert ann("EVAL return(redis.call('set','k',1)) 0").startswith("-") and admin("EXISTS k") == 0
+        admin("ACL SETUSER ann +@write")
+        assert codes("EVAL return(redis.call('set','k',1)) 0", "MULTI", "INCR k") == ["+OK", "+OK", "+QUEUED"]
+        admin("ACL SETUSER ann resetkeys off")
+        assert "NOPERM" in str(answer := ann("EXEC")) or answer.startswith("-EXECABORT")  # Redis fails each command.
+        assert codes("GET k", "AUTH ann secret") == ["-NOPERM", "-WRONGPASS"]
+        assert admin.many("GET k", "ACL USERS", "ACL DELUSER ann nobody") == [b"1", [b"ann", b"default"], 1]
+        with pytest.raises(ConnectionError):
+            ann("GET k")
+
+
+def test_rules_and_tracking_that_cannot_be_enforced_are_refused(ports):
+    with Wire(ports("cluster")) as wire:
+        for line in ("bob ~app:*", "bob &news", "bob (+get)", "bob +@all -@dangerous", "bob <none", "default off"):
+            assert wire(f"ACL SETUSER {line}").startswith("-ERR")
+        assert wire("ACL USERS") == [b"default"]
+        assert "needs a directory" in wire.many("HELLO 3", "CLIENT TRACKING ON")[1]
+
+
+@pytest.mark.parametrize("name", ["real", "directory"])
+def test_a_tracking_client_is_told_of_each_kind_of_change(ports, name):
+    port, stale = ports(name), (">", b"invalidate", [b"k"])
+    with Wire(port) as reader, Wire(port) as writer, Wire(port) as listener:
+        reader.many("HELLO 3", "CLIENT TRACKING ON")
+        for line in ("SET k 1", "EVAL return(redis.call('incr','k')) 0", "RENAME k other", "SET k 1", "DEL k"):
+            reader("GET k")
+            writer(line)
+            assert reader.read() == stale
+        writer.many("SET k 1", "SET k 2")  # The key was not read again.
+        assert reader.many("MULTI", "GET k", "SET k 3", "EXEC")[3] == [b"2", "+OK"] and reader.read() == stale
+        writer("PEXPIRE k 300")
+        assert reader("EVAL return(redis.call('get','k')) 1 k") == "_" or reader.read() == stale
+        writer("FLUSHDB")
+        assert reader.read() == (">", b"invalidate", "_")
+        number = listener.many("CLIENT ID", "SUBSCRIBE __redis__:invalidate")[0]
+        assert writer(f"CLIENT TRACKING ON REDIRECT {number} BCAST PREFIX a NOLOOP") == writer("SET a1 1") == "+OK"
+        reader("MSET b 1 a2 1")
+        assert listener.read() == [b"message", b"__redis__:invalidate", [b"a2"]]
+        if name == "directory":  # Redis leaves a client of RESP2 with its stale values.
+            listener.close()
+            with pytest.raises(ConnectionError):
+                writer.read()
+
+
+def test_the_client_cache_of_redis_py(ports):
+    port = ports("directory")
+    with redis.Redis("127.0.0.1", port, protocol=3, cache_config=CacheConfig()) as client, Wire(port) as writer:
+        for value in (b"1", b"2"):
+            writer("SET k", value)
+            until(lambda value=value: client.get("k") == value)
+            writer("CONFIG RESETSTAT")
+            assert client.get("k") == value and b"cmdstat_get" not in writer("INFO commandstats")
 
 
 def test_time_never_repeats_and_cursors_survive_being_a_lua_number(port):

@@ -47,3 +47,12 @@ def test_removing_a_key_that_had_expired_before_watch_is_no_change(tmp_path):
             assert (await reader.read()).split() == [b"+OK", b"+OK", b":0", b"+OK", b"*0", b"+OK"]
 
     asyncio.run(run())
+
+
+async def test_a_full_table_of_tracked_keys_invalidates_the_oldest(tmp_path, monkeypatch):
+    monkeypatch.setattr("nokv.redis.core.tracking.TRACKED_BYTES_MAX", 800)
+    async with connected(tmp_path, Settings()) as (server, reader, writer):
+        writer.write(b"HELLO 3\nCLIENT TRACKING ON\nMGET a b c\nPING\n")
+        await reader.readuntil(b"PONG\r\n")
+        assert not server.tracker.trim(1)
+        assert (await reader.readuntil(b"\na\r\n")).split()[2::3] == [b"invalidate", b"a"]

@@ -90,27 +90,27 @@ async def test_writers_go_on_at_a_limited_rate_while_space_is_reclaimed(tmp_path
         return 0
 
     database = DirectoryDatabase(nokv.open(tmp_path))
-    server = gateway.Gateway(database, Settings(disk_bytes_max=1_000_000, eviction_policy="allkeys-lru"))
+    server = gateway.Gateway(database, Settings(disk_bytes_max=10_000_000, eviction_policy="allkeys-lru"))
     monkeypatch.setattr(server.space, "_compact", compact)
     monkeypatch.setattr("nokv.redis.server.space._Round.progress", lambda _: clock.now_s)
-    await command(database, *(f"SET old{number} {'x' * 10_000}" for number in range(90)))
+    await command(database, *(f"SET old{number} {'x' * 10_000}" for number in range(900)))
     reclaiming = asyncio.create_task(server.space.reclaim())
     await compacting.wait()
     wires = [Transport(), Transport()]
     for wire in wires:
         (client := Connection(server)).connection_made(wire)
-        client.data_received(b"SET k %b\r\n" % (b"x" * 1000) * 200)
-    room = (1_000_000 - server.space.used_bytes()) // 1100
-    for clock.now_s, share in ((0.25, 0.25), (0.5, 0.5), (0.75, 0.75), (1, 1), (100, 2)):
+        client.data_received(b"".join(b"SET %d %b\r\n" % (number, b"x" * 1000) for number in range(1500)))
+    room = (10_000_000 - server.space.used_bytes()) // 1100
+    for clock.now_s, share in ((0.25, 0.25), (0.5, 0.5), (0.75, 0.75), (1, 1), (2.72, 2)):
         await async_until(
             lambda share=share: database.state.throttled and sum(len(one.lines) for one in wires) > room * share * 0.8
         )
-        assert sum(len(wire.lines) for wire in wires) < room * share + 12
+        assert sum(len(wire.lines) for wire in wires) < room * share + 100
     assert all(wire.lines for wire in wires)
     reclaiming.cancel()
     await asyncio.wait([reclaiming])
     server.configure(Settings())
-    await async_until(lambda: sum(len(wire.lines) for wire in wires) == 400)
+    await async_until(lambda: sum(len(wire.lines) for wire in wires) == 3000)
     await database.close()
 
 
@@ -139,6 +139,14 @@ class Transport(asyncio.Transport):
     def __init__(self):
         super().__init__({"socket": SimpleNamespace(setsockopt=lambda *_: None)})
         self.lines = []
+
+    def get_write_buffer_size(self):
+        return 0
+
+    def pause_reading(self):
+        pass
+
+    resume_reading = pause_reading
 
     def is_closing(self):
         return False

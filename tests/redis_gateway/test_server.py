@@ -260,3 +260,15 @@ def test_the_manual_and_the_printed_list_name_every_command(capsys):
     for text, name in ((capsys.readouterr().out, rb"(?m)^  (\S+)"), (manual, rb"[A-Z][A-Z_-]+")):
         listed = [set(map(bytes.lower, re.findall(name, part))) for part in text.encode().split(b"refused")]
         assert listed == [COMMANDS.keys(), UNSUPPORTED]
+
+
+def test_users_survive_a_restart(tmp_path):
+    with Gateway("--workdir", tmp_path) as gateway, redis.Redis("127.0.0.1", gateway.port) as client:
+        client.acl_setuser("ann", True, passwords=["+secret"], categories=["+@read"], keys=["*"])
+    with (
+        Gateway("--workdir", tmp_path) as gateway,
+        redis.Redis("127.0.0.1", gateway.port, username="ann", password="secret") as ann,
+    ):
+        assert ann.get("k") is None
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            ann.set("k", 1)

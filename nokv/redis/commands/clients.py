@@ -1,29 +1,30 @@
-"""A connection and its login: HELLO, AUTH, CLIENT and ACL. There is one user, `default`, who may do everything."""
+"""A connection and its login: HELLO, AUTH and CLIENT."""
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import re
 import time
 
-from nokv._ext.redis.replies import CommandError, Members, Verbatim
+from nokv._ext.redis.replies import CommandError, Verbatim
+from nokv.redis.commands.acl import all_users
 from nokv.redis.core.arguments import choice, integer, options, syntax_error
 from nokv.redis.core.call import OK, Reply
 from nokv.redis.core.client import PEER_REQUESTS, Client, Server, everywhere
-from nokv.redis.core.settings import REDIS_VERSION
+from nokv.redis.core.settings import HELLO_VERSION
 from nokv.redis.core.subscriptions import CHANNEL, PATTERN, SHARD
 from nokv.redis.core.table import Family, quoted, wrong_arity
+from nokv.redis.core.users import DEFAULT_USER, denied_commands, password_hash
 
 family = Family("connection")
-
-USER = b"default"
 
 
 @family.on_connection("PING [message]", "subscribed")
 def ping(client: Client, *words: bytes) -> Reply:
     if len(words) > 1:
         raise wrong_arity("ping")
+    if reason := client.server.unready_reason():
+        raise CommandError(f"MASTERDOWN {reason}")
     if client.topics and client.output.protocol == 2:
         return b"pong", b"".join(words)
     return words[0] if words else "PONG"
@@ -56,9 +57,11 @@ def auth(client: Client, *words: bytes) -> Reply:
             "ERR AUTH <password> called without any password configured for the default user. "
             "Are you sure your configuration is correct?"
         )
-    if words[:-1] not in ((), (USER,)) or (password and not hmac.compare_digest(_hash(words[-1]), _hash(password))):
+    user, digest = all_users(client).get(words[0] if len(words) == 2 else DEFAULT_USER), password_hash(words[-1])
+    matches = user is not None and any(hmac.compare_digest(digest, each) for each in user.passwords)
+    if user is None or not user.enabled or (user.needs_password and not matches):
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
-    client.parser.logged_in = True
+    client.parser.logged_in, client.user, client.denied = True, user.name, denied_commands(user)
     return OK
 
 
@@ -81,7 +84,7 @@ def hello(client: Client, *words: bytes) -> Reply:
     client.output.protocol = protocol
     return {
         b"server": b"redis",
-        b"version": REDIS_VERSION.encode(),
+        b"version": HELLO_VERSION.encode(),
         b"proto": protocol,
         b"id": client.id,
         b"mode": b"standalone",
@@ -126,7 +129,7 @@ def info(client: Client) -> Verbatim:
         "name": "",
         "age": int(now_s - client.began_s),
         "idle": int(now_s - client.heard_s),
-        "flags": flags or "N",
+        "flags": flags + "t" * (client.tracking is not None) or "N",
         "db": client.db,
         "sub": len(client.topics.get(CHANNEL, ())),
         "psub": len(client.topics.get(PATTERN, ())),
@@ -141,14 +144,14 @@ def info(client: Client) -> Verbatim:
         "tot-mem": len(client.parser) + client.unsent_bytes(),
         "events": "rw" if client.unsent_bytes() else "r",
         "cmd": client.last_command.name if client.last_command else "NULL",
-        "user": USER.decode(),
+        "user": client.user.decode(errors="replace"),
         "resp": client.output.protocol,
         **client.labels,
     }
     return Verbatim(" ".join(f"{name}={value}" for name, value in facts.items()).encode() + b"\n")
 
 
-@family.on_connection("CLIENT|LIST [TYPE NORMAL|PUBSUB] [ID id ...]")
+@family.on_connection("CLIENT|LIST [TYPE NORMAL|PUBSUB] [ID id ...]", "admin")
 def list_(client: Client, *words: bytes) -> Reply:
     own = _list(client.server, list(words))
     return everywhere(client, [b"client|list", *words], own, lambda parts: Verbatim(b"".join(parts)))
@@ -216,41 +219,6 @@ def _unblock(server: Server, words: list[bytes]) -> int:
 PEER_REQUESTS.update({b"client|list": _list, b"client|kill": _kill, b"client|unblock": _unblock})
 
 
-@family.on_connection("ACL|WHOAMI")
-def whoami(_client: Client) -> Reply:
-    return USER
-
-
-@family.on_connection("ACL|USERS", "admin")
-def users(_client: Client) -> Reply:
-    return [USER]
-
-
-@family.on_connection("ACL|LIST", "admin")
-def rules(client: Client) -> Reply:
-    password = client.server.settings.password
-    return [b"user %b on %b ~* &* +@all" % (USER, b"#" + _hash(password) if password else b"nopass")]
-
-
-@family.on_connection("ACL|GETUSER username", "admin")
-def getuser(client: Client, name: bytes) -> Reply:
-    if name != USER:
-        return None
-    password = client.server.settings.password
-    return {
-        b"flags": Members([b"on"] if password else [b"on", b"nopass"]),
-        b"passwords": [_hash(password)] if password else [],
-        b"commands": b"+@all",
-        b"keys": b"~*",
-        b"channels": b"&*",
-        b"selectors": [],
-    }
-
-
-def _hash(password: bytes) -> bytes:
-    return hashlib.sha256(password).hexdigest().encode()
-
-
 def _label(word: bytes, what: str) -> str:
     if not re.fullmatch(rb"[!-~]*", word):
         raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
@@ -265,5 +233,5 @@ def _fits(client: Client, name: bytes, value: bytes) -> bool:
             raise CommandError(f"ERR Unknown client type '{quoted(value)}'")
         return value.lower() == (b"pubsub" if client.topics else b"normal")
     if name == b"USER":
-        return value == USER
+        return value == client.user
     return quoted(value) == client.address("peername" if name == b"ADDR" else "sockname")

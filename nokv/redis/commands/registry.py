@@ -3,6 +3,7 @@
 from functools import cache
 
 from nokv.redis.commands import (
+    acl,
     bits,
     clients,
     dump,
@@ -16,12 +17,14 @@ from nokv.redis.commands import (
     lists,
     pubsub,
     scripts,
+    sentinel,
     server,
     sets,
     sort,
     sorted_sets,
     streams,
     strings,
+    tracking,
     transactions,
 )
 
@@ -30,6 +33,6 @@ from nokv.redis.commands import (
 def install_commands() -> None:
     """Fill the table. Later calls do nothing."""
     types = strings, bits, hyperloglog, hashes, hash_expiry, lists, sets, sorted_sets, geo, streams, groups
-    others = clients, dump, introspection, keys, pubsub, scripts, server, sort, transactions
+    others = acl, clients, dump, introspection, keys, pubsub, scripts, sentinel, server, sort, tracking, transactions
     for family in (*(module.family for module in (*types, *others)), dump.server_family, keys.server_family):
         family.install()

@@ -12,6 +12,8 @@ from nokv._ext.redis.replies import Output, Push
 from nokv.redis.core.call import Reply, Request
 from nokv.redis.core.settings import Settings
 from nokv.redis.core.state import GatewayState
+from nokv.redis.core.tracking import Tracker, Tracking
+from nokv.redis.core.users import User
 
 DbKey = tuple[int, bytes]
 
@@ -52,8 +54,24 @@ class Server(Protocol):
     settings: Settings
     clients: dict[int, Client]
     saved_s: int
+    tracker: Tracker
+    users: dict[bytes, User]
+    is_discovered: bool
+    """A client has found this gateway through the commands of Sentinel."""
 
     def configure(self, settings: Settings) -> None: ...
+    def unready_reason(self) -> str:
+        """Return why clients should go to another gateway, or ""."""
+
+    def other_gateways(self) -> dict[bytes, tuple[str, int]]:
+        """Return the addresses at which the other gateways serve clients, by their names."""
+
+    def adopt_users(self, users: dict[bytes, User]) -> None:
+        """Apply the stored users to the clients that are logged in."""
+
+    async def spread_users(self) -> None:
+        """Have this gateway and all others read the stored users again."""
+
     def reset_stats(self) -> None: ...
     def sync(self) -> None: ...
     def request_shutdown(self) -> None: ...
@@ -81,6 +99,10 @@ class Client(Protocol):
     watched: dict[DbKey, KeyVersion]
     queue_failed: bool
     watch_failed: bool
+    user: bytes
+    denied: dict[str, str]
+    """The error for each command that its user may not run."""
+    tracking: Tracking | None
 
     @property
     def server(self) -> Server: ...

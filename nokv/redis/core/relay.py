@@ -74,8 +74,15 @@ class Relay:
 
     def addresses(self) -> dict[bytes, tuple[str, int]]:
         """Return where the other gateways receive wake-up datagrams. Those of release 0.2.0 have no address."""
+        return self._addresses(b"a")
+
+    def client_addresses(self) -> dict[bytes, tuple[str, int]]:
+        """Return where the other gateways serve clients. Those of release 0.3.0 have no such address."""
+        return self._addresses(b"c")
+
+    def _addresses(self, kind: bytes) -> dict[bytes, tuple[str, int]]:
         peers = self.peers()
-        rows = self._step.get_many([MAIL + peer + b"a" for peer in peers])
+        rows = self._step.get_many([MAIL + peer + kind for peer in peers])
         return {peer: unpack(_ADDRESS, row) for peer, row in zip(peers, rows, strict=True) if row}
 
     def next_gateway_number(self) -> int:
@@ -86,7 +93,8 @@ class Relay:
     def is_registered(self) -> bool:
         return self._step.get(GATEWAYS + self._state.name) is not None
 
-    def register(self, address: tuple[str, int]) -> None:
+    def register(self, address: tuple[str, int], client_address: tuple[str, int]) -> None:
+        self._step.put(MAIL + self._state.name + b"c", pack(client_address))
         self._step.put(MAIL + self._state.name + b"a", pack(address))
         self.renew(())
 

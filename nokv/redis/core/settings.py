@@ -13,6 +13,8 @@ from nokv.redis.storage.layout import DATABASES
 
 REDIS_VERSION = "7.0.15"
 """The release whose answers the gateway gives. Clients decide by it which commands they use."""
+HELLO_VERSION = "7.4.0"
+"""The release that HELLO names. redis-py refuses to use its client cache with an earlier one."""
 _ALL_EVENTS = "g$lshzxetd"
 _NUMBERS = {
     b"maxclients": ("clients_max", 1),
@@ -43,6 +45,8 @@ class Settings:
     slow_entries_max: int = 128
     disk_bytes_max: int = 0
     eviction_policy: str = "noeviction"
+    sentinel_name: bytes = b"mymaster"
+    announced_address: tuple[str, int] | None = None
 
     def shown(self) -> dict[bytes, bytes]:
         return {

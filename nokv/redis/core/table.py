@@ -25,9 +25,7 @@ UNSUPPORTED = frozenset(
     b" pfdebug pfselftest psync readonly readwrite replicaof restore-asking slaveof".split()
 )
 """The commands of Redis 7.0 that are refused."""
-_UNSUPPORTED_SUBCOMMANDS = frozenset(
-    f"client|{name}" for name in ["caching", "getredir", "pause", "reply", "tracking", "trackinginfo", "unpause"]
-)
+_UNSUPPORTED_SUBCOMMANDS = frozenset(f"client|{name}" for name in ["pause", "reply", "unpause"])
 _NEED_NO_SPACE = """
     blmpop blpop brpop bzmpop bzpopmax bzpopmin del expire expireat flushall flushdb getdel getex hdel hexpire hexpireat
     hgetdel hgetex hpersist hpexpire hpexpireat lmpop lpop lrem ltrim persist pexpire pexpireat rename renamenx rpop

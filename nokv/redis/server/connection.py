@@ -15,6 +15,7 @@ from nokv.errors import Indeterminate, NoKVError, NotSupported, ReadOnly, RetryE
 from nokv.redis.core.call import NO_REPLY, Blocked, Call, Deferred, Reply, Request
 from nokv.redis.core.client import Awaited, DbKey, KeyVersion, Later
 from nokv.redis.core.table import Command, resolve
+from nokv.redis.core.users import DEFAULT_USER
 from nokv.redis.server.cluster import ROUND_BYTES_MAX
 from nokv.redis.server.database import BUSY, Job
 from nokv.redis.server.gateway import Gateway
@@ -47,6 +48,7 @@ class Connection(Session, asyncio.Protocol):
         self.server, self.fast_path = server, server.fast_path
         self.id = server.last_client_id = server.last_client_id + 1
         self.parser.logged_in = not server.settings.password
+        self.user = DEFAULT_USER
         self.labels: dict[str, str] = {}
         self.replication: dict[bytes, bytes] = {}
         self.began_s = self.heard_s = time.monotonic()
@@ -263,6 +265,8 @@ class Connection(Session, asyncio.Protocol):
     def _check(self, command: Command, words: list[bytes]) -> None:
         if not self.parser.logged_in and "no_auth" not in command.flags:
             raise CommandError("NOAUTH Authentication required.")
+        if command.name in self.denied:
+            raise CommandError(self.denied[command.name])
         if self.server.database.is_busy and "allow_busy" not in command.flags:
             raise CommandError(BUSY)
         if self.topics and self.output.protocol == 2 and "subscribed" not in command.flags:
@@ -437,7 +441,9 @@ class Connection(Session, asyncio.Protocol):
         for topic in topics:
             self.server.state.subscriptions.remove(topic, self)
         self.announce(topics)
+        self.server.tracker.forget(self)
         self.topics, self.labels, self.db, self.output.protocol = {}, {}, 0, 2
+        self.user, self.denied = DEFAULT_USER, {}
         self.parser.logged_in = not self.server.settings.password
 
 

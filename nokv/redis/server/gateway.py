@@ -19,6 +19,8 @@ from nokv.redis.core.call import Call
 from nokv.redis.core.client import PEER_REQUESTS, Client
 from nokv.redis.core.settings import Settings
 from nokv.redis.core.table import every_command
+from nokv.redis.core.tracking import Tracker
+from nokv.redis.core.users import DEFAULT_USER, SUBSCRIBING, User, denied_commands, stored_users
 from nokv.redis.rdb.dumping import has_expiring_fields, stored_keys
 from nokv.redis.rdb.writer import write_rdb
 from nokv.redis.server.cluster import ClusterDatabase
@@ -61,6 +63,9 @@ class Gateway:
         elif isinstance(database, DirectoryDatabase):
             self.fast_path = FastPath(database.new_call(), database.db, self, self.watchers, self.waiting.queues)
             self.space = DiskSpace(database, self._resume_throttled)
+        self.tracker = Tracker(self._report_changes)
+        self.users: dict[bytes, User] = {}
+        self.is_discovered = False
         self._held: dict[Client, None] = {}
         self._synced = 0
         self.configure(settings)
@@ -78,6 +83,36 @@ class Gateway:
 
     def request_shutdown(self) -> None:
         self.shutdown.set()
+
+    def unready_reason(self) -> str:
+        return "the gateway cannot reach its cluster" if self.peers is not None and self.peers.is_cut_off() else ""
+
+    def other_gateways(self) -> dict[bytes, tuple[str, int]]:
+        return {} if self.peers is None else self.peers.client_addresses
+
+    # -- users --------------------------------------------------------------------------------------------------------
+    async def load_users(self) -> bool:
+        self.adopt_users(await self.database.run(stored_users, writes=False))
+        return False
+
+    async def spread_users(self) -> None:
+        await self.load_users()
+        await self.ask_peers([b"users"])
+
+    def adopt_users(self, users: dict[bytes, User]) -> None:
+        if users == self.users:
+            return
+        self.users = users
+        for client in [each for each in self.clients.values() if each.user != DEFAULT_USER]:
+            if (user := users.get(client.user)) is not None:
+                client.denied = denied_commands(user)
+                client.queue_failed |= any(command.name in client.denied for command, _ in client.queued or ())
+            if user is None or (client.topics and not SUBSCRIBING.isdisjoint(client.denied)):
+                client.drop()
+
+    def _report_changes(self, wanted: bool) -> None:
+        if self.fast_path is not None:
+            self.fast_path.reports_changes = wanted
 
     # -- clients ------------------------------------------------------------------------------------------------------
     def admit(self, client: Client, transport: asyncio.BaseTransport) -> None:
@@ -116,7 +151,9 @@ class Gateway:
         answers = [] if self.peers is None else await self.peers.ask(words)
         return [answer for answer in answers if answer is not None]
 
-    def _answer_peer(self, words: list[bytes]) -> Any:
+    async def _answer_peer(self, words: list[bytes]) -> Any:
+        if words[0] == b"users":
+            return await self.load_users()
         try:
             return PEER_REQUESTS[words[0]](self, words[1:]) if words[0] in PEER_REQUESTS else None
         except CommandError:  # the asking gateway is of a later release
@@ -188,6 +225,8 @@ class Gateway:
             self.log_slow(words, us, sender)
 
     def answered(self, call: Call) -> None:
+        if self.tracker.sessions:  # after the replies, which may hold a value that the same step has replaced
+            self.tracker.invalidate([key for _, key in call.changed + call.expired], call.client)
         if queues := self.waiting.queues:
             changed = call.changed + call.expired
             everything = any(key is None for _, key in changed)
@@ -233,6 +272,7 @@ class Gateway:
         metrics = {name: count for name, count in self.totals.items() if not name.endswith("_bytes")} | {
             "commands_total": sum(calls.values()),
             "conflicts_total": self.database.conflicts,
+            "cut_off": int(bool(self.unready_reason())),
             "connections_active": len(self.clients),
             "connections_blocked": sum(client.wait is not None for client in list(self.clients.values())),
         }

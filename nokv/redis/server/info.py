@@ -55,7 +55,7 @@ def sections(server: Gateway, quota: Quota) -> dict[str, dict[str, Any]]:
             "client_recent_max_input_buffer": max((len(client.parser) for client in clients), default=0),
             "client_recent_max_output_buffer": max((len(client.output) for client in clients), default=0),
             "blocked_clients": sum(client.wait is not None for client in clients),
-            "tracking_clients": 0,
+            "tracking_clients": len(server.tracker.sessions),
             "pubsub_clients": sum(bool(client.topics) for client in clients),
         },
         "Memory": {

@@ -11,6 +11,7 @@ from functools import partial
 from nokv.errors import NoKVError, UsageError
 from nokv.redis.core.call import NO_REPLY, Call
 from nokv.redis.core.settings import Settings
+from nokv.redis.core.subscriptions import CHANNEL
 from nokv.redis.server.connection import Connection
 from nokv.redis.server.database import Database
 from nokv.redis.server.gateway import Gateway
@@ -21,6 +22,8 @@ from nokv.rpc.tls import Tls, server_context, split_address
 logger = logging.getLogger("nokv.redis")
 
 LOGIN_S_MAX = 60.0
+WARN_S = 10.0
+TRIMMED_AT_ONCE = 1000
 IDS_PER_GATEWAY = 10**10
 GATEWAY_NUMBERS = 900_000
 """Client ids stay below 2**53, so that JavaScript and Lua hold them exactly."""
@@ -36,10 +39,13 @@ class RedisServer(Gateway):
         self._tls = tls
         self._listener: asyncio.Server | None = None
         self._tasks: list[asyncio.Task[None]] = []
+        self._gateways: dict[bytes, tuple[str, int]] = {}  # as `_announce_changes` has seen them last
+        self._was_cut_off = False
 
     async def start(self) -> None:
         host, port = split_address(self.address, "--addr")
         await self.database.start()
+        await self.load_users()
         if self.settings.events:
             await self.database.run(lambda call: call.share_events(self.settings.events))
         if self.quota is not None:
@@ -60,6 +66,7 @@ class RedisServer(Gateway):
         jobs = [
             repeat(self.close_idle, 0.5),
             repeat(self._sample_rates, 0.5),
+            repeat(self._trim_tracked_keys, 0.1),
             repeat(sweeper.remove_expired, 0.5 if peers else 0.1),
             repeat(sweeper.empty_trash, 0.5),
             repeat(sweeper.remove_unused_parts, 2.0 if peers else 0.5),
@@ -70,6 +77,7 @@ class RedisServer(Gateway):
             jobs += [repeat(self.quota.report, 0), repeat(self.quota.reclaim, 0)]
         if peers:
             jobs += [*peers.jobs(), repeat(sweeper.remove_watch_markers, 10.0)]
+            jobs += [repeat(self._announce_changes, 0.25), repeat(self.load_users, 2.0)]
         self._tasks = [self.loop.create_task(job) for job in jobs]
 
     def _share_limit(self, call: Call) -> None:
@@ -81,12 +89,7 @@ class RedisServer(Gateway):
         """Finish and answer the commands that are under way, except slow scripts, which are undone."""
         if self._listener is not None:
             self._listener.close()
-        for client in list(self.clients.values()):
-            client.closing = True
-            if client.wait is not None:
-                client.wait.end(NO_REPLY)
-            elif client.last_command is not None and client.last_command.name == "sync":
-                client.drop()
+        self._send_clients_away()
         for script in list(self.state.scripts.running):
             script.killed = True
         for task in self._tasks:
@@ -104,6 +107,36 @@ class RedisServer(Gateway):
             for client in list(self.clients.values()):
                 client.flush()
 
+    async def _announce_changes(self) -> bool:
+        """Tell the clients of Sentinel when another gateway has gone, or when this one has lost its cluster."""
+        assert self.peers is not None
+        before, self._gateways = self._gateways, self.other_gateways()
+        for name in before.keys() - self._gateways.keys():
+            self._announce_switch(before[name], self.peers.client_address)
+        was_cut_off, self._was_cut_off = self._was_cut_off, self.peers.is_cut_off()
+        if self._was_cut_off != was_cut_off:
+            logger.warning("%s", self.unready_reason() or "the gateway reaches its cluster again")
+        if self._was_cut_off and not was_cut_off and self.is_discovered and self._gateways:
+            self._send_clients_away()  # They ask Sentinel again only for a new connection.
+            for client in list(self.clients.values()):
+                client.flush()
+        return False
+
+    def _announce_switch(self, old: tuple[str, int], new: tuple[str, int]) -> None:
+        places = " ".join(map(str, (*old, *new))).encode()
+        self.state.subscriptions.deliver(CHANNEL + b"+switch-master", b"%b %b" % (self.settings.sentinel_name, places))
+
+    def _send_clients_away(self) -> None:
+        """Name another gateway, and let no client begin another command."""
+        if self.peers is not None and (others := list(self.other_gateways().values())):
+            self._announce_switch(self.peers.client_address, others[0])
+        for client in list(self.clients.values()):
+            client.closing = True
+            if client.wait is not None:
+                client.wait.end(NO_REPLY)
+            elif client.last_command is not None and client.last_command.name == "sync":
+                client.drop()
+
     async def close_idle(self) -> bool:
         self.now_s = time.monotonic()
         for client in list(self.clients.values()):
@@ -112,10 +145,29 @@ class RedisServer(Gateway):
                 client.drop()
         return False
 
+    async def _trim_tracked_keys(self) -> bool:
+        """A slow script notes its reads on another thread, so this waits for its end."""
+        return self.directory is not None and self.directory.slow_job is None and self.tracker.trim(TRIMMED_AT_ONCE)
+
     async def _sample_rates(self) -> bool:
         commands = sum(counts[0] for counts in self.command_stats().values())
         self.samples.append((time.monotonic(), commands, *self.traffic()))
         return False
+
+
+class _LoggingTls(ssl.SSLObject):
+    """Logs a failed handshake, which the event loop would drop silently. The client's address is not known here."""
+
+    quiet_until_s = 0.0
+
+    def do_handshake(self) -> None:
+        try:
+            super().do_handshake()
+        except ssl.SSLError as error:
+            if error.errno == ssl.SSL_ERROR_SSL and time.monotonic() >= _LoggingTls.quiet_until_s:
+                _LoggingTls.quiet_until_s = time.monotonic() + WARN_S
+                logger.warning("the TLS handshake with a client failed: %s", error)
+            raise
 
 
 def listening_context(tls: Tls, *, checks_clients: bool) -> ssl.SSLContext:
@@ -126,5 +178,5 @@ def listening_context(tls: Tls, *, checks_clients: bool) -> ssl.SSLContext:
 
     context = server_context(tls)
     context.verify_mode = ssl.CERT_REQUIRED if checks_clients else ssl.CERT_NONE
-    context.sni_callback = renew
+    context.sni_callback, context.sslobject_class = renew, _LoggingTls
     return context

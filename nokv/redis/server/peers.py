@@ -11,8 +11,9 @@ import asyncio
 import contextlib
 import ipaddress
 import logging
+import math
 import socket
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 from zlib import crc32
@@ -30,6 +31,8 @@ _T = TypeVar("_T")
 POLL_S = 0.05
 INBOX_POLL_S = 0.5
 RENEW_S = LEASE_MS / 5000
+CUT_OFF_S = 10.0
+"""A gateway that could not renew its lease for this long has lost its cluster."""
 ANSWER_S_MAX = 10.0
 UNREACHABLE_ANSWER_S_MAX = 1.5
 """A gateway whose port refuses datagrams has most likely died. If it is alive, it answers after its next poll."""
@@ -63,7 +66,7 @@ class Peers:
         self,
         database: ClusterDatabase,
         waiting: Waiting,
-        answer: Callable[[list[bytes]], Any],
+        answer: Callable[[list[bytes]], Awaitable[Any]],
         drop_subscribers: Callable[[], None],
     ) -> None:
         self._database = database
@@ -72,7 +75,10 @@ class Peers:
         self._answer = answer
         self._drop_subscribers = drop_subscribers
         self._listener = _Endpoint(self._on_datagram)
-        self._address = "", 0
+        self._address = self.client_address = "", 0
+        self.client_addresses: dict[bytes, tuple[str, int]] = {}
+        """Where the other gateways serve clients, by their names."""
+        self._renewed_s = math.inf  # until it has registered
         self._links: dict[bytes, _Endpoint] = {}
         self._wakeups = {kind: asyncio.Event() for kind in (MESSAGES, KEYS, INBOX, MEMBERS)}
         self._changes: list[tuple[list[bytes], Callable[[], None]]] = []
@@ -87,10 +93,14 @@ class Peers:
             await listen(local_addr=(host, port))
         except OSError:  # the UDP port of this number is taken
             await listen(local_addr=(host, 0))
-        port = self._listener.transport.get_extra_info("sockname")[1]
-        self._address = socket.gethostname() if ipaddress.ip_address(host).is_unspecified else host, port
+        host = socket.gethostname() if ipaddress.ip_address(host).is_unspecified else host
+        self._address = host, self._listener.transport.get_extra_info("sockname")[1]
+        self.client_address = self._state.settings.announced_address or (host, port)
         await self._register()
         return await self._run(Relay.next_gateway_number)
+
+    def is_cut_off(self) -> bool:
+        return asyncio.get_running_loop().time() > self._renewed_s + CUT_OFF_S
 
     def jobs(self) -> list[Coroutine[Any, Any, None]]:
         jobs = self._renew, self._read_messages, self._read_keys, self._read_inbox
@@ -100,6 +110,8 @@ class Peers:
         try:
             if self._registered:
                 await self._run(lambda relay: relay.forget(self._state.name))
+                for peer in self._links:
+                    self._wake(peer, MEMBERS)
         finally:
             for endpoint in (self._listener, *self._links.values()):
                 if endpoint.transport is not None:
@@ -144,9 +156,10 @@ class Peers:
 
     # -- the lease and the subscriptions ------------------------------------------------------------------------------
     async def _register(self) -> None:
-        await self._run(lambda relay: relay.register(self._address))
-        self._registered = True
-        await self._connect(await self._run(Relay.addresses))
+        await self._run(lambda relay: relay.register(self._address, self.client_address))
+        self._registered, self._renewed_s = True, asyncio.get_running_loop().time()
+        addresses, self.client_addresses = await self._run(lambda relay: (relay.addresses(), relay.client_addresses()))
+        await self._connect(addresses)
         for peer in self._links:
             self._wake(peer, MEMBERS)
 
@@ -177,7 +190,10 @@ class Peers:
         del self._changes[: len(changes)]
         for _, done in changes:
             done()
+        self._renewed_s = asyncio.get_running_loop().time()
         await self._connect(addresses or {})
+        if self.client_addresses.keys() != self._links.keys():
+            self.client_addresses = await self._run(Relay.client_addresses)
         return True
 
     # -- messages and blocked clients ---------------------------------------------------------------------------------
@@ -276,7 +292,7 @@ class Peers:
         for letter in await self._run(Relay.take_letters):
             self._wakeups[INBOX].set()  # there may be more
             if letter.words:
-                answer = Letter(self._state.name, letter.request_id, [], self._answer(letter.words))
+                answer = Letter(self._state.name, letter.request_id, [], await self._answer(letter.words))
                 await self._run(partial(Relay.post, gateway=letter.sender, letter=answer))
                 self._wake(letter.sender, INBOX)
             elif letter.request_id in self._answers:

@@ -97,6 +97,7 @@ class Wait:
     def _run(self, call: Call) -> Reply:
         if self._last_reply is not None:
             return self._last_reply
+        call.client = self._client
         call.protocol, call.may_block, call.was_blocked = self._client.output.protocol, True, True
         return call.attempt(self._command, self._words)
 

@@ -106,6 +106,18 @@ SUBCOMMANDS = {
     show_default=True,
     help="Maximum number of open connections.",
 )
+@click.option(
+    "--sentinel-name",
+    metavar="NAME",
+    default="mymaster",
+    show_default=True,
+    help="The master name that clients of Sentinel ask for.",
+)
+@click.option(
+    "--announce-addr",
+    metavar="HOST:PORT",
+    help="Give clients of Sentinel this address, if they reach --addr through another.",
+)
 @click.option("--tls-dir", type=click.Path(), help="Require TLS, with ca.crt, tls.crt and tls.key from this directory.")
 @certificate_options
 @click.option("--no-client-certificates", is_flag=True, help="Accept TLS clients that have no certificate.")
@@ -137,6 +149,8 @@ def redis(
     requirepass: str | None,
     events: str,
     maxclients: int,
+    sentinel_name: str,
+    announce_addr: str | None,
     no_client_certificates: bool,
     cluster_tls_dir: str | None,
     **common: Any,
@@ -152,6 +166,7 @@ def redis(
         return
     from nokv.redis.core.settings import EVICTION_POLICIES, Settings, parse_events, parse_size
     from nokv.redis.server.listener import RedisServer, listening_context
+    from nokv.rpc.tls import split_address
 
     target = _target(workdir, coordinator, directory, config, scope)
     if (letters := parse_events(events)) is None:
@@ -168,12 +183,16 @@ def redis(
     tls = listening_context(options.tls, checks_clients=not no_client_certificates) if options.tls else None
     settings = Settings(os.fsencode(requirepass or ""), appendfsync, letters, options.limits.connections_max)
     settings.disk_bytes_max, settings.eviction_policy = disk_bytes_max, maxmemory_policy
+    settings.sentinel_name = os.fsencode(sentinel_name)
+    settings.announced_address = split_address(announce_addr, "--announce-addr") if announce_addr else None
 
     async def serve() -> None:
         with private_directory(target.workdir):
             database = open_database(target, tls_dir=cluster_tls_dir, cache_mib=cache_mib)
         server = RedisServer(database, addr, settings, tls)
-        await run_daemon(server, lambda: f"redis addr={server.address}", options, refused=server.shutdown)
+        await run_daemon(
+            server, lambda: f"redis addr={server.address}", options, server.unready_reason, server.shutdown
+        )
 
     run_loop(serve())
 

@@ -1,0 +1,107 @@
+"""ACL. The users are stored with the data, so they hold at all gateways and after a restart."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import reduce
+
+from nokv._ext.redis.replies import CommandError, Members
+from nokv.redis.core.call import OK, Call, Reply
+from nokv.redis.core.client import Awaited, Client, Later
+from nokv.redis.core.table import Family, every_command, quoted
+from nokv.redis.core.users import CATEGORIES, DEFAULT_USER, User, password_hash, stored_users, with_rule
+from nokv.redis.storage.layout import USERS, pack
+
+family = Family("server")
+
+USERS_BYTES_MAX = 1 << 20
+_CHANGES = "admin noscript no_multi later may_replicate"
+
+
+@family.declare("ACL|SETUSER username [rule ...]", _CHANGES)
+def setuser(call: Call, name: bytes, *rules: bytes) -> Reply:
+    if name == DEFAULT_USER:
+        raise CommandError("ERR the user 'default' may do everything: protect it with requirepass")
+    if not name or name.split() != [name] or b"\0" in name:
+        raise CommandError("ERR Usernames can't contain spaces or null characters")
+    users = stored_users(call)
+    users[name] = reduce(with_rule, rules, users.get(name, User(name)))
+    return _store(call, users.values(), OK)
+
+
+@family.declare("ACL|DELUSER username [username ...]", _CHANGES)
+def deluser(call: Call, *names: bytes) -> Reply:
+    if DEFAULT_USER in names:
+        raise CommandError("ERR The 'default' user cannot be removed")
+    users = stored_users(call)
+    return _store(call, (user for user in users.values() if user.name not in names), len(users.keys() & names))
+
+
+def _store(call: Call, users: Iterable[User], reply: Reply) -> Reply:
+    if len(row := pack(list(users))) > USERS_BYTES_MAX:
+        raise CommandError("ERR all users together may take at most 1 MiB")
+    call.step.put(USERS, row)
+
+    def spread(client: Client) -> Reply:
+        async def run() -> Reply:
+            await client.server.spread_users()
+            return reply
+
+        return Awaited(run)
+
+    return Later(spread)
+
+
+@family.on_connection("ACL|WHOAMI")
+def whoami(client: Client) -> Reply:
+    return client.user
+
+
+@family.on_connection("ACL|CAT [category]")
+def categories(_client: Client, *words: bytes) -> Reply:
+    if not words:
+        return [name.encode() for name in CATEGORIES]
+    if len(words) > 1 or (covers := CATEGORIES.get(quoted(words[0].lower()))) is None:
+        raise CommandError(f"ERR Unknown category '{quoted(words[0], 128)}'")
+    return [command.name.encode() for command in every_command() if covers(command)]
+
+
+@family.on_connection("ACL|USERS", "admin")
+def names(client: Client) -> Reply:
+    return sorted(all_users(client))
+
+
+@family.on_connection("ACL|LIST", "admin")
+def list_(client: Client) -> Reply:
+    def line(user: User) -> bytes:
+        secrets = [b"#" + each for each in user.passwords]
+        access = [b"~*"] * user.has_keys + [b"&*" if user.has_channels else b"resetchannels"]
+        return b" ".join([b"user", user.name, *_flags(user), *secrets, *access, " ".join(user.commands).encode()])
+
+    return [line(user) for _, user in sorted(all_users(client).items())]
+
+
+@family.on_connection("ACL|GETUSER username", "admin")
+def getuser(client: Client, name: bytes) -> Reply:
+    if (user := all_users(client).get(name)) is None:
+        return None
+    return {
+        b"flags": Members(_flags(user)),
+        b"passwords": list(user.passwords),
+        b"commands": " ".join(user.commands).encode(),
+        b"keys": b"~*" * user.has_keys,
+        b"channels": b"&*" * user.has_channels,
+        b"selectors": [],
+    }
+
+
+def all_users(client: Client) -> dict[bytes, User]:
+    password = client.server.settings.password
+    default = User(
+        DEFAULT_USER, True, bool(password), (password_hash(password),) * bool(password), True, True, ("+@all",)
+    )
+    return client.server.users | {DEFAULT_USER: default}
+
+
+def _flags(user: User) -> list[bytes]:
+    return [b"on" if user.enabled else b"off"] + [b"nopass"] * (not user.needs_password)
