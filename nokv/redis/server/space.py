@@ -43,6 +43,8 @@ CHECKS_PER_LIMIT = 256
 PACED_BYTES_MAX = 64 << 10
 """During a round, the fast path reports its writes after this many bytes."""
 PACED_WAIT_S = 0.002
+PACED_BYTES_PER_S_MIN = 5 << 20
+"""Writers get this rate even if little room is left, so that their waits stay short."""
 ROUND_S_PER_BYTE, ROUND_S_PER_KEY = 5e-9, 2e-6
 """A guess of a round's processor time. It is corrected by what the last round took."""
 RESERVE_BYTES_MAX = 160 << 20
@@ -65,7 +67,7 @@ class _Round:
     def is_ahead(self) -> bool:
         """Return True if writers must wait. A round that takes too long grants room more and more slowly."""
         share = progress if (progress := self.progress()) < 1 else 1 + math.log(progress)
-        return self.written_bytes >= self.room_bytes * share
+        return self.written_bytes >= max(self.room_bytes * share, PACED_BYTES_PER_S_MIN * self.expected_s * progress)
 
 
 class DiskSpace:
