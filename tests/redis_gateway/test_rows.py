@@ -24,7 +24,7 @@ from nokv.redis.commands.cursors import CURSOR_PERIOD_MS
 from nokv.redis.core.call import Call
 from nokv.redis.core.settings import Settings
 from nokv.redis.core.state import GatewayState
-from nokv.redis.core.table import COMMANDS
+from nokv.redis.core.table import COMMANDS, resolve
 from nokv.redis.server.database import DirectoryDatabase, Job
 from nokv.redis.server.gateway import Gateway
 from nokv.redis.server.listener import RedisServer
@@ -495,12 +495,59 @@ async def test_fields_that_expire_together_are_removed_in_small_steps(tmp_path, 
     await database.close()
 
 
-async def test_other_clients_go_on_while_keys_walks_a_large_database(tmp_path):
-    database, order = DirectoryDatabase(nokv.open(tmp_path)), []
-    await command(database, "MSET " + " ".join(f"{number} x" for number in range(3000)))
-    for words in ((b"KEYS", b"*"), (b"DBSIZE",)):
-        database.submit(
-            Job(lambda call, words=words: call.run(*words), 0, False, (), lambda reply, _: order.append(reply), True)
+LONG_COMMANDS = [
+    "KEYS *",
+    "SMEMBERS set",
+    "LRANGE list 0 -1",
+    "SUNIONSTORE new set set",
+    "SINTERSTORE set set",
+    "LREM list 0 x",
+    "ZUNIONSTORE new 1 set",
+    "SORT set BY weight:* STORE new",
+    "COPY set new DB 1",
+]
+
+
+@pytest.mark.parametrize("line", LONG_COMMANDS)
+@pytest.mark.parametrize(
+    ("other", "goes_on"),
+    [
+        ("SET other 1 EX 100", True),
+        ("SCARD set", True),
+        ("FLUSHDB", True),
+        ("SET weight:7 -1", True),
+        ("DEL set list", False),
+    ],
+)
+async def test_other_clients_go_on_beside_a_long_command(monkeypatch, line, other, goes_on):
+    """The replies and the data must be those of running the two commands in the order of their replies."""
+
+    async def contents(database):
+        lines = "DBSIZE", "LRANGE list 0 9", "SCARD set", "TYPE new", "SORT new BY nosort LIMIT 0 3", "EXISTS new other"
+        return [await command(database, each) for each in lines], await database.run(
+            lambda call: [call.counts(space) for space in call.spaces]
         )
-    await database.close()
-    assert order[0] == len(order[1]) == 3000
+
+    def submit(text):
+        command, done = resolve(words := text.encode().split()), asyncio.get_running_loop().create_future()
+        finish = lambda reply, _db: done.set_result(replies.append((text, reply)))  # noqa: E731
+        ours.submit(Job(lambda call: call.run(*words), 0, command.writes, command.keys(words), finish, True))
+        return done
+
+    monkeypatch.setattr("nokv.redis.server.database.LOOP_NS_MAX", 0)
+    ours, serial = (DirectoryDatabase(nokv.open("/db", files=CrashFiles())) for _ in range(2))
+    numbers, replies = " ".join(map(str, range(2100))), []
+    for database in (ours, serial):
+        await command(database, f"SADD set {numbers}", f"RPUSH list x {numbers} x")
+        if line == "KEYS *":
+            await command(database, f"MSET {numbers.replace(' ', ' x ')} x")
+    first = submit(line)
+    await asyncio.sleep(0)  # It has its snapshot now.
+    await asyncio.gather(submit(other), first)
+    is_read = not resolve(line.encode().split()).writes
+    assert replies[0][0] == (other if goes_on or is_read else line)
+    for text, reply in reversed(replies) if is_read else replies:
+        assert await command(serial, text) == reply
+    assert await contents(ours) == await contents(serial)
+    for database in (ours, serial):
+        await database.close()

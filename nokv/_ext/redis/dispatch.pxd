@@ -1,3 +1,5 @@
+from libc.stdint cimport int64_t
+
 from nokv._ext.redis.keyspace cimport Keyspace
 
 cdef class CommandCore:
@@ -8,6 +10,7 @@ cdef class CommandCore:
     cdef public bint writes, reads, grows, direct, scriptable
 
 cdef class Executor(Keyspace):
+    cdef public int64_t loop_ns_max
     cdef public CommandCore command
     cdef public object client
     cdef public int protocol

@@ -29,6 +29,7 @@ class CommandCore:
 def find_command(words: list[bytes]) -> CommandCore | None: ...
 
 class Executor(Keyspace):
+    loop_ns_max: int
     command: CommandCore
     client: Any
     protocol: int

@@ -32,6 +32,7 @@ cdef enum:
     TURN_NS = 2000000
     BATCH_BYTES_MAX = 262144
     BATCH_REQUESTS_MAX = 64
+    LONG_COMMAND_WORDS_MAX = 1024       # the time of a larger request follows from its size, so it stays on the event loop
     ROW_BYTES = 64                      # what a row takes in the memtable beside its key and value
 
 OUTPUT_BYTES_LIMIT = OUTPUT_BYTES_MAX
@@ -79,11 +80,12 @@ cdef object invoke(object function, object call, list words, Py_ssize_t first):
 cdef class Executor(Keyspace):
     """A keyspace that runs commands. A subclass provides `lacks_rows()` and `require_version(number)`.
 
-    `slow` collects (request, microseconds, client) of the commands that belong in the slow log."""
+    `slow` collects (request, microseconds, client) of the commands that belong in the slow log. A command
+    that is no script raises LongCommand after `loop_ns_max`, unless that is negative."""
 
     def __init__(self, SharedState state not None, Step step not None):
         Keyspace.__init__(self, state, step)
-        self.protocol, self.refusal, self.slow = 2, state.refusal, []
+        self.protocol, self.refusal, self.slow, self.loop_ns_max = 2, state.refusal, [], -1
 
     def attempt(self, CommandCore command not None, list words not None):
         """Run a command and return its reply, which may be an error. A command that raises one changes nothing."""
@@ -104,12 +106,15 @@ cdef class Executor(Keyspace):
         if self.refusal is not None and command.grows and changed == self.changed_before:
             self.stats.commands[command.index % COMMANDS_MAX].rejected += 1
             return CommandError(self.refusal)
+        self.step.unchecked_rows *= self.depth > 0
+        self.step.loop_ns_max = -1 if self.depth or len(words) > LONG_COMMAND_WORDS_MAX else self.loop_ns_max
         if isinstance(self.client, Session):
             session = <Session>self.client
             if session.denied and command.name in session.denied:
                 return CommandError(session.denied[command.name])
             if session.tracking is not None and command.reads:
                 session.tracking.note_read(command, words)
+                self.step.loop_ns_max = -1      # An invalidation must not overtake the reply.
         self.command, self.counts_hits = command, command.reads
         self.depth += 1
         try:
@@ -128,7 +133,7 @@ cdef class Executor(Keyspace):
             reply = CommandError("ERR rows are missing")        # never sent: the round runs again when they have arrived
         finally:
             self.depth -= 1
-            self.counts_hits = False
+            self.counts_hits, self.step.loop_ns_max = False, -1
         finished_ns = monotonic_ns()
         elapsed_ns = finished_ns - began_ns
         counts = &self.stats.commands[command.index % COMMANDS_MAX]

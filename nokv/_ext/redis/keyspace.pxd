@@ -56,6 +56,7 @@ cdef class SharedState:
     cdef public int64_t slow_ns, room_bytes
     cdef public Stats stats
     cdef public UseTable uses
+    cdef public frozenset held_keys
     cdef public uint64_t expired_keys, changes
     cdef bytes next_id(self)
 

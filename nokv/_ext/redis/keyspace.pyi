@@ -61,6 +61,8 @@ def survey(
     peer_ranks: Sequence[bytes],
 ) -> tuple[list[int], list[int | None]]: ...
 
+class KeyHeld(Exception): ...
+
 class SharedState:
     has_peers: bool
     spaces: tuple[Space, ...]
@@ -71,6 +73,7 @@ class SharedState:
     room_bytes: int
     stats: Stats
     uses: UseTable | None
+    held_keys: frozenset[bytes] | None
     expired_keys: int
     changes: int
     def __init__(self, first_id: int, *, has_peers: bool) -> None: ...

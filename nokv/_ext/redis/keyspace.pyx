@@ -269,8 +269,14 @@ cdef class UseTable:
         return ranks
 
 
+class KeyHeld(Exception):
+    """A write needs a key of the long command that is under way. Its job is discarded, and runs again afterwards."""
+
+
 cdef class SharedState:
-    """The part of a gateway's state that compiled code uses. `first_id` is a random number of 95 bits."""
+    """The part of a gateway's state that compiled code uses. `first_id` is a random number of 95 bits.
+
+    `held_keys` are those of a directory's long command that writes, while there is one."""
 
     def __init__(self, first_id, *, bint has_peers):
         self.id_high, self.id_low, self.stamp = first_id >> 64, first_id & 0xFFFFFFFFFFFFFFFF, first_id & 0xFFFFFFFF
@@ -296,7 +302,8 @@ cdef class Keyspace:
     A subclass provides `publish(topic, payload)` and `expire_fields(entry)`.
 
     `changed` and `expired` list (database, key) pairs, where a key of None stands for the whole database. `needs_write`
-    is set once the step has seen something expire. On a cluster, `heads_read` collects the heads that were read.
+    is set once the step has seen something expire. On a cluster and for a long command, `heads_read` collects the heads
+    that were read.
     """
 
     def __init__(self, SharedState state not None, Step step not None):
@@ -324,8 +331,11 @@ cdef class Keyspace:
         cdef bytes row = joined(self.space.heads, b"", 0, key)
         cdef bytes head = self.step.get(row)
         cdef Entry entry = None if head is None else decode_head(self.space, key, head)
-        if self.heads_read is not None and row not in self.step.writes:
-            self.heads_read[row] = head
+        if self.heads_read is not None:
+            if row not in self.step.writes:
+                self.heads_read[row] = head
+        elif self.state.held_keys is not None and not self.counts_hits and key in self.state.held_keys:
+            raise KeyHeld
         if entry is not None and 0 < entry.expires_ms < self.step.now_ms:
             self.needs_write = True
             self.remove_key(entry)

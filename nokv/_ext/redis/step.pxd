@@ -16,6 +16,8 @@ cdef class Step:
     cdef readonly int64_t now_us, now_ms
     cdef int64_t began_ns
     cdef public int64_t moved_bytes
+    cdef int64_t loop_ns_max            # for the running command; negative if it has no limit
+    cdef Py_ssize_t unchecked_rows
     cdef readonly list missed_rows
     cdef readonly tuple missed_scan
     cdef void set_time(self, int64_t now_us, int64_t began_ns) noexcept
@@ -28,6 +30,7 @@ cdef class Step:
     cdef list scan_values(self, bytes start, bytes end)
     cdef bint scans_directly(self, bytes start, bytes end) except -1
     cpdef int put(self, bytes key, bytes value) except -1
+    cdef int count_rows(self, Py_ssize_t count) except -1
     cpdef int count_bytes(self, int64_t size) except -1
     cpdef Py_ssize_t savepoint(self) except -1
     cpdef int roll_back(self, Py_ssize_t savepoint) except -1

@@ -4,6 +4,8 @@ from typing import Any, final
 PARTS: bytes
 PART_OWNERS: bytes
 
+class LongCommand(Exception): ...
+
 def points_to(stored_value: bytes | None, parts_id: bytes) -> bool: ...
 
 @final

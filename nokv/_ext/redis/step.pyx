@@ -26,12 +26,17 @@ cdef enum:
     PAGE_ROWS = 1000
     PAGE_BYTES = 1048576
     EMPTY_RANGES_MAX = 16
+    ROWS_PER_CHECK = 2048
 
 PARTS = b"\xffRx"
 PART_OWNERS = b"\xffRo"
 cdef bytes POINTER_MARK = bytes.fromhex("9be1c4d07a3f58e26d0b91f4a7c3852e")
 cdef bytes AFTER_DIGESTS = b"\xff" * 33
 cdef object UNWRITTEN = object()
+
+
+class LongCommand(Exception):
+    """A command takes too long for the event loop. Its job is discarded, and runs again beside the others."""
 
 
 cdef inline bint is_pointer(bytes value) except -1:
@@ -70,7 +75,7 @@ cdef class Step:
         self.writes, self.undo, self.ordered = {}, [], []
         # Ranges without rows, by the bound at which a scan began. Many pops of one queue skip the earlier ones.
         self.empty_ranges = {}
-        self.missed_rows = []
+        self.missed_rows, self.loop_ns_max = [], -1
         self.set_time(now_us, monotonic_ns())
 
     cdef void set_time(self, int64_t now_us, int64_t began_ns) noexcept:
@@ -107,6 +112,7 @@ cdef class Step:
         return value
 
     cdef bytes stored_value(self, bytes key):
+        self.count_rows(1)
         try:
             return self.source_get(key)
         except NotInMemory:
@@ -174,6 +180,7 @@ cdef class Step:
                     if len(key) >= KEY_BYTES_MAX:
                         break
                     names.append(after(key, skip))
+                    self.count_rows(1)
                 else:
                     return names
             except NotInMemory:
@@ -191,6 +198,7 @@ cdef class Step:
             for value in self.source_scan(start, end, keys=False):
                 values.append(value := self.decoded(value))
                 self.count_bytes(len(value))
+                self.count_rows(1)
         except NotInMemory:
             self.missed_scan = start, end, False, None
             raise
@@ -230,6 +238,7 @@ cdef class Step:
     # -- writes -------------------------------------------------------------------------------------------------------
     cpdef int put(self, bytes key, bytes value) except -1:
         """Write a row. A value of None deletes it."""
+        self.count_rows(1)
         if len(key) > KEY_BYTES_MAX:
             self.count_bytes(len(key))
             self.has_oversized = True
@@ -247,6 +256,18 @@ cdef class Step:
 
     def delete(self, bytes key not None):
         self.put(key, None)
+
+    cdef int count_rows(self, Py_ssize_t count) except -1:
+        """Now and then, raise LongCommand if the time is up. Without a limit, let the event loop have the GIL."""
+        self.unchecked_rows += count
+        if self.unchecked_rows >= ROWS_PER_CHECK:
+            self.unchecked_rows = 0
+            if self.loop_ns_max < 0:
+                with nogil:
+                    pass
+            elif monotonic_ns() - self.began_ns >= self.loop_ns_max:
+                raise LongCommand
+        return 0
 
     cpdef int count_bytes(self, int64_t size) except -1:
         self.moved_bytes += size
@@ -323,6 +344,7 @@ cdef class Pages:
         except NotInMemory:
             self.step.missed_scan = self.start, self.end, self.reverse, None if rows_wanted is None else max(rows_wanted, self.rows)
             raise
+        self.step.count_rows(len(page))
         if self.step.undo:
             page = self.with_own_writes(page)
         self.found |= len(page) > 0

@@ -33,7 +33,6 @@ OVERDUE_MAX = 1000
 """Maximum number of expired keys that one KEYS or DBSIZE removes. The sweeper removes the rest."""
 EXPIRED_FIELDS_MAX = 512
 """Maximum number of a hash's expired fields that one step removes, if the step can be put off."""
-KEYS_ON_LOOP_MAX = 2000
 LATE_COMMIT_MS = 60_000
 """How long after a flush another gateway may still commit into the old space."""
 
@@ -44,10 +43,6 @@ class ExpiryBacklog(Exception):
 
     db: int
     key: bytes
-
-
-class LongRead(Exception):
-    """A command reads too many keys for the event loop. Its job is discarded, and runs again on a snapshot."""
 
 
 @dataclass(slots=True)
@@ -77,8 +72,8 @@ class Call(Executor):
     command: Command
     on_thread = False
     """The step does not run on the event loop, so a script may take its time."""
-    may_put_off = may_leave_loop = False
-    """The owner of the step handles ExpiryBacklog and LongRead, respectively."""
+    may_put_off = False
+    """The owner of the step handles ExpiryBacklog."""
     _fields_left: int | None = None  # the sweeper's budget
     quota = NO_QUOTA
     """On a cluster: `maxmemory` as this step has loaded or stored it."""
@@ -175,9 +170,7 @@ class Call(Executor):
 
     def keys(self, prefix: bytes = b"") -> Iterator[bytes]:
         space, skip = self.space, len(self.space.heads)
-        for count, (row, head) in enumerate(self.step.walk(*span(space.heads + prefix))):
-            if count == KEYS_ON_LOOP_MAX and self.may_leave_loop:
-                raise LongRead
+        for row, head in self.step.walk(*span(space.heads + prefix)):
             entry = decode_head(space, row[skip:], head)
             if not (entry.expires_ms or entry.field_expiry_ms) or self.is_alive(entry):
                 yield entry.key

@@ -298,12 +298,10 @@ class Connection(Session, asyncio.Protocol):
 
     def _submit(self, requests: list[Request]) -> None:
         """Run a request in a step. On a cluster, the requests that follow it go into the same job."""
-        keys: list[bytes] = []
-        writes = requests[0][0].writes
         if self.server.state.has_peers:
             while len(requests) < self._pipeline_max and (request := self._next_on_data()):
                 requests.append(request)
-            writes, keys = _needs(requests)
+        writes, keys = _needs(requests)
         self.busy = True
         job = Job(partial(self._run, requests), self.db, writes, keys, partial(self._done, requests), may_refuse=True)
         job.likely_keys = partial(self._likely_keys, requests)

@@ -14,13 +14,15 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from nokv._ext.base.batch import WriteBatch
 from nokv._ext.redis.dispatch import NeedsThread
+from nokv._ext.redis.keyspace import KeyHeld
 from nokv._ext.redis.replies import CommandError
-from nokv._ext.redis.step import Step
+from nokv._ext.redis.step import LongCommand, Step
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import ReadOnly
 from nokv.redis.commands.registry import install_commands
-from nokv.redis.core.call import Call, ExpiryBacklog, LongRead
+from nokv.redis.core.call import Call, ExpiryBacklog
 from nokv.redis.core.state import GatewayState
 from nokv.redis.storage import layout
 from nokv.server.cold_reads import ColdReads
@@ -35,6 +37,7 @@ logger = logging.getLogger("nokv.redis")
 BUSY = "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE."
 DELETED_ONE_BY_ONE_MAX = 1000
 LOADS_MAX = 32
+LOOP_NS_MAX = 5_000_000
 ROWS_PER_LOAD = 256
 
 
@@ -49,7 +52,7 @@ class Job:
     done: Callable[[Any, int], None]
     """Receives the function's result or an exception, and the database that is selected afterwards."""
     may_refuse: bool = False
-    """The job fails with BUSY rather than wait for a slow script."""
+    """The job is a single request. It fails with BUSY rather than wait for a slow script, and may be a long command."""
     loads_left: int = LOADS_MAX
     """How often a directory may still put the job off to read from the disk. After that, the event loop waits."""
     likely_keys: Callable[[], list[bytes]] = list
@@ -150,14 +153,18 @@ class DirectoryDatabase(Database):
     """Each job runs at once on the event loop, so this must be the directory's only writer.
 
     A job with a slow script runs on a thread instead, and later jobs wait for it. A job that needs the disk
-    is discarded, and runs again when another thread has loaded its rows. Other jobs do not wait for that."""
+    is discarded, and runs again when another thread has loaded its rows. Other jobs do not wait for that.
+
+    A long command also runs again on a thread, on a snapshot. If it writes, it holds its keys: jobs that would change
+    them wait, and so do slow scripts and other long writes. All other jobs go on, except during its commit."""
 
     def __init__(self, db: DB) -> None:
         super().__init__(has_peers=False)
         self.db = db
         self.free_space: Callable[[], bool] = lambda: False
         """Called when a commit has failed. Returns True if it has made room, so that the job should run again."""
-        self._long_reads: set[asyncio.Task[None]] = set()
+        self._long_commands: set[asyncio.Task[None]] = set()
+        self._behind_long_write: list[Job] = []
         self.slow_job: asyncio.Task[None] | None = None
         self._queue: deque[Job] = deque()
         self._cold_reads = ColdReads()
@@ -168,7 +175,7 @@ class DirectoryDatabase(Database):
 
     def new_call(self) -> Call:
         call = Call(self.state, Step(self.db, time.time_ns() // 1000))
-        call.may_put_off = call.may_leave_loop = True
+        call.may_put_off, call.loop_ns_max = True, LOOP_NS_MAX
         return call
 
     def submit(self, job: Job) -> None:
@@ -177,22 +184,31 @@ class DirectoryDatabase(Database):
             return
         call = self.new_call()
         call.select(job.db)
-        call.may_leave_loop = job.may_refuse and not job.writes
+        if not job.may_refuse:
+            call.loop_ns_max = -1
         try:
             result = without_waiting(job.function, call) if job.loads_left else job.function(call)
         except NotInMemory:
             self._load(job, call)
-        except NeedsThread:
-            self.slow_job = asyncio.create_task(self._run_on_thread(job))
+        except (KeyHeld, LongCommand, NeedsThread) as reason:
+            self._leave_loop(job, reason)
         except ExpiryBacklog as backlog:
             self._put_off(job, backlog)
-        except LongRead:
-            self._long_reads.add(task := asyncio.create_task(self._run_beside(job)))
-            task.add_done_callback(self._long_reads.discard)
         except Exception as error:  # the submitter of the job gets it
             job.done(error, job.db)
         else:
             self._commit(job, call, result)
+
+    def _leave_loop(self, job: Job, reason: Exception) -> None:
+        if self.state.held_keys is not None and (job.writes or not isinstance(reason, LongCommand)):
+            self._behind_long_write.append(job)
+        elif isinstance(reason, NeedsThread):
+            self.slow_job = asyncio.create_task(self._run_on_thread(job))
+        else:
+            if job.writes:
+                self.state.held_keys = frozenset(job.keys)
+            self._long_commands.add(task := asyncio.create_task(self._run_beside(job)))
+            task.add_done_callback(self._long_commands.discard)
 
     def _load(self, job: Job, call: Call) -> None:
         """Read what the job has missed on another thread, and then submit it again."""
@@ -229,10 +245,14 @@ class DirectoryDatabase(Database):
         self._loading -= len(jobs)
         self._loaded.set()
 
-    def _commit(self, job: Job, call: Call, result: Any) -> None:
+    def _commit(self, job: Job, call: Call, result: Any, batch: WriteBatch | None = None) -> None:
         sequence = self.db.sequence
         try:
-            self.state.room_bytes -= call.write_to(self.db) * (call.client is not None)
+            if batch is None:
+                self.state.room_bytes -= call.write_to(self.db) * (call.client is not None)
+            elif len(batch):
+                self.state.room_bytes -= batch.size_bytes
+                self.db.write(batch)
         except Exception as error:  # the submitter of the job gets it
             disk_refused = isinstance(error, ReadOnly | OSError) and self.db.sequence == sequence
             if disk_refused and self.free_space():
@@ -250,7 +270,7 @@ class DirectoryDatabase(Database):
     async def _run_on_thread(self, job: Job) -> None:
         call = self.new_call()
         call.select(job.db)
-        call.on_thread, call.may_put_off, call.may_leave_loop = True, False, False
+        call.on_thread, call.may_put_off, call.loop_ns_max = True, False, -1
         timer = asyncio.get_running_loop().call_later(self.state.settings.busy_ms / 1000, self._refuse_waiting)
         try:
             try:
@@ -266,15 +286,42 @@ class DirectoryDatabase(Database):
             self.submit(self._queue.popleft())
 
     async def _run_beside(self, job: Job) -> None:
-        def read(call: Call) -> Any:
-            call.select(job.db)
-            return job.function(call)
-
         try:
-            result = await self.read_snapshot(read)
+            with self.db.snapshot() as snapshot:
+                call = Call(self.state, Step(snapshot, time.time_ns() // 1000))
+                call.heads_read = {layout.CATALOG: snapshot.get(layout.CATALOG)}
+                call.spaces = layout.decode_catalog(call.heads_read[layout.CATALOG])
+                call.select(job.db)
+                result, batch = await asyncio.to_thread(_run_into_batch, job, call)
+                is_valid = job.writes and self._rebase(call, batch)
         except Exception as error:  # the submitter of the job gets it
-            result = error
-        job.done(result, job.db)
+            result, call, batch, is_valid = error, self.new_call(), WriteBatch(), True
+            call.select(job.db)
+        if not job.writes:
+            del call.changed[:], call.expired[:], call.messages[:]  # The sweeper removes what has expired.
+            self.committed(call)
+            job.done(result, job.db)
+            return
+        self.state.held_keys, waiting, self._behind_long_write = None, self._behind_long_write, []
+        if is_valid:
+            self._commit(job, call, result, batch)
+        else:  # This is rare, so all other jobs may wait for the second attempt.
+            self.slow_job = asyncio.create_task(self._run_on_thread(job))
+        for other in waiting:
+            self.submit(other)
+
+    def _rebase(self, call: Call, batch: WriteBatch) -> bool:
+        """Add what others have counted since the snapshot. Return False if a key that the step has read has changed.
+
+        Holding the keys does not prevent an eviction, an expiry, a flush, or a write of a key that SORT has found."""
+        assert call.heads_read is not None
+        if self.db.get_many(list(call.heads_read)) != list(call.heads_read.values()):
+            return False
+        for row in call.step.writes.keys() & [space.counters + call.slot for space in call.spaces]:
+            values = call.step.writes[row], call.step.source.get(row), self.db.get(row)
+            counts = zip(*(layout.COUNTS.unpack(value) if value else (0, 0) for value in values), strict=True)
+            batch.put(row, layout.COUNTS.pack(*(written - before + now for written, before, now in counts)))
+        return True
 
     def _refuse_waiting(self) -> None:
         self.is_busy = True
@@ -312,9 +359,18 @@ class DirectoryDatabase(Database):
                 self.db.delete(key)
 
     async def close(self) -> None:
-        await asyncio.gather(*self._long_reads)
-        while self.slow_job is not None or self._loading:
+        while (task := self.slow_job or next(iter(self._long_commands), None)) or self._loading:
             self._loaded.clear()
-            await (self.slow_job or self._loaded.wait())
+            await (asyncio.wait([task]) if task else self._loaded.wait())
         await self._cold_reads.close()
         self.db.close()
+
+
+def _run_into_batch(job: Job, call: Call) -> tuple[Any, WriteBatch]:
+    result, batch = job.function(call), WriteBatch()
+    for row, value in call.stored_writes().items() if job.writes else ():
+        if value is None:
+            batch.delete(row)
+        else:
+            batch.put(row, value)
+    return result, batch
