@@ -138,6 +138,6 @@ def test_the_servers_of_a_cluster(tmp_path):
     try:
         for n in range(20):
             ok("put", n, "v" * 200_000, "--db", tmp_path / "c")
-        assert json.loads(ok("cluster", "status", "--dir", tmp_path / "c", "--output", "json"))["healthy"]
+        assert json.loads(ok("cluster", "status", "--dir", tmp_path / "c", "--json"))["healthy"]
     finally:
         LocalCluster.load(tmp_path / "c").stop_all()
