@@ -94,23 +94,31 @@ def optimization(name: str) -> list[str]:
 
 def with_engine_lock(code: str) -> str:
     """Make each function of Cython's output that Python can call hold the engine lock (nokv/_ext/runtime/lock.h)."""
+
+    def functions(name: str) -> re.Pattern[str]:
+        return re.compile(rf"^((?:CYTHON_UNUSED )?static [^;(]*\b({name})\([^;{{]*\{{)$(.*?^\}})", re.M | re.S)
+
+    # A function that calls lock_now() takes the lock itself, so its wrapper must not.
+    bodies = functions(r"__pyx_pf_\w+")
+    later = [name for _, name, body in bodies.findall(code) if "nokv_lock_now()" in body]
+    code = bodies.sub(lambda f: f"{f[1]} NOKV_LOCKED_LATER{f[3]}" if f[2] in later else f[0], code)
+
     entry = r"__pyx_(?:pw|gb)_\w+"  # the wrappers of functions, methods and properties, and the bodies of generators
-    definition = re.compile(rf"^static [^;(]*\b({entry})\([^;{{]*\{{$", re.MULTILINE)
-    if missed := set(re.findall(rf"\b{entry}", code)) - set(definition.findall(code)):
+    entries = functions(entry)
+    if missed := set(re.findall(rf"\b{entry}", code)) - {name for _, name, _ in entries.findall(code)}:
         raise SystemExit(f"this version of Cython defines {min(missed)} in an unknown way")
-    code = definition.sub(r"\g<0> NOKV_LOCKED", code)
+    code = entries.sub(lambda f: f[0] if any(f"{n}(" in f[3] for n in later) else f"{f[1]} NOKV_LOCKED{f[3]}", code)
 
     # Cython locks an object for each access to a public attribute. Waiting for that lock would release ours.
-    accessor = re.compile(r"^static [^;(]*__pyx_pf_\w+__(?:get|set|del)__\([^;{]*\{$.*?^\}", re.MULTILINE | re.DOTALL)
-    code = accessor.sub(
+    code = functions(r"__pyx_pf_\w+__(?:get|set|del)__").sub(
         lambda found: re.sub(r"__Pyx_PyCriticalSection\b.*;|__Pyx_PyCriticalSection_.*;", "", found[0]), code
     )
 
     start = r"\(PyObject \*__pyx_pyinit_module\)\n#endif\n\{"
-    code, count = re.subn(start, r"\g<0> if (nokv_find_lock() < 0) return -1;", code)
-    if count != 1 or ("__pyx_pf_" in code and "NOKV_LOCKED" not in code):
+    code, count = re.subn(start, r"\g<0> if (nokv_find_lock() < 0) return -1; NOKV_LOCKED", code)
+    if count != 1 or ("__pyx_pf_" in code and "__pyx_pw_" not in code):
         raise SystemExit("this version of Cython generates code that setup.py cannot make safe without the GIL")
-    return code.replace('#include "Python.h"', '#include "lock.h"', 1)
+    return code.replace('#include "Python.h"', '#define NOKV_ENGINE_LOCK\n#include "lock.h"', 1)
 
 
 def extension(name: str, source: str) -> Extension:
@@ -136,9 +144,11 @@ class BuildExtensions(build_ext):
     def build_extensions(self) -> None:
         """Run Cython first. It runs only here, because an installer also runs this file twice to read the metadata."""
         gc.set_threshold(200_000)  # Cython would spend a quarter of its time in the garbage collector
+        if forks := sys.platform == "linux":  # the other ways to start a worker would run this file again
+            multiprocessing.set_start_method("fork", force=True)
         translated = cythonize(
             self.extensions,
-            nthreads=PROCESSORS if multiprocessing.get_start_method() == "fork" else 0,  # spawn runs this file again
+            nthreads=PROCESSORS if forks else 0,
             shared_utility_qualified_name=RUNTIME,
             compiler_directives=DIRECTIVES,
         )

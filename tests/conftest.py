@@ -7,6 +7,7 @@ seeds, and the larger counts use random ones.
 
 from __future__ import annotations
 
+import importlib.util
 import logging
 import shutil
 import signal
@@ -17,9 +18,11 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
-import nokv.rpc.forks  # noqa: F401  (before a test module imports grpc, whose fork handlers crash some children)
 from nokv.env.collector import begin_startup, end_startup
 from tests.counts import SIZE, count
+
+if importlib.util.find_spec("grpc"):  # the library's tests also run without the extras
+    import nokv.rpc.forks  # noqa: F401  (before a test module imports grpc, whose fork handlers crash some children)
 
 pytest_plugins = ["pytester", "tests.gate"]
 

@@ -2,12 +2,14 @@
  *
  * Allocating and freeing three objects takes longer than reading a record. So the pairs of the last chunk are kept, and
  * an object that nothing else refers to any more is filled again, as `zip` does with its tuple. No program can observe
- * that, because tuples and bytes have no weak references. The process keeps about 1 MiB at most. */
+ * that, because tuples and bytes have no weak references. The process keeps about 1 MiB at most, and without the GIL
+ * that much for each number of a reader. */
 #ifndef NOKV_PAIRS_H
 #define NOKV_PAIRS_H
 #include <Python.h>
 #include <stdint.h>
 #include <string.h>
+#include "../runtime/lock.h"
 
 enum { NOKV_PAIRS_KEPT = 256, NOKV_PAIR_BYTES_MAX = 4096 };
 
@@ -26,7 +28,7 @@ typedef struct nokv_kept_pair {
     uint32_t room[2];                   /* the sizes with which its key and its value were allocated */
 } nokv_kept_pair;
 
-static nokv_kept_pair nokv_kept_pairs[NOKV_PAIRS_KEPT];
+static nokv_kept_pair nokv_kept_pairs[NOKV_READERS][NOKV_PAIRS_KEPT];
 
 static PyObject* nokv_new_pair(const uint8_t* key, size_t key_size, const uint8_t* value, size_t value_size) {
     PyObject* pair = PyTuple_New(2);
@@ -72,7 +74,7 @@ static inline int nokv_refill(nokv_kept_pair* kept, int i, const uint8_t* data, 
 static inline PyObject* nokv_pair(size_t at, const uint8_t* key, size_t key_size, const uint8_t* value, size_t value_size) {
 #if NOKV_PAIRS_REUSED
     if (at < NOKV_PAIRS_KEPT && key_size + value_size <= NOKV_PAIR_BYTES_MAX) {
-        nokv_kept_pair* kept = &nokv_kept_pairs[at];
+        nokv_kept_pair* kept = &nokv_kept_pairs[nokv_reader_number()][at];
         if (kept->pair != NULL && nokv_is_unused(kept->pair)) {
 #if PY_VERSION_HEX >= 0x030E0000
             ((PyTupleObject*)kept->pair)->ob_hash = -1;

@@ -6,16 +6,22 @@ handles.pyx. The other methods of a database are in its Python subclass (nokv/en
 """
 
 cimport cython
+from cpython.object cimport PyObject
 from libc.stdint cimport uint64_t
 
 from nokv._ext.db.apply cimport WritableStore
+from nokv._ext.db.unlocked cimport get_unlocked
 from nokv._ext.base.batch cimport as_bytes, prefix_bounds
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT
 from nokv._ext.read.scan cimport new_scan
+from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, lock_now
 
 # The engine imports these names from here.
 from nokv._ext.db.handles import Family, Snapshot, SnapshotFamily
 from nokv._ext.read.view import SEQUENCE_MAX, View
+from nokv.api import types
+
+cdef object UNREAD = types.UNREAD
 
 
 @cython.no_gc_clear          # what a cursor points into must outlive it, even when a cycle is collected
@@ -24,6 +30,11 @@ cdef class Core(WritableStore):
 
     def get(self, key, default=None):
         """Return the value of `key`, or `default` if it is missing."""
+        if SIDE_BY_SIDE and default is not UNREAD:
+            value = get_unlocked(<PyObject*>self, 0, key, &self.sequence)
+            if value is not False:
+                return default if value is None else value
+        lock_now()
         if type(key) is not bytes:
             key = as_bytes(key, "key")      # this may let a writer run, so do it before reading the sequence
         return self.read(0, key, self.sequence, default, 0)

@@ -2,20 +2,25 @@
 """The compiled methods of snapshots and families."""
 
 cimport cython
+from cpython.object cimport PyObject
 from libc.stdint cimport uint8_t, uint64_t
 
 from nokv._ext.db.apply cimport WritableStore
+from nokv._ext.db.unlocked cimport get_unlocked
 from nokv._ext.base.batch cimport FIRST_FREE_FAMILY, FamilyRef, as_bytes, prefix_bounds
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT
 from nokv._ext.read.scan cimport new_scan
 from nokv._ext.read.view cimport Store
+from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, lock_now
 
+from nokv.api import types
 from nokv.errors import Closed
 
 cdef enum:
     NO_FAMILY = FIRST_FREE_FAMILY - 1       # an id that no family ever gets, so it holds nothing
 
 cdef dict NO_NAMES = {}
+cdef object UNREAD = types.UNREAD
 
 
 @cython.no_gc_clear          # what a cursor points into must outlive it, even when a cycle is collected
@@ -60,6 +65,11 @@ cdef class Snapshot:
         return self.core.check_open()
 
     def get(self, key, default=None):
+        if SIDE_BY_SIDE and default is not UNREAD:
+            value = get_unlocked(<PyObject*>self.core, 0, key, &self.sequence)
+            if value is not False and self.open:        # if it is still open, it was open during the read
+                return default if value is None else value
+        lock_now()
         self.check()
         return self.core.read(0, key, self.sequence, default, self.now_ms)
 
@@ -166,6 +176,11 @@ cdef class Family(FamilyRef):
 
     def get(self, key, default=None):
         """Return the value of `key`, or `default` if it is missing."""
+        if SIDE_BY_SIDE and default is not UNREAD:
+            value = get_unlocked(<PyObject*>self.core, self.number, key, &self.core.sequence)
+            if value is not False and not self._dropped:
+                return default if value is None else value
+        lock_now()
         if type(key) is not bytes:
             key = as_bytes(key, "key")      # this may let a writer run, so do it before reading the sequence
         self.check()

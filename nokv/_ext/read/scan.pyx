@@ -7,6 +7,7 @@ iterator.pyx has the cursor that the user moves step by step.
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.exc cimport PyErr_Clear
 from cpython.object cimport PyObject
 from cpython.ref cimport Py_INCREF
 from libc.stdint cimport int64_t, uint8_t, uint64_t
@@ -42,6 +43,7 @@ from nokv._ext.base.skipcache cimport (
 from nokv._ext.read.rangetombstones cimport use_skip_cache
 from nokv._ext.base.merge cimport merge_alone
 from nokv._ext.read.view cimport STATE_OPEN, Store, View, Walker
+from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, Reading, begin_reading, end_reading, lock_now, reader_number
 
 from nokv.errors import Corruption, UsageError
 
@@ -51,6 +53,7 @@ cdef extern from *:
 
 cdef extern from "pairs.h":
     object make_pair "nokv_pair"(size_t at, const uint8_t* key, size_t key_size, const uint8_t* value, size_t value_size)
+    PyObject* try_pair "nokv_pair"(size_t at, const uint8_t* key, size_t key_size, const uint8_t* value, size_t value_size)
 
 cdef extern from "Python.h":
     PyObject* PyTuple_GET_ITEM(object pair, Py_ssize_t at)
@@ -147,6 +150,8 @@ cdef class Scan:
     cdef uint8_t[BOUNDS_INLINE] inline_bounds
     cdef const uint8_t* last        # the last user key that was handled; it points into an item or into the walker's `key`
     cdef size_t last_size           # with the family
+    cdef int reader                 # without the GIL: the number of the reader that may advance the scan without the lock
+    cdef bint avoids_cache          # without the GIL: no table of the view uses the block cache
 
     def __cinit__(self):
         self.done = True                # only new_scan makes a usable scan
@@ -239,6 +244,12 @@ cdef class Scan:
         return self.count - self.position
 
     def __next__(self):
+        cdef PyObject* item = self._next_unlocked() if SIDE_BY_SIDE else NULL
+        if item != NULL:
+            return own(item)
+        lock_now()
+        if SIDE_BY_SIDE:
+            self.reader = reader_number()
         if self.core is None or self.core.state != STATE_OPEN:
             self.check()
         if self.position == self.count:
@@ -253,6 +264,61 @@ cdef class Scan:
     cdef inline object _take(self):
         self.position += 1
         return own(self.items[self.position - 1])
+
+    cdef PyObject* _next_unlocked(self) noexcept:
+        """Return the next item side by side with other readers (runtime/lock.pxd), or NULL if that needs the lock."""
+        cdef Reading reading
+        cdef PyObject* item = NULL
+        if not begin_reading(&reading):
+            return NULL
+        if self.reader == reader_number() and self.core is not None and self.core.state == STATE_OPEN and not self.busy:
+            if self.position == self.count and self.due and not self.done and self.walker.kept and self.keys and self.values:
+                self.avoids_cache = self.avoids_cache or has_only_records(self.view)
+                if self.avoids_cache and self.chunk_size <= self.room:
+                    self._fill_unlocked()
+            if self.position < self.count:
+                item = self.items[self.position]
+                self.position += 1
+        end_reading(&reading)
+        return item
+
+    cdef void _fill_unlocked(self) noexcept:
+        """Fill a chunk forwards while all entries are visible plain values. `_fill` handles any other, and the end."""
+        cdef Cursor* c = self.c
+        cdef Py_ssize_t count = 0, want = self.chunk_size if self.remaining < 0 else min(self.chunk_size, self.remaining - 1)
+        cdef const uint8_t* last = self.last
+        cdef size_t size, chunk_bytes = 0
+        cdef uint64_t packed
+        self.position = self.count = 0
+        self.busy = True
+        while count < want and chunk_bytes < CHUNK_BYTES_MAX:
+            c.ops.next(c)
+            self.due = False
+            if count == 0:
+                self.c = c = merge_alone(c)
+            if not c.valid:
+                break
+            size = c.key.size - TRAILER_SIZE
+            packed = read_trailer(c.key.data + size)
+            if (packed & 255) != KIND_PUT or (packed >> 8) > self.sequence or size > self.walker.key_room \
+                    or (size == self.last_size and same(c.key.data + 1, last, size - 1)) \
+                    or (self.upper_size and compare_bytes(c.key.data, size, self.upper, self.upper_size) >= 0):
+                break
+            self.items[count] = try_pair(count, c.key.data + 1, size - 1, c.value.data, c.value.size)
+            if self.items[count] == NULL:
+                PyErr_Clear()
+                break
+            last = <const uint8_t*>PyBytes_AS_STRING(<object>PyTuple_GET_ITEM(<object>self.items[count], 0))
+            self.last_size = size
+            self.due = True
+            chunk_bytes += c.value.size
+            count += 1
+        if count:
+            self.last = <const uint8_t*>memcpy(self.walker.key, last, self.last_size - 1)
+        if self.remaining >= 0:
+            self.remaining -= count
+        self.count = count
+        self.busy = False
 
     def fetch(self, Py_ssize_t count):
         """Return a list of up to `count` of the next items."""
@@ -533,6 +599,16 @@ cdef class Scan:
                 self._pass(c, True)
         self.ended = True
         return 0
+
+
+cdef bint has_only_records(View view) noexcept nogil:
+    """Return True if all tables have format 3 or later."""
+    cdef int i, j
+    for i in range(view.version.level_count):
+        for j in range(view.version.data[i].count):
+            if not view.version.data[i].tables[j].has_records:
+                return False
+    return True
 
 
 cdef inline object pair_of(const uint8_t* key, size_t size, object value):

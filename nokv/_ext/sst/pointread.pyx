@@ -6,6 +6,8 @@ read falls back to a seek, which gives the final answer or reports the damage. S
 a check before it is used.
 
 In formats 1 and 2, a read searches the index and then a block from the block cache.
+
+In a free-threaded Python, several threads run this code at once (runtime/lock.pxd).
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
@@ -17,6 +19,7 @@ from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, KIND_DELETE, TRA
 from nokv._ext.base.filter cimport filter_may_hold
 from nokv._ext.base.guard cimport is_lost
 from nokv._ext.base.ranges cimport ranges_cover
+from nokv._ext.runtime.lock cimport is_reading, own_buffer
 from nokv._ext.sst.block cimport IndexEntry, TableData, block_entry, cached_block, entry_key, entry_value, find_in_block
 from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, nokv_ask_for, release_block
 from nokv._ext.sst.groups cimport (
@@ -63,7 +66,7 @@ from nokv._ext.sst.records cimport (
     walk_trim,
     walk_value,
 )
-from nokv._ext.sst.residency cimport begin_read, block_extent, fetch, fetch_block, is_known, is_missing_pages, wait_for
+from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY, begin_read, block_extent, fetch, fetch_block, is_known, is_missing_pages, wait_for
 from nokv._ext.sst.tablecursor cimport find_block
 from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_FILTER, PART_INDEX, need, preload
 
@@ -150,12 +153,13 @@ cdef inline int get_record(TableData* t, Get* get, uint64_t hash) noexcept nogil
 
 cdef inline CachedBlock* scratch_for(CacheData* cache, size_t size) noexcept nogil:
     """Return a borrowed buffer with `size` bytes after its header, or NULL. A buffer that a caller still holds is replaced."""
-    cdef CachedBlock* scratch = cache.scratch
+    cdef CachedBlock** place = <CachedBlock**>own_buffer(<void**>&cache.scratch)
+    cdef CachedBlock* scratch = place[0]
     size = max(size, <size_t>SCRATCH_BYTES)
     if scratch != NULL and scratch.references == 1 and size <= scratch.size <= 2 * size:
         return scratch
     release_block(scratch)
-    scratch = cache.scratch = <CachedBlock*>malloc(sizeof(CachedBlock) + size)
+    scratch = place[0] = <CachedBlock*>malloc(sizeof(CachedBlock) + size)
     if scratch != NULL:
         scratch.references = 1
         scratch.size = size
@@ -347,7 +351,7 @@ cdef int get_from_block(TableData* t, Get* get) noexcept nogil:
     cdef const uint8_t* entry
     cdef uint32_t number, ordinal
     cdef Slice key = get.key
-    cdef int status = load(t, PART_INDEX)
+    cdef int status = CURSOR_NOT_IN_MEMORY if is_reading() else load(t, PART_INDEX)     # the block cache needs the engine lock
     if status != CURSOR_OK:
         return status
     for number in range(block_for(t, key, get.sequence, trailer), t.blocks):

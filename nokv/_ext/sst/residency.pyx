@@ -152,9 +152,11 @@ cdef int track_pages(TableData* t) except -1:
 
 cdef void begin_read(TableData* t) noexcept nogil:
     cdef Residency* state = &t.cache.residency
+    cdef uint32_t cold_reads = state.cold_reads_left
     if t.known == NULL:
         return
-    state.cold_reads_left -= state.cold_reads_left != 0
+    if cold_reads:                      # readers that run side by side must not compete for this cache line
+        state.cold_reads_left = cold_reads - 1
     if t.known_epoch != current_epoch():
         memset(t.known, 0, known_words(t) * sizeof(uint64_t))
         t.known_epoch = epoch
