@@ -1,5 +1,5 @@
-# Wheels for CPython 3.11 to 3.14 on Linux and macOS, and the source distribution. Settings: [tool.cibuildwheel] in pyproject.toml.
-name: wheels
+# Builds and tests the wheels ([tool.cibuildwheel] in pyproject.toml) and the source distribution. A tag publishes them.
+name: release
 on:
   push:
     tags: ["v*"]
@@ -10,21 +10,29 @@ permissions:
 
 jobs:
   wheels:
-    runs-on: ${{ matrix.os }}
+    runs-on: ${{ matrix.target.os }}
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-latest, ubuntu-24.04-arm, macos-latest]
+        python: [cp311, cp312, cp313, cp314, cp314t, cp315, cp315t]
+        target:
+          - { os: ubuntu-latest, tag: manylinux_x86_64 }
+          - { os: ubuntu-latest, tag: musllinux_x86_64 }
+          - { os: ubuntu-24.04-arm, tag: manylinux_aarch64 }
+          - { os: ubuntu-24.04-arm, tag: musllinux_aarch64 }
+          - { os: macos-15-intel, tag: macosx_x86_64 }
+          - { os: macos-latest, tag: macosx_arm64 }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
           python-version: "3.13"
       - run: python -m pip install cibuildwheel
-      - run: python -m cibuildwheel --output-dir dist
+      - run: python -m cibuildwheel --output-dir dist --only ${{ matrix.python }}-${{ matrix.target.tag }}
       - uses: actions/upload-artifact@v4
         with:
-          name: wheels-${{ matrix.os }}
+          name: ${{ matrix.python }}-${{ matrix.target.tag }}
           path: dist/*.whl
 
   sdist:
@@ -36,7 +44,25 @@ jobs:
           python-version: "3.13"
       - run: python -m pip install build
       - run: python -m build --sdist
+      - name: Check that the tag names this version
+        if: github.ref_type == 'tag'
+        run: test -f "dist/nokv-${GITHUB_REF_NAME#v}.tar.gz"
       - uses: actions/upload-artifact@v4
         with:
           name: sdist
           path: dist/*.tar.gz
+
+  # PyPI must list this workflow and the environment `pypi` as a trusted publisher, so no token is stored.
+  publish:
+    if: github.ref_type == 'tag'
+    needs: [wheels, sdist]
+    runs-on: ubuntu-latest
+    environment: pypi
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          path: dist
+          merge-multiple: true
+      - uses: pypa/gh-action-pypi-publish@release/v1
