@@ -246,3 +246,38 @@ def test_an_index_of_diskcache_keeps_its_order(tmp_path):
     index = diskcache.Index(tmp_path / "new")
     with index.cache:
         assert index.import_diskcache(tmp_path / "old") == (2, 0) and list(index) == ["b", "a"]
+
+
+def test_the_sql_of_key_lookups_and_raw_writes_agrees_with_diskcache(tmp_path):
+    columns = "Cache (key, raw, store_time, expire_time, access_time, tag, mode, filename, value)"
+    row = f"INTO {columns} VALUES (?, 1, 0, NULL, 0, NULL, 1, NULL, ?)"
+    stores = f"INSERT OR REPLACE {row}", f"INSERT {row} ON CONFLICT (key, raw) DO UPDATE SET value = excluded.value"
+
+    def answers(module):
+        rng, keys = random.Random(1), ["a", "é/b", b"a", 7]
+        with module.Cache(tmp_path / module.__name__, cull_limit=0) as cache:
+            for _ in range(150):
+                key, value, some = rng.choice(keys), rng.choice(["x", b"x", 1, 2.5]), rng.choices(keys, k=3)
+                match rng.randrange(4):
+                    case 0:
+                        cache.set(key, value, tag="kept by an update")
+                    case 1:
+                        with contextlib.suppress(KeyError), cache.transact():
+                            cache._con.executemany(rng.choice(stores), [(each, value) for each in some])
+                            cache[rng.choice(keys)]  # a missing key discards the transaction
+                    case _:
+                        [cache.delete(each) for each in some]
+                yield cache.get(key, tag=True), [*cache._sql("SELECT EXISTS (SELECT 1 FROM Cache)")]
+                yield cache._sql("SELECT value FROM Cache WHERE key = ? AND raw = 1", (key,)).fetchone()
+                found = cache._sql("SELECT key, value FROM Cache WHERE key IN (?, ?, ?) AND raw = 1", some).fetchall()
+                yield sorted(found, key=repr)
+
+    assert list(answers(diskcache)) == list(answers(peer))
+
+
+@pytest.mark.parametrize(
+    "statement", ["SELECT COUNT(*) FROM Cache", "SELECT value FROM Cache WHERE key = ? AND raw = 1 AND tag = 'a'"]
+)
+def test_other_sql_is_refused(cache, statement):
+    with pytest.raises(nokv.NotSupported, match="not in SQLite"):
+        cache._sql(statement, ["a"] * statement.count("?"))

@@ -38,6 +38,7 @@ from nokv.errors import NoKVError, NotSupported, ReadOnly, UsageError
 
 if TYPE_CHECKING:
     from nokv.compat.diskcache.importing import Row
+    from nokv.compat.diskcache.sql import Connection, Cursor
 
 __all__ = [
     "DEFAULT_SETTINGS",
@@ -175,6 +176,15 @@ class Cache(FrontCore):
     @property
     def disk(self) -> Disk:
         return self._disk
+
+    @property
+    def _con(self) -> Connection:
+        from nokv.compat.diskcache.sql import Connection
+
+        return Connection(lambda: self._current.cache)
+
+    def _sql(self, statement: str, parameters: Any = ()) -> Cursor:
+        return self._con.execute(statement, parameters)
 
     # -- single keys --------------------------------------------------------------------------------------------------
     def _get(self, key: Any, default: Any, read: bool, expire_time: bool, tag: bool) -> Any:
