@@ -42,7 +42,6 @@ from nokv.errors import Busy, Corruption, NoKVError
 __all__ = ["replace_generation"]
 
 LOCK_S, PAUSE_S = 60.0, 0.01
-MORE_RANGES = "more ranges have lost keys"  # the note of a repair that stands for the rest of its `lost_ranges`
 NOTICE_S = 0.05  # a process whose control page has been removed notices that before it writes after this time
 
 
@@ -135,9 +134,8 @@ def _delete_doubtful(old: str, copy: str, report: RepairReport) -> bool:
     """Delete the entries of the copy that might show an older value. Return False if any entry might.
 
     If the damaged database can still be opened, it confirms each entry that it can read."""
-    described = set(map(str, report.lost_ranges))
     doubtful = [(lost.start, lost.end) for lost in report.lost_ranges if lost.stale]
-    if anywhere := any(note not in described and MORE_RANGES not in note for note in report.notes):
+    if report.lost_elsewhere:
         doubtful = [(b"", None)]
     if not doubtful:
         return True
@@ -146,7 +144,7 @@ def _delete_doubtful(old: str, copy: str, report: RepairReport) -> bool:
             try:
                 damaged = stack.enter_context(nokv.open(old, read_only=True))
             except NoKVError:
-                if anywhere:
+                if report.lost_elsewhere:
                     return False
                 damaged = None
             repaired = stack.enter_context(nokv.open(copy))

@@ -102,7 +102,8 @@ class LostRange:
 @dataclass(frozen=True, slots=True)
 class RepairReport:
     """The result of `repair`. `lost` names the files that were moved to `lost/`, and `notes` explain the
-    consequences. Damage of tables and value files has changed no key outside `lost_ranges`."""
+    consequences. Damage of tables and value files has changed no key outside `lost_ranges`. `lost_elsewhere` is True
+    if other damage, for example of the log or the manifest, may have cost any key its last write."""
 
     path: str
     changed: bool
@@ -112,6 +113,7 @@ class RepairReport:
     batches_recovered: int
     notes: tuple[str, ...]
     lost_ranges: tuple[LostRange, ...] = ()
+    lost_elsewhere: bool = False
 
 
 def check(path: str | os.PathLike[str], *, files: Files | None = None) -> CheckReport:
@@ -195,6 +197,7 @@ class _Repair:
             metas += self._salvage_log()
         if found.log_gap and not 0 < found.log_sequence <= found.last_sequence + 1:
             self.notes.append("writes that only the missing part of the log held are lost")
+        lost_elsewhere = bool(self.notes)  # each note so far is about a loss without known bounds
         lost_ranges = self._note_lost_ranges()
         number = self._take_number()
         values = self._used_values(metas)
@@ -230,6 +233,7 @@ class _Repair:
             self.recovered,
             tuple(self.notes),
             lost_ranges,
+            lost_elsewhere,
         )
 
     def _take_number(self) -> int:
