@@ -33,20 +33,13 @@ from nokv.api.arguments import as_bytes, check_isolation
 from nokv.api.derived import run_transaction
 from nokv.api.types import Isolation
 from nokv.engine.access import Access, is_held
-from nokv.engine.background.compactor import Merge
-from nokv.engine.background.parts import Background
-from nokv.engine.background.reclaim import deletes_much
 from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.directory.mode import STANDALONE, read_mode
 from nokv.engine.handles import DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import DURABILITIES, EngineOptions
-from nokv.engine.sst.external import CheckedTable, ExportedFile
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.tree.ingest import export_tables, first_sequence, has_entries, ingest_tables, link_tables
-from nokv.engine.tree.size_estimates import Piece, outline
-from nokv.engine.tree.verify import VerifyReport, verify
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY, VersionSet
 from nokv.engine.wal import Wal
 from nokv.env.executor import Undisturbed
@@ -59,7 +52,12 @@ from nokv.errors import NoKVError, NotFound, NotSupported, UsageError
 
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
+    from nokv.engine.background.compactor import Merge
+    from nokv.engine.background.parts import Background
+    from nokv.engine.sst.external import CheckedTable, ExportedFile
     from nokv.engine.transaction import Transaction
+    from nokv.engine.tree.size_estimates import Piece
+    from nokv.engine.tree.verify import VerifyReport
     from nokv.engine.watch import Source, Watcher
 
 __all__ = ["DB"]
@@ -130,6 +128,7 @@ class DB(Core, DirectoryMapping):
 
     wal: Wal
     _log_type: type[Wal] = Wal
+    _background: Background | None = None  # the parts, unless the database is read-only
     _table_format = 4
     _family_type = Family
     _version_marker: tuple[int, int] | None = None  # see keyversions.py
@@ -172,7 +171,9 @@ class DB(Core, DirectoryMapping):
             self._parts: Parts = Reader(self, self._access, files=files, clock=clock, lsm_options=lsm_options)
             self._port = Refusal(self._access)
         else:
-            background = Background(
+            from nokv.engine.background.parts import Background
+
+            background = self._background = Background(
                 self,
                 self._access,
                 files=files,
@@ -203,9 +204,8 @@ class DB(Core, DirectoryMapping):
     def _writable(self) -> Background:
         """Return the parts that change the directory. Raise Closed, Forked or ReadOnly if it cannot be written."""
         self._access.check_writable(self)
-        background = self._parts
-        assert isinstance(background, Background)  # a reader's access refuses every write
-        return background
+        assert self._background is not None  # a reader's access refuses every write
+        return self._background
 
     def flush(self) -> None:
         """Write all data in memory to tables, which are durable when this returns.
@@ -248,6 +248,8 @@ class DB(Core, DirectoryMapping):
         """Flush if the deletes in memory would free much space, and start the compactions that are due.
 
         A directory does this by itself when it is idle. A server, which decides when to flush, calls it."""
+        from nokv.engine.background.reclaim import deletes_much
+
         background = self._writable()
         if deletes_much(self, background.versions):
             self.flush()
@@ -471,6 +473,8 @@ class DB(Core, DirectoryMapping):
         Their data is not read. Each table contributes at most `pieces` + 1 points.
         """
         self._check_open()
+        from nokv.engine.tree.size_estimates import outline
+
         return outline(self._versions, ranges, pieces)
 
     # -- exporting and ingesting tables -------------------------------------------------------------------------------
@@ -511,6 +515,8 @@ class DB(Core, DirectoryMapping):
         snapshot: Snapshot | None,
         tombstones: bool,
     ) -> list[ExportedFile]:
+        from nokv.engine.tree.ingest import export_tables
+
         with contextlib.ExitStack() as stack:
             view = stack.enter_context(self.snapshot()) if snapshot is None else snapshot
             for name, *_ in ranges:
@@ -528,6 +534,7 @@ class DB(Core, DirectoryMapping):
 
         The receiver opens those with `open_linked`, and ingests them in a group before the rest."""
         from nokv.engine.directory.checks import typed_os_errors
+        from nokv.engine.tree.ingest import export_tables
 
         self.flush()
         with typed_os_errors(directory, "exported to"):
@@ -536,11 +543,14 @@ class DB(Core, DirectoryMapping):
 
     def _has_entries(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]]) -> bool:
         """Return True if a table has anything in these ranges, even a delete. Linked tables are refused there."""
+        from nokv.engine.tree.ingest import has_entries
+
         return has_entries(self._versions, ranges)
 
     def _link_tables(self, directory: str) -> list[ExportedFile]:
         """Flush, and hard-link every live table into `directory`. The errors are those of `export_sst`."""
         from nokv.engine.directory.checks import directory_name, typed_os_errors
+        from nokv.engine.tree.ingest import link_tables
 
         directory = directory_name(directory)
         self._access.check_not_inside(self._access.compaction)
@@ -563,6 +573,8 @@ class DB(Core, DirectoryMapping):
         Raises PreconditionFailed if its families have other ids here, and Unavailable if its disk fails. Raises
         ReadOnly if the database's own disk fails or is full, and Closed.
         """
+        from nokv.engine.sst.external import CheckedTable
+
         one_path = (str, bytes, os.PathLike)
         try:
             if isinstance(tables, one_path):
@@ -580,6 +592,8 @@ class DB(Core, DirectoryMapping):
         self._access.undisturbed(partial(self._ingest, groups))
 
     def _ingest(self, groups: list[list[str | CheckedTable]]) -> None:
+        from nokv.engine.tree.ingest import first_sequence, ingest_tables
+
         with self._access.alone(self):
             background = self._writable()
             step = "flush"
@@ -613,6 +627,7 @@ class DB(Core, DirectoryMapping):
         Damage is listed in the report instead of being raised. Raises Unavailable if the system cannot read a file.
         """
         from nokv.engine.directory.checks import typed_os_errors
+        from nokv.engine.tree.verify import verify
 
         self._check_open()
         with typed_os_errors(self.path, "read"):
@@ -668,7 +683,7 @@ class DB(Core, DirectoryMapping):
 
     def __reduce__(self) -> Any:
         """Pickle a read-only handle. The receiver opens the directory again, and sees its state at that time."""
-        if isinstance(self._parts, Background):
+        if self._background is not None:
             refuse_copy(self)
         self._check_open()
         options = asdict(self._versions.options)
@@ -790,10 +805,10 @@ class DB(Core, DirectoryMapping):
 
         The disk gets what a close would give it. But the database stays open for this thread, because the finalizers of
         the program's remaining objects run later, and may write."""
-        access, background = self._access, self._parts
+        access, background = self._access, self._background
         if self.closed or access.in_child:
             self.close()
-        elif isinstance(background, Background):
+        elif background is not None:
             with access.write:
                 access.exiting_thread = threading.get_ident()
                 self.ready = False

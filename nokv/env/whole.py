@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import json
 import os
 import stat
 from collections.abc import Iterator, Mapping
@@ -92,4 +91,6 @@ def write_all(file: WritableFile, data: Buffer) -> None:
 
 def json_checksum(fields: Mapping[str, object]) -> int:
     """Return a checksum of the fields that does not depend on their order or on the JSON layout."""
+    import json
+
     return crc32c(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode())

@@ -14,6 +14,7 @@ from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.signal import Signal
 from nokv.engine.background.tasks import StepQueue
 from nokv.engine.compaction.garbage import frees_space
+from nokv.engine.directory.recovery import ENGINE
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
 from nokv.engine.sst.encoding import Encoding
@@ -22,9 +23,7 @@ from nokv.engine.wal import Wal
 from nokv.env.ports import Clock, Executor
 from nokv.errors import NoKVError
 
-__all__ = ["ENGINE", "Flusher"]
-
-ENGINE = "engine"  # the engine's name among the log's retainers
+__all__ = ["Flusher"]
 
 
 class Flusher:

@@ -18,11 +18,11 @@ from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import Store, View
 from nokv.engine.access import Access
 from nokv.engine.background.compactor import Compactor
-from nokv.engine.background.flusher import ENGINE, Flusher
+from nokv.engine.background.flusher import Flusher
 from nokv.engine.background.reclaim import Reclaimer
 from nokv.engine.compaction import survey
 from nokv.engine.compaction.survey import stored_bytes
-from nokv.engine.directory.recovery import recover
+from nokv.engine.directory.recovery import ENGINE, recover
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
 from nokv.engine.sst.options import LsmOptions

@@ -6,8 +6,6 @@ module.
 
 from __future__ import annotations
 
-import json
-import shlex
 from dataclasses import dataclass
 
 from nokv.env.files import file_mode
@@ -74,6 +72,8 @@ def read_mode(path: str, files: Files) -> ModeRecord:
         raise Corruption(
             "mode file is too large", path=name, offset=0, expected=f"<= {MODE_BYTES_MAX}", found=len(data)
         )
+    import json
+
     try:
         fields = json.loads(data)
     except ValueError as error:
@@ -113,6 +113,8 @@ def write_mode(path: str, record: ModeRecord, files: Files) -> None:
         "region_id": record.region_id,
         "peer_id": record.peer_id,
     }
+    import json
+
     data = json.dumps({**fields, "crc32c": json_checksum(fields)}, indent=2).encode() + b"\n"
     replace_file(f"{path}/{MODE_FILE}", data, files)
 
@@ -139,6 +141,8 @@ def check_open(path: str, claimed: str, record: ModeRecord) -> None:
     """Raise ModeError unless a program that expects the mode `claimed` may open a directory with this record."""
     if record.mode not in _ACCEPTS[claimed]:
         command = "nokv etcd --workdir {path}" if record.role == "etcd" else _NEXT_COMMAND[record.mode]
+        import shlex
+
         raise ModeError(
             f"{path} is in mode {record.mode}, not {claimed}",
             mode=record.mode,

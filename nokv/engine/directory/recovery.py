@@ -8,7 +8,6 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import View
 from nokv._ext.wal.segment import SegmentReader
-from nokv.engine.background.flusher import ENGINE
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.events import INFO, report
 from nokv.engine.options import DURABILITY_SYNC, EngineOptions
@@ -16,7 +15,9 @@ from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.env.ports import Files
 
-__all__ = ["recover"]
+__all__ = ["ENGINE", "recover"]
+
+ENGINE = "engine"  # the engine's name among the log's retainers
 
 
 def recover(

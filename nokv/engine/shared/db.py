@@ -39,7 +39,6 @@ from nokv.api.types import Isolation
 from nokv.engine.access import Access
 from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.db import DB
-from nokv.engine.directory.checkpoint import write_checkpoint
 from nokv.engine.directory.checks import directory_name, typed_os_errors
 from nokv.engine.directory.contents import SHARED_DIRECTORY, WAL_DIRECTORY
 from nokv.engine.handles import Family, Snapshot, mark_dropped
@@ -50,8 +49,6 @@ from nokv.engine.shared.folder import TIMEOUT_S, WATCHING_BYTE, Word, retire
 from nokv.engine.shared.handles import SharedFamily, SharedTransaction
 from nokv.engine.shared.member import Member, sleep_on
 from nokv.engine.shared.tail import Tail, Tails
-from nokv.engine.sst.external import CheckedTable, ExportedFile
-from nokv.engine.tree.ingest import export_tables, link_tables
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal.recovery import segment_name
 from nokv.env.exit import after_atexit
@@ -60,6 +57,7 @@ from nokv.errors import Busy, Closed, Indeterminate, NoKVError, NotSupported, Re
 
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
+    from nokv.engine.sst.external import CheckedTable, ExportedFile
 
 __all__ = ["SharedDB"]
 
@@ -404,6 +402,8 @@ class SharedDB(SharedCore, DB):
             yield manifest.read()
 
     def _write_checkpoint(self, target: str) -> None:
+        from nokv.engine.directory.checkpoint import write_checkpoint
+
         with self._flushed() as versions:
             tables = [meta for level in versions.current.files() for meta in level]
             families, values = dict(versions.families), list(versions.values.metas.values())
@@ -411,6 +411,8 @@ class SharedDB(SharedCore, DB):
 
     def _link_tables(self, directory: str) -> list[ExportedFile]:
         """Flush, and hard-link every table into `directory`. See `DB._link_tables`."""
+        from nokv.engine.tree.ingest import link_tables
+
         directory = directory_name(directory)
         with typed_os_errors(directory, "linked to"), self._flushed() as versions:
             return link_tables(versions, directory)
@@ -429,6 +431,8 @@ class SharedDB(SharedCore, DB):
         snapshot: Snapshot | None,
         tombstones: bool,
     ) -> list[ExportedFile]:
+        from nokv.engine.tree.ingest import export_tables
+
         if snapshot is not None:
             raise NotSupported("a shared database cannot export an earlier snapshot", hint="leave snapshot= out")
         self.flush()

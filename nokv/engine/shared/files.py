@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from nokv.engine.directory.contents import SHARED_DIRECTORY
-from nokv.engine.sst.external import check_group, place
 from nokv.env.files import OsFiles
 from nokv.env.ports import Buffer
 
@@ -52,6 +51,8 @@ def scratch_path(directory: str) -> str:
 def staged(files: OsFiles, directory: str, groups: list[list[str]]) -> Iterator[list[list[str]]]:
     """Check external tables, link or copy them into `shared/` for the duration of the block, and yield their names
     there."""
+    from nokv.engine.sst.external import check_group, place
+
     for group in groups:
         check_group(files, group)  # here, so that errors name the caller's paths
     targets = [[scratch_path(directory) for _ in group] for group in groups]
