@@ -31,7 +31,10 @@ LIMIT = 32 << 20
 WARM_UP_S = 0.15  # measured in each process's own processor time
 ROWS = ["get", "memoized call", "set", "set, full"]
 SHORT = "short program"
-SHORT_PROGRAM = "import sys, {0}; c = {0}.Cache(sys.argv[1]); c.get('a'); c.set('a', 1); c.close()"
+SHORT_PROGRAM = (  # diskcache would import Django if that is installed
+    "import sys; sys.modules['django'] = None; "
+    "import {0}; c = {0}.Cache(sys.argv[1]); c.get('a'); c.set('a', 1); c.close()"
+)
 STORES: dict[str, Any] = {"nokv": nokv.Cache, "diskcache": diskcache.Cache}
 
 
@@ -102,11 +105,15 @@ def fill(store: str, path: str, row: str) -> None:
 def short_program_ms(runs: int = 21) -> list[float]:
     """Return the median processor time for each store, from interleaved runs."""
     times: dict[str, list[float]] = {store: [] for store in STORES}
+    # -S leaves out the start-up hooks of other installed packages, which would add the same time to both stores.
+    folders = [os.path.dirname(package.__path__[0]) for package in (nokv, diskcache)]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(folders), "PYTHONDONTWRITEBYTECODE": ""}
     with tempfile.TemporaryDirectory() as scratch:
         for _ in range(runs):
             for store, found in times.items():
                 before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
-                subprocess.run([sys.executable, "-c", SHORT_PROGRAM.format(store), f"{scratch}/{store}"], check=True)
+                command = [sys.executable, "-S", "-c", SHORT_PROGRAM.format(store), f"{scratch}/{store}"]
+                subprocess.run(command, env=environment, check=True)
                 found.append(1000 * (sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before))
     return [statistics.median(found) for found in times.values()]
 
