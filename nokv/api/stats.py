@@ -64,17 +64,20 @@ class SharedStats(TypedDict):
     takeovers: int
 
 
-class Stats(TypedDict):
+class TableStats(TypedDict):
+    compaction: dict[str, int]
+    cache: dict[str, int]
+    values: dict[str, int]
+    lsm: TreeStats
+
+
+class Stats(TableStats):
     """Counters and gauges, grouped by subject. It is a plain dict, and can be written as JSON."""
 
     entries: EntryStats
     write: WriteStats
     read: ReadStats
     flush: FlushStats
-    lsm: TreeStats
     wal: dict[str, int]
-    compaction: dict[str, int]
-    cache: dict[str, int]
-    values: dict[str, int]
     shared: NotRequired[SharedStats]  # with `shared=True`
     reader: NotRequired[dict[str, int]]  # with `read_only=True`

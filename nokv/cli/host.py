@@ -5,8 +5,8 @@ The host may supply an open database and may print results itself.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import click
 
@@ -26,11 +26,13 @@ class Host(Protocol):
     data: Data | None
     """If set, the command uses this instead of opening its target, and does not close it."""
 
-    def show(self, kind: str, payload: dict[str, Any], output: str) -> bool:
+    def show(self, kind: str, payload: Mapping[str, object], output: str) -> bool:
         """Print one result and return True, or return False to let the command print it."""
         ...
 
-    def show_rows(self, kind: str, rows: Iterable[dict[str, Any]], output: str, tail: dict[str, Any]) -> bool:
+    def show_rows(
+        self, kind: str, rows: Iterable[Mapping[str, object]], output: str, tail: Mapping[str, object]
+    ) -> bool:
         """Like `show`, for many rows. `tail` holds its final values once the last row has been read."""
         ...
 

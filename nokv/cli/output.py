@@ -11,7 +11,7 @@ import json
 import re
 import shlex
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TextIO, TypeVar
 
 import click
@@ -39,6 +39,7 @@ __all__ = [
 
 SCHEMA_VERSION = 1
 _LAYOUT = re.compile(r"([\n\t]|\x1b\[(?:38;5;\d{1,3}|0)m)")
+_Row = TypeVar("_Row", bound=Mapping[str, object])
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -71,18 +72,18 @@ def _default(value: object) -> object:
     raise TypeError(f"{type(value).__name__} has no JSON form")
 
 
-def json_text(kind: str, payload: dict[str, Any], indent: int | None = None) -> str:
+def json_text(kind: str, payload: Mapping[str, object], indent: int | None = None) -> str:
     """Serialize `payload` as a document with `schema_version` and `kind`."""
     return to_json({"schema_version": SCHEMA_VERSION, "kind": kind, **payload}, indent)
 
 
-def to_json(value: dict[str, Any], indent: int | None = None) -> str:
+def to_json(value: Mapping[str, object], indent: int | None = None) -> str:
     """Serialize `value`. Non-ASCII characters are escaped unless standard output uses a Unicode encoding."""
     plain = (sys.stdout.encoding or "utf-8").lower().startswith("utf")
     return printable_json(json.dumps(value, indent=indent, default=_default, ensure_ascii=not plain))
 
 
-def emit(kind: str, payload: dict[str, Any], output: str, human: Callable[[dict[str, Any]], str]) -> None:
+def emit(kind: str, payload: _Row, output: str, human: Callable[[_Row], str]) -> None:
     """Print one result: as JSON, or as the text `human(payload)` if `output` is "table"."""
     if (host := current_host()) is not None and host.show(kind, payload, output):
         return
@@ -94,10 +95,10 @@ def emit(kind: str, payload: dict[str, Any], output: str, human: Callable[[dict[
 
 def emit_rows(
     kind: str,
-    rows: Iterable[dict[str, Any]],
+    rows: Iterable[_Row],
     output: str,
-    human: Callable[[dict[str, Any]], str],
-    tail: dict[str, Any] | None = None,
+    human: Callable[[_Row], str],
+    tail: Mapping[str, object] | None = None,
 ) -> int:
     """Print rows as they arrive, and return their number (0 if a host prints them).
 

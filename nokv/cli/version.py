@@ -49,6 +49,6 @@ def version(output: str) -> None:
         lambda p: "\n".join(
             [f"nokv      {p['nokv']}", f"formats   {', '.join(p['formats'])}"]
             + [f"python    {p['python']}", f"platform  {p['platform']}"]
-            + [f"{name}  {found}" for name, found in p["packages"].items()]
+            + [f"{name}  {found}" for name, found in packages.items()]
         ),
     )

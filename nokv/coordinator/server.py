@@ -160,10 +160,10 @@ class CoordinatorServer:
             await self.node.abandon()
         await self.stop()
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         if self.node is None:
             return {}
-        stats: dict[str, Any] = self.node.stats()
+        stats = self.node.stats()
         if self.root_server is not None:
             stats["root"] = self.root_server.stats()
         return stats

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from nokv.dashboard.events import Event
-from nokv.dashboard.responses import Json
 from nokv.errors import NoKVError, PreconditionFailed
 from nokv.local.drills import Drill
+from nokv.local.reports import DrillReport
 
 __all__ = ["DrillRunner"]
 
@@ -24,7 +24,7 @@ class DrillRunner:
         self._drill: Drill | None = None
         self._task: asyncio.Task[None] | None = None
 
-    def report(self) -> Json | None:
+    def report(self) -> DrillReport | None:
         return self._drill.report() if self._drill is not None else None
 
     async def plan(self, fault: str, name: str, hold_s: float, who: str) -> Drill:

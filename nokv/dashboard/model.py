@@ -22,6 +22,7 @@ from nokv.dashboard.regions import RegionTable, Row, changes
 from nokv.dashboard.responses import Json, Responses
 from nokv.dashboard.samples import Sampler
 from nokv.errors import NotFound
+from nokv.local.reports import DrillReport
 
 __all__ = ["Cursor", "Model"]
 
@@ -61,7 +62,7 @@ class Model:
         self._snapshots: dict[int, Snapshot] = {}  # by event id, oldest first
         self._now: Snapshot | None = None
 
-    def update(self, now_ms: int, drill: Json | None = None) -> None:
+    def update(self, now_ms: int, drill: DrillReport | None = None) -> None:
         """Process the responses that arrived since the last call. `drill` is the report of the latest drill."""
         responses, before = self.responses, self._now
         if before is None and self._loading() and abs(now_ms - self._began_ms) < LOADING_MS_MAX:

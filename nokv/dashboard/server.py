@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import uvicorn
 
@@ -102,7 +101,7 @@ class DashboardServer:
             if isinstance(outcome, Exception):
                 raise outcome
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         return {"dashboard": {"processes": len(self.model.responses.processes), "events": len(self.model.events)}}
 
     async def _update(self) -> None:

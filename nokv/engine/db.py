@@ -21,7 +21,7 @@ from dataclasses import asdict
 from functools import partial, wraps
 from operator import attrgetter
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import nokv
 from nokv._ext.base.batch import WriteBatch
@@ -88,7 +88,7 @@ class Parts(Protocol):
         """Return the store that a new snapshot reads."""
         ...
 
-    def stats(self, db: DB, /) -> dict[str, Any]: ...
+    def stats(self, db: DB, /) -> Stats: ...
     def forked(self) -> None:
         """Allow only reads from now on. This is called in the child of a fork."""
         ...
@@ -723,7 +723,7 @@ class DB(Core, DirectoryMapping):
     def stats(self) -> Stats:
         """Return counters and gauges, grouped by subject. This does not read from disk."""
         self._check_open()
-        return cast("Stats", self._parts.stats(self))
+        return self._parts.stats(self)
 
     def __repr__(self) -> str:
         return f"<nokv.DB {self.path!r} {'closed' if self.closed else 'open'}>"

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import weakref
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
@@ -39,6 +39,9 @@ from nokv.engine.wal.follow import Follower
 from nokv.env.files import let_go
 from nokv.env.ports import Clock, Files
 from nokv.errors import Busy, NoKVError
+
+if TYPE_CHECKING:
+    from nokv.api.stats import Stats
 
 __all__ = ["LiveManifest", "NoLock", "Reader", "Refusal"]
 
@@ -251,7 +254,7 @@ class Reader:
             log = (str(error),)
         return (*self._manifest.signature(), *log)
 
-    def stats(self, db: WritableStore) -> dict[str, Any]:
+    def stats(self, db: WritableStore) -> Stats:
         found = engine_stats(db, self.versions, Work())
         follower = self._follower
         found["entries"]["snapshots"] += sum(len(m.snapshot_sequences()) for m in self._live_snapshots())

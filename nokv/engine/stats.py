@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import TYPE_CHECKING, cast
 
 from nokv._ext.db.apply import WritableStore
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import ReadOnlyWal, Wal
+
+if TYPE_CHECKING:
+    from nokv.api.stats import Stats
 
 __all__ = ["Work", "engine_stats"]
 
@@ -26,9 +29,9 @@ class Work:
     last_error: BaseException | None = None
 
 
-def engine_stats(db: WritableStore, versions: VersionSet, work: Work) -> dict[str, Any]:
+def engine_stats(db: WritableStore, versions: VersionSet, work: Work) -> Stats:
     view = db.view
-    immutables = view.immutables
+    immutables, tables = view.immutables, versions.stats()
     return {
         "entries": {
             "memtable": len(view.mem) + sum(len(table) for table in immutables),
@@ -58,19 +61,8 @@ def engine_stats(db: WritableStore, versions: VersionSet, work: Work) -> dict[st
             "last_error": str(work.last_error or ""),
         },
         "wal": cast("Wal | ReadOnlyWal", db.wal).stats(),
-        **_table_groups(versions.stats()),
+        "compaction": tables["compaction"],
+        "cache": tables["cache"],
+        "values": tables["values"],
+        "lsm": tables["lsm"],
     }
-
-
-def _table_groups(found: dict[str, Any]) -> dict[str, Any]:
-    """Divide the VersionSet's statistics into the groups of `db.stats()`."""
-    cache = found.pop("block_cache")
-    compaction = {
-        "count": found.pop("compactions"),
-        "bytes_read": found.pop("compaction_bytes_read"),
-        "bytes_written": found.pop("compaction_bytes_written"),
-        "entries_dropped": found.pop("entries_dropped"),
-        "entries_expired": found.pop("entries_expired"),
-    }
-    cache["point_index_bytes"] = found.pop("point_index_bytes")
-    return {"compaction": compaction, "cache": cache, "values": found.pop("values"), "lsm": found}

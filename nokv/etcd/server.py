@@ -234,7 +234,7 @@ class EtcdServer:
         """Yield etcd's metrics without those of the process, which the caller's registry already has."""
         return self.pages.metrics.of_member()
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         return {"node_id": self.config.node_id, **self.node.stats(), "raft": self.node.host.stats()}
 
 

@@ -28,7 +28,7 @@ from collections.abc import Callable, Container, Iterator
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import nokv
 from nokv.env.files import OsFiles
@@ -39,6 +39,9 @@ from nokv.env.whole import replace_file
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
 from nokv.server.partition import LOCAL_VARIABLE
+
+if TYPE_CHECKING:
+    from nokv.local.reports import ProcessRow
 
 __all__ = ["LocalCluster", "ProcessRecord", "ProcessSpec", "free_ports"]
 
@@ -504,7 +507,7 @@ class LocalCluster:
             killed += [record.name for record in self.role(role) if not self.stop(record.name)]
         return killed
 
-    def describe(self) -> list[dict[str, Any]]:
+    def describe(self) -> list[ProcessRow]:
         return [
             {
                 "name": r.name,

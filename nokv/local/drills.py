@@ -15,9 +15,8 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from nokv.env.files import OsFiles
 from nokv.env.ownership import check_replaceable
@@ -25,6 +24,7 @@ from nokv.errors import NoKVError, UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.local.expectations import Expectation, Observer
 from nokv.local.faults import check_fault, inflict
+from nokv.local.reports import DrillReport, DrillStep
 
 __all__ = ["HOLD_S", "HOLD_S_MAX", "Drill", "Step"]
 
@@ -61,9 +61,11 @@ class Drill:
         self._steps = [(one, Step(one.text)) for one in (*observer.during(), observer.after())]
         self._ending = threading.Event()
 
-    def report(self) -> dict[str, Any]:
-        about = {"fault": self.fault, "process": self.name, "who": self.who, "state": self.state, "error": self.error}
-        return {**about, "steps": [asdict(step) for _, step in self._steps]}
+    def report(self) -> DrillReport:
+        steps = [DrillStep(expected=s.expected, state=s.state, seen=s.seen, after_s=s.after_s) for _, s in self._steps]
+        return DrillReport(
+            fault=self.fault, process=self.name, who=self.who, state=self.state, error=self.error, steps=steps
+        )
 
     def end(self) -> None:
         """Undo the fault now. Expected effects that have not been seen yet are marked as skipped."""

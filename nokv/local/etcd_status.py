@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
+from nokv.local.reports import EtcdStatus
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.blocking import open_blocking_channel
 from nokv.rpc.etcd import EtcdStub
@@ -38,11 +39,11 @@ def member_waits_for(address: str, tls: Tls | None, timeout_s: float) -> str:
     return "; ".join(error for error in _status(address, tls, timeout_s).errors if "alarm:" not in error)
 
 
-def etcd_status(members: Sequence[Member], tls: Tls | None) -> tuple[dict[str, Any], list[str]]:
+def etcd_status(members: Sequence[Member], tls: Tls | None) -> tuple[EtcdStatus, list[str]]:
     """Return the endpoints, leader and revision of the members, and one line for each problem."""
     found = {member.name: _status(member.address, tls, TIMEOUT_S) for member in members}
     leaders = [member.name for member in members if found[member.name].leader == member.id]
-    facts = {
+    facts: EtcdStatus = {
         "endpoints": [f"{'http' if tls is None else 'https'}://{member.address}" for member in members],
         "leader": max(leaders, key=lambda name: found[name].raftTerm, default=None),
         "revision": max(status.header.revision for status in found.values()),

@@ -17,13 +17,14 @@ from dataclasses import replace
 from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import nokv
 from nokv.admin.blocking import AdminClient
 from nokv.errors import InvariantError, PreconditionFailed
 from nokv.local.cluster import LocalCluster
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
+from nokv.local.reports import ReplicaDigest
 from nokv.local.status import settled_status
 from nokv.local.summary import Summary
 from nokv.local.supervisor import Supervisor
@@ -242,7 +243,7 @@ class MigrationRun:
             )
             details.update(leader_before=result["leader_before"], leader=result["leader"])
 
-    def replica_digests(self) -> dict[str, dict[str, Any]]:
+    def replica_digests(self) -> dict[str, ReplicaDigest]:
         """Return the digest that each store computes for its replica. Raise PreconditionFailed if they differ."""
         found = self.retrying(self._replica_digests)
         self.summary.facts["digests"] = found
@@ -250,13 +251,13 @@ class MigrationRun:
             raise PreconditionFailed(f"replicas differ: { {n: d['digest'] for n, d in found.items()} }")
         return found
 
-    def _replica_digests(self) -> dict[str, dict[str, Any]]:
+    def _replica_digests(self) -> dict[str, ReplicaDigest]:
         first = self.running.get("store-1").address
         leader_soon(first, REGION, self.waiter)
         with AdminClient(first) as store:
             regions = [region.region_id for region in sorted(store.hosted_regions(), key=attrgetter("start_key"))]
         applied = {region_id: leader_soon(first, region_id, self.waiter).applied_index for region_id in regions}
-        found: dict[str, dict[str, Any]] = {}
+        found: dict[str, ReplicaDigest] = {}
         for record in self.running.role("store"):
             with AdminClient(record.address) as store:
                 answers = [store.digest(region_id, index) for region_id, index in applied.items()]
@@ -364,4 +365,4 @@ def _keys_of_equal_replicas(cluster: LocalCluster) -> int:
     if not found["ok"]:
         hint = f"nokv region check --db {shlex.quote(str(cluster.directory))}"
         raise PreconditionFailed("the replicas could not be shown to be equal", hint=hint)
-    return sum(region["replicas"][0]["keys"] for region in found["regions"])
+    return sum(region["replicas"][0]["keys"] or 0 for region in found["regions"])

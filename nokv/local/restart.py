@@ -6,11 +6,11 @@ Etcd members and the dashboard are not restarted.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from nokv.local.cluster import LocalCluster
 from nokv.local.processes import uninterrupted
 from nokv.operator.leader import Waiter
+from nokv.operator.reports import UpgradeStatus
 from nokv.operator.upgrade import Upgrade
 from nokv.rpc.tls import load_tls
 
@@ -19,7 +19,7 @@ __all__ = ["rolling_restart"]
 ORDER = ("coordinator", "meta-root", "store")
 
 
-def rolling_restart(cluster: LocalCluster, waiter: Waiter, say: Callable[[str], None]) -> dict[str, Any]:
+def rolling_restart(cluster: LocalCluster, waiter: Waiter, say: Callable[[str], None]) -> UpgradeStatus:
     """Restart the processes one at a time, and return `Upgrade.status()`. An interrupt leaves them all running."""
     roots = {record.id: record.address for record in cluster.role("meta-root")}
     upgrade = Upgrade(cluster.coordinator_addresses, load_tls(cluster.client_tls_dir), roots)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import shlex
 import time
-from typing import Any
 
 from nokv.local.cluster import LocalCluster
+from nokv.local.reports import ClusterStatus
 from nokv.operator.health import disruptions
 from nokv.operator.views import cluster
 from nokv.rpc.tls import load_tls
@@ -17,13 +17,13 @@ SETTLE_S = 10.0
 POLL_S = 0.1
 
 
-def cluster_status(found: LocalCluster) -> dict[str, Any]:
+def cluster_status(found: LocalCluster) -> ClusterStatus:
     """Return the cluster's processes, its problems, and the commands that fix them.
 
     A value that no process reports is None or empty.
     """
     directory = shlex.quote(str(found.directory))
-    payload: dict[str, Any] = {
+    payload: ClusterStatus = {
         "directory": str(found.directory),
         "processes": found.describe(),
         "coordinators": [record.address for record in found.role("coordinator")],
@@ -32,12 +32,13 @@ def cluster_status(found: LocalCluster) -> dict[str, Any]:
         "warnings": [],
     }
     if found.role("coordinator"):
-        payload |= cluster(
+        overview = cluster(
             found.coordinator_addresses,
             load_tls(found.client_tls_dir),
             stores={record.id: record.address for record in found.role("store")},
             meta_roots={record.id: record.address for record in found.role("meta-root")},
         )
+        payload = {**payload, **overview}
     if found.role("etcd"):
         from nokv.local.etcd_status import etcd_status
 
@@ -53,7 +54,7 @@ def cluster_status(found: LocalCluster) -> dict[str, Any]:
     return payload
 
 
-def settled_status(found: LocalCluster) -> dict[str, Any]:
+def settled_status(found: LocalCluster) -> ClusterStatus:
     """Return the status as soon as the elections after a start are over, or after SETTLE_S seconds at the latest."""
     deadline = time.monotonic() + SETTLE_S
     while True:

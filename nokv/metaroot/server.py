@@ -504,7 +504,7 @@ class RootServer:
         return "it is starting" if self.member is None else self.member.waits_for()
 
     # -- statistics ----------------------------------------------------------------------------------------------------
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         if self.node is None:
             return {}
         machine = self.node.machine

@@ -33,12 +33,12 @@ from nokv.rpc.roles import Role
 
 __all__ = ["RootService", "abort_with"]
 
+Context = grpc.aio.ServicerContext[Any, Any]
+
 READ_EVENTS_MAX = 1000
 
 
-async def abort_with(
-    context: grpc.aio.ServicerContext[Any, Any], error: NoKVError, form: ErrorForm | None = None
-) -> NoReturn:
+async def abort_with(context: Context, error: NoKVError, form: ErrorForm | None = None) -> NoReturn:
     """End the call with `error`, sending its name in the `nokv-error` trailer and any leader in `nokv-leader`.
 
     `form` overrides the name and status code that the error's class would give.
@@ -67,9 +67,7 @@ class RootService(root_pb2_grpc.RootServicer):
         self._tail_batch = tail_batch
         self.tails = 0
 
-    async def Append(
-        self, request: root_pb2.RootAppendRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> root_pb2.RootAppendResponse:
+    async def Append(self, request: root_pb2.RootAppendRequest, context: Context) -> root_pb2.RootAppendResponse:
         try:
             if not 0 < len(request.events) <= EVENTS_PER_BATCH_MAX:
                 raise UsageError(f"an append has 1 to {EVENTS_PER_BATCH_MAX} events, not {len(request.events)}")
@@ -88,9 +86,7 @@ class RootService(root_pb2_grpc.RootServicer):
             already=result.already,
         )
 
-    async def Assess(
-        self, request: root_pb2.RootAssessRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> root_pb2.RootAssessResponse:
+    async def Assess(self, request: root_pb2.RootAssessRequest, context: Context) -> root_pb2.RootAssessResponse:
         try:
             if not 0 < len(request.events) <= EVENTS_PER_BATCH_MAX:
                 raise UsageError(f"between 1 and {EVENTS_PER_BATCH_MAX} events, not {len(request.events)}")
@@ -100,9 +96,7 @@ class RootService(root_pb2_grpc.RootServicer):
             await abort_with(context, error)
         return assessment_to_pb(found)
 
-    async def Read(
-        self, request: root_pb2.RootReadRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> root_pb2.RootReadResponse:
+    async def Read(self, request: root_pb2.RootReadRequest, context: Context) -> root_pb2.RootReadResponse:
         machine = self._node.machine
         limit = min(request.limit or READ_EVENTS_MAX, READ_EVENTS_MAX)
         start = request.from_revision or machine.first_revision
@@ -119,9 +113,7 @@ class RootService(root_pb2_grpc.RootServicer):
             first_revision=machine.first_revision,
         )
 
-    async def Snapshot(
-        self, request: root_pb2.RootSnapshotRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> root_pb2.RootSnapshotResponse:
+    async def Snapshot(self, request: root_pb2.RootSnapshotRequest, context: Context) -> root_pb2.RootSnapshotResponse:
         try:
             if request.linearizable:
                 await self._node.barrier()
@@ -131,7 +123,7 @@ class RootService(root_pb2_grpc.RootServicer):
         return root_pb2.RootSnapshotResponse(state=state)
 
     async def Tail(
-        self, request: root_pb2.RootTailRequest, context: grpc.aio.ServicerContext[Any, Any]
+        self, request: root_pb2.RootTailRequest, context: Context
     ) -> AsyncIterator[root_pb2.RootTailResponse]:
         """Stream the updates after `from_revision`. A replica that is behind waits until it has caught up."""
         self.tails += 1
@@ -156,34 +148,26 @@ class RootService(root_pb2_grpc.RootServicer):
                 yield root_pb2.RootTailResponse(outcome=update.outcome, state=chunk, last=last, more=more)
                 await asyncio.sleep(0)
 
-    async def Status(
-        self, request: root_pb2.RootStatusRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> root_pb2.RootStatusResponse:
+    async def Status(self, request: root_pb2.RootStatusRequest, context: Context) -> root_pb2.RootStatusResponse:
         if request.node_id and request.address and caller_of(context).may(Role.NODE):
             self._member.met(request.node_id, request.address, request.directory, request.incarnation)
         return self._member.status()
 
-    async def Join(
-        self, request: root_pb2.RootJoinRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> root_pb2.RootJoinResponse:
+    async def Join(self, request: root_pb2.RootJoinRequest, context: Context) -> root_pb2.RootJoinResponse:
         try:
             granted = await self._member.join(root_peer_from_pb(request.root), empty=request.empty)
         except NoKVError as error:
             await abort_with(context, error)
         return root_pb2.RootJoinResponse(root=root_peer_to_pb(granted))
 
-    async def EnableFormat(
-        self, request: root_pb2.RootEnableRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> root_pb2.RootEnableResponse:
+    async def EnableFormat(self, request: root_pb2.RootEnableRequest, context: Context) -> root_pb2.RootEnableResponse:
         try:
             await self._member.enable_format(request.name)
         except NoKVError as error:
             await abort_with(context, error)
         return root_pb2.RootEnableResponse()
 
-    async def ChangeMember(
-        self, request: root_pb2.RootChangeRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> root_pb2.RootChangeResponse:
+    async def ChangeMember(self, request: root_pb2.RootChangeRequest, context: Context) -> root_pb2.RootChangeResponse:
         try:
             text = await self._member.change_member(
                 request.action, request.node_id, request.address, dry_run=request.dry_run

@@ -11,13 +11,14 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
 from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.migrate.checkpoint import Rollout
 from nokv.migrate.parts import PART_BYTES, Parts, progress, targets_in
+from nokv.migrate.reports import Member, TargetOutcome
 from nokv.migrate.rollout import RolloutLog, Target, checked_status, disagree, format_target
 from nokv.migrate.seed import remove_seed
 from nokv.operator.leader import Waiter, leader_soon, leader_status, with_leader
@@ -34,16 +35,16 @@ Say = Callable[[str], None]
 @dataclass(slots=True)
 class ExpandResult:
     region_id: int
-    targets: list[dict[str, Any]] = field(default_factory=list)
-    membership_before: list[dict[str, Any]] = field(default_factory=list)
-    membership_after: list[dict[str, Any]] = field(default_factory=list)
+    targets: list[TargetOutcome] = field(default_factory=list)
+    membership_before: list[Member] = field(default_factory=list)
+    membership_after: list[Member] = field(default_factory=list)
     parts: int = 0
     """The number of parts that this call has replicated, or 0 if the region went in one piece."""
     bytes: int = 0
     """The size of these parts on the leader's disk."""
 
 
-def membership(region: Region | None) -> list[dict[str, Any]]:
+def membership(region: Region | None) -> list[Member]:
     peers = region.peers if region is not None else ()
     return [{"peer_id": p.peer_id, "store_id": p.store_id, "role": p.role.value} for p in peers]
 

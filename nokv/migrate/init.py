@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from shlex import quote
-from typing import Any
+from typing import TYPE_CHECKING
 
 import nokv
 from nokv.engine.directory.contents import require_directory
@@ -42,6 +42,9 @@ from nokv.migrate.seed import SEED_DIRECTORY, export_seed, load_seed, verify_see
 from nokv.raftstore.lifecycle import bootstrap
 from nokv.region import Peer, Region
 
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+
 __all__ = ["DEFAULT_IDS", "InitResult", "init", "validate"]
 
 DEFAULT_IDS = (1, 1, 101)  # store, region, peer
@@ -58,7 +61,7 @@ class InitResult:
     snapshot_files: int
     next: str
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, object]:
         return asdict(self)
 
 
@@ -142,7 +145,7 @@ def seed_region(record: ModeRecord) -> Region:
 
 
 def _promote(
-    db: Any,
+    db: DB,
     workdir: str,
     record: ModeRecord,
     mode: str,
@@ -212,7 +215,7 @@ def _intact(workdir: str, files: Files) -> bool:
     return manifest is not None
 
 
-def validate(db: Any, workdir: str, record: ModeRecord, files: Files) -> int:
+def validate(db: DB, workdir: str, record: ModeRecord, files: Files) -> int:
     """Check that the catalog, the seed snapshot and the Raft state describe the same region.
 
     Returns the number of tables. Raises Corruption or PreconditionFailed, naming the part that disagrees.

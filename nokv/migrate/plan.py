@@ -17,7 +17,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Container, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING
 
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.holder import is_shared
@@ -30,6 +30,9 @@ from nokv.migrate.checkpoint import check_checkpoint_name
 from nokv.migrate.inspect import open_for_reading
 from nokv.migrate.oversize import large_values, long_keys, oversized
 from nokv.migrate.seed import check_seed_names
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
 
 __all__ = ["Blocker", "Plan", "families_to_promote", "plan", "store_regions"]
 
@@ -61,7 +64,7 @@ class Plan:
     families: list[str] = field(default_factory=list)
     """Named families that the cluster will serve."""
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, object]:
         return asdict(self)
 
 
@@ -103,12 +106,12 @@ def plan(workdir: str, *, files: Files | None = None, leave_behind: Sequence[str
     return _finish(answer)
 
 
-def families_to_promote(db: Any, leave_behind: Sequence[str]) -> list[str]:
+def families_to_promote(db: DB, leave_behind: Sequence[str]) -> list[str]:
     """Return the named families of an open directory that its cluster will serve."""
     return [name for name in _named_families(db) if name != ORDER_FAMILY and name not in leave_behind]
 
 
-def _named_families(db: Any) -> list[str]:
+def _named_families(db: DB) -> list[str]:
     return sorted(name for name, number in db.families().items() if number >= FIRST_PROMOTED_ID)
 
 
@@ -186,7 +189,7 @@ def _judge_families(answer: Plan, leave_behind: Sequence[str]) -> None:
         )
 
 
-def family_in_use(db: Any, name: str) -> bool:
+def family_in_use(db: DB, name: str) -> bool:
     try:
         family = db.family(name)
     except NotFound:
@@ -194,7 +197,7 @@ def family_in_use(db: Any, name: str) -> bool:
     return next(iter(family.scan(limit=1)), None) is not None
 
 
-def store_regions(db: Any) -> list[int]:
+def store_regions(db: DB) -> list[int]:
     """Return the region ids in the family `local` (docs/formats/localmeta.md), without decoding the records.
 
     A program that uses this name may have keys such as "region/eu-west1". Text has no zero byte, unlike the ids.

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
 from nokv.errors import PreconditionFailed, Unavailable
 from nokv.migrate.checkpoint import Rollout
 from nokv.migrate.expand import membership
+from nokv.migrate.reports import PeerChange
 from nokv.migrate.rollout import RolloutLog, checked_status, members_of, with_address
 from nokv.operator.leader import Waiter, leader_status, with_leader
 from nokv.raftstore.membership.plan import check_majority, plan_removal, successor
@@ -56,7 +56,7 @@ def remove_peer(
     say: Callable[[str], None] = lambda _line: None,
     tls: Tls | None = None,
     dry_run: bool = False,
-) -> dict[str, Any]:
+) -> PeerChange:
     """Remove a peer. It is safe to repeat, and `address` may be the store that loses its replica.
 
     With `dry_run`, only `effect` is filled in. Raises PreconditionFailed, with nothing changed, for the leader, for the
@@ -69,7 +69,7 @@ def remove_peer(
             address, region_id, lambda status: check_removal(status, peer_id), waiter, say, tls, dry_run=dry_run
         )
     assert before.region is not None
-    result = {"region_id": region_id, "peer_id": peer_id, "membership_before": membership(before.region)}
+    result: PeerChange = {"region_id": region_id, "peer_id": peer_id, "membership_before": membership(before.region)}
     if dry_run:
         return {**result, "dry_run": True, "effect": effect, "command": command}
     present = before.region.peer(peer_id) is not None
@@ -97,8 +97,7 @@ def remove_peer(
 
     waiter.until(waits_for)
     log.advance(stage="remove-peer-finished", last_finished=f"remove-peer {peer_id}")
-    outcome = "removed" if present else "already"
-    return {**result, "membership_after": membership(after.region), "outcome": outcome}
+    return {**result, "membership_after": membership(after.region), "outcome": "removed" if present else "already"}
 
 
 def _kept_by_target(address: str, region_id: int, peer_id: int, say: Callable[[str], None], tls: Tls | None) -> str:

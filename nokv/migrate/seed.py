@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import stat
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 from nokv.engine.directory.contents import foreign_names, remove_copies
 from nokv.env.files import file_mode
@@ -18,6 +18,9 @@ from nokv.env.ownership import in_the_way
 from nokv.env.ports import Files
 from nokv.env.whole import json_checksum, write_synced
 from nokv.errors import Corruption
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
 
 __all__ = [
     "SEED_DIRECTORY",
@@ -57,7 +60,7 @@ class SeedManifest:
     files: tuple[SeedFile, ...]
 
 
-def export_seed(db: Any, workdir: str, region_id: int, peer_id: int, files: Files) -> SeedManifest:
+def export_seed(db: DB, workdir: str, region_id: int, peer_id: int, files: Files) -> SeedManifest:
     """Link all tables into a staging directory, write the manifest, and rename the directory. Safe to repeat."""
     final = f"{workdir}/{SEED_DIRECTORY}"
     staging = f"{final}.tmp"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field, replace
 from shlex import quote
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import read_mode
@@ -17,6 +17,7 @@ from nokv.env.ports import Files
 from nokv.errors import NoKVError
 from nokv.migrate.checkpoint import MILESTONES, ROLLBACK_STARTED, Checkpoint, load_checkpoint
 from nokv.migrate.plan import Plan, plan
+from nokv.migrate.reports import Member, RolloutStatus
 
 if TYPE_CHECKING:
     from nokv.admin.blocking import AdminClient
@@ -45,7 +46,7 @@ class ClusterView:
     local_hosted: bool = False
     local_peer: int = 0
     membership_size: int = 0
-    membership: tuple[dict[str, Any], ...] = ()
+    membership: tuple[Member, ...] = ()
     applied_index: int = 0
     applied_term: int = 0
 
@@ -59,10 +60,10 @@ class Status:
     region_id: int
     peer_id: int
     resume_hint: str
-    rollout: dict[str, Any] | None = None
+    rollout: RolloutStatus | None = None
     cluster: ClusterView | None = None
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, object]:
         return asdict(self)
 
 
@@ -74,7 +75,7 @@ def status(workdir: str, *, files: Files | None = None) -> Status:
     checkpoint = _agree(mode.mode, load_checkpoint(workdir, files) or Checkpoint())
     rollout = None
     if checkpoint.rollout is not None:
-        rollout = {**asdict(checkpoint.rollout), "pending": checkpoint.rollout.pending}
+        rollout = cast(RolloutStatus, {**asdict(checkpoint.rollout), "pending": checkpoint.rollout.pending})
     return Status(
         workdir=workdir,
         mode=mode.mode,
@@ -180,7 +181,7 @@ class Report:
     status: Status | None = None
     cluster: ClusterView | None = None
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, object]:
         return asdict(self)
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
 from nokv.errors import PreconditionFailed
 from nokv.migrate.checkpoint import Rollout
+from nokv.migrate.reports import PeerChange
 from nokv.migrate.rollout import RolloutLog, checked_status, members_of, with_address
 from nokv.operator.leader import Waiter, leader_status, with_leader
 from nokv.raftstore.membership.plan import MembersMissing
@@ -57,7 +57,7 @@ def transfer_leader(
     say: Callable[[str], None] = lambda _line: None,
     tls: Tls | None = None,
     dry_run: bool = False,
-) -> dict[str, Any]:
+) -> PeerChange:
     """Make the peer the leader. It is safe to repeat.
 
     With `target_address`, the target itself must confirm that it leads. With `dry_run`, only `effect` is filled in.
@@ -81,7 +81,12 @@ def transfer_leader(
         leader.transfer_leader(region_id, peer_id, waiter.left())
 
     with_leader(address, region_id, waiter, transfer, tls)
-    result = {"region_id": region_id, "leader_before": before.leader_peer_id, "leader": 0, "outcome": "started"}
+    result: PeerChange = {
+        "region_id": region_id,
+        "leader_before": before.leader_peer_id,
+        "leader": 0,
+        "outcome": "started",
+    }
     if not waiter.wait_s:
         return result
 

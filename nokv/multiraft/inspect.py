@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from nokv._ext.cluster.raftcodec import RECORD_ENTRIES, RECORD_HARD_STATE, RECORD_MARK, RECORD_REMOVED
+from nokv.engine.tools.reports import RecordDetails
 from nokv.errors import Corruption
 from nokv.multiraft.wire import CODEC
 
@@ -18,9 +17,9 @@ NAMES = {
 }
 
 
-def describe_record(kind: int, payload: bytes) -> dict[str, Any]:
+def describe_record(kind: int, payload: bytes) -> RecordDetails:
     """Return a record's type, group and range of entries, but never the entries' data."""
-    found: dict[str, Any] = {"name": NAMES.get(kind, "unknown")}
+    found: RecordDetails = {"name": NAMES.get(kind, "unknown")}
     try:
         group, _op, _metadata, _state, entries = CODEC.decode_record(kind, payload)
     except Corruption:

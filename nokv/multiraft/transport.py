@@ -231,7 +231,7 @@ class RaftTransport:
         return True
 
     # -- statistics and shutdown ---------------------------------------------------------------------------------------
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         """Return the connection and message counters, the last failure and the watchdog's state."""
         endpoint = self.endpoint
         worst = max(self._streams.values(), key=lambda stream: stream.consecutive_failures, default=None)

@@ -11,12 +11,12 @@ from collections import Counter
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any
 
 from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionDigest
 from nokv.errors import NoKVError, NotFound
 from nokv.operator.facts import Facts, gather
+from nokv.operator.reports import Check, RegionCheck
 from nokv.region import Region
 from nokv.rpc.tls import Tls
 
@@ -37,7 +37,7 @@ def diverging_stores(digests: Mapping[int, str]) -> list[int]:
     return sorted(store_id for store_id, digest in digests.items() if digest != common)
 
 
-def check_regions(coordinators: list[str], region_id: int, tls: Tls | None = None) -> dict[str, Any]:
+def check_regions(coordinators: list[str], region_id: int, tls: Tls | None = None) -> Check:
     """Check one region, or all if `region_id` is 0. The result's `ok` is True if all were compared and are equal."""
     facts = gather(coordinators, tls=tls)
     regions = [region for region in facts.regions if region_id in (0, region.region_id)]
@@ -54,7 +54,7 @@ class _Answer:
     error: str = ""
 
 
-def _check(facts: Facts, region: Region, tls: Tls | None) -> dict[str, Any]:
+def _check(facts: Facts, region: Region, tls: Tls | None) -> RegionCheck:
     stores = {
         peer.store_id: facts.stores[peer.store_id].address for peer in region.peers if peer.store_id in facts.stores
     }

@@ -8,13 +8,14 @@ because it may be several seconds old.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from nokv.region import Peer, PeerRole, Region
 
 if TYPE_CHECKING:
     from nokv.admin.store import RegionStatus
     from nokv.operator.facts import CoordinatorFacts, Facts, OperationFacts, RootFacts, StoreFacts
+    from nokv.operator.reports import Health, OperationRow, RegionRow, RootRow, StoreRow, Verdict
 
 __all__ = ["disruptions", "duration", "judge", "region_json"]
 
@@ -30,9 +31,9 @@ DEGRADED = {
 """The message for each degraded state of a coordinator (docs/control_plane.md)."""
 
 
-def judge(facts: Facts) -> dict[str, Any]:
+def judge(facts: Facts) -> Health:
     """Return the health report: "healthy", "problems", and a row for each process, region and operation."""
-    regions: list[dict[str, Any]] = []
+    regions: list[RegionRow] = []
     lost: list[str] = []  # problems that make requests fail now
     weak: list[str] = []
     late: list[str] = []
@@ -72,7 +73,7 @@ def judge(facts: Facts) -> dict[str, Any]:
     }
 
 
-def disruptions(health: dict[str, Any]) -> list[str]:
+def disruptions(health: Verdict) -> list[str]:
     """Return the problems that are worth waiting for. Warnings, such as an expiring certificate, need an operator."""
     return [problem for problem in health["problems"] if problem not in health["warnings"]]
 
@@ -137,7 +138,7 @@ def _votes(root: RootFacts) -> bool:
     return root.standing in ("voter", "")  # Release 0.1.0 does not report it.
 
 
-def _root_json(root: RootFacts) -> dict[str, Any]:
+def _root_json(root: RootFacts) -> RootRow:
     return {
         "id": root.node_id,
         "address": root.address,
@@ -157,7 +158,7 @@ def _silence(store: StoreFacts, now_ms: int) -> str:
     return f"store {store.store_id} at {store.address or 'an unknown address'} is silent{since}"
 
 
-def _store_json(store: StoreFacts, now_ms: int) -> dict[str, Any]:
+def _store_json(store: StoreFacts, now_ms: int) -> StoreRow:
     return {
         "id": store.store_id,
         "address": store.address,
@@ -172,7 +173,7 @@ def _store_json(store: StoreFacts, now_ms: int) -> dict[str, Any]:
     }
 
 
-def _operation_json(operation: OperationFacts, now_ms: int) -> dict[str, Any]:
+def _operation_json(operation: OperationFacts, now_ms: int) -> OperationRow:
     return {
         "id": operation.operation_id,
         "kind": operation.kind,
@@ -184,7 +185,7 @@ def _operation_json(operation: OperationFacts, now_ms: int) -> dict[str, Any]:
 
 
 # -- regions -----------------------------------------------------------------------------------------------------------
-def region_json(region: Region, leader: Peer | None = None) -> dict[str, Any]:
+def region_json(region: Region, leader: Peer | None = None) -> RegionRow:
     """Return the JSON form of a region, which all commands share."""
     return {
         "id": region.region_id,
@@ -207,7 +208,7 @@ def region_json(region: Region, leader: Peer | None = None) -> dict[str, Any]:
     }
 
 
-def _judge_region(region: Region, facts: Facts) -> tuple[dict[str, Any], list[str], list[str]]:
+def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[str], list[str]]:
     """Return (the region's row, problems that stop its writes, problems that only weaken it)."""
     status = facts.leaders.get(region.region_id)
     if status is not None and status.region is not None:
@@ -245,7 +246,7 @@ def _judge_region(region: Region, facts: Facts) -> tuple[dict[str, Any], list[st
     return row, serious, minor
 
 
-def _unreplicated(regions: list[dict[str, Any]], facts: Facts) -> list[str]:
+def _unreplicated(regions: list[RegionRow], facts: Facts) -> list[str]:
     """Warn about single-replica regions while a store is empty, which suggests a forgotten migration step."""
     alone = [row["id"] for row in regions if len(row["peers"]) == 1]
     stores = [store for _, store in sorted(facts.stores.items()) if store.state == "up" and not store.error]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 from nokv.admin.blocking import AdminClient
 from nokv.env.files import OsFiles
@@ -11,6 +10,7 @@ from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.literal import format_literal
 from nokv.metaroot.directory import read_stopped
 from nokv.metaroot.recovery import StoreReport, survey
+from nokv.operator.reports import RootRecovery
 from nokv.region import Store
 from nokv.rpc.regions import region_from_pb
 from nokv.rpc.tls import Tls
@@ -18,7 +18,7 @@ from nokv.rpc.tls import Tls
 __all__ = ["plan_from_directory", "plan_from_stores"]
 
 
-def plan_from_directory(workdir: str) -> dict[str, Any]:
+def plan_from_directory(workdir: str) -> RootRecovery:
     """Return the plan for recovering from the directory of one surviving, stopped meta-root."""
     found = read_stopped(workdir, OsFiles())
     state, newest = found.state, found.records[-1].time_ms if found.records else 0
@@ -43,7 +43,7 @@ def plan_from_directory(workdir: str) -> dict[str, Any]:
 
 def plan_from_stores(
     addresses: dict[int, str], cluster_id: str, tls: Tls | None = None
-) -> tuple[list[StoreReport], dict[str, Any]]:
+) -> tuple[list[StoreReport], RootRecovery]:
     """Return the stores' reports and the plan for rebuilding from them, when no meta-root survives.
 
     `cluster_id` is needed only if no store knows it.

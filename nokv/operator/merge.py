@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
 from nokv.admin.store import RegionStatus
@@ -12,6 +11,7 @@ from nokv.operator.facts import gather
 from nokv.operator.health import region_json
 from nokv.operator.leader import Waiter, leader_status, with_leader
 from nokv.operator.move import gather_led, led_region, move_region
+from nokv.operator.reports import Merge
 from nokv.raftstore.merge.plan import MergePlan
 from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls
@@ -21,7 +21,7 @@ __all__ = ["merge_regions", "regions_at"]
 
 def merge_regions(
     coordinators: list[str], target_id: int, source_id: int, waiter: Waiter, tls: Tls | None = None
-) -> dict[str, Any]:
+) -> Merge:
     """Merge the source region into the target, after moving the source to the target's stores if necessary.
 
     The target keeps its id. Unless waiting is off, it has a leader on return and the coordinators route to it.

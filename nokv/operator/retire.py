@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
 from nokv.errors import NotFound, PreconditionFailed
 from nokv.metaroot.events import StoreLeft
 from nokv.operator.facts import Facts, gather
 from nokv.operator.leader import Waiter
+from nokv.operator.reports import Drain
 from nokv.rpc.tls import Tls
 
 __all__ = ["drain_store", "retire_store"]
 
 
-def drain_store(
-    coordinators: list[str], store_id: int, tls: Tls | None = None, *, undo: bool = False
-) -> dict[str, Any]:
+def drain_store(coordinators: list[str], store_id: int, tls: Tls | None = None, *, undo: bool = False) -> Drain:
     """Ask the store to give its replicas away or, with `undo`, to keep them.
 
     Returns what the store still holds, and any obstacle to draining. The store persists the request and reports it to

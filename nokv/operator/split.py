@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
 from nokv.admin.store import RegionStatus
 from nokv.errors import Busy, NotFound, PreconditionFailed
 from nokv.operator.health import region_json
 from nokv.operator.leader import Waiter, leader_status, with_leader
 from nokv.operator.move import gather_led
+from nokv.operator.reports import Split
 from nokv.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["split_region"]
 
 
-def split_region(
-    coordinators: list[str], key: bytes, region_id: int, waiter: Waiter, tls: Tls | None = None
-) -> dict[str, Any]:
+def split_region(coordinators: list[str], key: bytes, region_id: int, waiter: Waiter, tls: Tls | None = None) -> Split:
     """Split a region at `key`, or in the middle by size if `key` is empty.
 
     If `region_id` is 0, split the region of the key or, without a key, the largest region. Unless waiting is off, the

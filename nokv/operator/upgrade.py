@@ -17,6 +17,7 @@ from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, Usa
 from nokv.operator.facts import Facts, gather
 from nokv.operator.health import disruptions, judge
 from nokv.operator.leader import Waiter
+from nokv.operator.reports import FormatRow, ReleaseRow, UpgradeStatus
 from nokv.operator.root_members import enable_format
 from nokv.pb import meta_pb2
 from nokv.region import PeerRole
@@ -37,7 +38,7 @@ class Upgrade:
     tls: Tls | None = None
     meta_roots: Mapping[int, str] | None = None
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> UpgradeStatus:
         """Return the release of each process, and for each format whether it is on and what keeps it off.
 
         The top-level `format`, `enabled` and `blockers` describe the first format that is off, or the last one if all
@@ -58,9 +59,8 @@ class Upgrade:
             one["enabled"] = first["format"] in one["formats_enabled"]
         return {**first, "formats": formats, "processes": processes}
 
-    def _about(self, role: str, name: str, address: str) -> dict[str, Any]:
-        found: dict[str, Any] = {"name": name, "role": role, "address": address}
-        found |= {"release": None, "formats": [], "formats_enabled": []}
+    def _about(self, role: str, name: str, address: str) -> ReleaseRow:
+        found = ReleaseRow(name=name, role=role, address=address, release=None, formats=[], formats_enabled=[])
         status: Any
         try:
             if role == "coordinator":
@@ -78,8 +78,8 @@ class Upgrade:
         except NoKVError as error:
             return {**found, "error": str(error)}
         release = _release(status.release, status.cluster_id, since_0_2=since_0_2)
-        formats = {"formats": list(release.formats), "formats_enabled": list(release.enabled)}
-        return {**found, "name": name, "release": release.version, **formats}
+        found["formats"], found["formats_enabled"] = list(release.formats), list(release.enabled)
+        return {**found, "name": name, "release": release.version}
 
     def _facts(self) -> Facts:
         return gather(self.coordinators, None, self.meta_roots, tls=self.tls)
@@ -146,7 +146,7 @@ class Upgrade:
         ]
 
     # -- the format ---------------------------------------------------------------------------------------------------
-    def enable(self, name: str, waiter: Waiter, agreed: Callable[[], bool] = lambda: True) -> dict[str, Any]:
+    def enable(self, name: str, waiter: Waiter, agreed: Callable[[], bool] = lambda: True) -> UpgradeStatus:
         """Turn the format on permanently, and return the status once every process uses it. Safe to repeat.
 
         `agreed` is called after all checks and before the change, and cancels it by returning False.
@@ -182,9 +182,9 @@ def _release(reported: meta_pb2.Release, cluster_id: str, *, since_0_2: bool) ->
     return Release("0.2.0", (NEW_FORMAT,), (NEW_FORMAT,) if cluster_id else ()) if since_0_2 else Release("0.1.0")
 
 
-def _formats(processes: list[dict[str, Any]], common_blockers: list[str]) -> list[dict[str, Any]]:
+def _formats(processes: list[ReleaseRow], common_blockers: list[str]) -> list[FormatRow]:
     """Return the state of each format of this release. A format is on as soon as one process knows that it is."""
-    formats: list[dict[str, Any]] = []
+    formats: list[FormatRow] = []
     for name in FORMATS:
         blockers = [
             f"{one['name']} runs release {one['release']}" if one["release"] else f"{one['name']} does not answer"

@@ -6,15 +6,19 @@ The `nokv` commands print these values as tables or JSON, and the shell runs the
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin
 from nokv.errors import NoKVError, NotFound
 from nokv.operator.facts import gather
 from nokv.operator.health import judge, region_json
 from nokv.operator.messages import message_values
+from nokv.operator.reports import Execution, NamedRegionRow, Overview, RegionRow, Regions, Stores
 from nokv.rpc.regions import region_from_pb
 from nokv.rpc.tls import Tls
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
 
 __all__ = ["cluster", "execution", "hosted_regions", "leases", "regions", "stores"]
 
@@ -25,7 +29,7 @@ def cluster(
     *,
     stores: dict[int, str] | None = None,
     meta_roots: dict[int, str] | None = None,
-) -> dict[str, Any]:
+) -> Overview:
     """Return an overview: health, leaders, meta-roots, stores and regions. Processes are named, as in "store-1".
 
     `stores` and `meta_roots` map ids to addresses that are queried even if no coordinator knows them. Raises
@@ -46,19 +50,25 @@ def cluster(
     }
 
 
-def _named(region: dict[str, Any]) -> dict[str, Any]:
+def _named(region: RegionRow) -> NamedRegionRow:
     """Replace a region's leader with its process name, as release 0.1.0 did in this view."""
     leader = region["leader"]
-    return {**region, "leader": f"store-{leader['store_id']}" if leader else None}
+    return cast(NamedRegionRow, {**region, "leader": f"store-{leader['store_id']}" if leader else None})
 
 
-def regions(coordinators: list[str], tls: Tls | None) -> dict[str, Any]:
+def regions(coordinators: list[str], tls: Tls | None) -> Regions:
     """Return the range, epoch, peers and leader of every region."""
     found = judge(gather(coordinators, tls=tls))
-    return {name: found[name] for name in ("source", "degraded", "problems", "regions", "operations")}
+    return {
+        "source": found["source"],
+        "degraded": found["degraded"],
+        "problems": found["problems"],
+        "regions": found["regions"],
+        "operations": found["operations"],
+    }
 
 
-def hosted_regions(db: Any) -> list[dict[str, Any]]:
+def hosted_regions(db: DB) -> list[RegionRow]:
     """Return the regions that are recorded in an open store directory, without contacting a server."""
     from nokv.raftstore.localmeta import LocalMeta
 
@@ -69,10 +79,10 @@ def hosted_regions(db: Any) -> list[dict[str, Any]]:
     return [region_json(region) for region in LocalMeta(db).regions()]
 
 
-def stores(coordinators: list[str], tls: Tls | None) -> dict[str, Any]:
+def stores(coordinators: list[str], tls: Tls | None) -> Stores:
     """Return the address, state (up, silent or offline), region counts and size of every store."""
     found = judge(gather(coordinators, tls=tls))
-    return {name: found[name] for name in ("problems", "stores", "operations")}
+    return {"problems": found["problems"], "stores": found["stores"], "operations": found["operations"]}
 
 
 def leases(coordinators: list[str], tls: Tls | None) -> dict[str, Any]:
@@ -94,29 +104,39 @@ def leases(coordinators: list[str], tls: Tls | None) -> dict[str, Any]:
 
 def execution(
     address: str, tls: Tls | None, *, region_id: int = 0, transition: str = "", timeout_s: float = 5.0
-) -> dict[str, Any]:
+) -> Execution:
     """Return one store's recent admissions and refusals, topology changes and restart state."""
     with AdminClient(address, timeout_s=timeout_s, tls=tls) as store:
         answer = store.execution_status(region_id, transition)
     leads = list(answer.leader_region_ids)
-    admission = ("kind", "outcome", "region_id", "time_ms", "detail")
-    topology = (
-        "transition_id",
-        "kind",
-        "region_id",
-        "outcome",
-        "publish",
-        "publish_attempts",
-        "detail",
-        "time_ms",
-    )
     return {
         "address": address,
         "store_id": answer.store_id,
         "mode": answer.mode,
         "problems": [*answer.problems, *(f"region {one} has no leader" for one in answer.leaderless_region_ids)],
-        "last_admission": [{name: getattr(each, name) for name in admission} for each in answer.last_admission],
-        "topology": [{name: getattr(each, name) for name in topology} for each in answer.topology],
+        "last_admission": [
+            {
+                "kind": each.kind,
+                "outcome": each.outcome,
+                "region_id": each.region_id,
+                "time_ms": each.time_ms,
+                "detail": each.detail,
+            }
+            for each in answer.last_admission
+        ],
+        "topology": [
+            {
+                "transition_id": each.transition_id,
+                "kind": each.kind,
+                "region_id": each.region_id,
+                "outcome": each.outcome,
+                "publish": each.publish,
+                "publish_attempts": each.publish_attempts,
+                "detail": each.detail,
+                "time_ms": each.time_ms,
+            }
+            for each in answer.topology
+        ],
         "restart": {
             "state": answer.restart.state,
             "region_count": answer.restart.region_count,

@@ -253,7 +253,7 @@ class StoreNode:
         names = ", ".join(map(str, behind[:PROBLEMS_SHOWN_MAX]))
         return f"it is catching up in {len(behind)} of its regions: {names}" if behind else ""
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         store = self.store
         return {
             "store": {

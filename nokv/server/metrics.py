@@ -28,7 +28,7 @@ from nokv.server.catalog import COUNTER, GAUGE, counter_name, describe
 
 __all__ = ["MetricsServer", "Page", "flatten"]
 
-Collect = Callable[[], dict[str, Any]]
+Collect = Callable[[], dict[str, object]]
 Page = tuple[int, str, bytes]
 """Status, content type and body."""
 CONNECTIONS_MAX = 64
@@ -37,11 +37,11 @@ _NAME = re.compile(r"[^a-zA-Z0-9_]")
 LABELLED = {"regions": "region", "groups": "group", "peers": "peer", "families": "family", "levels": "level"}
 
 
-def flatten(stats: dict[str, Any], prefix: str = "nokv") -> Iterator[tuple[str, dict[str, str], float]]:
+def flatten(stats: dict[str, object], prefix: str = "nokv") -> Iterator[tuple[str, dict[str, str], float]]:
     """Yield (metric name, labels, value) for every number. The keys under a name in `LABELLED` become labels."""
 
     def walk(
-        value: Any, name: str, labels: dict[str, str], labelled: bool = False
+        value: object, name: str, labels: dict[str, str], labelled: bool = False
     ) -> Iterator[tuple[str, dict[str, str], float]]:
         if isinstance(value, bool | int | float):
             yield _NAME.sub("_", name), labels, float(value)

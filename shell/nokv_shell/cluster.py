@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import nokv
 from nokv.api import Store, Transaction
@@ -11,6 +11,9 @@ from nokv.errors import NotSupported
 from nokv.rpc.tls import load_tls
 from nokv_shell.grammar import Command
 from nokv_shell.target import target_options
+
+if TYPE_CHECKING:
+    from nokv.local.reports import ClusterStatus
 
 __all__ = ["ClusterTarget"]
 
@@ -46,17 +49,18 @@ class ClusterTarget:
     def set_writable(self, writable: bool) -> None:
         """Do nothing. The session itself refuses writes until they are allowed."""
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         return {"client": self._client.stats()}
 
-    def view(self) -> dict[str, Any] | None:
+    def view(self) -> ClusterStatus | None:
         from nokv.local.cluster import LocalCluster
+        from nokv.local.reports import as_status
         from nokv.local.status import cluster_status
         from nokv.operator import views
 
         if self._directory:
             return cluster_status(LocalCluster.load(self._directory))
-        return views.cluster(self._coordinators, load_tls(self._tls_dir)) if self.mode == "cluster" else None
+        return as_status(views.cluster(self._coordinators, load_tls(self._tls_dir))) if self.mode == "cluster" else None
 
     def naming(self, command: Command) -> list[str]:
         options = target_options(command)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-from typing import Any
 
 import nokv
 from nokv.api import Store, Transaction
@@ -69,7 +68,7 @@ class DirectoryTarget:
                 self._writable = False
                 raise
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         return dict(self._open().stats())
 
     def view(self) -> None:

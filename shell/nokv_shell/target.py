@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from nokv.api import Store, Transaction
+    from nokv.local.reports import ClusterStatus
     from nokv_shell.grammar import Command
 
 __all__ = ["Target", "names_target", "target_options"]
@@ -43,11 +44,11 @@ class Target(Protocol):
 
     def begin(self) -> Transaction: ...
     def set_writable(self, writable: bool) -> None: ...
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         """Return the statistics of the open database or client, which include this session's activity."""
         ...
 
-    def view(self) -> dict[str, Any] | None:
+    def view(self) -> ClusterStatus | None:
         """Return the data that `cluster status` prints, or None if the target is not a NoKV cluster."""
         ...
 

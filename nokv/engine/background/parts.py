@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from nokv._ext.base.arena import ArenaPool
 from nokv._ext.base.prefault import Prefaulter
@@ -36,6 +36,9 @@ from nokv.engine.write.writer import Writer
 from nokv.env.executor import ThreadExecutor
 from nokv.env.files import free_bytes
 from nokv.env.ports import Clock, Executor, Files
+
+if TYPE_CHECKING:
+    from nokv.api.stats import Stats
 
 __all__ = ["Background"]
 
@@ -160,7 +163,7 @@ class Background:
         """Return the store that a new snapshot reads."""
         return store
 
-    def stats(self, db: WritableStore) -> dict[str, Any]:
+    def stats(self, db: WritableStore) -> Stats:
         work = Work(
             waits=self.writer.waits,
             pauses=self.pacer.pauses,

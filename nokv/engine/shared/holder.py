@@ -14,7 +14,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nokv._ext.read.view import View
 from nokv._ext.shared.controlpage import ControlPage
@@ -31,6 +31,9 @@ from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.shared.requests import Server
 from nokv.env.executor import ThreadExecutor
 from nokv.errors import Corruption, NoKVError, NotSupported, ReadOnly
+
+if TYPE_CHECKING:
+    from nokv.api.stats import Stats
 
 __all__ = ["Holder"]
 
@@ -284,8 +287,8 @@ class Holder:
         self.retiring = True
         self._page.wake()
 
-    def on_stats(self) -> dict[str, Any]:
-        return dict(self._engine.stats())
+    def on_stats(self) -> Stats:
+        return self._engine.stats()
 
     # -- closing ------------------------------------------------------------------------------------------------------
     def hurry(self) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
@@ -18,10 +18,20 @@ from nokv._ext.sst.valuefile import ValueFile, decode_reference
 from nokv._ext.wal.segment import DATA_START, SegmentReader
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest
+from nokv.engine.tools.reports import (
+    EntryRow,
+    ManifestReport,
+    RecordCounts,
+    RecordDetails,
+    RecordRow,
+    TypeCount,
+    ValueRow,
+)
 from nokv.engine.wal.recovery import RecoveredLog, recover, segment_number
 from nokv.errors import Corruption, NotFound, UsageError
 
 if TYPE_CHECKING:
+    from nokv.engine.manifest.edit import FileMeta, ValueFileMeta
     from nokv.env.ports import Buffer, Files
 
 __all__ = ["count_records", "log_records", "manifest_values", "table_entries", "table_properties", "value_records"]
@@ -31,14 +41,14 @@ RECORD_NAMES = {1: "batch", 2: "segment-header", 3: "synced", 4: "link", 5: "fil
 KIND_NAMES = {0: "delete", 1: "put", 2: "expiring-put", 3: "range-delete", 4: "reference", 5: "expiring-reference"}
 CHUNK = 256
 
-Describe = Callable[[int, bytes], dict[str, Any]]
+Describe = Callable[[int, bytes], RecordDetails]
 """Takes a record's type and payload, and returns its `name` and other descriptive fields."""
 
 
 # -- the write-ahead log ----------------------------------------------------------------------------------------------
 def log_records(
     files: Files, directory: str, *, describe: Describe = lambda _type, _payload: {}, payload: bool = False
-) -> tuple[Iterator[dict[str, Any]], Corruption | None]:
+) -> tuple[Iterator[RecordRow], Corruption | None]:
     """Return an iterator over all records of the log, oldest first, and the log's damage or None.
 
     A record has a segment, offset, type, name, size and descriptive fields. A live log is read up to its current end.
@@ -50,14 +60,14 @@ def log_records(
     if not files.exists(log):
         raise NotFound(f"{directory} has no wal directory", hint="check the path")
 
-    def record(segment: int, offset: int, kind: int, data: bytes) -> dict[str, Any]:
-        row: dict[str, Any] = {"segment": segment, "offset": offset, "type": kind}
-        row |= {"name": RECORD_NAMES.get(kind, "unknown"), "size": len(data)}
+    def record(segment: int, offset: int, kind: int, data: bytes) -> RecordRow:
+        name = RECORD_NAMES.get(kind, "unknown")
+        row: RecordRow = {"segment": segment, "offset": offset, "type": kind, "name": name, "size": len(data)}
         if kind == 1 and len(data) >= 12:
             row["sequence"] = int.from_bytes(data[:8], "little")
             row["operations"] = int.from_bytes(data[8:12], "little")
         elif kind >= OWN_TYPES_END:
-            row |= describe(kind, data)
+            row = {**row, **describe(kind, data)}
         return {**row, "payload": data} if payload else row
 
     try:
@@ -66,7 +76,7 @@ def log_records(
         return _survey(files, log, record), damage
 
 
-def _recovered(files: Files, log: RecoveredLog, record: Callable[..., dict[str, Any]]) -> Iterator[dict[str, Any]]:
+def _recovered(files: Files, log: RecoveredLog, record: Callable[..., RecordRow]) -> Iterator[RecordRow]:
     """Yield the records that recovery would replay, in order, without the segment headers."""
     for info in log.segments:
         reader = SegmentReader(files.map_file(info.path), info.number, DATA_START)
@@ -78,7 +88,7 @@ def _recovered(files: Files, log: RecoveredLog, record: Callable[..., dict[str, 
                 break
 
 
-def _survey(files: Files, log: str, record: Callable[..., dict[str, Any]]) -> Iterator[dict[str, Any]]:
+def _survey(files: Files, log: str, record: Callable[..., RecordRow]) -> Iterator[RecordRow]:
     """Yield the contents of a log that recovery refuses, segment by segment."""
     for name in sorted(files.listdir(log)):
         number = segment_number(name)
@@ -94,7 +104,7 @@ def _survey(files: Files, log: str, record: Callable[..., dict[str, Any]]) -> It
             at, state = reader.offset, reader.state()
             if state == "record" or at >= size:
                 continue
-            row: dict[str, Any] = {"segment": number, "offset": at, "type": None}
+            row: RecordRow = {"segment": number, "offset": at, "type": None}
             row |= {"name": "unwritten" if state == "end" else "damaged", "reason": state}
             if state != "end":
                 row["expected"], row["found"] = reader.checksums()
@@ -103,7 +113,7 @@ def _survey(files: Files, log: str, record: Callable[..., dict[str, Any]]) -> It
                 yield {**row, "size": reader.offset - at if more else None}
 
 
-def count_records(found: Iterable[dict[str, Any]]) -> dict[str, Any]:
+def count_records(found: Iterable[RecordRow]) -> RecordCounts:
     """Count the records of `log_records` and their bytes, by type and Raft group."""
     counts: Counter[tuple[int, int, str]] = Counter()
     sizes: Counter[tuple[int, int, str]] = Counter()
@@ -115,8 +125,8 @@ def count_records(found: Iterable[dict[str, Any]]) -> dict[str, Any]:
             continue
         key = (record["type"], record.get("group", 0), record["name"])
         counts[key] += 1
-        sizes[key] += record["size"]
-    rows = []
+        sizes[key] += record["size"] or 0
+    rows: list[TypeCount] = []
     for key, count in sorted(counts.items()):
         kind, group, name = key
         types[name] += count
@@ -125,15 +135,15 @@ def count_records(found: Iterable[dict[str, Any]]) -> dict[str, Any]:
 
 
 # -- the manifest -----------------------------------------------------------------------------------------------------
-def manifest_values(files: Files, directory: str) -> dict[str, Any]:
+def manifest_values(files: Files, directory: str) -> ManifestReport:
     """Return the levels, tables, value files and families that the manifest names."""
     require_directory(files, directory)
     name = read_current(files, f"{directory}/{CURRENT}")
     path = f"{directory}/{name}"
     edits, torn_at = read_manifest(files.read_file(path), path, manifest_number(name) or 0)
     families: dict[str, int] = {}
-    tables: dict[int, Any] = {}
-    values: dict[int, Any] = {}
+    tables: dict[int, FileMeta] = {}
+    values: dict[int, ValueFileMeta] = {}
     dead: dict[int, int] = {}
     numbers: dict[str, int] = {"log_number": 0, "last_sequence": 0, "next_file_number": 0}
     for edit in edits:
@@ -147,20 +157,34 @@ def manifest_values(files: Files, directory: str) -> dict[str, Any]:
         for number in edit.values_removed:
             values.pop(number, None)
         numbers.update({k: getattr(edit, k) for k in numbers if getattr(edit, k) is not None})
-    of_tables = ("level", "number", "size", "entries", "max_sequence", "smallest", "largest")
-    of_values = ("number", "size", "records", "value_bytes")
     return {
         "path": path,
         "edits": len(edits),
         "torn_at": torn_at,
-        **numbers,
+        "log_number": numbers["log_number"],
+        "last_sequence": numbers["last_sequence"],
+        "next_file_number": numbers["next_file_number"],
         "families": families,
         "tables": [
-            {field: getattr(meta, field) for field in of_tables}
+            {
+                "level": meta.level,
+                "number": meta.number,
+                "size": meta.size,
+                "entries": meta.entries,
+                "max_sequence": meta.max_sequence,
+                "smallest": meta.smallest,
+                "largest": meta.largest,
+            }
             for meta in sorted(tables.values(), key=lambda meta: (meta.level, meta.number))
         ],
         "value_files": [
-            {**{field: getattr(meta, field) for field in of_values}, "dead_bytes": dead[number]}
+            {
+                "number": meta.number,
+                "size": meta.size,
+                "records": meta.records,
+                "value_bytes": meta.value_bytes,
+                "dead_bytes": dead[number],
+            }
             for number, meta in sorted(values.items())
         ],
     }
@@ -177,7 +201,7 @@ def _map(files: Files, path: str) -> Buffer:
     raise UsageError(f"{path} is a directory, not a file", hint=f"nokv manifest show {shlex.quote(path)}")
 
 
-def table_properties(files: Files, path: str, *, check: bool = False) -> dict[str, Any]:
+def table_properties(files: Files, path: str, *, check: bool = False) -> dict[str, object]:
     """Return a table's properties. With `check`, read and verify every byte."""
     data = _map(files, path)
     table = Table(data, path, BlockCache(0))
@@ -197,7 +221,7 @@ def table_properties(files: Files, path: str, *, check: bool = False) -> dict[st
     }
 
 
-def table_entries(files: Files, path: str, *, check: bool = False) -> Iterator[dict[str, Any]]:
+def table_entries(files: Files, path: str, *, check: bool = False) -> Iterator[EntryRow]:
     """Yield a table's entries in order: family, key, sequence, kind, value size, and the position of a separated
     value."""
     table = Table(_map(files, path), path, BlockCache(0))
@@ -206,13 +230,13 @@ def table_entries(files: Files, path: str, *, check: bool = False) -> Iterator[d
     return _entries(table)
 
 
-def _entries(table: Table) -> Iterator[dict[str, Any]]:
+def _entries(table: Table) -> Iterator[EntryRow]:
     cursor = table.cursor()
     cursor.seek_first()
     while cursor.valid:
         prefix, sequence, kind, value = cursor.entry
-        row: dict[str, Any] = {"family": prefix[0], "key": prefix[1:], "sequence": sequence}
-        row |= {"kind": KIND_NAMES.get(kind, str(kind)), "size": len(value)}
+        name = KIND_NAMES.get(kind, str(kind))
+        row = EntryRow(family=prefix[0], key=prefix[1:], sequence=sequence, kind=name, size=len(value))
         if kind in (2, 5):
             row["expires_at_ms"] = int.from_bytes(value[:8], "little")
             row["size"] = len(value) - 8
@@ -223,13 +247,15 @@ def _entries(table: Table) -> Iterator[dict[str, Any]]:
         cursor.next()
 
 
-def value_records(files: Files, path: str, *, check: bool = False) -> Iterator[dict[str, Any]]:
+def value_records(files: Files, path: str, *, check: bool = False) -> Iterator[ValueRow]:
     """Yield the records of a value file: offset, family, key, sequence and size. With `check`, verify every value
     too."""
     return _values(ValueFile(_map(files, path), path), check)
 
 
-def _values(opened: ValueFile, check: bool) -> Iterator[dict[str, Any]]:
+def _values(opened: ValueFile, check: bool) -> Iterator[ValueRow]:
     for offset, prefix, sequence, size, crc in opened.records(check=check):
-        row = {"file": opened.number, "offset": offset, "family": prefix[0], "key": prefix[1:]}
-        yield {**row, "sequence": sequence, "size": size, "crc32c": crc}
+        family, key = prefix[0], prefix[1:]
+        yield ValueRow(
+            file=opened.number, offset=offset, family=family, key=key, sequence=sequence, size=size, crc32c=crc
+        )

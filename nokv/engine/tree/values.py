@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any
 
 from nokv._ext.read.version import Version
 from nokv._ext.sst.table import Table
@@ -249,7 +248,7 @@ class ValueFiles:
                             damaged.append(error)
         return records, size, damaged
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, int]:
         total = sum(meta.value_bytes for meta in self.metas.values())
         dead = sum(meta.dead_bytes for meta in self.metas.values())
         return {

@@ -14,7 +14,7 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.base.ranges import Ranges
@@ -64,6 +64,9 @@ from nokv.engine.tree.values import ValueFiles
 from nokv.engine.wal.found import NO_SPACE, store_again
 from nokv.env.ports import Clock, Files
 from nokv.errors import Corruption, InvariantError, NotFound, ReadOnly, UsageError
+
+if TYPE_CHECKING:
+    from nokv.api.stats import TableStats, TreeStats
 
 __all__ = ["RESERVED_FAMILIES", "VersionSet"]
 
@@ -697,9 +700,9 @@ class VersionSet:
         return self.new_file()[0]
 
     # -- inspection ---------------------------------------------------------------------------------------------------
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> TableStats:
         levels = self.current.files()
-        return {
+        tree: TreeStats = {
             "levels": [
                 {"files": len(level), "bytes": sum(f.size for f in level), "entries": sum(f.entries for f in level)}
                 for level in levels
@@ -713,17 +716,17 @@ class VersionSet:
             "last_sequence": self.last_sequence,
             "manifest_bytes": self._manifest.size if self._manifest else 0,
             "flushed_bytes_written": self.flushed_bytes_written,
-            "compactions": self.compactions,
-            "compaction_bytes_read": self.compacted_bytes_read,
-            "compaction_bytes_written": self.compacted_bytes_written,
+        }
+        compaction = {
+            "count": self.compactions,
+            "bytes_read": self.compacted_bytes_read,
+            "bytes_written": self.compacted_bytes_written,
             "entries_dropped": self.dropped_entries,
             "entries_expired": self.expired_entries,
-            "point_index_bytes": sum(
-                t.properties["hash_block_bytes"] for tables in self.current.levels for t in tables
-            ),
-            "block_cache": self.cache.stats(),
-            "values": self.values.stats(),
         }
+        index_bytes = sum(t.properties["hash_block_bytes"] for tables in self.current.levels for t in tables)
+        cache = {**self.cache.stats(), "point_index_bytes": index_bytes}
+        return {"compaction": compaction, "cache": cache, "values": self.values.stats(), "lsm": tree}
 
     def check(self) -> None:
         """Assert the invariants. Tests and the simulator call this."""

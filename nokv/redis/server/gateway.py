@@ -267,7 +267,7 @@ class Gateway:
         counts = ((command.name, self.state.stats.of_command(command.index)) for command in every_command())
         return {name: each for name, each in counts if each[0] or each[2]}
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         calls = {name: counts[0] for name, counts in self.command_stats().items()}
         metrics = {name: count for name, count in self.totals.items() if not name.endswith("_bytes")} | {
             "commands_total": sum(calls.values()),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -11,6 +11,9 @@ from nokv.cli.output import emit, note, output_option, table
 from nokv.local.drills import HOLD_S, Drill
 from nokv.local.faults import FAULTS
 from nokv.local.processes import sigterm_is_interrupt
+
+if TYPE_CHECKING:
+    from nokv.local.reports import DrillReport
 
 __all__ = ["drill"]
 
@@ -41,7 +44,7 @@ def drill(fault: str, name: str, directory: str, hold_s: float, dry_run: bool, o
     return 0 if passed else 1
 
 
-def _text(report: dict[str, Any]) -> str:
+def _text(report: DrillReport) -> str:
     rows = [
         (step["expected"], step["seen"] or "-", f"{step['after_s']:.2f} s" if step["state"] == "seen" else "-")
         for step in report["steps"]

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from datetime import date, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from nokv.cli.output import bound, counted, emit, output_option, table
 from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
 from nokv.errors import Unavailable, UsageError
+
+if TYPE_CHECKING:
+    from nokv.operator.reports import Execution, RegionRow, TopologyRow
 
 __all__ = ["execution"]
 
@@ -49,18 +53,21 @@ def execution(
         return
     if not coordinators:
         raise UsageError("no store to ask", hint="--addr HOST:PORT for one store, or --db for all stores of a cluster")
-    found = []
+    found: list[Mapping[str, object]] = []
+    texts = []
     for address in filter(None, (one["address"] for one in views.stores(coordinators, current_tls())["stores"])):
         try:
-            found.append(views.execution(address, current_tls(), **filters))
+            answer = views.execution(address, current_tls(), **filters)
         except Unavailable as error:
             found.append({"address": address, "error": str(error)})
-    emit("execution", {"stores": found}, output, lambda _: "\n\n".join(map(_text, found)))
+            texts.append(f"PROBLEM  {error}")
+        else:
+            found.append(answer)
+            texts.append(_text(answer))
+    emit("execution", {"stores": found}, output, lambda _: "\n\n".join(texts))
 
 
-def _text(payload: dict[str, Any]) -> str:
-    if "error" in payload:
-        return f"PROBLEM  {payload['error']}"
+def _text(payload: Execution) -> str:
     restart = payload["restart"]
     missing = restart["missing_raft_pointers"]
     lines = [
@@ -105,7 +112,7 @@ def _time_text(time_ms: int) -> str:
     return f"{then:%H:%M:%S}" if then.date() == date.today() else f"{then:%Y-%m-%d %H:%M:%S}"
 
 
-def _change_text(change: dict[str, Any], regions: list[dict[str, Any]]) -> str:
+def _change_text(change: TopologyRow, regions: list[RegionRow]) -> str:
     """Describe a transition in words. Its id, made in `nokv.metaroot.events`, holds peer ids and keys in hex."""
     stores = {str(peer["peer_id"]): f"store-{peer['store_id']}" for region in regions for peer in region["peers"]}
     match change["transition_id"].split("/"):
@@ -117,4 +124,4 @@ def _change_text(change: dict[str, Any], regions: list[dict[str, Any]]) -> str:
             return f"add {stores.get(peer, f'peer {peer}')} as {role}"
         case ["remove-peer", _, peer, _]:
             return f"remove {stores.get(peer, f'peer {peer}')}"
-    return str(change["kind"])
+    return change["kind"]

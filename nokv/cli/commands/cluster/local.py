@@ -8,7 +8,7 @@ import signal
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 from click.core import ParameterSource
@@ -19,6 +19,9 @@ from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
 from nokv.errors import UsageError
 from nokv.local.cluster import DASHBOARD, LocalCluster
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
+
+if TYPE_CHECKING:
+    from nokv.local.reports import ClusterStatus, EtcdStatus
 
 __all__ = ["cluster", "status_text"]
 
@@ -137,7 +140,10 @@ def up(
         else:
             _start_new(found, members, etcd, seeded=options["seed"] is not None)
         page = _dashboard(found, start=dashboard or drills, drills=drills)
-        emit("cluster-status", settled_status(found) | page, output, status_text)
+        payload = settled_status(found)
+        if page:
+            payload["dashboard"] = page
+        emit("cluster-status", payload, output, status_text)
         if detach:
             return
         wait_for_signal("Ctrl-C stops the cluster")
@@ -189,7 +195,7 @@ def _stop(found: LocalCluster) -> None:
         _say_killed(found.stop_all())
 
 
-def _dashboard(found: LocalCluster, *, start: bool, drills: bool) -> dict[str, Any]:
+def _dashboard(found: LocalCluster, *, start: bool, drills: bool) -> dict[str, str]:
     """Start the dashboard if `start` is true. Return its links, with their tokens, if the cluster has a dashboard."""
     from nokv.dashboard.tokens import links, load_tokens
     from nokv.local.dashboard import start_dashboard, tokens_file
@@ -200,7 +206,7 @@ def _dashboard(found: LocalCluster, *, start: bool, drills: bool) -> dict[str, A
     if not found.role(DASHBOARD):
         return {}
     record, tokens = found.get(DASHBOARD), load_tokens(tokens_file(found))
-    return {"dashboard": links(f"http://{record.address}", tokens, drills="--drills" in record.arguments)}
+    return links(f"http://{record.address}", tokens, drills="--drills" in record.arguments)
 
 
 def wait_for_signal(prompt: str) -> None:
@@ -212,14 +218,14 @@ def wait_for_signal(prompt: str) -> None:
     stop.wait()
 
 
-def _etcd_text(etcd: dict[str, Any], tls_dir: str | None) -> str:
+def _etcd_text(etcd: EtcdStatus, tls_dir: str | None) -> str:
     files = {"--cacert": "ca.crt", "--cert": "tls.crt", "--key": "tls.key"} if tls_dir else {}
     options = "".join(f" {option} {quoted(f'{tls_dir}/{name}')}" for option, name in files.items())
     command = f"etcdctl --endpoints {','.join(etcd['endpoints'])}{options} put KEY VALUE"
     return f"\n\netcd leader   {etcd['leader'] or '-'}\n\nuse it:   {command}"
 
 
-def status_text(payload: dict[str, Any]) -> str:
+def status_text(payload: ClusterStatus) -> str:
     """Format a cluster's status, problems first."""
     from nokv.cli.commands.cluster.routes import peer_text
     from nokv.cli.commands.cluster.stores import operations_text
@@ -250,7 +256,7 @@ def status_text(payload: dict[str, Any]) -> str:
     ]
     if regions:
         text += "\n" + table(["region", "range", "leader", "replicas"], regions) + "\n"
-    text += operations_text(payload).removeprefix("\n")
+    text += operations_text(payload["operations"]).removeprefix("\n")
     if "directory" not in payload:
         return text.rstrip()
     text += "".join(f"\nwatch it: {link}  ({role})" for role, link in payload.get("dashboard", {}).items())
@@ -268,13 +274,14 @@ def status(path: str | None, directory: str | None, coordinator: tuple[str, ...]
 
     The exit code is 5 if no coordinator answers at the given address.
     """
+    from nokv.local.reports import as_status
     from nokv.local.status import cluster_status
     from nokv.operator import views
 
     if coordinator:
-        payload = views.cluster(coordinators_of(coordinator), current_tls())
+        payload = as_status(views.cluster(coordinators_of(coordinator), current_tls()))
     elif directory is None and path is None and not Path(DESCRIPTION).exists() and coordinators_of(()):
-        payload = views.cluster(coordinators_of(()), current_tls())
+        payload = as_status(views.cluster(coordinators_of(()), current_tls()))
     else:
         chosen = directory or path
         if chosen is None and not Path(DESCRIPTION).exists():

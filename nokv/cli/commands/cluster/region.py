@@ -20,6 +20,7 @@ from nokv.cli.target import (
 from nokv.errors import NotFound, PreconditionFailed, UsageError
 
 if TYPE_CHECKING:
+    from nokv.operator.reports import Check, Merge, RegionRow, Split
     from nokv.raftstore.membership.recover import RegionLeft
 
 __all__ = ["check", "merge", "move", "recover", "region", "show", "split"]
@@ -73,7 +74,7 @@ def split(coordinators: list[str], key: str | None, region_id: int | None, wait_
     emit("region-split", payload, output, _split_text)
 
 
-def _split_text(payload: dict[str, Any]) -> str:
+def _split_text(payload: Split) -> str:
     return "\n".join(
         f"region {one['id']}  [{bound(one['start_key'])}, {bound(one['end_key'])})"
         for one in (payload["region"], payload["child"])
@@ -121,7 +122,7 @@ def merge(
     emit("region-merge", payload, output, _merge_text)
 
 
-def _merge_text(payload: dict[str, Any]) -> str:
+def _merge_text(payload: Merge) -> str:
     one = payload["region"]
     return f"region {one['id']}  [{bound(one['start_key'])}, {bound(one['end_key'])})"
 
@@ -172,7 +173,7 @@ def check(coordinators: list[str], region_id: int | None, output: str) -> None:
         click.get_current_context().exit(1)
 
 
-def _check_text(payload: dict[str, Any]) -> str:
+def _check_text(payload: Check) -> str:
     lines = []
     for one in payload["regions"]:
         replicas = one["replicas"]
@@ -203,7 +204,7 @@ def show(coordinators: list[str], region_id: int, output: str) -> None:
     emit("region", found[0], output, _show_text)
 
 
-def _show_text(one: dict[str, Any]) -> str:
+def _show_text(one: RegionRow) -> str:
     epoch, leader = one["epoch"], one["leader"]
     lines = [
         f"region  {one['id']}, {one['state']}",
@@ -308,5 +309,5 @@ def _text(item: dict[str, Any]) -> list[str]:
     return [f"region {item['region_id']}", f"keeps: {item['keeps']}", *(f"loses: {text}" for text in item["loses"])]
 
 
-def size_text(one: dict[str, Any]) -> str:
+def size_text(one: RegionRow) -> str:
     return f"about {one['used_bytes'] / 1e6:,.1f} MB, {one['keys']:,} keys"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,6 +12,9 @@ from nokv.cli.confirm import ask_name
 from nokv.cli.output import emit, output_option
 from nokv.cli.target import POSITIVE, current_tls, parse_peers, tls_option
 from nokv.errors import UsageError
+
+if TYPE_CHECKING:
+    from nokv.operator.reports import RootRecovery
 
 __all__ = ["recover"]
 
@@ -96,7 +99,7 @@ def recover(
             f"nokv root member add ID=HOST:PORT --addr {root.address}   (for each other member)",
         ],
     }
-    emit("root-recover", {"plan": plan, "done": done}, output, lambda p: _done_text(p["done"]))
+    emit("root-recover", {"plan": plan, "done": done}, output, lambda _: _done_text(done))
 
 
 def _done_text(done: dict[str, Any]) -> str:
@@ -104,7 +107,7 @@ def _done_text(done: dict[str, Any]) -> str:
     return "\n".join([*lines, *(f"  {step}" for step in done["next"])])
 
 
-def _confirm(plan: dict[str, Any], confirm: str, dry_run: bool, output: str) -> None:
+def _confirm(plan: RootRecovery, confirm: str, dry_run: bool, output: str) -> None:
     name = plan["cluster_id"] or "recover"
     if output == "table" or not (dry_run or confirm):
         lines = [f"cluster {plan['cluster_id'] or 'without an id'}", "keeps:", *(f"  {x}" for x in plan["keeps"])]

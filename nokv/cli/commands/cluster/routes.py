@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
 from nokv.cli.output import bound, emit, output_option, table
 from nokv.cli.target import Target, current_tls, target_options
+
+if TYPE_CHECKING:
+    from nokv.operator.reports import PeerRow, RegionRow, Regions
 
 __all__ = ["peer_text", "regions", "regions_text"]
 
@@ -26,7 +29,7 @@ def regions(target: Target, output: str) -> None:
         from nokv.transfer.directory import open_directory
 
         with open_directory(target.workdir, write=False) as db:
-            payload = {"source": "store-local", "workdir": target.workdir, "regions": hosted_regions(db)}
+            payload: Regions = {"source": "store-local", "workdir": target.workdir, "regions": hosted_regions(db)}
     else:
         from nokv.operator import views
 
@@ -34,7 +37,7 @@ def regions(target: Target, output: str) -> None:
     emit("regions", payload, output, _text)
 
 
-def _text(payload: dict[str, Any]) -> str:
+def _text(payload: Regions) -> str:
     """Format the cluster's problems, followed by the table of regions."""
     problems = "".join(f"PROBLEM  {problem}\n" for problem in payload.get("problems", []))
     text = problems + ("\n" if problems else "") + regions_text(payload["regions"])
@@ -42,16 +45,16 @@ def _text(payload: dict[str, Any]) -> str:
         return text
     from nokv.cli.commands.cluster.stores import operations_text
 
-    return text + operations_text(payload)
+    return text + operations_text(payload["operations"])
 
 
-def peer_text(peer: dict[str, Any]) -> str:
+def peer_text(peer: PeerRow) -> str:
     """Name a replica by its store, and say if it does not vote or does not answer."""
     remarks = ["learner"] * (not peer["voter"]) + ["not there"] * (not peer.get("there", True))
     return f"store-{peer['store_id']}" + (f" ({', '.join(remarks)})" if remarks else "")
 
 
-def regions_text(rows: list[dict[str, Any]]) -> str:
+def regions_text(rows: list[RegionRow]) -> str:
     if not rows:
         return "no regions"
     return table(
@@ -63,8 +66,8 @@ def regions_text(rows: list[dict[str, Any]]) -> str:
                 bound(r["end_key"]),
                 f"{r['epoch']['conf_version']}.{r['epoch']['version']}",
                 r["state"],
-                _rate(r, "reads_per_s"),
-                _rate(r, "writes_per_s"),
+                _rate(r.get("reads_per_s")),
+                _rate(r.get("writes_per_s")),
                 f"store-{r['leader']['store_id']}" if r["leader"] else "-",
                 ", ".join(map(peer_text, r["peers"])),
             )
@@ -73,6 +76,6 @@ def regions_text(rows: list[dict[str, Any]]) -> str:
     )
 
 
-def _rate(row: dict[str, Any], name: str) -> str:
+def _rate(per_s: int | None) -> str:
     """Format a rate, or "-" for a row from a store's directory, which records no rates."""
-    return f"{row[name]:,}" if name in row else "-"
+    return "-" if per_s is None else f"{per_s:,}"

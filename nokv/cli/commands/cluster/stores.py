@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -10,6 +10,9 @@ from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_nam
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import counted, emit, output_option, table
 from nokv.cli.target import POSITIVE, cluster_options, current_tls
+
+if TYPE_CHECKING:
+    from nokv.operator.reports import Drain, OperationRow, Stores
 
 __all__ = ["drain", "operations_text", "remove", "store", "stores"]
 
@@ -30,7 +33,7 @@ def stores(coordinators: list[str], output: str) -> None:
     emit("stores", views.stores(coordinators, current_tls()), output, _text)
 
 
-def _text(payload: dict[str, Any]) -> str:
+def _text(payload: Stores) -> str:
     stores = payload["stores"]
     columns = ["store", "address", "state", "regions", "leads", "used"]
     rows = [
@@ -48,12 +51,11 @@ def _text(payload: dict[str, Any]) -> str:
         columns.append("zone")
         rows = [[*row, s["zone"] or "-"] for row, s in zip(rows, stores, strict=True)]
     problems = [f"PROBLEM  {problem}" for problem in payload["problems"]]
-    return "\n".join([*problems, table(columns, rows)]) + operations_text(payload)
+    return "\n".join([*problems, table(columns, rows)]) + operations_text(payload["operations"])
 
 
-def operations_text(payload: dict[str, Any]) -> str:
+def operations_text(found: list[OperationRow]) -> str:
     """Format the coordinator's scheduling operations in progress. Return an empty string if there are none."""
-    found = payload["operations"]
     if not found:
         return ""
     rows = [(one["region"], one["kind"], one["store"], f"{one['for_s']} s", one["reason"]) for one in found]
@@ -81,7 +83,7 @@ def drain(store_id: int, coordinators: list[str], undo: bool, output: str) -> No
     emit("store-drain", payload, output, _drain_text)
 
 
-def _drain_text(payload: dict[str, Any]) -> str:
+def _drain_text(payload: Drain) -> str:
     name, left = f"store {payload['store_id']}", counted(payload["regions"], "region")
     if not payload["drains"]:
         return f"{name} keeps its {left}"

@@ -18,6 +18,7 @@ from nokv.control import FORMAT_V3, FORMATS
 
 if TYPE_CHECKING:
     from nokv.operator.leader import Waiter
+    from nokv.operator.reports import UpgradeStatus
     from nokv.operator.upgrade import Upgrade
 
 __all__ = ["upgrade"]
@@ -103,7 +104,7 @@ def status(coordinators: list[str], output: str) -> None:
     emit("upgrade-status", _upgrade(coordinators).status(), output, _text)
 
 
-def _text(found: dict[str, Any]) -> str:
+def _text(found: UpgradeStatus) -> str:
     rows = [
         (one["name"], one["address"], one["release"] or "no answer", ", ".join(one["formats"]) or "-")
         for one in found["processes"]

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -17,6 +17,9 @@ from nokv.cli.main import LazyGroup
 from nokv.cli.output import counted, emit, note, output_option, quoted, size_text, table
 from nokv.cli.target import Target, at_option, cluster_options, current_tls_dir, open_target, target_options
 from nokv.errors import UsageError
+
+if TYPE_CHECKING:
+    from nokv.backup.listing import Backup
 
 __all__ = ["backup", "create", "digest", "list_", "mark", "metrics", "prune", "restore", "verify"]
 
@@ -120,7 +123,7 @@ def create(
     emit("backup-create", payload, output, _created_text)
 
 
-def _row(found: Any) -> dict[str, Any]:
+def _row(found: Backup) -> dict[str, Any]:
     names = ("id", "created_ms", "source", "timestamp", "digest", "keys", "bytes", "name", "data_ms", "new_bytes")
     return {**{name: getattr(found, name) for name in names}, "files": len(found.files)}
 
@@ -358,4 +361,4 @@ def digest(target: Target, timestamp: int | None, output: str) -> None:
         for name in others:
             found.add_all(db.family(name).pairs(), name)
     payload = {"digest": found.digest, "keys": found.keys, "bytes": found.bytes}
-    emit("digest", payload, output, lambda p: f"{p['digest']}  {counted(p['keys'], 'key')}")
+    emit("digest", payload, output, lambda _: f"{found.digest}  {counted(found.keys, 'key')}")

@@ -103,7 +103,7 @@ def bench(
         ]
     payload = {"keys": keys, "value_bytes": value_bytes, "durability": durability, "rows": rows}
     columns = ["work", "operations", "seconds", "per_second"]
-    emit("bench", payload, output, lambda p: table(columns, ([row[c] for c in columns] for row in p["rows"])))
+    emit("bench", payload, output, lambda _: table(columns, ([row[c] for c in columns] for row in rows)))
 
 
 @contextmanager

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,6 +13,11 @@ import nokv
 from nokv.cli.output import counted, emit, output_option, quoted, size_text
 from nokv.cli.target import Target, current_tls, load_cluster, target_options
 from nokv.errors import NoKVError, Unavailable
+
+if TYPE_CHECKING:
+    from nokv.local.reports import ClusterStatus
+    from nokv.operator.reports import RootRow, StoreRow
+    from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse
 
 __all__ = ["cluster_view", "coordinator_answer", "health_text", "status"]
 
@@ -36,7 +42,8 @@ def status(target: Target, backups: str | None, output: str) -> None:
         emit("status", _of_directory(target.workdir) | ages, output, lambda p: _directory_text(p) + ages_text)
         return
     view = cluster_view(target)
-    payload = {name: view[name] for name in ("healthy", "problems", "next", "root_leader")}
+    payload: dict[str, object] = {"healthy": view["healthy"], "problems": view["problems"], "next": view["next"]}
+    payload["root_leader"] = view["root_leader"]
     payload |= {"target": f"nokv://{','.join(target.coordinators)}", "mode": "cluster"}
     payload |= {"lease": view["lease_holder"] or "", "regions": len(view["regions"]), "stores": len(view["stores"])}
     if output != "table":
@@ -44,7 +51,7 @@ def status(target: Target, backups: str | None, output: str) -> None:
     emit("status", payload | ages, output, lambda _: health_text(view) + ages_text)
 
 
-def _backup_ages(repository: str | None) -> tuple[dict[str, Any], str]:
+def _backup_ages(repository: str | None) -> tuple[dict[str, object], str]:
     """Return the age of each source's newest backup, as JSON fields and as text.
 
     A repository that cannot be read is reported, and does not hide the status of the database.
@@ -74,7 +81,7 @@ def _directory_text(p: dict[str, Any]) -> str:
     return "\n".join([*lines, f"families: {', '.join(p['families'])}", f"tables: {size_text(p['table_bytes'])}"])
 
 
-def cluster_view(target: Target) -> dict[str, Any]:
+def cluster_view(target: Target) -> ClusterStatus:
     """Return the data that `nokv cluster status` prints."""
     if target.directory is not None:
         from nokv.local.status import cluster_status
@@ -82,23 +89,24 @@ def cluster_view(target: Target) -> dict[str, Any]:
         view = cluster_status(load_cluster(target.directory))
         short = quoted(view["directory"]), quoted(target.directory)  # the directory as the user named it
         return {**view, "next": [command.replace(*short) for command in view["next"]]}
+    from nokv.local.reports import as_status
     from nokv.operator import views
 
-    return views.cluster(target.coordinators, current_tls())
+    return as_status(views.cluster(target.coordinators, current_tls()))
 
 
-def coordinator_answer(coordinators: list[str]) -> tuple[str, Any]:
+def coordinator_answer(coordinators: list[str]) -> tuple[str, CoordinatorStatusResponse]:
     """Return the address and status of the first coordinator that answers."""
     from nokv.admin.blocking import CoordinatorAdmin, first_answer
 
-    def ask(address: str) -> tuple[str, Any]:
+    def ask(address: str) -> tuple[str, CoordinatorStatusResponse]:
         with CoordinatorAdmin(address, tls=current_tls()) as coordinator:
             return address, coordinator.status()
 
     return first_answer(coordinators, ask)
 
 
-def _of_coordinator(target: Target) -> dict[str, Any]:
+def _of_coordinator(target: Target) -> dict[str, object]:
     try:
         address, answer = coordinator_answer(target.coordinators)
     except Unavailable:  # already listed among the problems
@@ -112,10 +120,10 @@ def _of_coordinator(target: Target) -> dict[str, Any]:
     }
 
 
-def health_text(view: dict[str, Any]) -> str:
+def health_text(view: ClusterStatus) -> str:
     """Format the problems, followed by one line for each plane."""
 
-    def up(members: list[dict[str, Any]], noun: str) -> str:
+    def up(members: Sequence[RootRow | StoreRow], noun: str) -> str:
         return f"{sum(member['state'] == 'up' for member in members)} of {counted(len(members), noun)} up"
 
     lines = [f"PROBLEM  {problem}" for problem in view["problems"]] or ["healthy"]

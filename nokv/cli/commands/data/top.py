@@ -6,7 +6,7 @@ import sys
 import time
 from collections import Counter, deque
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -18,6 +18,8 @@ from nokv.errors import NoKVError
 
 if TYPE_CHECKING:
     from nokv import DB
+    from nokv.local.reports import ClusterStatus
+    from nokv.operator.reports import StoreRow
 
 __all__ = ["top"]
 
@@ -106,7 +108,7 @@ class _Cluster:
         stores = [{**store, "load": self._load(store)} for store in view["stores"]]
         return {**view, "stores": stores, "events": list(self._events)}
 
-    def _load(self, store: dict[str, Any]) -> dict[str, Any] | None:
+    def _load(self, store: StoreRow) -> dict[str, Any] | None:
         """Return a store's rates and p99 latency since the previous sample.
 
         Return None if the store does not answer, has just started, or runs release 0.1.0.
@@ -147,7 +149,7 @@ class _Cluster:
             for r in busiest[:REGIONS_MAX]
         ]
         parts = [
-            health_text({**p, "next": []}),
+            health_text(cast("ClusterStatus", {**p, "next": []})),
             table(["store", "state", "leads", "reads/s", "writes/s", "p99", "compacts/s"], stores),
             "\n".join(p["events"]),
             table(["region", "leader", "ops/s", "lag", "size", "from"], regions),

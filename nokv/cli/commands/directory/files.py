@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -12,6 +12,9 @@ from nokv.cli.output import emit, emit_rows, output_option, table
 from nokv.cli.target import db_option
 from nokv.errors import UsageError
 from nokv.literal import format_literal
+
+if TYPE_CHECKING:
+    from nokv.engine.tools.reports import EntryRow, ManifestReport, RecordCounts, RecordRow, ValueRow
 
 __all__ = ["blob", "manifest", "sst", "wal"]
 
@@ -95,16 +98,16 @@ def dump(workdir: str | None, directory: str | None, payload: bool, counts: bool
         raise damage
 
 
-def _record_line(row: dict[str, Any]) -> str:
-    more = " ".join(f"{key}={row[key]}" for key in DETAILS if key in row)
+def _record_line(row: RecordRow) -> str:
+    more = " ".join(f"{key}={row.get(key)}" for key in DETAILS if key in row)
     size = "-" if row["size"] is None else row["size"]
     line = f"{row['segment']:>10} {row['offset']:>10} {row['name']:<16} {size:>9} {more}".rstrip()
     return f"{line} {row['payload'].hex()}" if "payload" in row else line
 
 
-def _counts_text(payload: dict[str, Any]) -> str:
+def _counts_text(payload: RecordCounts) -> str:
     columns = ["name", "type", "group", "records", "bytes"]
-    shown = table(columns, ([row[column] for column in columns] for row in payload["rows"]))
+    shown = table(columns, ([row.get(column) for column in columns] for row in payload["rows"]))
     unreadable = payload["unreadable"]
     return f"{shown}\nunreadable ranges: {unreadable}" if unreadable else shown
 
@@ -131,10 +134,10 @@ def show_manifest(workdir: str | None, output: str) -> None:
     emit("manifest", manifest_values(OsFiles(), workdir), output, _manifest_text)
 
 
-def _manifest_text(payload: dict[str, Any]) -> str:
+def _manifest_text(payload: ManifestReport) -> str:
     columns = ["level", "table", "size", "entries", "smallest", "largest"]
     shown = [
-        (r["level"], r["number"], r["size"], r["entries"], *(_key(r[k]) for k in columns[4:]))
+        (r["level"], r["number"], r["size"], r["entries"], _key(r["smallest"]), _key(r["largest"]))
         for r in payload["tables"]
     ]
     named = ", ".join(f"{family}={number}" for family, number in payload["families"].items())
@@ -142,7 +145,7 @@ def _manifest_text(payload: dict[str, Any]) -> str:
     parts += [f"families: {named}", table(columns, shown)]
     if payload["value_files"]:
         keys = ["number", "size", "records", "value_bytes", "dead_bytes"]
-        parts.append(table(["value file", *keys[1:]], ([r[k] for k in keys] for r in payload["value_files"])))
+        parts.append(table(["value file", *keys[1:]], ([r.get(k) for k in keys] for r in payload["value_files"])))
     return "\n".join(parts)
 
 
@@ -171,12 +174,12 @@ def sst_show(file: str, entries: bool, check: bool, limit: int, output: str) -> 
         emit("table", table_properties(OsFiles(), file, check=check), output, _properties_text)
 
 
-def _properties_text(payload: dict[str, Any]) -> str:
+def _properties_text(payload: dict[str, object]) -> str:
     rows = [(name, _key(value) if isinstance(value, bytes) else value) for name, value in payload.items()]
     return table(["property", "value"], rows)
 
 
-def _entry_line(row: dict[str, Any]) -> str:
+def _entry_line(row: EntryRow) -> str:
     line = f"{row['family']:>3} {row['sequence']:>12} {row['kind']:<18} {row['size']:>10}  {format_literal(row['key'])}"
     if "value_file" in row:
         line += f"  in {row['value_file']:06d}.val at {row['offset']}"
@@ -201,7 +204,7 @@ def blob_show(file: str, check: bool, limit: int, output: str) -> None:
     emit_rows("value-records", rows, output, _value_line)
 
 
-def _value_line(row: dict[str, Any]) -> str:
+def _value_line(row: ValueRow) -> str:
     return (
         f"{row['offset']:>12} {row['family']:>3} {row['sequence']:>12} {row['size']:>10} {row['crc32c']:08x}"
         f"  {format_literal(row['key'])}"

@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 import os
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
@@ -24,6 +24,12 @@ from nokv.cli.target import (
     workdir_option,
 )
 from nokv.errors import NotFound, Unavailable, UsageError
+
+if TYPE_CHECKING:
+    from nokv.migrate.failpoints import Failpoints
+    from nokv.migrate.plan import Plan
+    from nokv.migrate.reports import Member, PeerChange
+    from nokv.migrate.status import ClusterView, Report, Status
 
 __all__ = ["migrate"]
 
@@ -74,23 +80,23 @@ def migrate() -> None:
     """
 
 
-def failpoints() -> Any:
+def failpoints() -> Failpoints:
     from nokv.migrate.failpoints import parse_failpoints
 
     return parse_failpoints(os.environ.get("NOKV_FAILPOINT", ""))
 
 
-def lines(payload: dict[str, Any], *names: str) -> str:
+def lines(payload: Mapping[str, object], *names: str) -> str:
     width = max(len(name) for name in names)
     return "\n".join(f"{name.replace('_', ' '):<{width}}  {payload[name]}" for name in names if name in payload)
 
 
-def _plan_text(payload: dict[str, Any]) -> str:
-    text = lines(payload, "workdir", "mode", "eligible")
-    text += "".join(f"\nblocker   {b['name']}: {b['detail']}" for b in payload["blockers"])
-    text += "".join(f"\n  next    {b['hint']}" for b in payload["blockers"][1:] if b["hint"])
-    text += "".join(f"\nwarning   {w}" for w in payload["warnings"])
-    return text + f"\nnext      {payload['next']}"
+def _plan_text(payload: Plan) -> str:
+    text = lines(payload.as_dict(), "workdir", "mode", "eligible")
+    text += "".join(f"\nblocker   {b.name}: {b.detail}" for b in payload.blockers)
+    text += "".join(f"\n  next    {b.hint}" for b in payload.blockers[1:] if b.hint)
+    text += "".join(f"\nwarning   {w}" for w in payload.warnings)
+    return text + f"\nnext      {payload.next}"
 
 
 @click.command()
@@ -102,7 +108,7 @@ def plan(workdir: str, leave_behind: tuple[str, ...], output: str) -> int:
     from nokv.migrate.plan import plan as make_plan
 
     found = make_plan(workdir, leave_behind=leave_behind)
-    emit("migrate-plan", found.as_dict(), output, _plan_text)
+    emit("migrate-plan", found.as_dict(), output, lambda _: _plan_text(found))
     return 0 if found.eligible else 4
 
 
@@ -156,7 +162,7 @@ def init(
 
     if dry_run:
         found = make_plan(workdir, leave_behind=leave_behind)
-        emit("migrate-plan", found.as_dict(), output, _plan_text)
+        emit("migrate-plan", found.as_dict(), output, lambda _: _plan_text(found))
         return 0 if found.eligible else 4
     result = promote(
         workdir,
@@ -186,7 +192,7 @@ def runtime_options(function: _F) -> _F:
     )(function)
 
 
-def _view(addr: str | None, region_id: int) -> Any:
+def _view(addr: str | None, region_id: int) -> ClusterView | None:
     if addr is None:
         return None
     from nokv.admin.blocking import AdminClient
@@ -196,18 +202,18 @@ def _view(addr: str | None, region_id: int) -> Any:
         return cluster_view(store, region_id)
 
 
-def _view_text(view: dict[str, Any] | None) -> str:
+def _view_text(view: ClusterView | None) -> str:
     if view is None:
         return ""
-    if view["error"]:
-        return f"\ncluster       {view['error']}"
-    members = ", ".join(f"{m['store_id']}:{m['peer_id']} {m['role']}" for m in view["membership"])
-    leader = f"peer {view['leader_peer']} on store {view['leader_store']}" if view["leader_peer"] else "none"
+    if view.error:
+        return f"\ncluster       {view.error}"
+    members = ", ".join(f"{m['store_id']}:{m['peer_id']} {m['role']}" for m in view.membership)
+    leader = f"peer {view.leader_peer} on store {view.leader_store}" if view.leader_peer else "none"
     return (
         f"\nleader        {leader}"
-        f"\nlocal hosted  {view['local_hosted']}"
-        f"\nmembership    {view['membership_size']}: {members}"
-        f"\napplied       index {view['applied_index']}, term {view['applied_term']}"
+        f"\nlocal hosted  {view.local_hosted}"
+        f"\nmembership    {view.membership_size}: {members}"
+        f"\napplied       index {view.applied_index}, term {view.applied_term}"
     )
 
 
@@ -224,18 +230,18 @@ def status(workdir: str, addr: str | None, region_id: int | None, output: str) -
     from nokv.migrate.status import with_view
 
     now = make_status(workdir)
-    payload = with_view(now, _view(addr, region_id or now.region_id or 1)).as_dict()
+    found = with_view(now, _view(addr, region_id or now.region_id or 1))
 
-    def human(p: dict[str, Any]) -> str:
-        text = lines(p, "workdir", "mode", "milestone", "store_id", "region_id", "peer_id")
-        rollout = p["rollout"]
+    def human(p: Status) -> str:
+        text = lines(p.as_dict(), "workdir", "mode", "milestone", "store_id", "region_id", "peer_id")
+        rollout = p.rollout
         if rollout is not None:
             text += f"\nrollout       {rollout['stage']} {rollout['current']}"
             if rollout["targets"]:
                 text += f" ({rollout['completed']} of {len(rollout['targets'])} targets)"
-        return text + _view_text(p["cluster"]) + f"\nresume hint   {p['resume_hint']}"
+        return text + _view_text(p.cluster) + f"\nresume hint   {p.resume_hint}"
 
-    emit("migrate-status", payload, output, human)
+    emit("migrate-status", found.as_dict(), output, lambda _: human(found))
 
 
 @click.command()
@@ -248,13 +254,13 @@ def report(workdir: str, addr: str | None, region_id: int | None, output: str) -
     from nokv.migrate.status import status as make_status
 
     region = region_id or make_status(workdir).region_id or 1
-    payload = make_report(workdir, cluster=_view(addr, region)).as_dict()
+    found = make_report(workdir, cluster=_view(addr, region))
 
-    def human(p: dict[str, Any]) -> str:
-        text = lines(p, "workdir", "mode", "stage", "summary", "ready_for_init", "ready_for_serve")
-        return text + _view_text(p["cluster"]) + "".join(f"\nnext          {step}" for step in p["next_steps"])
+    def human(p: Report) -> str:
+        text = lines(p.as_dict(), "workdir", "mode", "stage", "summary", "ready_for_init", "ready_for_serve")
+        return text + _view_text(p.cluster) + "".join(f"\nnext          {step}" for step in p.next_steps)
 
-    emit("migrate-report", payload, output, human)
+    emit("migrate-report", found.as_dict(), output, lambda _: human(found))
 
 
 def rollout_options(function: _F) -> _F:
@@ -306,7 +312,7 @@ def _store_of(region_id: int, coordinators: list[str]) -> str:
         raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
     for store in view["stores"]:
         if store["state"] == "up" and any(peer["store_id"] == store["id"] for peer in peers):
-            return str(store["address"])
+            return store["address"]
     raise Unavailable(f"no store of region {region_id} answers", hint="nokv stores")
 
 
@@ -323,7 +329,7 @@ def _tools(workdir: str | None, wait_s: float, poll_s: float) -> dict[str, Any]:
     return {"waiter": Waiter(wait_s, poll_s), "log": log, "say": note, "tls": current_tls()}
 
 
-def _members(rows: list[dict[str, Any]]) -> str:
+def _members(rows: list[Member]) -> str:
     return ", ".join(f"{m['store_id']}:{m['peer_id']} {m['role']}" for m in rows)
 
 
@@ -426,7 +432,7 @@ def _resumable(command: str) -> Iterator[None]:
         raise
 
 
-def _dry(payload: dict[str, Any]) -> str:
+def _dry(payload: Mapping[str, object]) -> str:
     return f"would do: {payload['effect']}\nwould run: {payload['command']}"
 
 
@@ -445,7 +451,7 @@ def peer_options(which: str) -> Callable[[_F], _F]:
 
 def _change_peer(
     subcommand: str,
-    act: Callable[..., dict[str, Any]],
+    act: Callable[..., PeerChange],
     shown: tuple[str, ...],
     *,
     addr: str,

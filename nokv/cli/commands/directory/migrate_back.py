@@ -72,10 +72,8 @@ def collapse(
             lambda p: f"would copy the cluster as of {p['timestamp']} into {p['workdir']}",
         )
         return
-    done = {
-        "workdir": workdir,
-        **copy(coordinators, workdir, at=timestamp or 0, tls_dir=current_tls_dir(), say=note).as_dict(),
-    }
+    copied = copy(coordinators, workdir, at=timestamp or 0, tls_dir=current_tls_dir(), say=note)
+    done = {"workdir": workdir, **copied.as_dict()}
     emit("migrate-collapse", done, output, lambda p: lines(p, "workdir", "timestamp", "keys", "bytes", "digest"))
-    for sentence in done["left_out"]:
+    for sentence in copied.left_out:
         note(sentence)

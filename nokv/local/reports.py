@@ -1,0 +1,69 @@
+"""The records that describe a local cluster. They are plain dicts, whose keys are the fields of `--json`. Pure."""
+
+from typing import TypedDict, cast
+
+from nokv.operator.reports import NamedRegionRow, OperationRow, Overview, RootRow, StoreRow, Verdict
+
+
+class ProcessRow(TypedDict):
+    name: str
+    role: str
+    address: str
+    metrics_address: str
+    pid: int | None  # None unless it runs
+    state: str
+    workdir: str
+    log: str
+
+
+class EtcdStatus(TypedDict):
+    endpoints: list[str]
+    leader: str | None
+    revision: int
+
+
+class ClusterStatus(Verdict, total=False):
+    """The fields of an `Overview` if the cluster has coordinators, and those about its processes if it is local."""
+
+    healthy: bool
+    next: list[str]
+    root_leader: str | None
+    lease_holder: str | None
+    meta_roots: list[RootRow]
+    stores: list[StoreRow]
+    regions: list[NamedRegionRow]
+    operations: list[OperationRow]
+    directory: str
+    processes: list[ProcessRow]
+    coordinators: list[str]
+    tls_dir: str | None
+    etcd: EtcdStatus
+    dashboard: dict[str, str]  # a link for each role
+
+
+def as_status(overview: Overview) -> ClusterStatus:
+    """Return the status of a cluster that is not local."""
+    return cast(ClusterStatus, overview)
+
+
+class DrillStep(TypedDict):
+    expected: str
+    state: str
+    seen: str
+    after_s: float | None
+
+
+class DrillReport(TypedDict):
+    fault: str
+    process: str
+    who: str
+    state: str
+    error: str
+    steps: list[DrillStep]
+
+
+class ReplicaDigest(TypedDict):
+    digest: str
+    keys: int
+    bytes: int
+    applied_index: int
