@@ -14,13 +14,14 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from types import CoroutineType
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from nokv.errors import Closed, UsageError
 
-__all__ = ["Host", "outcome", "threaded"]
+__all__ = ["Host", "copy_signature", "outcome", "threaded"]
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -58,7 +59,7 @@ class Host:
         await outcome(self.closing)
 
 
-def threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+def threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]:
     """Derive a coroutine method from a blocking one, with its signature and docstring.
 
     It calls the method of that name of the handle `_target`, on a thread of `_host`."""
@@ -67,13 +68,17 @@ def threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[A
         found: T = await self._host.call(getattr(self._target, method.__name__), *args, **kwargs)
         return found
 
+    copy_signature(method, call)
+    return cast("Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]", call)
+
+
+def copy_signature(method: Callable[..., object], call: Any) -> None:
+    """Give `call` the name, the docstring and the signature of `method`."""
     signature = inspect.signature(method)
     own, *others = signature.parameters.values()
     if not any(each.kind is each.POSITIONAL_ONLY for each in others):  # compiled methods show `self, /`
         signature = signature.replace(parameters=[own.replace(kind=own.POSITIONAL_OR_KEYWORD), *others])
-    derived: Any = call
-    derived.__name__, derived.__doc__, derived.__signature__ = method.__name__, method.__doc__, signature
-    return call
+    call.__name__, call.__doc__, call.__signature__ = method.__name__, method.__doc__, signature
 
 
 async def outcome(future: concurrent.futures.Future[T]) -> T:

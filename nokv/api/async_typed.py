@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from typing import Any, Protocol, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, Unpack, cast, overload
 
 from nokv.api.derived import DONE, MISSING, Done, popped
 from nokv.api.typed import Leading, Typed, View
 from nokv.api.types import UNREAD, Ttl
 from nokv.errors import NotFound
+
+if TYPE_CHECKING:
+    from nokv.api.options import DeleteOptions, PutManyOptions, PutOptions, ScanOptions, WriteOptions
 
 __all__ = ["AsyncTyped", "TransactionTyped"]
 
@@ -47,7 +50,7 @@ class _AsyncView(View[K, V]):
         prefix: K | Leading | None = None,
         reverse: bool = False,
         limit: int | None = None,
-        **options: Any,
+        **options: Unpack[ScanOptions],
     ) -> TypedScan[K, V]:
         """Iterate over the pairs with start <= key < end and this prefix, in the order of the keys."""
         return TypedScan(
@@ -143,15 +146,15 @@ class AsyncTyped(_AsyncView[K, V]):
         data, version = await self.raw.get_versioned(self.key_bytes(key))
         return self._value_or(data, None), version
 
-    async def put(self, key: K, value: V, **options: Any) -> int | None:
+    async def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> int | None:
         """Store `value` under `key`. See `DB.put` for `ttl` and `expect`."""
         return cast("int | None", await self.raw.put(self.key_bytes(key), self.value_bytes(value), **options))
 
-    async def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Any) -> None:
+    async def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
         """Store all pairs, or none."""
         await self.raw.put_many(self._pairs(pairs), **options)
 
-    async def delete(self, key: K, **options: Any) -> None:
+    async def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
         """Delete `key`, which need not exist."""
         await self.raw.delete(self.key_bytes(key), **options)
 
@@ -161,12 +164,12 @@ class AsyncTyped(_AsyncView[K, V]):
         end: K | Leading | None = None,
         *,
         prefix: K | Leading | None = None,
-        **options: Any,
+        **options: Unpack[WriteOptions],
     ) -> None:
         """Delete every key with start <= key < end, or with this prefix. None means no bound."""
         await self.raw.delete_range(**self._range(start, end, prefix), **options)
 
-    async def clear(self, **options: Any) -> None:
+    async def clear(self, **options: Unpack[WriteOptions]) -> None:
         """Delete every key."""
         await self.raw.delete_range(None, None, **options)
 
@@ -174,17 +177,17 @@ class AsyncTyped(_AsyncView[K, V]):
 class TransactionTyped(_AsyncView[K, V]):
     """A typed view of an asyncio transaction. Its writes are collected at once, and need not be awaited."""
 
-    def put(self, key: K, value: V, **options: Any) -> Done:
+    def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> Done:
         """Store `value` under `key` at the commit."""
         self.raw.put(self.key_bytes(key), self.value_bytes(value), **options)
         return DONE
 
-    def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Any) -> Done:
+    def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> Done:
         """Store all pairs at the commit."""
         self.raw.put_many(self._pairs(pairs), **options)
         return DONE
 
-    def delete(self, key: K, **options: Any) -> Done:
+    def delete(self, key: K, **options: Unpack[DeleteOptions]) -> Done:
         """Delete `key` at the commit."""
         self.raw.delete(self.key_bytes(key), **options)
         return DONE
@@ -195,13 +198,13 @@ class TransactionTyped(_AsyncView[K, V]):
         end: K | Leading | None = None,
         *,
         prefix: K | Leading | None = None,
-        **options: Any,
+        **options: Unpack[WriteOptions],
     ) -> Done:
         """Delete every key with start <= key < end, or with this prefix, at the commit."""
         self.raw.delete_range(**self._range(start, end, prefix), **options)
         return DONE
 
-    def clear(self, **options: Any) -> Done:
+    def clear(self, **options: Unpack[WriteOptions]) -> Done:
         """Delete every key at the commit."""
         return self.delete_range(**options)
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar, overload
 
 from nokv.api.arguments import as_bytes, missing_key
-from nokv.api.types import Buffer, Ttl
+from nokv.api.types import Buffer, FamilyLike, Ttl
 from nokv.errors import AmbiguousTimestamp, Conflict, NotFound, UsageError
 
 __all__ = [
@@ -28,6 +28,7 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+D = TypeVar("D")
 
 COUNTED_AT_ONCE = 4096
 UPDATE_BYTES = 4 << 20
@@ -39,38 +40,36 @@ MISSING: Any = object()
 class TransactionMethods:
     """The derived methods of a blocking transaction. The subclass provides the basic ones."""
 
-    if TYPE_CHECKING:
-        get: Any
-        put: Any
-        delete: Any
-        scan: Any
-
     def count(
-        self,
+        self: Any,
         start: Buffer | None = None,
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
-        family: Any = None,
+        family: FamilyLike = None,
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
         return count_rows(self.scan(start, end, prefix=prefix, values=False, family=family))
 
-    def pop(self, key: Buffer, default: Any = MISSING, *, family: Any = None) -> Any:
+    @overload
+    def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
+    @overload
+    def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
+    def pop(self: Any, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
         value = self.get(key, family=family)
         if value is not None:
             self.delete(key, family=family)
         return popped(key, value, default)
 
-    def popitem(self, *, family: Any = None) -> tuple[bytes, bytes]:
+    def popitem(self: Any, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
         for key, value in self.scan(limit=1, family=family).fetch(1):
             self.delete(key, family=family)
             return key, value
         raise NotFound("there is no key left")
 
-    def setdefault(self, key: Buffer, default: Any = None, *, ttl: Ttl = None, family: Any = None) -> bytes:
+    def setdefault(self: Any, key: Buffer, default: Any = None, *, ttl: Ttl = None, family: FamilyLike = None) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
         value: bytes | None = self.get(key, family=family)
         if value is None:
@@ -113,38 +112,38 @@ def run_transaction(
 class AsyncTransactionMethods:
     """The derived methods of an asyncio transaction. The subclass provides the basic ones."""
 
-    if TYPE_CHECKING:
-        get: Any
-        put: Any
-        delete: Any
-        scan: Any
-
     async def count(
-        self,
+        self: Any,
         start: Buffer | None = None,
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
-        family: Any = None,
+        family: FamilyLike = None,
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
         return await count_async_rows(self.scan(start, end, prefix=prefix, values=False, family=family))
 
-    async def pop(self, key: Buffer, default: Any = MISSING, *, family: Any = None) -> Any:
+    @overload
+    async def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
+    @overload
+    async def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
+    async def pop(self: Any, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
         value = await self.get(key, family=family)
         if value is not None:
             self.delete(key, family=family)
         return popped(key, value, default)
 
-    async def popitem(self, *, family: Any = None) -> tuple[bytes, bytes]:
+    async def popitem(self: Any, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
         for key, value in await self.scan(limit=1, family=family).fetch(1):
             self.delete(key, family=family)
             return key, value
         raise NotFound("there is no key left")
 
-    async def setdefault(self, key: Buffer, default: Any = None, *, ttl: Ttl = None, family: Any = None) -> bytes:
+    async def setdefault(
+        self: Any, key: Buffer, default: Any = None, *, ttl: Ttl = None, family: FamilyLike = None
+    ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
         value: bytes | None = await self.get(key, family=family)
         if value is None:

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload, runtime_checkable
 
-from nokv.api.types import Pairs, Ttl
+from nokv.api.types import FamilyLike, Pairs, Ttl
 
 if TYPE_CHECKING:
     from nokv.api.typed_method import AsyncTypedMethod, TransactionTypedMethod, TypedMethod
@@ -60,7 +60,7 @@ class Reader(Protocol):
         prefix: bytes | None = None,
         reverse: bool = False,
         limit: int | None = None,
-    ) -> Iterable[Any]:
+    ) -> Iterable[tuple[bytes, bytes]]:
         """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call."""
 
     def count(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> int:
@@ -120,17 +120,22 @@ class Transaction(Reader, Protocol):
     def ttl(self, key: bytes, /) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
 
-    def put(self, key: bytes, value: bytes, /, *, ttl: Ttl = None, family: Any = None) -> None:
+    def put(self, key: bytes, value: bytes, /, *, ttl: Ttl = None, family: FamilyLike = None) -> None:
         """Store `value` under `key` at the commit. The transaction itself sees it at once."""
 
-    def put_many(self, pairs: Pairs, /, *, ttl: Ttl = None, family: Any = None) -> None:
+    def put_many(self, pairs: Pairs, /, *, ttl: Ttl = None, family: FamilyLike = None) -> None:
         """Store all pairs at the commit."""
 
-    def delete(self, key: bytes, /, *, family: Any = None) -> None:
+    def delete(self, key: bytes, /, *, family: FamilyLike = None) -> None:
         """Delete `key` at the commit."""
 
     def delete_range(
-        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None, family: Any = None
+        self,
+        start: bytes | None = None,
+        end: bytes | None = None,
+        *,
+        prefix: bytes | None = None,
+        family: FamilyLike = None,
     ) -> object:
         """Delete the keys that are in the range at the commit, except those that are put after this call."""
 
@@ -186,7 +191,7 @@ class AsyncReader(Protocol):
         prefix: bytes | None = None,
         reverse: bool = False,
         limit: int | None = None,
-    ) -> AsyncIterable[Any]: ...
+    ) -> AsyncIterable[tuple[bytes, bytes]]: ...
 
     async def count(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
@@ -249,14 +254,19 @@ class AsyncTransaction(AsyncReader, Protocol):
 
     async def ttl(self, key: bytes, /) -> int | None: ...
 
-    def put(self, key: bytes, value: bytes, /, *, ttl: Ttl = None, family: Any = None) -> None: ...
+    def put(self, key: bytes, value: bytes, /, *, ttl: Ttl = None, family: FamilyLike = None) -> None: ...
 
-    def put_many(self, pairs: Pairs, /, *, ttl: Ttl = None, family: Any = None) -> None: ...
+    def put_many(self, pairs: Pairs, /, *, ttl: Ttl = None, family: FamilyLike = None) -> None: ...
 
-    def delete(self, key: bytes, /, *, family: Any = None) -> None: ...
+    def delete(self, key: bytes, /, *, family: FamilyLike = None) -> None: ...
 
     def delete_range(
-        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None, family: Any = None
+        self,
+        start: bytes | None = None,
+        end: bytes | None = None,
+        *,
+        prefix: bytes | None = None,
+        family: FamilyLike = None,
     ) -> object: ...
 
     async def commit(self) -> None: ...

@@ -9,7 +9,7 @@ import importlib
 import itertools
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from types import ModuleType
-from typing import Any, Generic, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast, overload
 
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
@@ -17,6 +17,9 @@ from nokv.api.merging import Instruction, begin_merge, instruction_of, merged_pa
 from nokv.api.scans import WrappedScan
 from nokv.api.types import UNREAD, Ttl
 from nokv.errors import Corruption, NotFound, UsageError
+
+if TYPE_CHECKING:
+    from nokv.api.options import DeleteOptions, PutManyOptions, PutOptions, ScanOptions, WriteOptions
 
 __all__ = ["Leading", "Typed", "View"]
 
@@ -200,15 +203,15 @@ class Typed(View[K, V], MutableMapping[K, V]):
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
         return cast("int | None", self.raw.ttl(self.key_bytes(key)))
 
-    def put(self, key: K, value: V, *, ttl: Ttl = None, **options: Any) -> int | None:
+    def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> int | None:
         """Store `value` under `key`. See `DB.put` for `ttl` and `expect`."""
-        return cast("int | None", self.raw.put(self.key_bytes(key), self.value_bytes(value), ttl=ttl, **options))
+        return cast("int | None", self.raw.put(self.key_bytes(key), self.value_bytes(value), **options))
 
-    def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Any) -> None:
+    def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
         """Store all pairs, or none."""
         self.raw.put_many(self._pairs(pairs), **options)
 
-    def delete(self, key: K, **options: Any) -> None:
+    def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
         """Delete `key`, which need not exist."""
         self.raw.delete(self.key_bytes(key), **options)
 
@@ -220,9 +223,10 @@ class Typed(View[K, V], MutableMapping[K, V]):
         prefix: K | Leading | None = None,
         reverse: bool = False,
         limit: int | None = None,
+        **options: Unpack[ScanOptions],
     ) -> WrappedScan[tuple[K, V]]:
         """Iterate over the pairs with start <= key < end and this prefix, in the order of the keys."""
-        found = self.raw.scan(**self._range(start, end, prefix), reverse=reverse, limit=limit)
+        found = self.raw.scan(**self._range(start, end, prefix), reverse=reverse, limit=limit, **options)
         return WrappedScan(map(self.pair_of, found), found)
 
     def count(
@@ -237,7 +241,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
         end: K | Leading | None = None,
         *,
         prefix: K | Leading | None = None,
-        **options: Any,
+        **options: Unpack[WriteOptions],
     ) -> None:
         """Delete every key with start <= key < end, or with this prefix. None means no bound."""
         self.raw.delete_range(**self._range(start, end, prefix), **options)

@@ -20,9 +20,17 @@ if TYPE_CHECKING:
         @property
         def __array_interface__(self) -> object: ...
 
+    class Named(Protocol):
+        """The handle of a family, of any kind of store."""
+
+        @property
+        def name(self) -> str: ...
+
     BytesLike = AnyBuffer | Array
+    FamilyLike = Named | str | int | None  # None is the plain family.
 else:
     BytesLike = Buffer
+    FamilyLike = object
 
 Pairs = Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes]
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
-from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, overload
 
 from nokv._ext.base.batch import checked_pairs
 from nokv.api.buffer import PAUSE
 from nokv.api.derived import MISSING, TransactionMethods, update_batches
 from nokv.api.scans import WrappedScan
 from nokv.api.typed_method import blocking_typed
-from nokv.api.types import Buffer, BytesLike, Isolation, Pairs, Ttl
+from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.arguments import ReadFrom
 from nokv.client.base import ATTEMPTS_MAX, AsyncClusterFamily, AsyncWrites
 from nokv.client.loop_thread import LoopThread
@@ -38,7 +38,6 @@ __all__ = [
 
 _D = TypeVar("_D")
 _T = TypeVar("_T")
-_F = TypeVar("_F")
 _P = ParamSpec("_P")
 
 
@@ -85,9 +84,11 @@ def _begun_here(
     return call
 
 
-def _like(source: Callable[..., Any]) -> Callable[[_F], _F]:
-    """Give a method that passes its arguments on the signature and docstring of `source`."""
-    return cast("Callable[[_F], _F]", functools.wraps(source, assigned=("__doc__",)))
+def _like(
+    source: Callable[Concatenate[Any, _P], object],
+) -> Callable[[Callable[..., _T]], Callable[Concatenate[Any, _P], _T]]:
+    """Give a method that passes its arguments on the parameters and docstring of `source`."""
+    return lambda method: functools.wraps(source, assigned=("__doc__",))(method)
 
 
 def _attribute(name: str, doc: str | None) -> Any:
@@ -114,12 +115,14 @@ class ClusterIterator(Wrapper):
     seek_for_prev = blocking(AsyncClusterIterator.seek_for_prev)
     next = blocking(AsyncClusterIterator.next)
     prev = blocking(AsyncClusterIterator.prev)
-    valid = _attribute("valid", "True if the iterator is positioned on an entry.")
-    key = _attribute("key", "The key of the current entry.")
-    value = _attribute("value", "The value of the current entry.")
-    item = _attribute("item", "The key and the value of the current entry.")
-    expires_at_ms = _attribute("expires_at_ms", "The Unix time in milliseconds at which this entry expires, or None.")
-    closed = _attribute("closed", "True after `close`.")
+    valid: bool = _attribute("valid", "True if the iterator is positioned on an entry.")
+    key: bytes = _attribute("key", "The key of the current entry.")
+    value: bytes = _attribute("value", "The value of the current entry.")
+    item: tuple[bytes, bytes] = _attribute("item", "The key and the value of the current entry.")
+    expires_at_ms: int | None = _attribute(
+        "expires_at_ms", "The Unix time in milliseconds at which this entry expires, or None."
+    )
+    closed: bool = _attribute("closed", "True after `close`.")
 
     def close(self) -> None:
         self._inner.forget()
@@ -237,6 +240,10 @@ class BlockingWrites(BlockingReads, StoredMapping):
         for batch in update_batches(other, more):
             self._live().run(self._inner.update(batch))
 
+    @overload
+    def pop(self, key: Buffer, *, sync: object = None, timeout_s: float | None = None) -> bytes: ...
+    @overload
+    def pop(self, key: Buffer, default: _D, *, sync: object = None, timeout_s: float | None = None) -> bytes | _D: ...
     def pop(self, key: Buffer, default: Any = MISSING, *, sync: object = None, timeout_s: float | None = None) -> Any:
         """Atomically delete `key` and return its value. If it is missing, return `default` or raise NotFound."""
         return self._live().run(self._inner.pop(key, default, timeout_s=timeout_s))
@@ -261,8 +268,8 @@ class ClusterFamily(BlockingWrites):
 
     _inner: AsyncClusterFamily
 
-    name = _attribute("name", "The name of the family.")
-    id = _attribute("id", "The number that stands for the family. A cluster never uses it again.")
+    name: str = _attribute("name", "The name of the family.")
+    id: int = _attribute("id", "The number that stands for the family. A cluster never uses it again.")
     _space = _attribute("_space", None)
     _family = _attribute("_family", None)
 
@@ -275,8 +282,8 @@ class ClusterSnapshot(BlockingReads):
 
     _inner: AsyncClusterSnapshot
 
-    timestamp = _attribute("timestamp", "The timestamp that it reads at.")
-    closed = _attribute("closed", "True after `close`.")
+    timestamp: int = _attribute("timestamp", "The timestamp that it reads at.")
+    closed: bool = _attribute("closed", "True after `close`.")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} at {self.timestamp}{' closed' if self.closed else ''}>"
@@ -298,7 +305,7 @@ class ClusterSnapshot(BlockingReads):
         self.close()
 
 
-def _collecting(method: Callable[..., Any]) -> Callable[..., None]:
+def _collecting(method: Callable[Concatenate[Any, _P], object]) -> Callable[Concatenate[Any, _P], None]:
     """Return the blocking form of a write that is only collected."""
 
     @functools.wraps(method, assigned=("__name__", "__doc__"))
@@ -322,23 +329,23 @@ class ClusterTransaction(Wrapper, TransactionMethods):
     clear = _collecting(AsyncClusterTransaction.clear)
     ttl = blocking(AsyncClusterTransaction.ttl)
     commit = _begun_here(AsyncClusterTransaction.commit)
-    closed = _attribute("closed", "True after a commit, a rollback or a failed commit.")
+    closed: bool = _attribute("closed", "True after a commit, a rollback or a failed commit.")
 
-    def _find(self, family: Any) -> None:
+    def _find(self, family: FamilyLike) -> None:
         """Look up a name or id now, so that the call raises NotFound as in a directory."""
         thread = self._live()
         if isinstance(family, (str, int)) and not self._inner.knows(family):
             thread.run(self._inner.keyspace(family))
 
     @overload
-    def get(self, key: Buffer, *, family: Any = None) -> bytes | None: ...
+    def get(self, key: Buffer, *, family: FamilyLike = None) -> bytes | None: ...
     @overload
-    def get(self, key: Buffer, default: _D, *, family: Any = None) -> bytes | _D: ...
-    def get(self, key: Buffer, default: Any = None, *, family: Any = None) -> Any:
+    def get(self, key: Buffer, default: _D, *, family: FamilyLike = None) -> bytes | _D: ...
+    def get(self, key: Buffer, default: Any = None, *, family: FamilyLike = None) -> Any:
         """Return the value of `key` as this transaction sees it, or `default`."""
         return self._here(self._inner.get, key, default, family=family)
 
-    def get_many(self, keys: Iterable[Buffer], *, family: Any = None) -> list[bytes | None]:
+    def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key."""
         return self._here(self._inner.get_many, list(keys), family=family)
 
@@ -374,6 +381,6 @@ class ClusterBatch(ClusterTransaction):
     def __len__(self) -> int:
         return len(self._inner)
 
-    def clear(self) -> None:
+    def clear(self) -> None:  # type: ignore[override]
         """Discard the writes that have been collected."""
         self._inner.clear()

@@ -51,6 +51,7 @@ from nokv.env.signals import finish_first
 from nokv.errors import NoKVError, NotFound, NotSupported, UsageError
 
 if TYPE_CHECKING:
+    from nokv._ext.db.db import View
     from nokv.api.stats import Stats
     from nokv.engine.background.compactor import Merge
     from nokv.engine.background.parts import Background
@@ -836,6 +837,23 @@ class DB(Core, DirectoryMapping):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+    # The compiled base classes have fields without an underscore, which only the engine's parts use under those names.
+    _wal = property(attrgetter("wal"))
+
+    @property
+    def _has_expiring_values(self) -> bool:
+        """False if no value with an expiry time has been written or found here."""
+        return self.expiring
+
+    @property
+    def _view(self) -> View:
+        """The memtables and the live tables."""
+        return self.view
+
+    def _flushed_get(self, family: str | int, key: Buffer) -> bytes | None:
+        """Return the value of `key` in the tables, without the memtables."""
+        return self.flushed_get(family, key)
 
     # These names were released, so they keep working. `dir` and the reference leave them out.
     reclaim = _released(_reclaim)

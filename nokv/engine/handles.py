@@ -125,7 +125,6 @@ INTERNALS = frozenset(
         "range_deletes",
         "batches",
         "written_bytes",
-        "sequence",
         "flushed_get",
         "enable_table_format",
         "reclaim",

@@ -30,14 +30,14 @@ from nokv.api.buffer import ABSENT, PendingWrites, Walk, merge
 from nokv.api.derived import TransactionMethods
 from nokv.api.scans import WrappedScan
 from nokv.api.typed_method import blocking_typed
-from nokv.api.types import BytesLike, Ttl
+from nokv.api.types import BytesLike, FamilyLike, Ttl
 from nokv.engine.handles import Snapshot, refuse_copy
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.ports import Buffer
 from nokv.errors import Closed, Conflict, UsageError
 
 if TYPE_CHECKING:
-    from nokv._ext.db.db import Family
+    pass
 
 __all__ = ["Transaction"]
 
@@ -79,10 +79,10 @@ class Transaction(TransactionMethods):
 
     # -- reads --------------------------------------------------------------------------------------------------------
     @overload
-    def get(self, key: Buffer, default: None = None, *, family: Family | str | int | None = None) -> bytes | None: ...
+    def get(self, key: Buffer, default: None = None, *, family: FamilyLike = None) -> bytes | None: ...
     @overload
-    def get(self, key: Buffer, default: D, *, family: Family | str | int | None = None) -> bytes | D: ...
-    def get(self, key: Buffer, default: Any = None, *, family: Family | str | int | None = None) -> Any:
+    def get(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
+    def get(self, key: Buffer, default: Any = None, *, family: FamilyLike = None) -> Any:
         """Return the value of `key` as this transaction sees it, or `default`.
 
         The commit checks that it is unchanged.
@@ -96,11 +96,11 @@ class Transaction(TransactionMethods):
         self._keys.add((number, key))
         return self._reader(number).get(key, default)
 
-    def get_many(self, keys: Iterable[Buffer], *, family: Family | str | int | None = None) -> list[bytes | None]:
+    def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key."""
         return [self.get(key, family=family) for key in keys]
 
-    def ttl(self, key: Buffer, *, family: Family | str | int | None = None) -> int | None:
+    def ttl(self, key: Buffer, *, family: FamilyLike = None) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
         if self.get(key, family=family) is None:
             raise missing_key(key)
@@ -124,7 +124,7 @@ class Transaction(TransactionMethods):
         limit: int | None = None,
         keys: bool = True,
         values: bool = True,
-        family: Family | str | int | None = None,
+        family: FamilyLike = None,
     ) -> WrappedScan[Any]:
         """Iterate over pairs in key order, including this transaction's writes so far.
 
@@ -173,7 +173,7 @@ class Transaction(TransactionMethods):
         *,
         ttl: Ttl = None,
         expires_at_ms: int | None = None,
-        family: Family | str | int | None = None,
+        family: FamilyLike = None,
     ) -> None:
         """Store `value` under `key` at the commit. The transaction itself sees it at once.
 
@@ -186,7 +186,7 @@ class Transaction(TransactionMethods):
             expires_at_ms = expiry_after(self._db._now_ms(), ttl)
         self._write(key, as_bytes(value, "value"), family, expires_at_ms)
 
-    def delete(self, key: Buffer, *, family: Family | str | int | None = None) -> None:
+    def delete(self, key: Buffer, *, family: FamilyLike = None) -> None:
         """Delete `key` at the commit. It need not exist."""
         self._check()
         self._write(key, None, family)
@@ -197,7 +197,7 @@ class Transaction(TransactionMethods):
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
-        family: Family | str | int | None = None,
+        family: FamilyLike = None,
     ) -> None:
         """Delete every key with start <= key < end, or with this prefix. None means no bound.
 
@@ -211,7 +211,7 @@ class Transaction(TransactionMethods):
             return
         self._pending(number).erase(first, last)
 
-    def clear(self, *, family: Family | str | int | None = None) -> None:
+    def clear(self, *, family: FamilyLike = None) -> None:
         """Delete every key, as `delete_range()` does."""
         self.delete_range(family=family)
 
@@ -220,7 +220,7 @@ class Transaction(TransactionMethods):
         pairs: Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes],
         *,
         ttl: Ttl = None,
-        family: Family | str | int | None = None,
+        family: FamilyLike = None,
     ) -> None:
         """Store all pairs at the commit. If one is malformed, raise UsageError and store none."""
         self._check()
@@ -230,9 +230,7 @@ class Transaction(TransactionMethods):
         for key, value in checked:
             self._write(key, value, family, expires_at_ms)
 
-    def _write(
-        self, key: Buffer, value: bytes | None, family: Family | str | int | None, expires_at_ms: int | None = None
-    ) -> None:
+    def _write(self, key: Buffer, value: bytes | None, family: FamilyLike, expires_at_ms: int | None = None) -> None:
         key = as_bytes(key, "key")
         if len(key) > KEY_BYTES_LIMIT:
             raise UsageError(
@@ -318,7 +316,7 @@ class Transaction(TransactionMethods):
             raise Closed("the transaction has ended", hint="begin another: db.transaction()")
         self._db._check_open()
 
-    def _family(self, family: Family | str | int | None) -> int:
+    def _family(self, family: FamilyLike) -> int:
         """Return the id of `family`.
 
         Within one transaction an id stands for one family, even if it is given to a new family meanwhile.

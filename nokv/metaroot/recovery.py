@@ -121,7 +121,7 @@ def _opened(workdir: str, files: Files) -> Iterator[RaftLog]:
     except Locked:
         raise Locked(f"{workdir}: its meta-root is running", hint="stop it first") from None
     try:
-        yield RaftLog.open(db.wal)
+        yield RaftLog.open(db._wal)
     finally:
         db.close()
 

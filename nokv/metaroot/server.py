@@ -220,7 +220,7 @@ class RootServer:
         config, ports = self.config, self._ports
         self._open_directory()
         machine = RootMachine(retain_max=config.retain_events)
-        self._raftlog = RaftLog.open(self._db.wal)
+        self._raftlog = RaftLog.open(self._db._wal)
         self.node = node = RootNode(
             config.node_id,
             config.peers,

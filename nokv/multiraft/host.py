@@ -1,6 +1,6 @@
 """MultiRaftHost runs many Raft groups over one log and one network.
 
-    log = RaftLog.open(db.wal)
+    log = RaftLog.open(db._wal)
     transport = RaftTransport(node_id, resolve)
     host = MultiRaftHost(log, transport, asyncio.get_running_loop(), tick_interval_s=0.1)
     transport.attach(host, snapshot_receiver)         # and transport.register(grpc_server)

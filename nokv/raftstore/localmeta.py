@@ -289,12 +289,12 @@ class LocalMeta:
 
     def flushed_applied(self, region_id: int) -> ApplyState | None:
         """Return the apply state that a restart would find if the store crashed now."""
-        data = self._db.flushed_get(FAMILY_LOCAL, applied_key(region_id))
+        data = self._db._flushed_get(FAMILY_LOCAL, applied_key(region_id))
         return None if data is None else decode_applied(data, f"flushed apply state of region {region_id}")
 
     def flushed_gone(self, region_id: int) -> bool:
         """Return True if the region's tombstone is flushed, so that the replica would still be gone after a crash."""
-        data = self._db.flushed_get(FAMILY_LOCAL, _REGION + _id8(region_id))
+        data = self._db._flushed_get(FAMILY_LOCAL, _REGION + _id8(region_id))
         return data is not None and decode_region(data, f"region {region_id}").state is RegionState.TOMBSTONE
 
     def frozen(self, region_id: int) -> Frozen | None:

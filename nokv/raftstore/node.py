@@ -19,7 +19,7 @@ import shlex
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import nokv
 from nokv.control import StoreOperation
@@ -37,7 +37,7 @@ from nokv.errors import (
 )
 from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX, TransportOptions, timeout_scale
 from nokv.multiraft.host import MultiRaftHost, exit_process, exit_with_message
-from nokv.multiraft.raftlog import RaftLog, WalPort
+from nokv.multiraft.raftlog import RaftLog
 from nokv.multiraft.transport import RaftTransport
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2
 from nokv.raftstore.control.link import ControlLink
@@ -357,7 +357,7 @@ class StoreNode:
             wal_retainers=("raft",),
             **config.engine_options,
         )
-        return RaftLog.open(cast(WalPort, db.wal))
+        return RaftLog.open(db._wal)
 
     async def _listen(self) -> None:
         server = self._server = self._ports.server(MESSAGE_BYTES_MAX, self.cluster)

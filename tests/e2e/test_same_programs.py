@@ -321,7 +321,7 @@ def test_versions(coordinators: tuple[str, ...]) -> None:
 
 def test_every_verb_is_there_or_says_why_not(coordinators: tuple[str, ...], tmp_path: Path) -> None:
     with nokv.open(tmp_path / "data") as directory, nokv.connect(coordinators) as cluster:
-        internal = {"passed", "table_bytes", "write_if", "path"}
+        internal = {"passed", "sequence", "table_bytes", "write_if", "path"}
         names = {name for name in dir(directory) if not name.startswith("_")} - internal
         assert names - set(dir(cluster)) == set()
         for name in ABSENT:

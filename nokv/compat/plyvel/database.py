@@ -125,13 +125,13 @@ class DB(_Iterated):
 
     @property
     def closed(self) -> bool:
-        return self._db.state != 0
+        return self._db.closed
 
     def _compare(self, a: bytes, b: bytes) -> int:
         return compare_bytes(a, b) if self._order is None else self._order.compare(a, b)
 
     def _check(self) -> None:
-        if self._db.state != 0:
+        if self._db.closed:
             raise RuntimeError(DB_CLOSED)
 
     def close(self) -> None:
@@ -215,7 +215,7 @@ class DB(_Iterated):
         memory and values of 64 KiB or more do not count."""
         self._check()
         with database_errors:
-            levels = self._db.view.version.files()
+            levels = self._db._view.version.files()
             return [self._size(levels, start, stop) for start, stop in ranges]
 
     def _size(self, levels: Any, start: bytes, stop: bytes) -> int:

@@ -20,7 +20,7 @@ def table_bytes(levels: Any, low: bytes, high: bytes) -> int:
 
 
 def property_of(db: Engine, name: bytes) -> bytes | None:
-    levels = db.view.version.files()
+    levels = db._view.version.files()
     levels = [levels[i] if i < len(levels) else [] for i in range(max(LEVELS, len(levels)))]
     head = b"leveldb.num-files-at-level"
     if name.startswith(head):

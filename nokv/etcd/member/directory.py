@@ -151,7 +151,7 @@ class Directory:
                 if self.db.get(_IMPORTED_ROW) is None:
                     raise PreconditionFailed(f"the import into {workdir} did not finish", hint="run it again")
                 write_mode(workdir, ModeRecord(CLUSTER, node_id, role=ROLE), files)
-            self.raftlog = RaftLog.open(self.db.wal)
+            self.raftlog = RaftLog.open(self.db._wal)
             if not self.has_log:  # a new member has no release to go back to; its first flush makes the choice durable
                 self.db._enable_table_format()
             self._undo_unfinished()
@@ -264,7 +264,7 @@ class Directory:
 
     def flushed_index(self) -> int:
         """Return the applied index that would survive a crash."""
-        row = self.db.flushed_get(0, APPLIED_ROW)
+        row = self.db._flushed_get(0, APPLIED_ROW)
         return _applied_of(row).index if row else 0
 
     def begin_log(self, founders: tuple[int, ...]) -> None:

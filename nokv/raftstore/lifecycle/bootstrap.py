@@ -9,12 +9,12 @@ be called again with the same arguments. The Raft log starts as if a snapshot at
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from nokv._ext.cluster.mvcc import encode_write, versioned_key
 from nokv.errors import PreconditionFailed
 from nokv.keyspace import CATALOG_KEY, Catalog, encode_catalog
-from nokv.multiraft.raftlog import RaftLog, WalPort
+from nokv.multiraft.raftlog import RaftLog
 from nokv.mvcc import FAMILY_WRITE, MVCC_FAMILIES
 from nokv.mvcc.locks import KIND_PUT
 from nokv.raft import ConfState
@@ -87,7 +87,7 @@ def read_seed_catalog(db: DB) -> list[Region]:
 def init_raft_seed(db: DB, region: Region) -> None:
     """Write the Raft state of the single voter unless it exists. Raises PreconditionFailed if another state does."""
     conf_state = _conf_state(region)
-    log = RaftLog.open(cast(WalPort, db.wal))
+    log = RaftLog.open(db._wal)
     others = [group_id for group_id in log.group_ids() if group_id != region.region_id]
     if others:
         raise PreconditionFailed(f"{db.path} holds raft groups already: {others}")
@@ -99,7 +99,7 @@ def init_raft_seed(db: DB, region: Region) -> None:
 
 def check_raft_seed(db: DB, region: Region) -> None:
     """Raise PreconditionFailed unless both the Raft log and the apply state are those of a seed."""
-    log = RaftLog.open(cast(WalPort, db.wal))
+    log = RaftLog.open(db._wal)
     meta = LocalMeta.find(db)
     applied = meta.applied(region.region_id) if meta is not None else None
     if not log.has_group(region.region_id):

@@ -7,14 +7,14 @@ had before its promotion are never touched.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.command import is_part
 from nokv._ext.cluster.mvcc import apply_batch
 from nokv._ext.cluster.transaction import holds_records
 from nokv.errors import Corruption, NotFound
-from nokv.multiraft.raftlog import RaftLog, WalPort
+from nokv.multiraft.raftlog import RaftLog
 from nokv.mvcc import FAMILY_WRITE, MVCC_FAMILIES
 from nokv.raft import Entry, EntryKind
 from nokv.raft.types import NO_LIMIT
@@ -59,7 +59,7 @@ def changed_since_seed(db: DB, region_id: int, peer: Peer) -> str:
     applied = meta.applied(region_id)
     if applied is None:
         return f"region {region_id} has no apply state"
-    return _unapplied(RaftLog.open(cast(WalPort, db.wal)), region_id, applied.index)
+    return _unapplied(RaftLog.open(db._wal), region_id, applied.index)
 
 
 def _not_alone(region: Region, region_id: int, peer: Peer) -> str:
@@ -107,7 +107,7 @@ def forget_store(db: DB) -> None:
 
     The cluster's own families stay, empty, because release 0.1.0 cannot open a directory that has dropped one.
     """
-    log = RaftLog.open(cast(WalPort, db.wal))
+    log = RaftLog.open(db._wal)
     for group_id in log.group_ids():
         log.remove(group_id)
     try:

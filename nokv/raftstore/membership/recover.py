@@ -12,11 +12,11 @@ The functions are synchronous, and work on the directory of a stopped store.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from nokv.errors import Corruption, NotFound, PreconditionFailed
 from nokv.metaroot.events import RegionPublished
-from nokv.multiraft.raftlog import RaftLog, WalPort
+from nokv.multiraft.raftlog import RaftLog
 from nokv.raft import ConfState
 from nokv.raftstore.localmeta import LocalMeta
 from nokv.region import Peer, PeerRole, Region, RegionState
@@ -67,7 +67,7 @@ def regions_left(db: DB, store_id: int) -> list[RegionLeft]:
     meta = LocalMeta.find(db)
     if meta is None:
         return []
-    log = RaftLog.open(cast(WalPort, db.wal))
+    log = RaftLog.open(db._wal)
     lost = {replica.region_id: replica for replica in meta.lost_replicas()}
     found = []
     for region in meta.regions():
@@ -88,7 +88,7 @@ def recover_region(db: DB, store_id: int, region_id: int) -> Region:
         raise NotFound(f"{db.path} has no replica of region {region_id}")
     if not left.others and not left.forgot:
         raise PreconditionFailed(f"region {region_id} has its only voter here already: start the store")
-    meta, log = LocalMeta(db), RaftLog.open(cast(WalPort, db.wal))
+    meta, log = LocalMeta(db), RaftLog.open(db._wal)
     applied = meta.applied(region_id)
     assert applied is not None
     voter = replace(left.peer, role=PeerRole.VOTER)

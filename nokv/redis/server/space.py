@@ -93,7 +93,7 @@ class DiskSpace:
 
     def used_bytes(self) -> int:
         """Return the size of the tables, plus that of the data which is not in a table yet."""
-        view = self._db.view
+        view = self._db._view
         return self._db.table_bytes() + sum(table.used_bytes for table in (view.mem, *view.immutables) if len(table))
 
     def configure(self) -> None:

@@ -1,6 +1,8 @@
 """The list of public names, their agreement between the kinds of handles, and the examples of the reference."""
 
 import inspect
+import re
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -19,10 +21,10 @@ WRITES = "clear delete delete_range pop popitem put put_many setdefault ttl"
 KEYSPACE = f"{MAPPING} {WRITES} compact get_versioned update"
 PUBLIC = {
     "db": f"""{KEYSPACE} check checkpoint close closed drop_family durability export_sst families family flush
-        ingest_sst mode passed path refresh run snapshot stats sync table_bytes transaction verify watch write
-        write_batch write_if""",
+        ingest_sst mode passed path refresh run sequence snapshot stats sync table_bytes transaction verify watch
+        write write_batch write_if""",
     "family": f"{KEYSPACE} id name",
-    "snapshot": f"{MAPPING} close closed family",
+    "snapshot": f"{MAPPING} close closed family sequence",
     "transaction": f"{READS} {WRITES} closed commit rollback sequence",
     "typed": f"""{WRITES} count get get_many scan items keys values close family get_versioned update within raw
         key_bytes value_bytes value_of pair_of""",
@@ -37,6 +39,12 @@ def test_the_public_names(tmp_path, shared):
         for (kind, names), handle in zip(PUBLIC.items(), handles, strict=True):
             assert {name for name in dir(handle) if not name.startswith("_")} == set(names.split()), kind
         assert all(hasattr(db, name) for name in INTERNALS)
+
+
+def test_only_the_engine_uses_the_released_names_of_internals():
+    root, used = Path(nokv.__file__).parent, re.compile(rf"(?<![a-z])db\.({'|'.join(INTERNALS)})\b(?!\(\*)")
+    sources = [path for path in root.rglob("*.py") if root / "engine" not in path.parents]
+    assert [(path.name, name) for path in sources for name in used.findall(path.read_text())] == []
 
 
 IMPLEMENTATIONS = {

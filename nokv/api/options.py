@@ -1,0 +1,35 @@
+"""The keyword arguments that a typed view passes to its handle, for editors and type checkers. Pure.
+
+A handle refuses those that do not apply to it, such as `timeout_s` in a directory or `family` outside a transaction.
+"""
+
+from typing import Literal, TypedDict
+
+from nokv.api.types import FamilyLike, Ttl
+
+
+class CallOptions(TypedDict, total=False):
+    timeout_s: float | None
+    family: FamilyLike
+
+
+class ScanOptions(CallOptions, total=False):
+    read: Literal["leader", "follower"] | None
+
+
+class WriteOptions(CallOptions, total=False):
+    sync: bool | None
+
+
+class DeleteOptions(WriteOptions, total=False):
+    expect: int | None
+
+
+class PutOptions(DeleteOptions, total=False):
+    ttl: Ttl
+    expires_at_ms: int | None
+
+
+class PutManyOptions(WriteOptions, total=False):
+    ttl: Ttl
+    atomic: bool
