@@ -84,9 +84,11 @@ $(VENV)/.built: $(VENV)/.runtime $(EXT_SOURCES)
 	$(PY) setup.py --quiet build_ext --inplace --parallel $(JOBS)
 	touch $@
 
+# Type checkers and editors cannot follow the import hook of an editable install, so a .pth file names the source too.
 $(VENV)/.installed: $(VENV)/.built pyproject.toml
 	test -x $(VENV)/bin/nokv -a $(VENV)/.installed -nt pyproject.toml || \
 	  $(PIP) install --no-deps --no-build-isolation --editable .
+	pwd > "$$($(PY) -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/nokv-source.pth"
 	touch $@
 
 setup: $(VENV)/.test $(VENV)/.lint
