@@ -524,11 +524,16 @@ def _begin(lines: Iterator[str], kind: str, name: str, layout: Layout) -> _Table
 
 
 def _keyed_table(header: str, line: int, separators: str, name: str, keys: KeyColumns) -> _Table:
-    """Read the header of a table whose rows become JSON objects. The names keep their case."""
+    """Read the header of a table whose rows become JSON objects. The names keep their case.
+
+    A key column may be named in another case, if that is unambiguous."""
     wanted = set(keys.names)
     separator = max(separators, key=lambda one: (wanted <= set(found := _names(header, one, fold=False)), len(found)))
     names = _names(header, separator, fold=False)
-    for column in keys.names:
+    for at, column in enumerate(keys.names):
+        alike = [found for found in names if found.casefold() == column.casefold()]
+        if len(alike) == 1:
+            column = keys.names[at] = alike[0]
         if column not in names:
             hint = "--key-column takes one of: " + ", ".join(map(shown, names[:LEFT_OUT_MAX]))
             hint += "; if the header is further down: --skip-lines N"

@@ -158,3 +158,13 @@ def test_parquet_without_pyarrow_names_the_extra(monkeypatch):
     monkeypatch.delitem(sys.modules, "nokv.transfer.parquet")
     nokv.open("db").close()
     assert "nokv[parquet]" in call("export", "f.parquet", "--db", "db").stderr and not Path("f.parquet").exists()
+
+
+def test_a_key_column_matches_in_another_case_unless_that_is_ambiguous():
+    def first(text, column):
+        return next(read_rows(io.StringIO(text), "csv", "f", Layout(key_column=column)))[:2]
+
+    assert first("ID,Name\n7,Ada\n", "id") == (b"7", b'{"ID": "7", "Name": "Ada"}')
+    assert first("ID,id\n7,8\n", "id")[0] == b"8"
+    with pytest.raises(nokv.UsageError, match="no column 'Id'"):
+        first("ID,id\n7,8\n", "Id")
