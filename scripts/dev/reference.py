@@ -6,12 +6,13 @@ The examples are in `api_examples.txt`.
 
 from __future__ import annotations
 
+import ast
 import doctest
 import functools
 import inspect
 import pkgutil
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from typing import Any
 import click
 
 import nokv
+from nokv.api import options
 from nokv.cli.main import SECTIONS
 from nokv.cli.tree import context_of, every_command, summaries
 from nokv.engine.handles import INTERNALS
@@ -70,6 +72,38 @@ CONSTRUCTED = ("nokv.Cache", "nokv.local.etcd.EtcdThread")  # the other classes 
 MODELS = ("Iterator", "Transaction", "Snapshot", "Typed", "ClusterClient")
 """Classes whose examples also stand for the classes that have their name in theirs. All fall back on `DB`."""
 TTL_WARNING = "**A number as `ttl` is milliseconds**, unlike `--ttl` and a cache's `expire`. Prefer a `timedelta`."
+COMMON = """## Common parameters
+
+| Parameter | Meaning |
+|---|---|
+| `key`, `value` | bytes. A value may be any buffer, and [`Typed`](#nokvtyped) takes other types |
+| `start`, `end`, `prefix` | the keys with start &lt;= key &lt; end, and with this prefix. None means no bound |
+| `ttl` | a `timedelta`, or milliseconds, after which the key expires |
+| `expect` | the version from [`get_versioned`](#dbget_versioned) that the key must have, or 0 for a missing key |
+| `sync` | True waits for the disk, and None follows the database's `durability`. A cluster always waits |
+| `family` | a family's handle, name or id. None is the plain family |
+| `timeout_s` | on a cluster, the limit for this call instead of the client's |
+| `read` | on a cluster, `"follower"` lets a follower answer |"""
+RELATED = [
+    group.split()
+    for group in (
+        "get get_many get_versioned ttl",
+        "put put_many update setdefault",
+        "delete delete_range clear pop popitem",
+        "scan iterator count watch",
+        "transaction run write_batch write write_if",
+        "commit rollback",
+        "snapshot at timestamp refresh",
+        "family families drop_family",
+        "sync flush compact",
+        "checkpoint export_sst ingest_sst",
+        "check verify",
+        "seek seek_for_prev seek_first seek_last",
+    )
+]
+"""Members of one class that link to each other."""
+UNDOCUMENTED = {"sequence": "The number of the newest write that this handle sees. Every write has a higher one."}
+"""Compiled attributes, which cannot have a docstring."""
 SETUP = """import asyncio
 from datetime import timedelta
 from pathlib import Path
@@ -147,6 +181,8 @@ def example_for(entry: Entry) -> Entry | None:
 
 
 def description(entry: Entry) -> str:
+    if entry.member in UNDOCUMENTED:
+        return UNDOCUMENTED[entry.member]
     texts = (inspect.getdoc(each.value) or "" for each in _counterparts(entry))
     return next((text for text in texts if text and not text.startswith("D.")), "")  # "D." begins those of `Mapping`
 
@@ -176,9 +212,10 @@ def pages() -> dict[str, str]:
     for page, (title, _) in API.items():
         parts = [f"# {title}"]
         if page == "embedded":
-            parts += ["The examples are tested, and begin in this state:", f"```python\n{SETUP}\n```"]
+            parts += ["The examples are tested, and begin in this state:", f"```python\n{SETUP}\n```", COMMON]
         elif page != "errors":
             parts.append("The examples begin in [this state](embedded.md), and `address` is that of a coordinator.")
+            parts.append("[Common parameters](embedded.md#common-parameters) are described once.")
         parts += [part for entry in entries() if entry.page == page for part in _entry(entry)]
         found[f"{page}.md"] = "\n\n".join(parts) + "\n"
     return found
@@ -188,7 +225,7 @@ def _entry(entry: Entry) -> Iterator[str]:
     yield f"## `{entry.name}`" if entry.owner is None else f"### `{entry.name}{'()' * entry.is_callable}`"
     if inspect.isclass(entry.value) and issubclass(entry.value, BaseException):
         yield _linked("Subclass of " + ", ".join(f"`{base.__name__}`" for base in entry.value.__bases__) + ".", entry)
-    signature = _signature(entry.member if entry.owner else entry.name, entry.value) if entry.is_callable else ""
+    signature = _signature(entry) if entry.is_callable else ""
     yield from (signature, _linked(_prose(description(entry)), entry))
     if re.search(r"\bttl[:=]", signature):
         yield TTL_WARNING
@@ -196,6 +233,11 @@ def _entry(entry: Entry) -> Iterator[str]:
         yield f"```pycon\n{EXAMPLES[entry.name]}\n```"
     elif example is not None:
         yield f"See {example.link()} for an example."
+    if entry.owner is not None and entry.page != "tools":
+        names = (name for group in RELATED if entry.member in group for name in group if name != entry.member)
+        related = filter(None, (_by_name().get(f"{entry.owner.__name__}.{name}") for name in names))
+        if links := [each.link(each.member) for each in related]:
+            yield f"See also {', '.join(links)}."
     if entry.owner is None and (members := [each for each in entries() if each.owner is entry.value]):
         rows = [f"| {each.link(each.member)} | {_prose(_first_sentence(description(each)))} |" for each in members]
         yield "\n".join(["| Member | Summary |", "|---|---|", *rows])
@@ -220,13 +262,68 @@ def _linked(text: str, entry: Entry) -> str:
     return re.sub(r"(?s)```.*?```|`([\w.]+)`|`[^`]*`|\b([A-Z]\w+)\b", link, text)
 
 
-def _signature(name: str, function: Any) -> str:
+@functools.cache
+def _declared_classes() -> dict[str, ast.ClassDef]:
+    """Return the classes in the stubs of the engine's compiled handles, and the options of typed views."""
+    compiled = Path(nokv.__file__).parent / "_ext"
+    paths = [*compiled.glob("db/*.pyi"), *compiled.glob("read/*.pyi"), compiled / "base/batch.pyi", options.__file__]
+    nodes = (node for path in paths for node in ast.parse(Path(path).read_text("utf-8")).body)
+    return {node.name: node for node in nodes if isinstance(node, ast.ClassDef)}
+
+
+def _declarations(name: str) -> list[ast.stmt]:
+    """Return the statements of a class of `_declared_classes`, followed by those of its bases."""
+    if (node := _declared_classes().get(name)) is None:
+        return []
+    return [*node.body, *(found for base in node.bases for found in _declarations(ast.unparse(base)))]
+
+
+def _with_stub_types(signature: inspect.Signature, entry: Entry) -> inspect.Signature:
+    """Annotate a compiled method from its stub. Overloads become unions."""
+    kinds = [kind for kind in getattr(entry.owner, "__mro__", ()) if entry.member in vars(kind)][:1]
+    stubs = [
+        node
+        for kind in kinds
+        if kind.__module__.startswith("nokv._ext.")
+        for node in _declarations(kind.__name__)
+        if isinstance(node, ast.FunctionDef) and node.name == entry.member
+    ]
+
+    def union(nodes: Iterable[ast.expr | None]) -> Any:
+        texts = (re.sub(r"Literal\[(True|False)]", "bool", ast.unparse(node)) for node in nodes if node is not None)
+        parts = dict.fromkeys(part for text in texts for part in re.split(r" \| (?![^\[]*])", text))
+        return " | ".join(sorted(parts, key="None".__eq__)) or signature.empty
+
+    if not stubs:
+        return signature
+    arguments = [node for stub in stubs for node in ast.walk(stub.args) if isinstance(node, ast.arg)]
+    parameters = [
+        parameter.replace(annotation=union(node.annotation for node in arguments if node.arg == name))
+        for name, parameter in signature.parameters.items()
+    ]
+    return signature.replace(parameters=parameters, return_annotation=union(stub.returns for stub in stubs))
+
+
+def _unpacked(parameter: inspect.Parameter) -> list[inspect.Parameter]:
+    """Return the keyword parameters that `**options: Unpack[...]` stands for, or else the parameter itself."""
+    found = re.fullmatch(r"Unpack\[(\w+)]", str(parameter.annotation))
+    return [
+        inspect.Parameter(
+            ast.unparse(node.target), parameter.KEYWORD_ONLY, default=..., annotation=ast.unparse(node.annotation)
+        )
+        for node in _declarations(found[1] if found else "")
+        if isinstance(node, ast.AnnAssign)
+    ] or [parameter]
+
+
+def _signature(entry: Entry) -> str:
+    name = entry.member if entry.owner else entry.name
     try:
-        signature = inspect.signature(function)
+        signature = _with_stub_types(inspect.signature(entry.value), entry)
     except ValueError:  # compiled without a signature
         return f"```python\n{name}(...)\n```"
-    without_self = signature.replace(parameters=[p for p in signature.parameters.values() if p.name != "self"])
-    text = f"{'async ' * inspect.iscoroutinefunction(function)}{name}{without_self}"
+    parameters = [each for p in signature.parameters.values() if p.name != "self" for each in _unpacked(p)]
+    text = f"{'async ' * inspect.iscoroutinefunction(entry.value)}{name}{signature.replace(parameters=parameters)}"
     if len(text) > SIGNATURE_WIDTH:  # one parameter per line; a comma before "name:", "name=" or "*" ends one
         text = re.sub(r", (?=\*|\w+[:=])", ",\n    ", text).replace("(", "(\n    ", 1)
     text = re.sub(r"(: |-> )(['\"])(.*?)\2", r"\1\3", text)  # annotations are strings

@@ -83,6 +83,14 @@ def test_every_method_of_the_reference_has_a_description_and_an_example():
     assert not {f"DB.{name}" for name in INTERNALS} & {entry.name for entry in entries}
 
 
+def test_the_reference_shows_types_the_unit_of_ttl_and_related_methods():
+    page = reference.pages()["embedded.md"]
+    for name in ("DB.put", "Family.put", "Typed.put", "Typed.put_many"):
+        entry = page.partition(f"### `{name}()`")[2].partition("\n#")[0]
+        assert "sync: bool | None" in entry and reference.TTL_WARNING in entry and "See also" in entry, name
+    assert "uint64" not in page
+
+
 @pytest.mark.parametrize("name", reference.example_names(cluster=False))
 def test_an_example(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
