@@ -74,7 +74,6 @@ class EtcdServer:
         self._serves_clients = serves_clients
         self._vitals = vitals
         self._parts = AsyncExitStack()
-        self._has_started = False
 
     async def start(self) -> None:
         """Start the member. A sole member serves requests on return, but one of several may still wait for
@@ -96,7 +95,7 @@ class EtcdServer:
         if config.urls is not None:
             await identify(config, config.urls, ports.files, PeerCalls(ports, config.urls, ask_s).ask_at)
         directory = Directory(config.workdir, config.node_id, ports.files, ports.executor, config.engine_options)
-        parts.callback(self._close, directory)
+        parts.callback(directory.close)
         directory.refuse_ignored_restore()
         roster = directory.machine.roster
         listening = self._listen(roster) if config.urls is None else self._listen_at(config.urls)
@@ -162,12 +161,6 @@ class EtcdServer:
         task = loop.create_task(membership.run())
         task.add_done_callback(self._ended)
         parts.push_async_callback(self._resign, task)
-        self._has_started = True
-
-    def _close(self, directory: Directory) -> None:
-        directory.close()
-        if self._has_started and self.node.host.failure is None:
-            self.membership.stopped()
 
     def _listen(self, roster: Roster) -> tuple[Any, Any, str, str]:
         """Open the ports, and return (client server, peer server, advertised peer address, advertised

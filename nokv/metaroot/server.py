@@ -273,7 +273,6 @@ class RootServer:
         if self._server is not None:
             await self._server.stop(grace=0.2)
             self._server = None
-        failed = self._host is None or self._host.failure is not None
         if self._host is not None:
             self._host.stop()
             self._host = None
@@ -283,8 +282,6 @@ class RootServer:
         if self._db is not None:
             self._db.close()
             self._db = None
-            if not failed:
-                self.driver.stopped()
 
     # -- the MemberHost interface (membership/node.py) -----------------------------------------------------------------
     def _refuse(self, error: NoKVError) -> None:

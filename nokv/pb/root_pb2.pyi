@@ -406,7 +406,7 @@ class RootStatusRequest(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., directory: _Optional[str] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class RootStatusResponse(_message.Message):
-    __slots__ = ("node_id", "leader_id", "leader_address", "term", "commit_index", "applied_index", "last", "members", "first_revision", "cluster_id", "format", "standing", "reason", "directory", "peer_id", "last_index", "last_term", "roots", "copied", "founders", "release", "incarnations", "witnessed")
+    __slots__ = ("node_id", "leader_id", "leader_address", "term", "commit_index", "applied_index", "last", "members", "first_revision", "cluster_id", "format", "standing", "reason", "directory", "peer_id", "last_index", "last_term", "roots", "copied", "founders", "release", "incarnations")
     class IncarnationsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -436,7 +436,6 @@ class RootStatusResponse(_message.Message):
     FOUNDERS_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
-    WITNESSED_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     leader_id: int
     leader_address: str
@@ -459,8 +458,7 @@ class RootStatusResponse(_message.Message):
     founders: _containers.RepeatedCompositeFieldContainer[RootPeer]
     release: _meta_pb2.Release
     incarnations: _containers.ScalarMap[str, int]
-    witnessed: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., members: _Optional[_Iterable[_Union[RootMember, _Mapping]]] = ..., first_revision: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format: _Optional[int] = ..., standing: _Optional[str] = ..., reason: _Optional[str] = ..., directory: _Optional[str] = ..., peer_id: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., copied: bool = ..., founders: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., incarnations: _Optional[_Mapping[str, int]] = ..., witnessed: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., members: _Optional[_Iterable[_Union[RootMember, _Mapping]]] = ..., first_revision: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format: _Optional[int] = ..., standing: _Optional[str] = ..., reason: _Optional[str] = ..., directory: _Optional[str] = ..., peer_id: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., copied: bool = ..., founders: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., incarnations: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class RootMember(_message.Message):
     __slots__ = ("node_id", "address", "voter", "peer_id", "match_index", "active")

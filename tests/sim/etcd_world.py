@@ -25,7 +25,7 @@ from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
 from nokv.testing.network import SimNetwork
 from tests.etcd_history import Workload
-from tests.sim.control.disks import copied
+from tests.sim.control.disks import copied, is_outdated
 from tests.sim.control.host import Life, SimClock, VirtualLoop, discard, unwind
 from tests.sim.control.node import Process
 from tests.sim.control.transport import Links, RaftPort, RpcNetwork, WorldScheduler
@@ -263,10 +263,14 @@ class Faults:
         member.life.call_soon(member.server.services.unary[METHODS["MoveLeader"].path], request, ANONYMOUS, id)
 
     def disk(self, member: MemberProcess) -> None:
-        """Replace the member's disk with an empty one or an old copy."""
+        """Replace the member's disk with an empty one or with a copy that the others know to be old."""
         if len(self.world.ids) > 1 and self.world.is_whole():
             member.kill()
-            member.files = self.backups.pop(member.node_id, None) or CrashFiles(seed=self.rng.getrandbits(32))
+            backup = self.backups.pop(member.node_id, None)
+            others = [other.files for other in self.world.members.values() if other is not member]
+            if backup is None or not is_outdated(backup, member.config.workdir, member.node_id, others):
+                backup = CrashFiles(seed=self.rng.getrandbits(32))
+            member.files = backup
             member.files.crash_at = self.rng.choice([None, self.rng.randrange(200)])
 
 

@@ -14,6 +14,7 @@ FOUND_BY: dict[int, str] = {
     23: "calls whose time is short always began at the first meta-root: stopped, it hid the others for ever",
     208: "a member that had lost its log asked only those for the leader that voted when the log ended",
     65: "a meta-root that had moved and leads asked the others for the leader, who sent it to its old address",
+    51: "a copy from before the first start founded the cluster again, and a replaced member waited forever",
     171: "a coordinator that had been silent was left out after it had taken over the lease",
     485: "a copy took part beside its original, which had moved, because all others had been restored from copies",
     493: "a member that moved while there was no leader was not found by the one that waited for it",
@@ -25,8 +26,7 @@ SLICE = {
     "take_beyond_fence": range(1),
     "tail_skips_after_state": range(1),
     "restore_forgets_changes": range(1, 2),
-    "forgetful_members_vote": range(6, 7),
-    "copies_feel_at_home": range(1, 2),
+    "forgetful_members_vote": range(3, 4),
     "strangers_are_served": range(1),
 }
 """Seeds that are known to find each mutant quickly. The full search is a long test."""

@@ -14,6 +14,7 @@ from nokv.etcd.core.machine import Machine
 from nokv.etcd.core.watches import Watches
 from nokv.etcd.member.node import EtcdNode
 from nokv.etcd.member.requests import answer
+from nokv.multiraft.membership.driver import RENEW_S, MembershipDriver
 from nokv.multiraft.raftlog import RaftLog
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError
@@ -137,6 +138,7 @@ async def test_strangers_and_twins_are_refused(world: World) -> None:
 @scenario()
 async def test_an_old_copy_and_a_lagging_member_do_not_outvote_a_write(world: World) -> None:
     old = copied(world.members[2].files, 1)
+    await asyncio.sleep(RENEW_S + 2)  # A newer copy looks like the disk after a power cut.
     world.members[3].kill()
     await world.call(1, "Put", key=b"k", value=b"new")
     world.members[1].kill()
@@ -148,6 +150,12 @@ async def test_an_old_copy_and_a_lagging_member_do_not_outvote_a_write(world: Wo
     await refused("timed out", value(world, 3))
     await world.whole()
     assert [await value(world, node_id) for node_id in world.ids] == [b"new"] * 3
+
+
+def test_the_old_copy_does_harm_if_incarnations_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MembershipDriver, "met", lambda *arguments: None)
+    with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
+        test_an_old_copy_and_a_lagging_member_do_not_outvote_a_write()
 
 
 @scenario()

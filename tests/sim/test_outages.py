@@ -372,10 +372,12 @@ def test_the_log_that_is_kept_for_a_member_has_a_bound() -> None:
     in_etcd(script, log_bytes_max=10_000)
 
 
+@pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.parametrize("others_run", [1, 2])
-def test_a_member_that_was_moved_after_a_clean_stop_keeps_its_vote(others_run: int) -> None:
+def test_a_member_that_was_moved_file_by_file_keeps_its_vote(others_run: int, clean: bool) -> None:
     async def script(world: World) -> None:
-        await stop(world, *[3][: 2 - others_run], 2)
+        await stop(world, *[3][: 2 - others_run], *[2][:clean])
+        world.members[2].kill()
         world.members[2].files = copied(world.members[2].files, 1)
         world.members[2].start()
         await world.until(lambda: world.members[2].running and not world.members[2].server.waits_for(), 5)
@@ -385,9 +387,9 @@ def test_a_member_that_was_moved_after_a_clean_stop_keeps_its_vote(others_run: i
     in_etcd(script)
 
 
-@pytest.mark.parametrize("age", ["a restart", "a quarter of an hour"])
+@pytest.mark.parametrize("age", ["a restart", "a minute"])
 def test_a_disk_that_was_rolled_back_as_a_whole_does_not_outvote_a_write(age: str) -> None:
-    """The files have their old inodes, so only the memory of member 3 reveals the copy."""
+    """Only the memory of member 3 reveals the copy."""
 
     async def script(world: World) -> None:
         second = world.members[2]
@@ -397,7 +399,7 @@ def test_a_disk_that_was_rolled_back_as_a_whole_does_not_outvote_a_write(age: st
         await world.whole()
         if age != "a restart":
             for member in world.members.values():
-                member.server.membership._driver._renew_at_s -= 900
+                member.server.membership._driver._renew_at_s -= 60
         await asyncio.sleep(3)
         world.members[3].kill()
         await world.call(1, "Put", key=b"k", value=b"new")
@@ -405,24 +407,6 @@ def test_a_disk_that_was_rolled_back_as_a_whole_does_not_outvote_a_write(age: st
         second.kill()
         second.files = old
         second.start(), world.members[3].start()
-        await asyncio.sleep(1)
-        with pytest.raises(RpcError, match="timed out"):
-            await world.call(3, "Range", key=b"k")
-        await world.whole()
-        assert (await world.call(2, "Range", key=b"k")).kvs[0].value == b"new"
-
-    in_etcd(script)
-
-
-def test_a_cleanly_stopped_copy_waits_if_no_member_has_seen_its_last_run() -> None:
-    async def script(world: World) -> None:
-        await stop(world, 3, 2)
-        old = copied(world.members[2].files, 1)
-        world.members[2].start()
-        await world.call(1, "Put", key=b"k", value=b"new")
-        await stop(world, 1, 2)
-        world.members[2].files = old
-        world.members[2].start(), world.members[3].start()
         await asyncio.sleep(1)
         with pytest.raises(RpcError, match="timed out"):
             await world.call(3, "Range", key=b"k")

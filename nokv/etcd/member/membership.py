@@ -102,10 +102,10 @@ class Membership:
     def _introduction(self) -> Introduction:
         """Identify this member to another.
 
-        A copy omits its directory id until it takes part, because the original may still be running.
+        It omits its directory id until it takes part, because this may be a copy whose original is still running.
         """
         driver = self._driver
-        directory = "" if driver.record.copied and not driver.takes_part else driver.record.directory
+        directory = "" if driver.may_have_original else driver.record.directory
         return Introduction(self._id, self._peer_address, directory, driver.incarnation)
 
     def _local_member(self) -> LocalMember:
@@ -138,10 +138,6 @@ class Membership:
                 await self._ask(nodes)
             await asyncio.sleep(ANNOUNCE_S)
 
-    def stopped(self) -> None:
-        """Record a clean stop. Call this after the directory was closed."""
-        self._driver.stopped()
-
     async def step(self) -> None:
         node = self._node
         if self._driver.must_rejoin:
@@ -171,7 +167,7 @@ class Membership:
         found = self._driver.decide(me, [one.report for one in statuses], self.others)
         self._driver.note_round(found, now() - asked_s)
         self._peers.ask_s = self._driver.ask_s
-        if self._driver.record.copied and found.verdict is Verdict.RUN:
+        if found.verdict is Verdict.RUN:
             await self._refuse_if_original_runs(statuses)
         if found.verdict is Verdict.REFUSE:
             raise MemberRefused(found.reason, hint=_ADD_HINT)
@@ -199,7 +195,10 @@ class Membership:
         recorded = {one.report.roots[self._id].address for one in statuses if self._id in one.report.roots}
         for address in sorted(recorded - {"", self._peer_address}):
             there = await self._peers.ask_at(address, self._introduction())
-            if there is not None and self._driver.record.directory == there.directory and not there.report.copied:
+            if there is None or there.directory != self._driver.record.directory or there.report.copied:
+                continue
+            # A process that does not take part yet may be this one, under another name.
+            if there.directory in there.report.incarnations or there.report.knows_leader or self._driver.record.copied:
                 raise MemberRefused(f"member {self._id} runs at {address}: stop that one first")
 
     def _obstacle_to_founding(self, statuses: list[MemberStatus]) -> str:
@@ -327,7 +326,6 @@ class Membership:
             members=sorted(roster.members or node.config.peers),
             matches={peer_id: one.match for peer_id, one in progress.items()},
             incarnations=self._driver.incarnations(),
-            witnessed=self._driver.witnessed(),
         )
         return MemberStatus(report, me.directory, roster.origin, node.machine.applied.index, node.config.token)
 

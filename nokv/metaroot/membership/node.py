@@ -190,7 +190,8 @@ class MemberNode:
         reports = [report_from_pb(answer) for answer in answers]
         found = driver.decide(self._host.local_member(), reports, others)
         driver.note_round(found, now() - asked_s)
-        if driver.record.copied and (original := await self._address_of_original(answers)):
+        may_start = driver.record.copied or found.verdict is Verdict.RUN
+        if may_start and (original := await self._address_of_original(answers)):
             self._refuse(_in_use(self._node.node_id, original))
         elif found.verdict is Verdict.WAIT:
             self._set_standing("founding" if not self._host.local_member().last_index else "checking", found.reason)
@@ -214,14 +215,16 @@ class MemberNode:
             self._begin(found.verdict, found.floor)
 
     async def _address_of_original(self, answers: Sequence[root_pb2.RootStatusResponse]) -> str:
-        """Return the address at which the original of this copied directory is running, or "" if none is found."""
+        """Return the address at which another process runs on this directory's original, or "" if none is found."""
         own = self._node.node_id
         addresses = {member.address for answer in answers for member in answer.members if member.node_id == own}
         async with self._client([own]) as client:
             for address in sorted(addresses - {"", self._address}):
                 with suppress(NoKVError):
                     answer = await client.status_message(address, timeout_s=self._driver.ask_s)
-                    if (answer.node_id, answer.directory) == (own, self._driver.record.directory):
+                    same = (answer.node_id, answer.directory) == (own, self._driver.record.directory)
+                    # A process that is no member yet may be this one, under another name.
+                    if same and (answer.standing != "checking" or self._driver.record.copied):
                         return address
         return ""
 
@@ -251,6 +254,8 @@ class MemberNode:
         """As a follower, tell the leader about a new address, and find out whether this member was removed."""
         node = self._node
         known = node.machine.state.roots.get(node.node_id)
+        if known is not None and known.address and known.peer_id > self._driver.record.peer_id:
+            return self._abandon_identity("another directory has taken its place")
         if node.machine.state.cluster_id and (known is None or known.address not in ("", self._address)):
             # The others may know only the old address, and may be unable to elect a leader without this member, so it
             # has to contact them first.
@@ -335,7 +340,6 @@ class MemberNode:
             directory=me.directory,
             copied=self._driver.record.copied,
             incarnations=self._driver.incarnations(),
-            witnessed=self._driver.witnessed(),
             peer_id=me.peer_id,
             last_index=me.last_index if self.standing == "member" or not self._driver.must_rejoin else 0,
             last_term=me.last_term,
@@ -379,8 +383,7 @@ class MemberNode:
         if not nodes:
             return []
         driver = self._driver
-        # A copy does not announce its address before it takes part, because the original may still be running.
-        me = (0, "") if driver.record.copied and not driver.takes_part else (self._node.node_id, self._address)
+        me = (0, "") if driver.may_have_original else (self._node.node_id, self._address)
         incarnation = (driver.record.directory, driver.incarnation)
 
         async def ask(client: RootClient, node_id: int, address: str) -> None:

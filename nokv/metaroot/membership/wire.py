@@ -26,7 +26,6 @@ def report_from_pb(message: root_pb2.RootStatusResponse) -> Report:
         members=sorted(member.node_id for member in message.members),
         matches={member.peer_id: member.match_index for member in message.members if member.peer_id},
         incarnations=dict(message.incarnations),
-        witnessed=tuple(message.witnessed),
     )
 
 

@@ -6,17 +6,15 @@ takes part, a member compares its directory with the reports of the others:
 
     all members answered, and none has a log          FOUND    the first start of the cluster
     its log is consistent with a majority's reports   RUN      an ordinary restart
-    it was moved after a clean stop                   RUN      if all answer, or a majority that saw it run
-    its directory is a copy, as are most others       RUN      with a vote floor; all were moved together
+    its directory is an old copy, as are most others  RUN      with a vote floor; all were restored together
     it has no log, or less than the others recorded   REJOIN   it gets a new peer id and is rebuilt
     it is not a member                                REFUSE
 
 The old peer id of a rejoining member no longer counts, so the remaining members must form a majority without it.
 
-Each start is a new *incarnation*, whose number the other members remember. A directory with a lower number is an old
-copy. That leaves one case open: a copy that is newer than everything that the members who answer have seen. Its
-content is the same as after a power cut. So a directory whose files have new inodes is treated as a copy too, unless it
-was stopped cleanly and the others confirm that no incarnation followed.
+A member takes a new *incarnation* at each start and once a minute, and the other members remember its number. A
+directory with a lower number is an old copy. A copy that is newer than everything that the members who answer have seen
+cannot be recognised: its content is the same as after a power cut, and then the member must vote.
 """
 
 from __future__ import annotations
@@ -95,8 +93,7 @@ NO_FLOOR = Floor()
 class LocalMember:
     """This member's own state.
 
-    `copied` is True if its directory may have been copied or restored from a backup. `stopped` is True if its last
-    `incarnation` ended with a clean stop.
+    `copied` is True if its directory is known to be an old copy.
     """
 
     node_id: int
@@ -109,7 +106,6 @@ class LocalMember:
     noun: str = "meta-root"
     """The word for a member in messages."""
     incarnation: int = 0
-    stopped: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,8 +114,7 @@ class Report:
 
     `matches` maps peer ids to their acknowledged log index, and only a leader fills it. `empty` is True if the member
     has no log or, for release 0.1.0, which creates its log at once, a log without events. `incarnations` maps directory
-    ids to the newest incarnation that it knows of, and has its own while it takes part. `witnessed` lists those that
-    the reporting process has itself seen running.
+    ids to the newest incarnation that it knows of, and has its own while it takes part.
     """
 
     node_id: int
@@ -136,7 +131,6 @@ class Report:
     members: Collection[int] = ()
     matches: Mapping[int, int] = field(default_factory=dict)
     incarnations: Mapping[str, int] = field(default_factory=dict)
-    witnessed: Collection[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,7 +156,8 @@ def judge(me: LocalMember, reports: Sequence[Report], others: Collection[int]) -
     missing = sorted(set(others) - {report.node_id for report in reports})
     if me.last_index:
         return _judge_log(me, reports, others, missing)
-    if any(report.founders.get(me.node_id) == me.directory and not me.peer_id for report in known):
+    never_ran = not (me.peer_id or newest_incarnation(me, reports))
+    if never_ran and any(report.founders.get(me.node_id) == me.directory for report in known):
         return Judgement(Verdict.FOUND)  # Another founder started first, and recorded this directory.
     if known:
         entries = [r.roots[me.node_id] for r in known if me.node_id in r.roots]
@@ -191,28 +186,17 @@ def _judge_log(me: LocalMember, reports: Sequence[Report], others: Collection[in
             text = f"its log ends at entry {me.last_index}, and it has acknowledged entry {match}"
             return Judgement(Verdict.REJOIN, text)
     majority = (len(others) + 1) // 2 + 1
-    outdated = newest_incarnation(me, reports) > me.incarnation
-    if not (me.copied or outdated):
+    if not me.copied and newest_incarnation(me, reports) == me.incarnation:
         if len(reports) + 1 >= majority:
             return Judgement(Verdict.RUN)
         return Judgement(Verdict.WAIT, f"no majority can be reached: {_names(me, missing)} did not answer")
     all_have_logs = not missing and not any(report.empty for report in reports)
-    if me.stopped and not outdated:
-        if all_have_logs:
-            return Judgement(Verdict.RUN, floor=_floor(me, reports))
-        if sum(report.node_id in others and _saw_last_run(report, me) for report in reports) + 1 >= majority:
-            return Judgement(Verdict.RUN)
     if any(report.leads or report.knows_leader for report in reports):
         return Judgement(Verdict.REJOIN, "its directory was copied or restored, and may lack what it acknowledged")
     if not all_have_logs or sum(not report.copied for report in reports) >= majority:
         who = f", or for {_names(me, missing)}" if missing else ""
         return Judgement(Verdict.WAIT, f"its directory was copied or restored: it waits for a leader{who}")
     return Judgement(Verdict.RUN, floor=_floor(me, reports))
-
-
-def _saw_last_run(report: Report, me: LocalMember) -> bool:
-    """Return True if the reporter has run since this directory's last incarnation, and so would know of a later one."""
-    return me.directory in report.witnessed and report.incarnations.get(me.directory) == me.incarnation
 
 
 def _floor(me: LocalMember, reports: Sequence[Report]) -> Floor:

@@ -2,9 +2,8 @@
 
     root/MEMBER.json         the random id of the directory, and the member that it belongs to
     root/INCARNATIONS.json   how often this member has started, and what it remembers of the other members' starts
-    root/HOME.json           the inode that MEMBER.json had when it was written
 
-decide.py explains how they reveal a copy. Owners, modes and times play no part.
+decide.py explains how they reveal a copy. Owners, modes, times and inode numbers play no part.
 """
 
 from __future__ import annotations
@@ -29,6 +28,7 @@ __all__ = [
 
 MEMBER_FILE = "root/MEMBER.json"
 HOME_FILE = "root/HOME.json"
+"""Only releases up to 0.3.0 use this file, and they write it again if it is missing or its stamp is outdated."""
 INCARNATIONS_FILE = "root/INCARNATIONS.json"
 FORMAT = 1
 MEMBER_BYTES_MAX = 16 << 10
@@ -39,7 +39,7 @@ class MemberRecord:
     """The contents of MEMBER.json.
 
     `peer_id` is 0 if the directory has never been a member. `founders` maps the node ids of the cluster's founders to
-    their directory ids. `stamp` counts the writes. `copied` is not stored but detected by `read_member`.
+    their directory ids. `stamp` counts the writes. `copied` is not stored here: see `Incarnations.behind`.
     """
 
     directory: str
@@ -54,13 +54,12 @@ class MemberRecord:
 class Incarnations:
     """The contents of INCARNATIONS.json.
 
-    `own` rises at each start, and from time to time while the member runs. `stopped` means that this incarnation ended
-    with a clean stop. `behind` means that the directory is a copy that has not caught up yet. `others` maps the node id
-    of each other member to its directory id and its newest known incarnation.
+    `own` rises at each start, and from time to time while the member runs. `behind` means that the directory is an
+    old copy that has not caught up yet. `others` maps the node id of each other member to its directory id and its
+    newest known incarnation.
     """
 
     own: int = 0
-    stopped: bool = False
     behind: bool = False
     others: dict[int, tuple[str, int]] = field(default_factory=dict)
 
@@ -96,14 +95,9 @@ def read_member(workdir: str, files: Files) -> MemberRecord | None:
     try:
         founders = {int(node_id): str(directory) for node_id, directory in fields["founders"].items()}
         cluster_id = str(fields.get("cluster_id", ""))
-        record = MemberRecord(str(fields["directory"]), int(fields["peer_id"]), founders, cluster_id, fields["stamp"])
+        return MemberRecord(str(fields["directory"]), int(fields["peer_id"]), founders, cluster_id, fields["stamp"])
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise Corruption(f"not a member file: {type(error).__name__}: {error}", path=path) from error
-    home = f"{workdir}/{HOME_FILE}"
-    location = _read(home, files) if files.exists(home) else {}
-    if location.get("stamp") != record.stamp:  # The process died between writing the two files.
-        return _record_location(workdir, record, files)
-    return replace(record, copied=location.get("inode") != files.identity(path)[1])
 
 
 def write_member(workdir: str, record: MemberRecord, files: Files) -> MemberRecord:
@@ -118,13 +112,6 @@ def write_member(workdir: str, record: MemberRecord, files: Files) -> MemberReco
         "stamp": record.stamp,
     }
     _write(f"{workdir}/{MEMBER_FILE}", fields, files)
-    return _record_location(workdir, record, files)
-
-
-def _record_location(workdir: str, record: MemberRecord, files: Files) -> MemberRecord:
-    _, inode, _, changed_ns, _ = files.identity(f"{workdir}/{MEMBER_FILE}")
-    fields = {"stamp": record.stamp, "inode": inode, "changed_ns": changed_ns}  # Release 0.3.0 compares the time too.
-    _write(f"{workdir}/{HOME_FILE}", fields, files)
     return record
 
 
@@ -136,7 +123,7 @@ def read_incarnations(workdir: str, files: Files) -> Incarnations:
     fields = _read(path, files)
     try:
         others = {int(node_id): (str(name), int(number)) for node_id, (name, number) in fields["others"].items()}
-        return Incarnations(int(fields["own"]), bool(fields["stopped"]), bool(fields["behind"]), others)
+        return Incarnations(int(fields["own"]), bool(fields["behind"]), others)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise Corruption(f"not a member file: {type(error).__name__}: {error}", path=path) from error
 
@@ -144,5 +131,5 @@ def read_incarnations(workdir: str, files: Files) -> Incarnations:
 def write_incarnations(workdir: str, known: Incarnations, files: Files) -> None:
     """Durably replace the incarnations."""
     others = {str(node_id): list(entry) for node_id, entry in sorted(known.others.items())}
-    fields = {"own": known.own, "stopped": known.stopped, "behind": known.behind, "others": others}
+    fields = {"own": known.own, "behind": known.behind, "others": others}
     _write(f"{workdir}/{INCARNATIONS_FILE}", fields, files)

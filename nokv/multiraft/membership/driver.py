@@ -43,7 +43,7 @@ ASK_S = 1.0
 ASK_GROWTH_MAX = 4
 ANNOUNCE_S = 0.2
 """The interval at which a server calls `uninformed`."""
-RENEW_S = 600.0
+RENEW_S = 60.0
 """A running member takes a new incarnation at this interval, so that a copy of its directory soon counts as old."""
 REMIND_S = 1.0
 REMEMBERED_MAX = 64
@@ -94,7 +94,6 @@ class MembershipDriver:
         self._floor = NO_FLOOR
         self._known = Incarnations()
         self._newest = 0  # the newest incarnation of this directory that any member has reported
-        self._witnessed: set[int] = set()  # the members whose entry in `_known` this process has seen running
         self._informed: set[int] = set()  # the members that know this incarnation
         self._renew_at_s: float | None = None
         self._remind_at_s = 0.0
@@ -104,7 +103,7 @@ class MembershipDriver:
         found = read_member(self._workdir, self._files)
         if found is not None:
             self._known = read_incarnations(self._workdir, self._files)
-            self.record = replace(found, copied=found.copied or self._known.behind)
+            self.record = replace(found, copied=self._known.behind)
         return found is not None
 
     def save(self, record: MemberRecord) -> None:
@@ -117,14 +116,14 @@ class MembershipDriver:
         """Describe this member as if it had no log. The caller adds the position of its log."""
         record = self.record
         me = LocalMember(self._node_id, record.peer_id, record.directory, copied=record.copied, noun=self._noun)
-        return replace(me, incarnation=self._known.own, stopped=self._known.stopped)
+        return replace(me, incarnation=self._known.own)
 
     def decide(self, me: LocalMember, reports: Sequence[Report], others: Collection[int]) -> Judgement:
         """Decide how this member starts, and remember how far a copied directory must catch up."""
         self._newest = max(self._newest, newest_incarnation(me, reports))
         if self._newest > me.incarnation:  # This stays true if the member that remembers it stops answering.
             self.record = replace(self.record, copied=True)
-            me = replace(me, copied=True, stopped=False)
+            me = replace(me, copied=True)
         judgement = judge(me, reports, others)
         self._floor = judgement.floor
         return judgement
@@ -145,16 +144,13 @@ class MembershipDriver:
     # -- incarnations -------------------------------------------------------------------------------------------------
     def begin(self) -> None:
         """Durably take a new incarnation. Call this before the member takes part in Raft."""
-        self._store(
-            replace(self._known, own=max(self._known.own, self._newest) + 1, stopped=False, behind=self.record.copied)
-        )
+        self._store(replace(self._known, own=max(self._known.own, self._newest) + 1, behind=self.record.copied))
         self.takes_part, self._informed, self._remind_at_s = True, set(), 0.0
 
-    def stopped(self) -> None:
-        """Record a clean stop. Call this after the last write to the log."""
-        if self.takes_part and not self.record.copied:
-            self._store_if_possible(replace(self._known, stopped=True))
-        self.takes_part = False
+    @property
+    def may_have_original(self) -> bool:
+        """True until a member with a log takes part. Its directory may be a copy whose original is still running."""
+        return bool(self.record.peer_id) and not (self.takes_part or self.must_rejoin)
 
     @property
     def incarnation(self) -> int:
@@ -165,10 +161,6 @@ class MembershipDriver:
         """Return the value for `Report.incarnations`."""
         return dict(self._known.others.values()) | ({self.record.directory: self._known.own} if self.takes_part else {})
 
-    def witnessed(self) -> list[str]:
-        """Return the value for `Report.witnessed`."""
-        return [directory for node_id, (directory, _) in self._known.others.items() if node_id in self._witnessed]
-
     def met(self, node_id: int, directory: str, incarnation: int) -> None:
         """Remember that another member runs as this incarnation, unless that is 0."""
         others, entry = self._known.others, (directory, incarnation)
@@ -178,8 +170,6 @@ class MembershipDriver:
         if directory != known_directory or incarnation > known:
             kept = [item for item in others.items() if item[0] != node_id][1 - REMEMBERED_MAX :]
             self._store_if_possible(replace(self._known, others=dict([*kept, (node_id, entry)])))
-        if self._known.others.get(node_id) == entry:
-            self._witnessed.add(node_id)
 
     def answered(self, report: Report, directory: str, announced: int) -> None:
         """Learn from the report of the member in `directory`, to which this one has `announced` an incarnation."""

@@ -1,12 +1,13 @@
 """Faults of a meta-root's identity: a new disk, an old copy, a copy beside the original, a new address, a non-member.
 
-Only one member at a time loses data, and only while all three vote, because Raft does not tolerate more.
+Only one member at a time loses data, and only while all three vote, because Raft does not tolerate more. A backup is
+restored only when the others know of a later incarnation, because until then it looks like the disk after a power cut.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from nokv.errors import MemberRefused, NoKVError
 from nokv.metaroot.client import RootClient
 from nokv.metaroot.events import StoreJoined
+from nokv.multiraft.membership.directory import read_incarnations
 from nokv.region import Store
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId
@@ -49,6 +51,17 @@ def copied(files: CrashFiles, seed: int) -> CrashFiles:
     return copy
 
 
+def is_outdated(backup: CrashFiles, workdir: str, node_id: int, others: Iterable[CrashFiles]) -> bool:
+    """Return True if the disks of all other members know of a later incarnation than that of this backup."""
+    own = read_incarnations(workdir, backup).own
+    return all(read_incarnations(workdir, _idle(files)).others.get(node_id, ("", 0))[1] > own for files in others)
+
+
+def _idle(files: CrashFiles) -> CrashFiles:
+    """Return a clone to read from, so that no crash point of the original is used up."""
+    return files.crash_clone("process", seed=0)
+
+
 class DiskFaults:
     """Injects these faults. It has its own random generator, so that it does not change the other faults' schedules."""
 
@@ -71,6 +84,7 @@ class DiskFaults:
 
     def begin(self) -> None:
         if self.kinds:
+            self.sim.loop.world_later(0.9, self._back_up)
             self.sim.loop.world_later(self.random.uniform(1.0, 2.5), self._next)
 
     def _next(self) -> None:
@@ -78,10 +92,14 @@ class DiskFaults:
         if sim.healing:
             return
         self._table()[self.random.choice(self.kinds)]()
-        for root in sim.roots:
-            if root.running and self.random.random() < 0.3:
-                root.backup = copied(root.files, self.random.getrandbits(32))
+        self._back_up()
         sim.loop.world_later(self.random.uniform(0.3, 1.5), self._next)
+
+    def _back_up(self) -> None:
+        for root in self.sim.roots:
+            if root.running and root.backup is None:
+                root.backup = copied(root.files, self.random.getrandbits(32))
+                root.server.driver._renew_at_s = root.server.driver._remind_at_s = 0.0  # as if a minute had passed
 
     def end(self) -> None:
         for twin in self.twins:
@@ -103,9 +121,13 @@ class DiskFaults:
             root = self.random.choice(self.sim.roots)
             self._replace_disk("wipe_root", root, CrashFiles(seed=self.random.getrandbits(32)))
 
+    def _has_old_backup(self, root: RootProcess) -> bool:
+        others = [other.files for other in self.sim.roots if other is not root]
+        return root.backup is not None and is_outdated(root.backup, root.config.workdir, root.node_id, others)
+
     def _restore(self) -> None:
         root = self.random.choice(self.sim.roots)
-        if self.whole() and root.backup is not None:
+        if self.whole() and self._has_old_backup(root):
             self._replace_disk("restore_root", root, root.backup)
             root.backup = None
 
@@ -126,7 +148,7 @@ class DiskFaults:
         """Start a copy of a running member beside it, at its own address."""
         sim = self.sim
         root = self.random.choice(sim.roots)
-        if not root.whole:
+        if not (root.whole and self._has_old_backup(root)):
             return
         sim._count("second_root")
         number = 40 + len(self.twins)
@@ -137,7 +159,7 @@ class DiskFaults:
             f"twin-{number}", number, sim.loop, sim.rpc, root.clock, rng,
             network=sim.network, checker=sim.checker, config=config,
         )  # fmt: skip
-        twin.files = copied(root.files, self.random.getrandbits(32))
+        twin.files = copied(root.backup, self.random.getrandbits(32))
         self.twins.append(twin)
         twin.start()
         sim.loop.world_later(TWIN_S, self._look, twin, root, root.life)

@@ -20,7 +20,6 @@ from nokv.coordinator.id_alloc import IdAllocator
 from nokv.coordinator.lease import LeaseCompetitor, LeaseStep
 from nokv.coordinator.node import CoordinatorNode
 from nokv.coordinator.tso import TsoAllocator
-from nokv.env.ports import Files
 from nokv.metaroot.client import RootClient, TailUpdate
 from nokv.metaroot.events import LeaseGranted, LeaseSealed, RootEvent
 from nokv.metaroot.machine import RootMachine
@@ -30,7 +29,6 @@ from nokv.metaroot.state import RootState
 from nokv.metaroot.wire import Checkpoint, RootBatch, encode_batch
 from nokv.multiraft.membership import driver as membership_module
 from nokv.multiraft.membership.decide import Judgement, LocalMember, Report, Verdict
-from nokv.multiraft.membership.directory import MemberRecord
 from nokv.multiraft.raftlog import RaftLog
 from nokv.rpc.callers import Redirector
 from nokv.rpc.cluster import ClusterId
@@ -215,14 +213,6 @@ def _forgetful_members_vote(original: Any) -> Any:
     return judge
 
 
-def _copies_feel_at_home(original: Any) -> Any:
-    def read_member(workdir: str, files: Files) -> MemberRecord | None:
-        found: MemberRecord | None = original(workdir, files)
-        return None if found is None else replace(found, copied=False)
-
-    return read_member
-
-
 def _strangers_are_served(original: Any) -> Any:
     def refusal(self: ClusterId, theirs: str) -> str:
         return ""
@@ -259,7 +249,6 @@ CONTROL_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "always_begin_at_the_first": ((Redirector, "_other", _always_begin_at_the_first),),
     "restore_forgets_changes": ((RootMachine, "restore", _restore_forgets_changes),),
     "forgetful_members_vote": ((membership_module, "judge", _forgetful_members_vote),),
-    "copies_feel_at_home": ((membership_module, "read_member", _copies_feel_at_home),),
     "strangers_are_served": ((ClusterId, "refusal", _strangers_are_served),),
     "moves_are_not_told": ((RootNode, "addresses", _moves_are_not_told),),
 }

@@ -63,14 +63,13 @@ REPLACED = Report(1, empty=False, last_index=60, roots={3: RootPeer(3, next_peer
 GONE = Report(1, empty=False, last_index=60, roots={3: RootPeer(3, 3, "", "")}, members=(1, 2))
 REMEMBERS = Report(1, empty=False, last_index=60, matches={3: 51})
 FIFTH = replace(OLD, incarnation=5)
-MOVED = replace(COPY, incarnation=5, stopped=True)
 KNOWS_5, KNOWS_6 = (replace(LOG_1, incarnations={"c": number}) for number in (5, 6))
-SAW_4, SAW_5, SAW_6 = (replace(LOG_1, incarnations={"c": number}, witnessed=["c"]) for number in (4, 5, 6))
 
 CASES: list[tuple[str, LocalMember, list[Report], Verdict]] = [
     ("the first start, all are here", NEW, [EMPTY_1, EMPTY_2], Verdict.FOUND),
     ("the first start, one is missing", NEW, [EMPTY_1], Verdict.WAIT),
     ("the first start, another was quicker", NEW, [FOUNDED], Verdict.FOUND),
+    ("a copy from before the first start", NEW, [replace(FOUNDED, incarnations={"c": 1})], Verdict.REJOIN),
     ("a new disk since the first start", LocalMember(3, 0, "z"), [FOUNDED], Verdict.REJOIN),
     ("a new disk, one old member answers", LocalMember(3, 0, "z"), [LOG_2], Verdict.REJOIN),
     ("a new disk, the other lost its own too", LocalMember(3, 0, "z"), [EMPTY_1, LOG_2], Verdict.REJOIN),
@@ -90,12 +89,6 @@ CASES: list[tuple[str, LocalMember, list[Report], Verdict]] = [
     ("the newest incarnation", FIFTH, [KNOWS_5], Verdict.RUN),
     ("an earlier incarnation, no leader", FIFTH, [KNOWS_6], Verdict.WAIT),
     ("an earlier incarnation, a leader", FIFTH, [LEADS, replace(KNOWS_6, node_id=2)], Verdict.REJOIN),
-    ("moved after a clean stop, all answer", MOVED, [LEADS, LOG_2], Verdict.RUN),
-    ("moved after a clean stop, one saw its last run", MOVED, [SAW_5], Verdict.RUN),
-    ("moved after a clean stop, the one that answers has restarted", MOVED, [KNOWS_5], Verdict.WAIT),
-    ("moved after a clean stop, the one that answers missed its last run", MOVED, [SAW_4], Verdict.WAIT),
-    ("moved after a clean stop, but the original ran again", MOVED, [SAW_6, LOG_2], Verdict.WAIT),
-    ("copied while it ran", replace(MOVED, stopped=False), [SAW_5], Verdict.WAIT),
 ]
 
 
@@ -120,29 +113,26 @@ def change_metadata(directory: Path) -> None:
         os.utime(path, (1, 1))
 
 
-def test_a_directory_knows_that_it_was_copied(tmp_path: Path) -> None:
+def change_inodes(directory: Path) -> None:
+    for path in [path for path in directory.rglob("*") if path.is_file()]:
+        shutil.copy(path, directory / "copy").rename(path)
+
+
+def test_the_member_files_depend_only_on_their_content(tmp_path: Path) -> None:
     files = OsFiles()
     home = tmp_path / "root-1"
     (home / "root").mkdir(parents=True)
     assert read_member(str(home), files) is None
     written = write_member(str(home), MemberRecord("d", 7, {1: "d", 2: "e"}), files)
     assert read_member(str(home), files) == written == MemberRecord("d", 7, {1: "d", 2: "e"}, stamp=1)
-    home.rename(tmp_path / "renamed")  # renaming a directory does not make it a copy
-    home = tmp_path / "renamed"
-    assert read_member(str(home), files) == written
-    shutil.copytree(home, tmp_path / "copy")
-    found = read_member(str(tmp_path / "copy"), files)
-    assert found is not None and found.copied
-    write_member(str(tmp_path / "copy"), found, files)
-    found = read_member(str(tmp_path / "copy"), files)
-    assert found is not None and not found.copied
+    change_inodes(home)
     change_metadata(home)
     assert read_member(str(home), files) == written
     assert read_incarnations(str(home), files) == Incarnations()
-    known = Incarnations(5, True, False, {2: ("e", 9)})
+    known = Incarnations(5, True, {2: ("e", 9)})
     write_incarnations(str(home), known, files)
     assert read_incarnations(str(home), files) == known
-    for name in ("MEMBER.json", "HOME.json", "INCARNATIONS.json"):
+    for name in ("MEMBER.json", "INCARNATIONS.json"):
         path = home / "root" / name
         good = path.read_bytes()
         for position in range(len(good)):
@@ -229,13 +219,14 @@ async def test_last_nights_copy_is_filled_again(tmp_path: Path) -> None:
         await client.close()
 
 
-async def test_two_of_three_serve_after_chown(tmp_path: Path) -> None:
+@pytest.mark.parametrize("change", [change_metadata, change_inodes])
+async def test_two_of_three_serve_after_a_change_of_metadata(tmp_path: Path, change) -> None:
     async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
         client = roots.client()
         await client.append([store(1)])
         for node_id in (3, 2, 1):
             await roots.stop(node_id)
-        change_metadata(tmp_path)
+        change(tmp_path)
         for node_id in (1, 2):
             await roots.start(node_id)
         await eventually(lambda: not any(roots.servers[i].waits_for() for i in (1, 2)), "both are ready")
@@ -244,7 +235,8 @@ async def test_two_of_three_serve_after_chown(tmp_path: Path) -> None:
         await client.close()
 
 
-async def test_a_copy_beside_the_original_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize("newest", [False, True])
+async def test_a_copy_beside_the_original_is_refused(tmp_path: Path, newest: bool) -> None:
     async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
         leader = await roots.leader()
         follower = next(i for i in roots.peers if i != leader)
@@ -252,6 +244,8 @@ async def test_a_copy_beside_the_original_is_refused(tmp_path: Path) -> None:
         shutil.copytree(tmp_path / f"root-{follower}", tmp_path / "copy")
         await roots.start(follower)
         await eventually(lambda: all_vote(roots), "all vote")
+        if newest:
+            shutil.copytree(tmp_path / f"root-{follower}", tmp_path / "copy", dirs_exist_ok=True)
         [elsewhere] = free_addresses(1)
         config = RootConfig(follower, elsewhere, str(tmp_path / "copy"), {**roots.peers, follower: elsewhere})
         second = RootServer(config, ports=ServerPorts(rng=random.Random(9)))
@@ -282,9 +276,7 @@ async def test_all_directories_moved_together_go_on(tmp_path: Path) -> None:
 
         await eventually(told, "the truth has the new addresses")
         assert sorted((await client.snapshot()).stores) == [1, 2]
-        await eventually(
-            lambda: not any(server.driver.record.copied for server in moved.servers.values()), "they are at home there"
-        )
+        assert [server.driver.record.peer_id for server in moved.servers.values()] == [1, 2, 3]
         await client.close()
 
 
