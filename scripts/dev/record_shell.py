@@ -39,7 +39,7 @@ def shell_on_data(folder: Path, columns: int) -> Iterator[Terminal]:
 
 
 def record(terminal: Terminal) -> list[str]:
-    """Type the session into the terminal, and return the text for each block of the page."""
+    """Type the session into the terminal, and return its parts. The page shows the first four."""
     run = terminal.run
     banner = terminal.expect(rf"{PROMPT}\Z").rpartition("\n")[0]
     directory = ["$ nokv-shell data", banner]
