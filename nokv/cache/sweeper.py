@@ -21,7 +21,7 @@ __all__ = ["Sweeper", "engine_options", "is_state"]
 
 STAMPS_PER_LIMIT = 64  # the stamp rises this often while the size limit is written once
 UNITS_PER_LIMIT = 1 << 40  # the stored total of all writes rises this much in the same time
-SWEEP_RATIO = 4  # bytes swept for each byte written
+SWEEP_RATIO = 4  # bytes that a sweep examines and keeps for each byte written
 KEPT_SHARE = 0.5  # the share of the limit that a round keeps; the writes of the next round add to it
 ENTRY_OVERHEAD = 16
 SEPARATE_BYTES = 512  # an entry of this size is stored in a value file, together with a second copy of its key
@@ -149,10 +149,13 @@ class Sweeper:
         self.sweep(db, SWEEP_RATIO * written, written)
 
     def sweep(self, db: Any, due: float, written: int = 0) -> None:
-        """Move over `due` bytes of entries, and add `written` to the total of all writes."""
-        rounds = 0
-        while due > 0 and rounds < 3:  # a whole round to count, and one to evict
-            start, end, pairs, cutoff = self._claim(db, int(min(due, SLICE_BYTES_MAX)))
+        """Move over about `due` bytes of entries that stay, and add `written` to the total of all writes.
+
+        Each slice costs three transactions. A full cache evicts as much as is written, so the slice includes room for
+        that, and a small remainder is not worth another one."""
+        rounds, remainder_max = 0, written // 8
+        while due > remainder_max and rounds < 3:  # a whole round to count, and one to evict
+            start, end, pairs, cutoff = self._claim(db, int(min(due * (1 + 1 / SWEEP_RATIO), SLICE_BYTES_MAX)))
             census = self._sweep(db, start, end, pairs, cutoff)
             db.run(lambda txn, n=written, c=census, last=not end: self._update(txn, n, c, last=last))
             due -= sum(census.sizes.values())
