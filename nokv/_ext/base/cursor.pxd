@@ -73,6 +73,7 @@ cdef struct Cursor:
     int status                  # a CursorStatus; an error is never cleared
     Slice key                   # internal key
     Slice value
+    Cursor* packed_in           # if not NULL, `value` is empty until load_value has unpacked it from this table cursor
 
 cdef struct CursorOps:
     void (*seek_first)(Cursor* self) noexcept nogil
@@ -90,6 +91,18 @@ cdef struct CursorOps:
     # Return an upper bound for the sequences of the entries with low <= family || user key < high, as of the time when
     # the cursor was made. May be NULL.
     uint64_t (*newest)(Cursor* self, Slice low, Slice high) noexcept nogil
+    void (*unpack)(Cursor* self) noexcept nogil                         # only for load_value
+
+cdef inline bint load_value(Cursor* c) noexcept nogil:
+    """Make `value` readable. Return False if the cursor has failed.
+
+    Only cached table cursors, and merges after merge_defer_values, leave a value packed."""
+    cdef Cursor* table = c.packed_in
+    if table == NULL:
+        return True
+    table.ops.unpack(table)
+    c.valid, c.status, c.value, c.packed_in = table.valid, table.status, table.value, NULL
+    return c.valid
 
 cdef inline int compare_bytes(const uint8_t* a, size_t a_size, const uint8_t* b, size_t b_size) noexcept nogil:
     cdef int order = memcmp(a, b, a_size if a_size < b_size else b_size)

@@ -13,6 +13,14 @@ cdef Cursor* merge_cursors(Cursor** children, int n) noexcept nogil
 # result only in the direction of the last move.
 cdef Cursor* merge_alone(Cursor* c) noexcept nogil
 
+# Until its next `rest`, the merge leaves values packed, and its user calls load_value for those that it needs. That also
+# holds for the result of merge_alone. This does nothing if `c` is not a merge.
+cdef void merge_defer_values(Cursor* c) noexcept nogil
+
+# Return True if `c` is a merge that is going backward, and will come to a newer version of the current key with at most
+# this sequence. It only looks at the next entries of the other children, so it may miss one.
+cdef bint merge_has_newer(const Cursor* c, uint64_t sequence) noexcept nogil
+
 # Skip unwanted entries between `low` and `high`. Each child of `c` (or `c` itself, if it is not a merge) that has
 # nothing newer than `below` in that range is moved out of it, in the direction of the walk. `target` is `low` or `high`
 # as an internal key with a trailer of zeros.

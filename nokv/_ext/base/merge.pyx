@@ -21,6 +21,7 @@ from nokv._ext.base.cursor cimport (
     compare_bytes,
     compare_internal,
     key_head,
+    load_value,
     nokv_load_big_endian,
     read_trailer,
 )
@@ -50,6 +51,7 @@ cdef struct MergeCursor:
     int count
     int heap_size
     bint backward
+    bint defers_values
     bint sought                         # the last move was a seek, so every child is next to the current key
     size_t shared_size
     uint8_t[SHARED_MAX] shared
@@ -105,6 +107,9 @@ cdef inline void show_top(MergeCursor* m) noexcept nogil:
     m.base.valid = True
     m.base.key = m.heap[0].cursor.key
     m.base.value = m.heap[0].cursor.value
+    m.base.packed_in = m.heap[0].cursor.packed_in
+    if not m.defers_values:
+        load_value(&m.base)
 
 
 cdef void share(MergeCursor* m) noexcept nogil:
@@ -277,7 +282,7 @@ cdef void merge_prev(Cursor* self) noexcept nogil:
 cdef void merge_rest(Cursor* self) noexcept nogil:
     cdef MergeCursor* m = <MergeCursor*>self.impl
     cdef int i
-    self.valid = False
+    self.valid = m.defers_values = False
     m.heap_size = 0
     for i in range(m.count):
         m.children[i].ops.rest(m.children[i])
@@ -331,6 +336,25 @@ cdef Cursor* merge_alone(Cursor* c) noexcept nogil:
         return c
     m = <MergeCursor*>c.impl
     return m.heap[0].cursor if m.heap_size == 1 and m.base.valid else c
+
+
+cdef void merge_defer_values(Cursor* c) noexcept nogil:
+    if c.ops == &MERGE_OPS:
+        (<MergeCursor*>c.impl).defers_values = True
+
+
+cdef bint merge_has_newer(const Cursor* c, uint64_t sequence) noexcept nogil:
+    cdef const MergeCursor* m = <const MergeCursor*>c.impl
+    cdef Slice key
+    cdef int i
+    if c.ops != &MERGE_OPS or not m.backward:
+        return False
+    for i in range(1, min(m.heap_size, 3)):     # the next entry of the other children is in one of these two places
+        key = m.heap[i].cursor.key
+        if m.heap[i].head == m.heap[0].head and key.size == c.key.size and memcmp(key.data, c.key.data, key.size - TRAILER_SIZE) == 0 \
+                and read_trailer(key.data + key.size - TRAILER_SIZE) >> 8 <= sequence:
+            return True
+    return False
 
 
 cdef inline void skip_part(Cursor* c, Slice low, Slice high, Slice target, uint64_t below, bint backward) noexcept nogil:

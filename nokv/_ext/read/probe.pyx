@@ -7,7 +7,7 @@ use this module.
 from libc.stdint cimport uint8_t, uint32_t
 
 from nokv._ext.sst.block cimport TableData
-from nokv._ext.base.cursor cimport CURSOR_OK, Cursor, Slice, TRAILER_SIZE, read_trailer
+from nokv._ext.base.cursor cimport CURSOR_OK, Cursor, Slice, TRAILER_SIZE, load_value, read_trailer
 from nokv._ext.base.filter cimport filter_hash, filter_may_hold
 from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.sst.table cimport Table
@@ -68,6 +68,8 @@ cdef object first_entry(Cursor* c, bytes target, Table table):
         key.data = <const uint8_t*><const char*>target
         key.size = len(target)
         c.ops.seek(c, key)
+        if c.valid:
+            load_value(c)
         if c.status != CURSOR_OK and table is not None:
             table.raise_status(c.status)
         if not c.valid:

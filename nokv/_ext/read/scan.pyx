@@ -24,6 +24,7 @@ from nokv._ext.base.cursor cimport (
     Slice,
     compare_bytes,
     live_value,
+    load_value,
     nokv_load_big_endian,
     read_trailer,
 )
@@ -41,7 +42,7 @@ from nokv._ext.base.skipcache cimport (
     watch_end,
 )
 from nokv._ext.read.rangetombstones cimport use_skip_cache
-from nokv._ext.base.merge cimport merge_alone
+from nokv._ext.base.merge cimport merge_alone, merge_defer_values, merge_has_newer
 from nokv._ext.read.view cimport STATE_OPEN, Store, View, Walker
 from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, Reading, begin_reading, end_reading, lock_now, reader_number
 
@@ -302,7 +303,8 @@ cdef class Scan:
             packed = read_trailer(c.key.data + size)
             if (packed & 255) != KIND_PUT or (packed >> 8) > self.sequence or size > self.walker.key_room \
                     or (size == self.last_size and same(c.key.data + 1, last, size - 1)) \
-                    or (self.upper_size and compare_bytes(c.key.data, size, self.upper, self.upper_size) >= 0):
+                    or (self.upper_size and compare_bytes(c.key.data, size, self.upper, self.upper_size) >= 0) \
+                    or not load_value(c):
                 break
             self.items[count] = try_pair(count, c.key.data + 1, size - 1, c.value.data, c.value.size)
             if self.items[count] == NULL:
@@ -376,6 +378,7 @@ cdef class Scan:
         passage.sequence = self.sequence
         passage.now_ms = self.now_ms
         self.c = c = self.walker.c
+        merge_defer_values(c)
         if self.looked or not self.walker.kept:
             self._look_out()
         if not self.walker.kept:
@@ -476,11 +479,19 @@ cdef class Scan:
         self.items[self.count] = <PyObject*>item
         self.count += 1
 
-    cdef object _item(self, const uint8_t* key, size_t size, int kind, const Slice* stored):
-        """Return the item for a visible entry, or None if it is deleted or has expired."""
-        cdef Slice value = stored[0]
+    cdef inline int _load_value(self, Cursor* c) except -1:
+        if not load_value(c):
+            self.view.version.raise_status(c.status)
+        return 0
+
+    cdef object _item(self, Cursor* c, size_t size, int kind):
+        """Return the item for the cursor's entry, which is visible, or None if it is deleted or has expired."""
+        cdef const uint8_t* key = c.key.data
         cdef object v
         cdef int live
+        if self.values or kind != KIND_PUT:
+            self._load_value(c)
+        cdef Slice value = c.value
         if kind != KIND_PUT:
             live = live_value(kind, &value, self.now_ms)
             if live < 0:
@@ -521,6 +532,7 @@ cdef class Scan:
             if (packed >> 8) <= sequence and not (size == last_size and same(key + 1, last, size - 1)):
                 last_size = size
                 if (packed & 255) == KIND_PUT and pairs:
+                    self._load_value(c)
                     item = make_pair(self.count, key + 1, size - 1, c.value.data, c.value.size)
                     last = <const uint8_t*>PyBytes_AS_STRING(<object>PyTuple_GET_ITEM(item, 0))
                     self.chunk_bytes += c.value.size
@@ -528,7 +540,7 @@ cdef class Scan:
                 else:
                     self._remember(key + 1, size)
                     last = self.last
-                    item = None if (packed & 255) == KIND_DELETE else self._item(key, size, <int>(packed & 255), &c.value)
+                    item = None if (packed & 255) == KIND_DELETE else self._item(c, size, <int>(packed & 255))
                     if item is None:
                         if not self._pass(c, False):
                             c.ops.next(c)
@@ -573,17 +585,18 @@ cdef class Scan:
                 if versions == VERSIONS_MAX:
                     candidate = None
                     if find_version(passage, c, key, size) and (read_trailer(c.key.data + size) & 255) != KIND_DELETE:
-                        candidate = self._item(c.key.data, size, <int>(read_trailer(c.key.data + size) & 255), &c.value)
+                        candidate = self._item(c, size, <int>(read_trailer(c.key.data + size) & 255))
                     leave_versions(passage, c)
                     break
                 packed = read_trailer(key + size)
-                if (packed >> 8) <= self.sequence:
+                if (packed >> 8) <= self.sequence and not merge_has_newer(c, self.sequence):
                     candidate = None            # so that its objects can be filled again
                     if (packed & 255) == KIND_PUT and pairs:
+                        self._load_value(c)
                         candidate = make_pair(self.count, key + 1, size - 1, c.value.data, c.value.size)
                         self.chunk_bytes += c.value.size
                     elif (packed & 255) != KIND_DELETE:
-                        candidate = self._item(key, size, <int>(packed & 255), &c.value)
+                        candidate = self._item(c, size, <int>(packed & 255))
                 c.ops.prev(c)
                 if not c.valid:
                     break

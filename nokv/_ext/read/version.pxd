@@ -5,6 +5,7 @@ from libc.stdint cimport uint8_t, uint64_t
 
 from nokv._ext.sst.block cimport TableData
 from nokv._ext.sst.blockcache cimport CachedBlock
+from nokv._ext.sst.pointread cimport Lead
 from nokv._ext.base.cursor cimport Cursor, Slice, compare_bytes
 from nokv._ext.base.ranges cimport RangeList, RangeSource
 
@@ -20,6 +21,7 @@ cdef struct Hint:                       # the state of prefetching for one key
     int count
     int next_level                      # the first level that `tables` does not cover
     TableData* tables[SORTED_RUNS_MAX]  # the tables below level 0 whose range includes the key, from the top
+    Lead lead
 
 cdef inline int find_table(const Slice* largest, int count, const uint8_t* prefix, size_t size) noexcept nogil:
     """Return the first table whose largest key is >= prefix, or `count`."""
@@ -54,10 +56,10 @@ cdef class Version:
     # The same, with the hint that prefetch_filters has filled for this key.
     cdef int get_hinted(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, uint64_t sequence, Slice* value, int* kind,
                         CachedBlock** pin, const Hint* hint) noexcept nogil
-    # The two steps of prefetching for a get. The first asks for the filters. The second reads them, asks for the slot in the first
-    # table that may hold the key, and returns that table or NULL.
+    # The two steps of prefetching for a get. The first asks for the filters. The second reads them, asks for the key's place in the
+    # first table that may hold the key, and returns that table or NULL.
     cdef void prefetch_filters(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil
-    cdef TableData* prefetch_table(self, uint64_t hash, const Hint* hint) noexcept nogil
+    cdef TableData* prefetch_table(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil
     cdef int cursor_count(self) noexcept nogil                          # how many cursors add_cursors makes
     # Return the number of cursors made, or a negative CursorStatus and make none. See sst/tablecursor.pxd for `cached`.
     cdef int add_cursors(self, Cursor** out, int max, bint cached) noexcept nogil

@@ -24,7 +24,7 @@ from nokv._ext.base.cursor cimport (
 )
 from nokv._ext.base.filter cimport filter_ask_for, filter_hash, filter_may_hold
 from nokv._ext.base.merge cimport OwnedCursor, merge_cursors
-from nokv._ext.sst.pointread cimport prefetch_slots, table_get
+from nokv._ext.sst.pointread cimport prefetch_place, table_get
 from nokv._ext.base.ranges cimport RangeList, RangeSource, Ranges, ranges_retain
 from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY
 from nokv._ext.sst.table cimport Table
@@ -66,6 +66,7 @@ cdef void settle(LevelCursor* lc, int direction) noexcept nogil:
     lc.base.status = lc.inner.status
     lc.base.key = lc.inner.key
     lc.base.value = lc.inner.value
+    lc.base.packed_in = lc.inner.packed_in
 
 
 cdef void level_seek_first(Cursor* self) noexcept nogil:
@@ -212,6 +213,7 @@ cdef inline void find_tables(Version version, const uint8_t* prefix, size_t size
         t = version.data[0].tables[i]
         filter_ask_for(t.filter, t.filter_lines, hash)
     hint.count = 0
+    hint.lead.table = NULL
     hint.next_level = 1
     while hint.next_level < version.level_count and hint.count < SORTED_RUNS_MAX:
         t = table_in(&version.data[hint.next_level], prefix, size)
@@ -234,13 +236,13 @@ cdef inline int search(Version version, const uint8_t* prefix, size_t size, uint
     for i in range(version.data[0].count + hint.count):
         t = candidate(version, hint, i)
         if not surely_absent(t, hash):
-            found = table_get(t, prefix, size, hash, sequence, value, kind, pin)
+            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead)
             if found != 0:
                 return found
     for i in range(hint.next_level, version.level_count):
         t = table_in(&version.data[i], prefix, size)
         if t != NULL:
-            found = table_get(t, prefix, size, hash, sequence, value, kind, pin)
+            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead)
             if found != 0:
                 return found
     return 0
@@ -327,7 +329,7 @@ cdef class Version:
             return 0
         find_tables(self, prefix, prefix_size, hash, &hint)
         if hint.count:                      # most keys are in the deepest level
-            prefetch_slots(hint.tables[hint.count - 1], hash)
+            prefetch_place(hint.tables[hint.count - 1], Slice(prefix, prefix_size), hash, &hint.lead)
         return search(self, prefix, prefix_size, hash, sequence, value, kind, pin, &hint)
 
     cdef int get_hinted(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, uint64_t sequence, Slice* value, int* kind,
@@ -338,11 +340,11 @@ cdef class Version:
     cdef void prefetch_filters(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil:
         find_tables(self, prefix, prefix_size, hash, hint)
 
-    cdef TableData* prefetch_table(self, uint64_t hash, const Hint* hint) noexcept nogil:
+    cdef TableData* prefetch_table(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil:
         cdef int i
         for i in range(self.data[0].count + hint.count):
             if not surely_absent(candidate(self, hint, i), hash):
-                prefetch_slots(candidate(self, hint, i), hash)
+                prefetch_place(candidate(self, hint, i), Slice(prefix, prefix_size), hash, &hint.lead)
                 return candidate(self, hint, i)
         return NULL
 

@@ -214,11 +214,11 @@ cdef void _ask_ahead(View view, uint8_t family, list items, Py_ssize_t first, in
         if ask.size:
             if mem.t.nodes:
                 prefetch_node(&mem.t, ask.hash)
-            ask.table = version.prefetch_table(ask.hash, &ask.hint)
+            ask.table = version.prefetch_table(ask.prefix, ask.size, ask.hash, &ask.hint)
     for i in range(count):
         ask = &asks[i]
         if ask.size and ask.table != NULL:
-            prefetch_records(ask.table, ask.hash)
+            prefetch_records(ask.table, Slice(&ask.prefix[0], ask.size), ask.hash, &ask.hint.lead)
 
 
 cdef int _fetch_together(Version version, uint8_t family, list keys) except -1:
@@ -235,7 +235,7 @@ cdef int _fetch_together(Version version, uint8_t family, list keys) except -1:
         for prefix in prefixes:
             hash = filter_hash(prefix, len(prefix))
             version.prefetch_filters(prefix, len(prefix), hash, &hint)
-            table = version.prefetch_table(hash, &hint)
+            table = version.prefetch_table(prefix, len(prefix), hash, &hint)
             if table != NULL:
                 extents[count] = missing_extent(table, prefix, len(prefix), hash)
                 count += extents[count].size != 0

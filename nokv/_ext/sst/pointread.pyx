@@ -20,7 +20,7 @@ from nokv._ext.base.filter cimport filter_may_hold
 from nokv._ext.base.guard cimport is_lost
 from nokv._ext.base.ranges cimport ranges_cover
 from nokv._ext.runtime.lock cimport is_reading, own_buffer
-from nokv._ext.sst.block cimport IndexEntry, TableData, block_entry, cached_block, entry_key, entry_value, find_in_block
+from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, IndexEntry, TableData, block_entry, cached_block, entry_key, entry_value, find_in_block
 from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, nokv_ask_for, release_block
 from nokv._ext.sst.groups cimport (
     DELTA_VALUE_ROOM,
@@ -68,12 +68,13 @@ from nokv._ext.sst.records cimport (
 )
 from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY, begin_read, block_extent, fetch, fetch_block, is_known, is_missing_pages, wait_for
 from nokv._ext.sst.tablecursor cimport find_block
-from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_FILTER, PART_INDEX, need, preload
+from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_FILTER, PART_INDEX, need, nokv_parts, preload
 
 cdef enum:
     SCRATCH_BYTES = 64 << 10            # a larger scratch buffer is kept only until the next read
     GROUP_LINES_MIN = 5                 # cache lines to prefetch
     GROUP_LINES_MAX = 12
+    DIRECTORY_LINES = 4
     SMALL_GROUP_BYTES = 512             # with groups up to this size, the disk delivers a block about as fast as a group
     UNDECIDED = 2
 
@@ -86,7 +87,7 @@ cdef struct Get:
 
 
 cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence,
-                   Slice* value, int* kind, CachedBlock** pin) noexcept nogil:
+                   Slice* value, int* kind, CachedBlock** pin, const Lead* lead) noexcept nogil:
     cdef uint64_t deleted_at = 0 if t.ranges == NULL else ranges_cover(t.ranges, prefix, size, sequence)
     cdef Get get = Get(Slice(prefix, size), sequence, Slice(NULL, 0), 0, NULL)
     cdef int found = load(t, PART_FILTER)
@@ -94,7 +95,7 @@ cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t ha
     if found != CURSOR_OK:
         return found
     if filter_may_hold(t.filter, t.filter_lines, hash) and not (t.has_global_sequence and t.global_sequence > sequence):
-        found = get_record(t, &get, hash) if t.has_records else get_from_block(t, &get)
+        found = get_record(t, &get, hash, lead) if t.has_records else get_from_block(t, &get)
     if found >= 0 and deleted_at > (get.version >> 8 if found else 0):
         value[0] = Slice(NULL, 0)
         kind[0] = KIND_DELETE
@@ -116,10 +117,16 @@ cdef inline uint32_t block_for(const TableData* t, Slice key, uint64_t sequence,
     return find_block(t, key.data, key.size, trailer)
 
 
-# -- formats 3 and 4 --------------------------------------------------------------------------------------------------
-cdef inline int get_record(TableData* t, Get* get, uint64_t hash) noexcept nogil:
+cdef inline uint32_t first_block(const TableData* t, Slice key) noexcept nogil:
+    """Return the block that would hold the key's newest version."""
     cdef uint8_t[TRAILER_SIZE] trailer
-    cdef uint32_t number, probes = 0
+    return block_for(t, key, (<uint64_t>1 << 56) - 2, trailer)      # one below the sequence of the keys in the index
+
+
+# -- formats 3 and 4 --------------------------------------------------------------------------------------------------
+cdef inline int get_record(TableData* t, Get* get, uint64_t hash, const Lead* lead) noexcept nogil:
+    cdef uint8_t[TRAILER_SIZE] trailer
+    cdef uint32_t probes = 0
     cdef uint64_t place
     cdef int status = preload(t, PART_DICTIONARY)
     if status != CURSOR_OK:
@@ -139,16 +146,20 @@ cdef inline int get_record(TableData* t, Get* get, uint64_t hash) noexcept nogil
     status = load(t, PART_INDEX)
     if status != CURSOR_OK:
         return status
-    number = block_for(t, get.key, get.sequence, trailer)
-    if number == t.blocks:
-        return 0
     if t.has_format_4 and not hashed:
-        status = fetch_block(t, number, 0)
-        if status == CURSOR_OK:
-            status = get_from_group(t, get, guess_group(t, &t.index[number], get.key))
+        status = get_by_directory(t, get, lead[0] if lead != NULL and lead.table == t else Lead(t, first_block(t, get.key), 0))
         if status != UNDECIDED:
             return status
-    return get_by_seek(t, get, number, trailer)
+    return get_by_seek(t, get, block_for(t, get.key, get.sequence, trailer), trailer)
+
+
+cdef inline int get_by_directory(TableData* t, Get* get, Lead lead) noexcept nogil:
+    if lead.block == t.blocks:
+        return 0
+    cdef int status = fetch_block(t, lead.block, 0)
+    if status != CURSOR_OK:
+        return status
+    return get_from_group(t, get, lead.place - 1 if lead.place else guess_group(t, &t.index[lead.block], get.key))
 
 
 cdef inline CachedBlock* scratch_for(CacheData* cache, size_t size) noexcept nogil:
@@ -199,11 +210,16 @@ cdef inline bint uses_hash(const TableData* t, uint64_t hash) noexcept nogil:
                                 or is_known(t, slots_offset(t, hash), 4 * SLOT_WINDOW))
 
 
+cdef inline void prefetch_end(const TableData* t, const IndexEntry* block) noexcept nogil:
+    """Prefetch the lines that most directories take."""
+    cdef uint32_t lines = min(<uint32_t>DIRECTORY_LINES, block.stored_size // 64)
+    prefetch_lines(t.base + block.offset + block.stored_size + 4 - 64 * lines, lines + 1)
+
+
 cdef inline uint64_t guess_group(const TableData* t, const IndexEntry* block, Slice key) noexcept nogil:
     """Return the offset of the group that a directory of format 4 names for `key`, or of any other bytes of the data."""
     cdef const uint8_t* end = t.base + block.offset + block.stored_size
-    cdef uint32_t lines = min(<uint32_t>3, block.stored_size // 64)
-    prefetch_lines(end - 64 * lines, lines)
+    prefetch_end(t, block)
     cdef size_t size = get_fixed32(end + 1)
     if size == 0 or size > block.stored_size:
         return block.offset
@@ -374,18 +390,28 @@ cdef int get_from_block(TableData* t, Get* get) noexcept nogil:
 
 
 # -- hints ------------------------------------------------------------------------------------------------------------
-cdef void prefetch_slots(const TableData* t, uint64_t hash) noexcept nogil:
+cdef void prefetch_place(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil:
     if t.slots != NULL:
         nokv_ask_for(t.slots + 4 * home_slot(hash, t.slot_count))
+    elif t.has_format_4 and nokv_parts(&t.parts) & PART_INDEX:
+        lead[0] = Lead(t, first_block(t, key), 0)
+        if lead.block < t.blocks:
+            prefetch_end(t, &t.index[lead.block])
 
 
-cdef void prefetch_records(const TableData* t, uint64_t hash) noexcept nogil:
+cdef void prefetch_records(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil:
     cdef uint32_t probes = 0
-    cdef uint64_t place
-    if t.slots != NULL and is_known(t, slots_offset(t, hash), 4 * SLOT_WINDOW):
-        place = next_candidate(t, hash, &probes)
-        if place:
-            prefetch_at(t, place - 1)
+    cdef uint64_t place = 0
+    cdef const IndexEntry* block
+    if t.slots != NULL:
+        if is_known(t, slots_offset(t, hash), 4 * SLOT_WINDOW):
+            place = next_candidate(t, hash, &probes)
+    elif lead.table == t and lead.block < t.blocks:
+        block = &t.index[lead.block]
+        if is_known(t, block.offset, <uint64_t>block.stored_size + BLOCK_TRAILER_SIZE):
+            place = lead.place = 1 + guess_group(t, block, key)
+    if place:
+        prefetch_at(t, place - 1)
 
 
 cdef Extent missing_extent(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil:
@@ -408,10 +434,9 @@ cdef Extent group_to_read(TableData* t, Slice key, uint64_t hash) noexcept nogil
 
 
 cdef Extent block_to_read(TableData* t, Slice key) noexcept nogil:
-    cdef uint8_t[TRAILER_SIZE] trailer
     if load(t, PART_INDEX) != CURSOR_OK:
         return Extent(t, 0, 0)
-    cdef uint32_t number = block_for(t, key, (<uint64_t>1 << 56) - 2, trailer)       # one below the sequence of the keys in the index
+    cdef uint32_t number = first_block(t, key)
     if number == t.blocks or (t.homes != NULL and t.homes[number].block != NULL):
         return Extent(t, 0, 0)
     return block_extent(t, number)

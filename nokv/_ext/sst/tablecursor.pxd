@@ -6,8 +6,8 @@ from nokv._ext.base.cursor cimport Cursor
 from nokv._ext.sst.block cimport TableData
 
 # Return NULL if there is no memory. A `cached` cursor uses the block cache, and its user must hold the GIL, which it releases
-# while it waits for the disk. Any other cursor is meant for reading everything once: it works without the GIL, reads ahead,
-# and unmaps the pages behind it.
+# while it waits for the disk. It leaves values packed until load_value is called. Any other cursor is meant for reading everything
+# once: it works without the GIL, reads ahead, and unmaps the pages behind it.
 cdef Cursor* table_cursor(TableData* t, bint cached) noexcept nogil
 cdef void table_cursor_reset(Cursor* c, TableData* t) noexcept nogil    # reuse the cursor for another table
 

@@ -342,6 +342,7 @@ cdef void table_prev(Cursor* self) noexcept nogil:
 cdef inline void show_record(TableCursor* tc, int status) noexcept nogil:
     """Show the record on which the walk stands after a move that returned `status`."""
     cdef Walk* w = &tc.walk
+    tc.base.packed_in = NULL
     if w.valid:
         tc.base.key = Slice(walk_key(w), w.item.key_size + TRAILER_SIZE)
         if w.block != tc.number:
@@ -351,9 +352,20 @@ cdef inline void show_record(TableCursor* tc, int status) noexcept nogil:
         if tc.kept_size_max and stays_packed(tc):
             tc.base.value = w.item.record.stored
             walk_key(w)[tc.base.key.size - 1] &= <uint8_t>(255 - KIND_PACKED)       # a trailer has the complement of the kind
+        elif tc.cached and w.item.record.tag & TAG_PACKED:
+            tc.base.value = Slice(NULL, 0)
+            tc.base.packed_in = &tc.base
         else:
             status = walk_value(w, &tc.base.value)
     tc.base.valid = w.valid
+    if status != CURSOR_OK:
+        fail(tc, status)
+
+
+cdef void records_unpack(Cursor* self) noexcept nogil:
+    cdef TableCursor* tc = <TableCursor*>self.impl
+    cdef int status = CURSOR_OK if self.packed_in == NULL else walk_value(&tc.walk, &self.value)
+    self.packed_in = NULL
     if status != CURSOR_OK:
         fail(tc, status)
 
@@ -457,6 +469,7 @@ RECORD_OPS.seek_last = records_seek_last
 RECORD_OPS.seek = records_seek
 RECORD_OPS.next = records_next
 RECORD_OPS.prev = records_prev
+RECORD_OPS.unpack = records_unpack
 
 
 cdef Cursor* table_cursor(TableData* t, bint cached) noexcept nogil:
@@ -473,6 +486,7 @@ cdef Cursor* table_cursor(TableData* t, bint cached) noexcept nogil:
 cdef void table_cursor_reset(Cursor* c, TableData* t) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>c.impl
     c.valid = False
+    c.packed_in = NULL
     tc.asked = False
     if tc.table != t:
         unload(tc)

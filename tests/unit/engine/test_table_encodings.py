@@ -182,6 +182,59 @@ def test_zstd_is_smaller_than_the_default(tmp_path, shape):
     assert size_after_compaction(tmp_path / "zstd", SHAPES[shape], compression="zstd") < 0.95 * default
 
 
+@pytest.mark.parametrize("shape", ["counters", "records"])
+def test_each_view_gets_its_own_version_from_overlapping_tables(tmp_path, shape):
+    """Scans unpack only the values that they return, and gets follow what their prefetching has found."""
+    rng, model, views = random.Random(6), {}, []
+    keys, values = sorted(SHAPES[shape])[:1500], list(SHAPES[shape].values())
+    asked = [*keys, *(key + b"\0" for key in keys[::7]), b"", b"\xff"]
+    rng.shuffle(asked)
+    with nokv.open(tmp_path) as db:
+        for turn in range(7):
+            for key in rng.sample(keys, 900):
+                if rng.random() < 0.1:
+                    db.delete(key)
+                    model.pop(key, None)
+                else:
+                    model[key] = rng.choice(values)
+                    db.put(key, model[key], ttl=rng.choice([None, 1 << 40]))
+            views.append((db.snapshot(), dict(model)))
+            if turn < 6:
+                (db.compact if turn == 1 else db.flush)()
+        for view, expected in views:
+            pairs = sorted(expected.items())
+            assert list(view.scan()) == pairs == list(view.scan(reverse=True))[::-1]
+            assert list(view.scan(values=False, reverse=True))[::-1] == [key for key, _ in pairs]
+            assert list(view.scan(keys=False)) == [value for _, value in pairs]
+            assert view.get_many(asked) == list(map(expected.get, asked)) == list(map(view.get, asked))
+            for at in rng.sample(range(3, len(pairs)), 20):
+                assert list(view.scan(pairs[at][0], limit=3)) == pairs[at : at + 3]
+                assert list(view.scan(end=pairs[at][0], limit=3, reverse=True)) == pairs[at - 3 : at][::-1]
+            view.close()
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_value_that_cannot_be_unpacked_fails_only_the_reads_that_need_it(tmp_path, reverse):
+    with nokv.open(tmp_path) as db:
+        db.put_many({b"a": b"ab" * 40, b"b": bytes(range(100)), b"c": bytes(range(100))})
+        db.flush()
+    (path,) = tmp_path.glob("*.sst")
+    data = bytearray(path.read_bytes())
+    header, size = (5, data[4] >> 3) if data[4] < 128 else (6, (data[4] & 127 | data[5] << 7) >> 3)
+    data[data.index(bytes([80]), header)] += 1  # the stated size of the value
+    data[:4] = struct.pack("<I", crc32c(data[4 : header + size]))
+    path.write_bytes(data)
+    with nokv.open(tmp_path) as db:
+        for others in ([], [b"d"]):  # the table alone, and then merged with the memtable
+            db.put_many(dict.fromkeys(others, b""))
+            assert sorted(db.scan(values=False, reverse=reverse)) == [b"a", b"b", b"c", *others]
+            for read in (lambda: list(db.scan(reverse=reverse)), lambda: db.iterator().seek(b"a")):
+                with pytest.raises(Corruption, match="cannot be unpacked"):
+                    read()
+        db.put(b"a", b"newer")
+        assert dict(db.scan(reverse=reverse))[b"a"] == b"newer"
+
+
 def test_a_compaction_converts_between_all_encodings(tmp_path):
     """Each encoding is converted to each other one, including the value files, which releases up to 0.3.0 must read."""
     choices = [{"table_format": 2}, {"table_format": 3}, {}, {"compression": "zstd", "upper_compression": "zstd"}]
