@@ -55,6 +55,7 @@ class Compactor:
         self._clock = clock
         self._next_in_line = threading.Lock()  # held while waiting for the compaction lock, which makes that lock fair
         self._idle_sequence = -1  # the store is idle while this is its sequence
+        self._scanned = False  # the next step may merge level 0 for the sake of scans
         self.rate = RATE_GUESS  # bytes of input per second, smoothed
         self.executor = executor
         self.load = load
@@ -66,6 +67,11 @@ class Compactor:
     def submit_idle(self, store: WritableStore) -> None:
         """Look for work in the background, including work that only pays until the next write."""
         self._idle_sequence = store.sequence
+        self.submit(store)
+
+    def submit_for_scans(self, store: WritableStore) -> None:
+        """Look for work in the background, including an early merge of level 0."""
+        self._scanned = True
         self.submit(store)
 
     def wait_for_level0(self, store: WritableStore, files: int) -> None:
@@ -115,7 +121,9 @@ class Compactor:
         began, before = self._clock.monotonic_ns(), versions.compacted_bytes_read
         idle = store.sequence == self._idle_sequence
         loaded = self.load.tables_for_compaction
-        more = versions.maybe_compact(LiveSequences(store), store._expired_ms(), idle=idle, loaded=loaded)
+        scanned, self._scanned = self._scanned, False
+        snapshots = LiveSequences(store)
+        more = versions.maybe_compact(snapshots, store._expired_ms(), idle=idle, scanned=scanned, loaded=loaded)
         self.show(store)
         if (read := versions.compacted_bytes_read - before) >= MEASURED_BYTES_MIN:
             self.rate = (self.rate + read * 1e9 / max(self._clock.monotonic_ns() - began, 1)) / 2

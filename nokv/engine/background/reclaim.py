@@ -1,8 +1,9 @@
 """Starts the flushes and compactions that are due while nothing is written.
 
 Deletes that wait in the memtable free no space until they are flushed. Values expire, and snapshots and scans end,
-without any write. So a timer looks at the directory once a second. When writes have just stopped, it also merges
-level 0, so that reads have fewer tables to visit. It also notices when a bulk load has slowed down.
+without any write. So a timer looks at the directory once a second. When writes have just stopped, or are fewer than
+scans, it also merges level 0, so that reads have fewer tables to visit. It notices when a bulk load has
+slowed down.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class Reclaimer:
         self.thread.join()
 
     def _run(self, in_charge: Callable[[], bool]) -> None:
-        seen, idle, checks = -1, False, 0
+        seen, scans, idle, checks = -1, 0, False, 0
         while in_charge() and not self._stopping:
             with contextlib.suppress(queue.Empty):
                 self._ends.get(timeout=TICK_S if idle else TICK_S / IDLE_CHECKS)
@@ -78,10 +79,11 @@ class Reclaimer:
             store = self._store()
             if store is None or self._stopping or store.state != 0:
                 return
-            idle, seen = store.sequence == seen, store.sequence
-            if idle and self.merge_is_due() and self._access.last_error is None:
+            idle, scanned = store.sequence == seen, seen >= 0 and store.scans - scans > store.sequence - seen
+            seen, scans = store.sequence, store.scans
+            if (idle or scanned) and self.merge_is_due() and self._access.last_error is None:
                 with contextlib.suppress(RuntimeError):  # no thread can be started, so the next check tries again
-                    self._compactor.submit_idle(store)
+                    (self._compactor.submit_idle if idle else self._compactor.submit_for_scans)(store)
             if self._compactor.load.expire():
                 with contextlib.suppress(RuntimeError):  # the next flush asks again
                     self._compactor.submit(store)

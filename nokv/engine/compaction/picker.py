@@ -202,7 +202,7 @@ def pick_around(levels: Levels, options: LsmOptions, damaged: Container[int]) ->
 
 
 def pick_idle(levels: Levels) -> Compaction | None:
-    """Return a merge of level 0 that is worth doing while nothing is written, because each seek visits every table."""
+    """Return a merge of level 0 that is worth doing while little is written, because each seek visits every table."""
     size = sum(f.size for f in levels[0])
     if len(levels[0]) < 2 or size < IDLE_BYTES_MIN:
         return None

@@ -518,7 +518,13 @@ class VersionSet:
         return written[0].meta(0)
 
     def pick(
-        self, snapshots: Iterable[int] = (), expired_ms: int = 0, *, idle: bool = False, loaded: float | None = None
+        self,
+        snapshots: Iterable[int] = (),
+        expired_ms: int = 0,
+        *,
+        idle: bool = False,
+        scanned: bool = False,
+        loaded: float | None = None,
     ) -> Compaction | None:
         if self.runner.unfinished is not None:
             return self.runner.unfinished.compaction
@@ -530,7 +536,7 @@ class VersionSet:
         compaction = (
             compaction
             or self.values.pick(self.current)
-            or (pick_idle(levels) if idle else None)
+            or (pick_idle(levels) if idle or scanned else None)
             or pick_oversized(levels, self.options)
             or self._pick_by_survey(min(snapshots, default=None), expired_ms, idle=idle)
         )
@@ -560,15 +566,24 @@ class VersionSet:
         return pick_hidden(version.files(), hidden) if hidden.total() > allowed / 3 else self.values.pick_worst(version)
 
     def maybe_compact(
-        self, snapshots: Iterable[int] = (), expired_ms: int = 0, *, idle: bool = False, loaded: float | None = None
+        self,
+        snapshots: Iterable[int] = (),
+        expired_ms: int = 0,
+        *,
+        idle: bool = False,
+        scanned: bool = False,
+        loaded: float | None = None,
     ) -> bool:
         """Run one compaction step if a level exceeds its bound or holds too much garbage. Return True if one ran.
 
         `snapshots` yields the sequences of all live snapshots. It is iterated again after the inputs have been chosen,
         so any other reader is newer than everything that is merged. No reader sees values that had expired at
-        `expired_ms`, which may be 0. `idle` says that nothing is being written. If level 0 holds tables of a bulk load,
-        `loaded` is the number of tables that it counts as, and its merge may go past level 1."""
-        compaction = None if self.runner.stopped else self.pick(snapshots, expired_ms, idle=idle, loaded=loaded)
+        `expired_ms`, which may be 0. `idle` says that nothing is being written, and `scanned` that scans outnumber
+        writes. If level 0 holds tables of a bulk load, `loaded` is the number of tables that it counts as, and its
+        merge may go past level 1."""
+        compaction = None
+        if not self.runner.stopped:
+            compaction = self.pick(snapshots, expired_ms, idle=idle, scanned=scanned, loaded=loaded)
         if compaction is None:
             self.remove_obsolete()
             return False

@@ -103,3 +103,19 @@ def test_an_idle_store_merges_a_large_level_0(tmp_path):
             db.flush()
         until(lambda: not db.stats()["lsm"]["l0_files"], "level 0 is merged")
         assert len(db) == 300
+
+
+def test_level_0_is_merged_for_scans_that_outnumber_the_writes(tmp_path, monkeypatch):
+    def merged():
+        db.put(b"counter", b"")
+        assert all(len(list(db.scan(limit=1, values=False))) == 1 for _ in range(3))
+        return not db.stats()["lsm"]["l0_files"]
+
+    # On a busy machine the writes may pause for long enough to look idle.
+    monkeypatch.setattr("nokv.engine.background.compactor.Compactor.submit_idle", lambda *_: None)
+    with nokv.open(tmp_path, durability="process") as db:
+        for part in range(2):
+            db.put_many({b"%04d-%d" % (n, part): Random(n).randbytes(30_000) for n in range(150)})
+            db.flush()
+        until(merged, "level 0 is merged")
+        assert len(db) == 301
