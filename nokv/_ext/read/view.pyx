@@ -46,6 +46,7 @@ from nokv._ext.base.ranges cimport RangeList, RangeSource, ranges_written
 from nokv._ext.sst.valuefile cimport read_value
 from nokv._ext.read.version cimport Hint, Version
 
+from nokv._ext.sst.valuefile import request_values
 from nokv.api import types
 from nokv.errors import Closed, Corruption, NotFound
 
@@ -55,6 +56,7 @@ cdef enum:
     KEY_ON_STACK = 264
     KEY_KEPT_MAX = 4096
     HINTED = 16                     # point reads whose cache misses overlap
+    VALUES_AHEAD = 128              # values in value files that are requested from the disk together
     FETCH_ROUNDS = 3                # a cold get needs filters, then slots of the hash index, and then a group
 
 SEQUENCE_MAX = (1 << 56) - 1
@@ -276,6 +278,21 @@ cdef inline object _result(Store core, View view, int found, int kind, Slice* va
         release_block(pin)
 
 
+cdef int _read_referenced(Store core, View view, list found, list results, uint64_t sequence, uint64_t now_ms) except -1:
+    """Read values from value files into `results`. `found` has the index, the kind and the stored entry of each."""
+    cdef Slice value
+    cdef bytes stored
+    cdef Py_ssize_t i
+    for i in range(len(found)):
+        core.check_open()
+        if i % VALUES_AHEAD == 0:
+            request_values(view.version.values, [each[2] for each in found[i:i + VALUES_AHEAD]])
+        at, kind, stored = found[i]
+        value = Slice(<const uint8_t*>PyBytes_AS_STRING(stored), len(stored))
+        results[at] = _result(core, view, 1, kind, &value, NULL, None, sequence, now_ms)
+    return 0
+
+
 @cython.no_gc_clear          # what a cursor points into must outlive it, even when a cycle is collected
 cdef class Store:
     def __cinit__(self, *args, **kwargs):
@@ -387,7 +404,7 @@ cdef class Store:
     cdef list read_many(self, uint8_t family, object keys, uint64_t sequence, uint64_t now_ms):
         # Read first: it belongs to `sequence`, and a reader's refresh may replace both.
         cdef View view = self.view
-        cdef list items, results
+        cdef list items, results, referenced = []
         cdef Py_ssize_t count, i = 0, fetched = 0
         cdef Ask[HINTED] asks
         cdef Slice value
@@ -418,8 +435,12 @@ cdef class Store:
                     if not found:
                         found = view.version.get_hinted(asks[j].prefix, asks[j].size, asks[j].hash, sequence, &value, &kind, &pin,
                                                         &asks[j].hint)
-                    results[i + j] = _result(self, view, found, kind, &value, pin, None, sequence, now_ms)
+                    if found == 1 and kind_is_reference(kind):
+                        referenced.append((i + j, kind, copy_value(&value)))
+                    else:
+                        results[i + j] = _result(self, view, found, kind, &value, pin, None, sequence, now_ms)
                 i += hinted
+            _read_referenced(self, view, referenced, results, sequence, now_ms)
         finally:
             self.let_go(sequence)
         return results

@@ -18,6 +18,7 @@ from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memchr, memcmp, memcpy, memset
+from posix.uio cimport iovec
 
 from nokv._ext.base.batch cimport VALUE_BYTES_MAX
 from nokv._ext.base.buffer cimport reserve
@@ -48,14 +49,19 @@ from nokv._ext.sst.block cimport LZ4_SIZE_MIN
 from nokv._ext.sst.residency cimport PAGE_BITS, current_epoch, forget_faults, may_wait, notice_evictions
 from nokv._ext.sst.zstd cimport load_zstd, zstd_decompress, zstd_raw_size
 
+import mmap
+
 from nokv._ext.base.disk import FileMap
 from nokv._ext.sst.residency import NotInMemory
 from nokv.errors import Corruption, NotSupported, UsageError
 
 cdef extern from "pages.h":
     void nokv_start_writing(int fd, int64_t offset, int64_t size) noexcept nogil
+    void nokv_will_need(const iovec* ranges, int count) noexcept nogil
 
 cdef enum:
+    STRIDE_BYTES = 128 << 10            # Linux reads at least this much for one request
+    STRIDES_MAX = 8                     # for one value; the kernel's read-ahead does the rest
     FILE_HEADER = 32
     RECORD_HEADER = 24
     PREFIX_MAX = 65537
@@ -71,6 +77,7 @@ FORMAT_VERSION = 2                      # adds compressed values
 HEADER_SIZE = FILE_HEADER
 RECORD_HEADER_SIZE = RECORD_HEADER
 
+cdef uint64_t PAGE_BYTES = mmap.PAGESIZE
 cdef dict FORMS = {"none": FORM_PLAIN, "lz4": FORM_LZ4, "zstd": FORM_ZSTD}
 
 
@@ -166,6 +173,35 @@ cdef inline bint is_in_memory(ValueFile file, const Reference* ref) noexcept:
     return memchr(file.known + (ref.offset >> PAGE_BITS), 0, page_count(ref)) == NULL
 
 
+cdef void request(ValueFile file, const Reference* ref) noexcept:
+    """Ask the disk for a value, without waiting for it. A page fault would read the device's whole read-ahead window."""
+    cdef iovec[STRIDES_MAX] strides
+    cdef uint64_t at = ref.offset & ~(PAGE_BYTES - 1), end = ref.offset + ref.size
+    cdef int count = 0
+    while at < end and count < STRIDES_MAX:
+        strides[count].iov_base = <void*>(file.base + at)
+        strides[count].iov_len = min(end - at, <uint64_t>STRIDE_BYTES)
+        at += STRIDE_BYTES
+        count += 1
+    with nogil:
+        nokv_will_need(strides, count)
+
+
+def request_values(dict values not None, list entries not None):
+    """Ask the disk for the values whose references end these stored entries. It is left to read_value to report damage."""
+    cdef Reference ref
+    cdef Slice stored
+    cdef ValueFile file
+    cdef bytes entry
+    for entry in entries:
+        if len(entry) < REFERENCE_SIZE or not may_wait():
+            continue
+        stored = Slice(<const uint8_t*>PyBytes_AS_STRING(entry) + len(entry) - REFERENCE_SIZE, REFERENCE_SIZE)
+        file = values.get(ref.number) if read_reference(&stored, &ref) else None
+        if file is not None and inside(&ref, file.size) and not is_in_memory(file, &ref):
+            request(file, &ref)
+
+
 cdef bytes read_value(dict values, const Slice* stored):
     """This releases the GIL, because the value may be on the disk."""
     cdef Reference ref
@@ -183,6 +219,7 @@ cdef bytes read_value(dict values, const Slice* stored):
         if not may_wait():
             raise NotInMemory
         notice_evictions()
+        request(file, &ref)
     if ref.form == FORM_PLAIN:
         value = PyBytes_FromStringAndSize(NULL, ref.size)
         out = <uint8_t*>PyBytes_AS_STRING(value)

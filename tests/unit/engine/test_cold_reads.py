@@ -111,9 +111,9 @@ linux = pytest.mark.skipif(sys.platform != "linux", reason="counts the bytes tha
 PIECE_BYTES = 512 << 10
 
 
-def evict(directory: Path, size: int) -> None:
-    """Drop the first `size` bytes of the only table from memory, although it is mapped."""
-    (path,) = directory.glob("*.sst")
+def evict(directory: Path, size: int, pattern: str = "*.sst") -> None:
+    """Drop the first `size` bytes of the only matching file from memory, although it is mapped."""
+    (path,) = directory.glob(pattern)
     line = next(line for line in Path("/proc/self/maps").read_text().splitlines() if line.endswith(str(path.resolve())))
     start = int(line.partition("-")[0], 16)
     assert ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(size), mmap.MADV_DONTNEED) == 0
@@ -229,6 +229,29 @@ def test_get_many_waits_for_its_pages_together(cold):
     with pytest.raises(TypeError):
         cold.get_many([keys[0], keys[1], 5, *keys[2:]])
     assert bytes_read_by(map(cold.get, keys)) == 0
+
+
+@linux
+def test_large_values_are_requested_exactly_and_together(tmp_path):
+    large = {b"%02d" % number: Random(number).randbytes(70_000) for number in range(60)}
+    with nokv.open(tmp_path) as db:
+        for number, (key, value) in enumerate(large.items()):
+            db.put(key, value, ttl=1 << 40 if number % 2 else None)
+        db.flush()
+    (path,) = tmp_path.glob("*.val")
+    with path.open("r+b") as file:
+        file.seek(10 * 70_000 + 35_000)
+        file.write(b"damage")
+        file.flush()
+        os.fsync(file.fileno())
+    with nokv.open(tmp_path, read_only=True) as db:
+        evict(tmp_path, path.stat().st_size, "*.val")
+        assert 0 < bytes_read_by(db.get(key) == large[key] for key in [b"03"]) <= 70_000 + 2 * mmap.PAGESIZE
+        keys = list(large)[10::7]
+        with pytest.raises(nokv.Corruption):  # at the first key, and the disk has been asked for the others before
+            db.get_many(keys)
+        assert bytes_read_by(db.get(key) == large[key] for key in keys[1:]) == 0
+        assert db.get_many([*keys[:0:-1], b"absent"]) == [*map(large.get, keys[:0:-1]), None]
 
 
 FILTERED = """
