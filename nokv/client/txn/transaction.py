@@ -6,6 +6,7 @@ its own thread.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Self, TypeVar, overload
@@ -362,61 +363,66 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         Raise Indeterminate if the outcome is unknown. Any error ends the transaction."""
         point, deadline = self._check(), self._deadline()
         pending, reads = self._writes, self._reads
-        has_read = self._has_read if reads is None else bool(reads)
         self.forget()
-        backend, spaces, backoff, restarts = self.backend, {}, None, 0
-        empty = small = plain = True
-        for name, own in pending.items():
+        spaces = {}
+        for name in pending:
             space = self._spaces[name]
-            space = spaces[name] = space if isinstance(space, Keyspace) else await resolve(backend, space, deadline)
-            empty = empty and not own.values and not own.erased
-            small = small and not own.expiries and not own.erased and is_small(own.values.items())
-            plain = plain and not space.id
-        if empty:
+            spaces[name] = space if isinstance(space, Keyspace) else await resolve(self.backend, space, deadline)
+        if not any([own.values or own.erased for own in pending.values()]):
             return
-        if backend.unfixed:
-            await fix_read_points(backend)
+        if self.backend.unfixed:
+            await fix_read_points(self.backend)
         values = reads.values if self._lazy and reads is not None else None
-        if values is None:
-            hold, began_s = await point.hold(), point.requested_s
-        elif not small:
-            began_s = point.clock()
-            hold = await backend.begin(deadline)
-        elif self._clock is not None and point.clock() - self._clock[1] < IDS_S:
-            hold, began_s = self._clock
-        else:
-            hold, began_s = await backend.commit_id(deadline)
+        hold, began_s = await self._start_of_commit(point, pending, deadline, by_value=values is not None)
         writes, expiries, cleared = _raw(pending, spaces, hold.time_ms + int((self._created_s - began_s) * 1000) + 1)
-        if not plain:
-            check_step_sizes(list(writes.items()))  # a family's prefix makes its keys longer
+        has_read = self._has_read if reads is None else bool(reads)
         if self.gives_way_on and has_read:
             self._give_way(writes, reads)
         checked = None  # reads of written keys need no check, because the write detects their conflicts
         if reads is not None and (reads.ranges or not reads.values.keys() <= writes.keys()):
             checked = reads.without(writes)
-        renew = bool(cleared) and not has_read and values is None
-        while True:
-            if renew:
+        commit = Commit(sorted(writes.items()), expiries, hold, began_s, has_read, checked, cleared, values=values)
+        await self._commit_with_restarts(commit, reads, deadline)
+
+    async def _start_of_commit(
+        self, point: ReadPoint, pending: dict[str, PendingWrites], deadline: float, *, by_value: bool
+    ) -> tuple[Hold, float]:
+        """Return the `hold` and `began_s` of the commit: the snapshot, or for a small commit by value only an id."""
+        if not by_value:
+            return await point.hold(), point.requested_s
+        for own in pending.values():
+            if own.expiries or own.erased or not is_small(own.values.items()):
                 began_s = point.clock()
-                hold = await backend.begin(deadline)
+                return await self.backend.begin(deadline), began_s
+        if self._clock is not None and point.clock() - self._clock[1] < IDS_S:
+            return self._clock
+        return await self.backend.commit_id(deadline)
+
+    async def _commit_with_restarts(self, commit: Commit, reads: ReadSet | None, deadline: float) -> None:
+        """Commit, and begin later after a conflict on a key that was not read, which a directory would not have."""
+        backend, backoff = self.backend, None
+        if commit.cleared and not commit.has_read and commit.values is None:
+            commit = await self._begun_now(commit, deadline)
+        for restarts in itertools.count():
             try:
-                commit = Commit(sorted(writes.items()), expiries, hold, began_s, has_read, checked, values=values)
-                if cleared and backend.deletes_ranges:
-                    commit = commit._replace(cleared=cleared)
-                elif cleared:
-                    commit = commit._replace(writes=sorted((await self._deletes(cleared, hold) | writes).items()))
-                if commit.writes or commit.cleared:
-                    await backend.commit(commit, deadline)
+                sent = await self._with_deletes(commit) if commit.cleared and not backend.deletes_ranges else commit
+                if sent.writes or sent.cleared:
+                    await backend.commit(sent, deadline)
                 return
             except Conflict as error:
-                # As in a directory, only what was read can conflict. Begin later, and check every read at the commit.
-                if has_read and (reads is None or restarts == RESTARTS_MAX or reads.covers(error.first)):
+                if commit.has_read and (reads is None or restarts == RESTARTS_MAX or reads.covers(error.first)):
                     self.lost_on = error.first
                     unwrap_conflict(backend, error)
                     raise
                 backoff = backoff or backend.deadlines.backoff()
                 await backend.deadlines.pause(backoff, deadline, error)
-                renew, checked, restarts = True, reads if values is None else checked, restarts + 1
+            commit = await self._begun_now(commit, deadline)
+            if commit.values is None:  # the writes no longer detect what has changed since the snapshot
+                commit = commit._replace(reads=reads)
+
+    async def _begun_now(self, commit: Commit, deadline: float) -> Commit:
+        began_s = self.backend.deadlines.now()
+        return commit._replace(hold=await self.backend.begin(deadline), began_s=began_s)
 
     def _give_way(self, writes: Iterable[bytes], reads: ReadSet | None) -> None:
         for key in writes:
@@ -428,13 +434,13 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 unwrap_conflict(self.backend, error)
                 raise error
 
-    async def _deletes(self, ranges: list[KeyRange], hold: Hold) -> dict[bytes, bytes | None]:
-        """Return a delete for each key in `ranges`, for a server that cannot delete a range in a transaction."""
-        deletes: dict[bytes, bytes | None] = {}
-        for low, high in ranges:
-            async for page in self.backend.pages(Scan(low, high, values=False), hold, self._timeout_s):
-                deletes.update((key, None) for key, _ in page)
-        return deletes
+    async def _with_deletes(self, commit: Commit) -> Commit:
+        """Replace the range deletes by a delete of each key, for a server that has none in a transaction."""
+        writes: dict[bytes, bytes | None] = {}
+        for low, high in commit.cleared:
+            async for page in self.backend.pages(Scan(low, high, values=False), commit.hold, self._timeout_s):
+                writes.update((key, None) for key, _ in page)
+        return commit._replace(writes=sorted((writes | dict(commit.writes)).items()), cleared=())
 
     async def rollback(self) -> None:
         """Discard the writes and end the transaction. This does nothing if it has ended already."""
@@ -510,4 +516,6 @@ def _raw(
             expiries[space.wrap(key)] = expiry if expiry > 0 else min(created_ms - expiry, EXPIRY_MS_LIMIT)
         if own.erased:
             cleared += filter(None, (raw_range(space, keys) for keys in own.erased))
+    if any([space.id for space in spaces.values()]):
+        check_step_sizes(list(writes.items()))  # a family's prefix makes its keys longer
     return writes, expiries, cleared
