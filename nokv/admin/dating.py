@@ -17,11 +17,15 @@ from nokv.rpc.http2.status import RpcError, StatusCode
 __all__ = ["DatingStream"]
 
 WRITE_TIMESTAMPS = 1024
-"""A store reserves this many timestamps at a time, because its writes commit just above the first one."""
+"""A store reserves this many timestamps at a time, and its writes commit just above the middle one.
+
+They are thus also above the writes that another store has dated just above an earlier reader's timestamp.
+"""
+LEASE_ROUND_TRIPS = 8
+"""A store asks for a lease of this many round trips, so that the next one arrives before it ends."""
 OLDER_S = 5.0
 """A coordinator of release 0.2.0 has no such stream. It gets single calls for this long before the next attempt."""
 
-_ASK = pb.DateWritesRequest(count=WRITE_TIMESTAMPS)
 _RELEASE = pb.DateWritesRequest(released=True)
 
 
@@ -38,6 +42,8 @@ class DatingStream:
         self._reader: asyncio.Task[None] | None = None
         self._answer: asyncio.Future[tuple[int, int]] | None = None
         self._older: tuple[Any, float] = (None, 0.0)  # a stub, and until when it gets single calls
+        self._ask = pb.DateWritesRequest(count=WRITE_TIMESTAMPS)
+        self._last_trip_s = 0.0
 
     async def ask(self, stub: Any, timeout_s: float) -> tuple[int, int]:
         """Return a timestamp and its lease in milliseconds from the coordinator behind `stub`. Raises RpcError."""
@@ -54,26 +60,31 @@ class DatingStream:
 
     async def _exchange(self, loop: asyncio.AbstractEventLoop, stub: Any, timeout_s: float) -> tuple[int, int]:
         answer: asyncio.Future[tuple[int, int]] = loop.create_future()
-        if stub is not self._stub or not self._call.write_now(_ASK):
+        if stub is not self._stub or not self._call.write_now(self._ask):
             self.close()
             self._stub, self._call = stub, stub.DateWrites()
             self._reader = loop.create_task(self._read(self._call))
         self._answer = answer
         timer = loop.call_later(timeout_s, self._fail, StatusCode.DEADLINE_EXCEEDED, "no timestamp came in time")
+        sent_s = loop.time()
         try:
-            return await answer
+            first, lease_ms = await answer
         except BaseException:
             self.close()  # A late answer must not be taken for the answer to the next request.
             raise
         finally:
             timer.cancel()
+        trip_s = loop.time() - sent_s
+        self._ask.lease_ms = int(min(trip_s, self._last_trip_s) * LEASE_ROUND_TRIPS * 1000)  # one delay is no distance
+        self._last_trip_s = trip_s
+        return first + WRITE_TIMESTAMPS // 2, lease_ms
 
     async def _read(self, call: Any) -> None:
         """Send the first request, and handle the responses until the stream ends."""
         take = partial(self._take, call)
         call.take_directly(take)
         try:
-            await call.write(_ASK)
+            await call.write(self._ask)
             async for response in call:
                 take(response)
         except RpcError as error:

@@ -32,7 +32,18 @@ from nokv.rpc.regions import peer_from_pb, region_from_pb
 from nokv.rpc.tls import Tls, refusal
 from nokv.rpc.transport import Channels, Dialer, short_details
 
-__all__ = ["Coordinators", "Overdue", "Reply", "Silent", "StorePool", "StoreStream", "StreamBroken", "StreamTracer"]
+__all__ = [
+    "FOR_IDS",
+    "FOR_WATCH",
+    "Coordinators",
+    "Overdue",
+    "Reply",
+    "Silent",
+    "StorePool",
+    "StoreStream",
+    "StreamBroken",
+    "StreamTracer",
+]
 
 IN_FLIGHT_MAX = 16_384  # requests per stream; beyond it `submit` raises Busy and the caller backs off
 MESSAGE_BYTES = 4 << 20  # no further request is added to a message of this size
@@ -48,6 +59,8 @@ HEDGE_S = 0.25  # after this much silence of a coordinator, the others are asked
 TIMEOUT_S_MAX = 30.0  # limit of the connect timeout, which doubles after each failure
 HANGS_S = 0.5  # a store that has answered nothing for this long may have lost its regions to others
 IDLE_S = 20.0  # after this much silence a connection may have been dropped without notice
+
+_FOR_READS, FOR_IDS, FOR_WATCH = coordinator_pb2.TSO_READS, coordinator_pb2.TSO_IDS, coordinator_pb2.TSO_WATCH
 
 Reply = tuple[RegionReply, bytes]
 """A reply, and its results joined from all pieces."""
@@ -524,19 +537,24 @@ class Coordinators:
         answer = await self._call("ScanRegions", request, timeout_s)
         return [_route(route) for route in answer.routes] if answer is not None else []
 
-    async def timestamps(self, count: int, timeout_s: float, hold_ms: int = 0) -> int:
+    async def timestamps(
+        self, count: int, timeout_s: float, hold_ms: int = 0, purpose: coordinator_pb2.TsoPurpose = _FOR_READS
+    ) -> int:
         """Allocate `count` consecutive timestamps, and return the first.
 
         The versions that are visible at it are kept for `hold_ms`, or for ten minutes if that is 0.
         """
-        answer = await self._call("GetTimestamp", coordinator_pb2.TsoRequest(count=count, hold_ms=hold_ms), timeout_s)
+        request = coordinator_pb2.TsoRequest(count=count, hold_ms=hold_ms, purpose=purpose)
+        answer = await self._call("GetTimestamp", request, timeout_s)
         if answer is None:
             raise Unavailable("no coordinator gives out timestamps")
         return int(answer.first)
 
-    async def renew(self, timestamp: int, hold_ms: int, timeout_s: float) -> None:
+    async def renew(
+        self, timestamp: int, hold_ms: int, timeout_s: float, purpose: coordinator_pb2.TsoPurpose = _FOR_READS
+    ) -> None:
         """Ask the coordinator to keep the versions at `timestamp` for another `hold_ms`."""
-        request = coordinator_pb2.TsoRequest(count=1, hold_ms=hold_ms, held=timestamp)
+        request = coordinator_pb2.TsoRequest(count=1, hold_ms=hold_ms, held=timestamp, purpose=purpose)
         await self._call("GetTimestamp", request, timeout_s)
 
     async def close(self) -> None:

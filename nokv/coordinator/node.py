@@ -21,11 +21,11 @@ from nokv.control import StoreReport
 from nokv.coordinator.fitness import CHECK_NS, Fitness
 from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
 from nokv.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
-from nokv.coordinator.safepoint import SafePoint
+from nokv.coordinator.safepoint import HOLD_MS_MAX, SafePoint
 from nokv.coordinator.scheduler import Operation, Scheduler
 from nokv.coordinator.tso import TSO_COUNT_MAX, TsoAllocator, logical
 from nokv.coordinator.view import ClusterView, Route
-from nokv.coordinator.write_leases import WRITE_LEASE_WAIT_NS, Lessee, WriteLeases
+from nokv.coordinator.write_leases import LONG_LEASE_WAIT_NS, WRITE_LEASE_WAIT_NS, Lessee, WriteLeases
 from nokv.env.ports import Clock
 from nokv.errors import (
     DeadlineExceeded,
@@ -72,6 +72,8 @@ not depend on it.
 """
 RECONNECT_NS = 1_500_000_000
 """Every running store connects to a restarted coordinator within this time. Its head start begins only then."""
+WATCHERS_NS = 6_000_000_000
+"""Every watcher renews its hold at a new coordinator within this time. Until then no write lease is granted."""
 
 LAGGING_REVISIONS = 100
 PUBLISHABLE = frozenset(k for k in EventKind if k < 40 and k is not EventKind.ALLOCATOR_FENCED)
@@ -183,10 +185,16 @@ class CoordinatorNode:
         await self._end_tasks()
         self._notify()
         if step is not None and not self._abandoned:
+            await self._end_long_write_leases()
             try:
                 await self._append(step.events, timeout_s=1.0)
             except NoKVError as error:
                 log.info("the lease was not released, it will run out: %s", error)
+
+    async def _end_long_write_leases(self) -> None:
+        """Wait until the write leases that are left end within the time that a successor waits."""
+        while self._write_leases.recall(now := self._clock.monotonic_ns()) > now + WRITE_LEASE_WAIT_NS:
+            await asyncio.sleep(WRITE_LEASE_WAIT_NS / 1e9)
 
     async def abandon(self) -> None:
         """Stop as a crash would, without releasing the lease in the log."""
@@ -348,6 +356,9 @@ class CoordinatorNode:
             self._ids.begin(view.id_fence)
             if inherited:  # the predecessor may have granted a write lease a moment ago
                 self._closed_until_ns = now + WRITE_LEASE_WAIT_NS
+                if self.lease.take_over_own:  # the process before this one may have granted a long one
+                    self._closed_until_ns = max(self._closed_until_ns, self._started_ns + LONG_LEASE_WAIT_NS)
+                self._write_leases.suspend(now + WATCHERS_NS)
         tso_fence = self._tso.next_fence(now, self._clock.time_ms(), self._safe_point.longest_hold_s(now))
         self._ids.skip_to(self.view.largest_id + 1)
         id_fence = self._ids.next_fence(self._ids_wanted)
@@ -420,7 +431,7 @@ class CoordinatorNode:
         first = self._take_timestamps(count, now) if era == self._era else None
         if not for_writes:
             if now >= self._closed_until_ns and self._awaits_stores(now):
-                self._closed_until_ns = now + HEAD_START_NS
+                self._give_head_start(now)
             self._wait_ns = max(self._closed_until_ns, self._write_leases.recall(now)) - now
             if self._wait_ns > 0:
                 return None
@@ -433,9 +444,12 @@ class CoordinatorNode:
             taken_era, taken_ns = self._taken
             resumed = now_ns - taken_ns > OUTAGE_NS if taken_era == self._era else self._inherited
             if resumed and self.view.stores:
-                self._closed_until_ns = now_ns + HEAD_START_NS
+                self._give_head_start(now_ns)
             self._taken = (self._era, now_ns)
         return first
+
+    def _give_head_start(self, now_ns: int) -> None:
+        self._closed_until_ns = max(self._closed_until_ns, now_ns + HEAD_START_NS)
 
     def _awaits_stores(self, now_ns: int) -> bool:
         """Return True if this process has just been restarted, and some store has not reported to it yet."""
@@ -474,12 +488,15 @@ class CoordinatorNode:
             self._write_leases.clients_waiting -= not for_writes
         return found
 
-    async def read_timestamp(self, count: int, hold_ms: int, *, timeout_s: float = 2.0) -> tuple[int, int]:
+    async def read_timestamp(
+        self, count: int, hold_ms: int, *, timeout_s: float = 2.0, for_writes: bool = False
+    ) -> tuple[int, int]:
         """Allocate timestamps like `tso`, and keep the versions that a reader at the first one sees.
 
-        They are kept for `hold_ms`, or for as long as possible if that is 0.
+        They are kept for `hold_ms`, or for as long as possible if that is 0. Timestamps `for_writes` only identify
+        commits, so they do not wait for write leases.
         """
-        first, era = await self.tso(count, timeout_s=timeout_s)
+        first, era = await self.tso(count, timeout_s=timeout_s, for_writes=for_writes)
         self._hold(first, hold_ms, self._clock.monotonic_ns())
         return first, era
 
@@ -493,12 +510,20 @@ class CoordinatorNode:
     async def write_timestamp(self, count: int, lessee: Lessee, *, timeout_s: float = 2.0) -> tuple[int, int]:
         """Return (first timestamp, lease in milliseconds) for a store that dates its writes."""
         first, _ = await self.tso(count, timeout_s=timeout_s, for_writes=True)
-        return first, self._write_leases.grant(lessee, self._clock.monotonic_ns())
+        return first, self._grant(lessee)
 
     def try_write_timestamp(self, count: int, lessee: Lessee) -> tuple[int, int] | None:
         """Like `write_timestamp`, but return None instead of waiting."""
         found = self.try_tso(count, for_writes=True)
-        return None if found is None else (found[0], self._write_leases.grant(lessee, self._clock.monotonic_ns()))
+        return None if found is None else (found[0], self._grant(lessee))
+
+    def _grant(self, lessee: Lessee) -> int:
+        now = self._clock.monotonic_ns()
+        return self._write_leases.grant(lessee, now, self.lease.serving_for_ns(now))
+
+    def suspend_write_leases(self, hold_ms: int) -> None:
+        """Grant no write lease during the hold of a watcher."""
+        self._write_leases.suspend(self._clock.monotonic_ns() + min(hold_ms, HOLD_MS_MAX) * 1_000_000)
 
     def release_write_lease(self, lessee: Lessee) -> None:
         """Let the waiting clients go on, because a store has answered the recall of its lease."""
@@ -600,7 +625,7 @@ class CoordinatorNode:
             )
         now = self._clock.monotonic_ns()
         if store.store_id not in self.view.stores and self._awaits_stores(now):
-            self._closed_until_ns = now + HEAD_START_NS
+            self._give_head_start(now)
         self.view.store_heartbeat(report, now_ns=now, now_ms=self._clock.time_ms())
         operations: list[Operation] = []
         era = self.lease.serving(now)

@@ -186,11 +186,15 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
 
     async def GetTimestamp(self, request: pb.TsoRequest, context: Context) -> pb.TsoResponse:
         count = request.count or 1
+        if request.purpose == pb.TSO_WATCH:
+            self._node.suspend_write_leases(request.hold_ms)
         try:
             if request.held:
                 first, era = self._node.renew_hold(request.held, request.hold_ms)
             else:
-                first, era = await self._node.read_timestamp(count, request.hold_ms, timeout_s=_timeout_s(context))
+                first, era = await self._node.read_timestamp(
+                    count, request.hold_ms, timeout_s=_timeout_s(context), for_writes=request.purpose == pb.TSO_IDS
+                )
         except NotLeaseHolder as error:
             if request.relay and error.address and (answer := await self._relay(request, error.address, context)):
                 return answer
@@ -257,6 +261,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         if request.released:
             self._node.release_write_lease(lessee)
             return True
+        lessee.wanted_ms = request.lease_ms
         try:
             found = self._node.try_write_timestamp(request.count, lessee)
         except NoKVError:

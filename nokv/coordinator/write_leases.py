@@ -3,6 +3,9 @@
 No client may get a timestamp while a store uses a lease. A client's request therefore recalls all leases, and waits
 until each store has released its lease or the lease has expired. A recall costs about as much as a few timestamps, so a
 store gets a lease only after it has asked several times without any client asking in between.
+
+Writes under the leases of different stores get timestamps in no particular order. Readers cannot notice that, but a
+watcher would, so no lease is granted while there is one.
 """
 
 from __future__ import annotations
@@ -10,12 +13,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-__all__ = ["WRITE_LEASE_MS", "WRITE_LEASE_WAIT_NS", "Lessee", "WriteLeases"]
+__all__ = ["LONG_LEASE_WAIT_NS", "WRITE_LEASE_MS", "WRITE_LEASE_WAIT_NS", "Lessee", "WriteLeases"]
 
 WRITE_LEASE_MS = 20
-"""The length of a lease, counted from the store's request."""
-WRITE_LEASE_WAIT_NS = WRITE_LEASE_MS * 1_250_000
+"""The length of a lease, counted from the store's request. A distant store asks for a longer one."""
+LONG_LEASE_MS_MAX = 1_200
+_WAIT_NS_PER_MS = 1_250_000
+WRITE_LEASE_WAIT_NS = WRITE_LEASE_MS * _WAIT_NS_PER_MS
 """A lease that is not released blocks clients for this long. The margin allows for a store whose clock is slow."""
+LONG_LEASE_WAIT_NS = LONG_LEASE_MS_MAX * _WAIT_NS_PER_MS
 REQUESTS_MIN = 4
 """The number of requests in a row that earns a store a lease."""
 
@@ -29,6 +35,8 @@ class Lessee:
     """The number of its requests since a client last asked."""
     client_requests: int = 0
     """The value of `WriteLeases.client_requests` at its last request."""
+    wanted_ms: int = 0
+    """The lease that its last request has asked for."""
     recalled: bool = False
     """True from a recall until the release. No lease is granted meanwhile, so the release covers every lease."""
 
@@ -39,17 +47,32 @@ class WriteLeases:
         self.clients_waiting = 0
         """The number of clients that wait for a timestamp. No lease is granted until they have it."""
         self._until_ns: dict[Lessee, int] = {}
+        self._suspended_until_ns = 0
 
-    def grant(self, lessee: Lessee, now_ns: int) -> int:
-        """Return the lease in milliseconds, or 0, for the timestamp that was just allocated for this store."""
+    def suspend(self, until_ns: int) -> None:
+        """Grant no lease before this time."""
+        self._suspended_until_ns = max(self._suspended_until_ns, until_ns)
+
+    def grant(self, lessee: Lessee, now_ns: int, serving_ns: int = 0) -> int:
+        """Return the lease in milliseconds, or 0, for the timestamp that was just allocated for this store.
+
+        A successor waits only for leases of WRITE_LEASE_MS. A longer one therefore ends within `serving_ns`, the time
+        for which this coordinator is sure to have no successor.
+        """
         if lessee.client_requests != self.client_requests:
             lessee.client_requests, lessee.requests = self.client_requests, 0
         lessee.requests += 1
-        if lessee.requests < REQUESTS_MIN or lessee.recalled or self.clients_waiting:
+        if (
+            lessee.requests < REQUESTS_MIN
+            or lessee.recalled
+            or self.clients_waiting
+            or now_ns < self._suspended_until_ns
+        ):
             return 0
         self._expire(now_ns)
-        self._until_ns[lessee] = now_ns + WRITE_LEASE_WAIT_NS
-        return WRITE_LEASE_MS
+        lease_ms = max(WRITE_LEASE_MS, min(lessee.wanted_ms, LONG_LEASE_MS_MAX, serving_ns // _WAIT_NS_PER_MS))
+        self._until_ns[lessee] = max(self._until_ns.get(lessee, 0), now_ns + lease_ms * _WAIT_NS_PER_MS)
+        return lease_ms
 
     def recall(self, now_ns: int) -> int:
         """Recall all leases because a client asks. Return when the last one expires, or 0 if there is none."""

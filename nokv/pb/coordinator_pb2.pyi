@@ -14,9 +14,18 @@ class Freshness(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     FRESHNESS_BEST_EFFORT: _ClassVar[Freshness]
     FRESHNESS_BOUNDED: _ClassVar[Freshness]
     FRESHNESS_STRONG: _ClassVar[Freshness]
+
+class TsoPurpose(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    TSO_READS: _ClassVar[TsoPurpose]
+    TSO_IDS: _ClassVar[TsoPurpose]
+    TSO_WATCH: _ClassVar[TsoPurpose]
 FRESHNESS_BEST_EFFORT: Freshness
 FRESHNESS_BOUNDED: Freshness
 FRESHNESS_STRONG: Freshness
+TSO_READS: TsoPurpose
+TSO_IDS: TsoPurpose
+TSO_WATCH: TsoPurpose
 
 class ViewInfo(_message.Message):
     __slots__ = ("served", "current", "root_lag", "degraded", "served_by_lease_holder", "source", "catch_up", "freshness", "cluster_id")
@@ -278,16 +287,18 @@ class AllocIdResponse(_message.Message):
     def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ...) -> None: ...
 
 class TsoRequest(_message.Message):
-    __slots__ = ("count", "hold_ms", "held", "relay")
+    __slots__ = ("count", "hold_ms", "held", "purpose", "relay")
     COUNT_FIELD_NUMBER: _ClassVar[int]
     HOLD_MS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
+    PURPOSE_FIELD_NUMBER: _ClassVar[int]
     RELAY_FIELD_NUMBER: _ClassVar[int]
     count: int
     hold_ms: int
     held: int
+    purpose: TsoPurpose
     relay: bool
-    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., relay: bool = ...) -> None: ...
+    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., purpose: _Optional[_Union[TsoPurpose, str]] = ..., relay: bool = ...) -> None: ...
 
 class TsoResponse(_message.Message):
     __slots__ = ("first", "count", "era", "relayed")
@@ -302,12 +313,14 @@ class TsoResponse(_message.Message):
     def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ..., relayed: bool = ...) -> None: ...
 
 class DateWritesRequest(_message.Message):
-    __slots__ = ("count", "released")
+    __slots__ = ("count", "released", "lease_ms")
     COUNT_FIELD_NUMBER: _ClassVar[int]
     RELEASED_FIELD_NUMBER: _ClassVar[int]
+    LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     count: int
     released: bool
-    def __init__(self, count: _Optional[int] = ..., released: bool = ...) -> None: ...
+    lease_ms: int
+    def __init__(self, count: _Optional[int] = ..., released: bool = ..., lease_ms: _Optional[int] = ...) -> None: ...
 
 class DateWritesResponse(_message.Message):
     __slots__ = ("first", "lease_ms", "recall")

@@ -76,7 +76,7 @@ class World:
         self.events[event] = self.events.get(event, 0) + 1
 
     # -- the coordinator ----------------------------------------------------------------------------------------------
-    async def timestamps(self, count: int, timeout_s: float, hold_ms: int = 0) -> int:
+    async def timestamps(self, count: int, timeout_s: float, hold_ms: int = 0, purpose: int = 0) -> int:
         await self.delay()
         if self.faults and self.rng.random() < 0.01:
             raise Unavailable("no coordinator")

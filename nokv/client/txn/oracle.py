@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
 from nokv.client.routing.sender import Sender
-from nokv.client.txn.holds import HOLD_MS, Hold, Holds
+from nokv.client.transport import FOR_IDS, FOR_WATCH
+from nokv.client.txn.holds import HOLD_MS, SNAPSHOT_HOLD_MS, Hold, Holds
 from nokv.client.txn.timestamps import AHEAD, Timestamps
 from nokv.errors import DeadlineExceeded, NotTrusted, Unavailable
 
@@ -43,6 +44,16 @@ class Oracle:
         self._sender.seen_ts = timestamp
         return timestamp
 
+    async def watch_timestamp(self, deadline: float) -> int:
+        """Return a new timestamp for a watcher. The coordinator grants no write leases while it is held."""
+        await self._deadlines.on_loop()
+        control = self._sender.control
+        first = await self._retried(
+            lambda left_s: control.timestamps(AHEAD + 1, left_s, SNAPSHOT_HOLD_MS, FOR_WATCH), deadline
+        )
+        self._sender.seen_ts = first + AHEAD
+        return first + AHEAD
+
     async def commit_id(self, deadline: float) -> tuple[Hold, float]:
         """Return a recent timestamp that no other transaction has, and the time at which it was requested.
 
@@ -72,7 +83,7 @@ class Oracle:
         def ask(left_s: float) -> Awaitable[int]:
             nonlocal requested_s
             requested_s = self._deadlines.now()
-            return self._sender.control.timestamps(AHEAD + count, left_s, HOLD_MS)
+            return self._sender.control.timestamps(AHEAD + count, left_s, HOLD_MS, FOR_IDS)
 
         first = await self._retried(ask, deadline) + AHEAD
         self._sender.seen_ts = first + count - 1  # so no commit of this client gets one of the ids as its timestamp

@@ -123,7 +123,8 @@ class TimestampGate:
         self.heard.heard(timestamp, asked_ns)
         if self.calls != self._recalled_call:
             self._lease_until_ns = lease_from_ns + lease_ms * 1_000_000
-            self._renew_ns = lease_from_ns + lease_ms * 500_000
+            trip_ns = self._lease_clock() - lease_from_ns
+            self._renew_ns = self._lease_until_ns - max(lease_ms * 500_000, 3 * trip_ns)
         self._release(self.answered)
         return True
 

@@ -189,9 +189,9 @@ class Transcript(Stage):
             self.note("data: " + listed([f"{text(key)}={text(value)}" async for key, value in self.other.scan()]))
 
     # -- writing down -------------------------------------------------------------------------------------------------
-    async def _timestamps(self, ask: Any, count: int, timeout_s: float, hold_ms: int = 0) -> int:
+    async def _timestamps(self, ask: Any, count: int, timeout_s: float, hold_ms: int = 0, *purpose: int) -> int:
         self.lines.append(f"timestamps {count - AHEAD}, held for {hold_ms} ms")
-        return await ask(count, timeout_s, hold_ms)
+        return await ask(count, timeout_s, hold_ms, *purpose)
 
     async def _attempt(self, attempt: Any, route: Any, commands: bytes, *, write: bool, **options: Any) -> Any:
         step = decode_step(commands, b"", b"") if write and is_step(commands) else None

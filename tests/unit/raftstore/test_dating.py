@@ -121,6 +121,14 @@ def test_a_store_earns_a_write_lease_and_clients_wait_for_its_release_or_its_end
     assert leases.grant(lessee, 5) and leases.recall(25_000_005) == 0
 
 
+def test_a_long_write_lease_ends_while_its_coordinator_serves_and_a_watcher_suspends_leases():
+    leases, lessee = WriteLeases(), Lessee(lambda: None, requests=9, wanted_ms=5000)
+    assert [leases.grant(lessee, 0, serving_ns) for serving_ns in (10**10, 10**9, 0)] == [1200, 800, 20]
+    leases.suspend(100)
+    assert (leases.grant(lessee, 99), leases.grant(lessee, 100)) == (0, 20)
+    assert leases.recall(101) == 1_500_000_000, "a shorter lease does not replace the longer one"
+
+
 def test_a_coordinator_of_release_0_2_0_gets_single_calls():
     class Stub:
         streams = 0
