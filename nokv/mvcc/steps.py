@@ -214,7 +214,8 @@ def put_if_version(
 
     If `expected_stamp` is given, it is compared with `present_stamp` instead. A CONFLICT answer names the current
     version and stamp. TOO_EARLY means that the key has the expected version but was written since `start_ts`, so the
-    step must be repeated with a later `start_ts`.
+    step must be repeated with a later `start_ts`. A stamp names one write and never comes back, so it needs no such
+    repetition. The value then stays in its commit record, as for a blind `commit_at_once`.
     """
     key, value = mutation
     record = view.family(FAMILY_LOCK).get(lock_key(key))
@@ -234,10 +235,10 @@ def put_if_version(
     stamp = present_stamp(view, key, physical_ms(commit_ts))
     if version != expected if expected_stamp is None else stamp != expected_stamp:
         return Answer(Outcome.CONFLICT, stamp, key, version=version)
-    if newest:
-        return Answer(Outcome.TOO_EARLY, newest, key)
+    if newest and (not expected_stamp or view.family(FAMILY_WRITE).get(versioned_key(key, start_ts)) is not None):
+        return Answer(Outcome.TOO_EARLY, newest, key)  # a commit at `start_ts` occupies the key of a rollback record
     version = 0 if value is None else version + 1
-    _put_committed(batch, key, value, start_ts, commit_ts, expires_ms, version)
+    _put_committed(batch, key, value, start_ts, commit_ts, expires_ms, version, inline=bool(newest))
     return Answer(Outcome.DONE, commit_ts, version=version)
 
 

@@ -110,13 +110,13 @@ async def write_expecting(
         wanted = Version(VERSION_MAX if expected else 0, expected)
     else:
         wanted = expected if isinstance(expected, Version) else Version(expected)
-    # A step succeeds only if its key was not written since its start_ts. That is often true of a prefetched id.
+    # Without a stamp, and on release 0.3.0, a step is refused if its key was written since its start_ts.
     hold, began_s = None, 0.0
     if sender.cluster_v3 and (wanted.stamp or wanted == 0) and steps.ids_are_recent:
         hold, began_s = await oracle.commit_id(deadline)
     while True:
-        from_stock = hold is not None and wanted.stamp < hold.timestamp
-        if hold is None or not from_stock:
+        from_stock = hold is not None
+        if hold is None:
             hold = await oracle.hold(deadline)  # while it is held, the stores can tell whether the write has happened
             began_s = sender.deadlines.now()  # the wait for a coordinator must not prolong the time to live
         now_ms = hold.time_ms + int((sender.deadlines.now() - began_s) * 1000)
