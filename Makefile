@@ -161,6 +161,7 @@ bench: build $(VENV)/.bench
 	$(PY) -m bench.cold_reads | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.cluster | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.rpc | tee -a $(ARTIFACTS)/bench.md
+	$(PY) -m bench.watch | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.startup | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.shared | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.cache | tee -a $(ARTIFACTS)/bench.md

@@ -50,9 +50,9 @@ class AsyncDB(Reads, Writes):
         """Collect writes in an `async with` block, and apply them atomically at its end unless it raises."""
         return BatchBlock(self, sync)
 
-    def watch(self, *, prefix: bytes = b"", family: str | None = None) -> AsyncWatcher:
-        """Return an asynchronous iterator of the changes from now on, as `DB.watch` does."""
-        return AsyncWatcher(self._target.watch(prefix=prefix, family=family))
+    def watch(self, *, prefix: bytes = b"", family: str | None = None, after: int | None = None) -> AsyncWatcher:
+        """Return an asynchronous iterator of the changes, as `DB.watch` does."""
+        return AsyncWatcher(self._target.watch(prefix=prefix, family=family, after=after))
 
     def snapshot(self) -> AsyncSnapshot:
         """Return a view of the present state that later writes do not change."""

@@ -21,6 +21,13 @@ class AsyncWatcher:
         self._inner = inner
         self._ready: list[Change] = []  # the newest first
         self._reading: concurrent.futures.Future[None] | None = None
+        self._read_sequence = inner.sequence  # that of `inner` when `_ready` was last filled
+
+    @property
+    def sequence(self) -> int:
+        """Every change up to this sequence has been returned. `watch(after=sequence)` continues from here."""
+        read_sequence = self._read_sequence
+        return self._ready[-1].sequence - 1 if self._ready else read_sequence
 
     def __aiter__(self) -> Self:
         return self
@@ -48,6 +55,7 @@ class AsyncWatcher:
                 done.set_exception(error)
                 return
         self._ready = changes[::-1]
+        self._read_sequence = self._inner.sequence
         done.set_result(None)
 
     def close(self) -> None:

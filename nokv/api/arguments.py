@@ -16,6 +16,7 @@ __all__ = [
     "as_bytes",
     "buffer_of",
     "check_isolation",
+    "check_sequence",
     "check_version",
     "deleted_range",
     "is_empty",
@@ -111,6 +112,12 @@ def is_empty(first: bytes, last: bytes | None) -> bool:
 def check_isolation(isolation: Isolation) -> None:
     if isolation not in (None, "serializable", "snapshot"):
         raise UsageError(f'isolation is "serializable" or "snapshot", not {isolation!r}')
+
+
+def check_sequence(after: int | None) -> None:
+    """Raise UsageError unless `after` is None or can be the `sequence` of a watcher."""
+    if after is not None and (not isinstance(after, int) or isinstance(after, bool) or not 0 <= after < 1 << 64):
+        raise UsageError(f"after must be the sequence of a watcher or of a change, not {after!r}")
 
 
 def check_version(expected: int) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import ClassVar, NamedTuple
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from nokv._ext.base.batch import expiry_after
 from nokv.api.types import Ttl
@@ -18,10 +18,13 @@ from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn.contention import KeyQueues
 from nokv.client.txn.holds import Hold
 from nokv.client.txn.readset import ReadSet
-from nokv.errors import Conflict, NotSupported
+from nokv.errors import Conflict, NoKVError, NotSupported
 from nokv.keyspace import UNESCAPED, Catalog, KeyRange, Keyspace
 
-__all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "RawChange", "Scan", "warn_not_atomic"]
+if TYPE_CHECKING:
+    from nokv.mvcc.changes import ChangePage
+
+__all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "Scan", "warn_not_atomic"]
 
 RUN_AGAIN = "run it again: db.run(function) does"
 DELETED_AT_ONCE = 4096
@@ -68,15 +71,6 @@ class Commit(NamedTuple):
     """For a commit by value of one key, a time to live that counts from the commit."""
 
 
-class RawChange(NamedTuple):
-    """A put, a delete (`value` is None), or a delete of [key, end) (`end` is not None, and empty for no bound)."""
-
-    commit_ts: int
-    key: bytes
-    value: bytes | None
-    end: bytes | None
-
-
 class Backend(ABC):
     """One client's connection to its servers. It belongs to one event loop."""
 
@@ -94,6 +88,8 @@ class Backend(ABC):
         self.stats = {"attempts": 0, "retries": 0}
         self.unfixed: dict[Callable[[], Awaitable[None]], None] = {}
         """For each `ReadPoint` that still waits for its timestamp in the background, the function that awaits it."""
+        self.on_close: set[Callable[[NoKVError], None]] = set()
+        """The functions that end the background tasks of watchers."""
         self.family_names: dict[int, str] = {}
         """The names of the families that this client has looked up, by id."""
         self.task_queues, self.thread_queues = KeyQueues(), KeyQueues()
@@ -181,9 +177,21 @@ class Backend(ABC):
     async def expiries(self, low: bytes, high: bytes, hold: Hold, deadline: float) -> dict[bytes, int]:
         """Return the Unix time in milliseconds at which each expiring key of [low, high) expires."""
 
-    async def changes(self, low: bytes, high: bytes, after: Hold, until: Hold, deadline: float) -> list[RawChange]:
-        """Return the writes to [low, high) that committed between two timestamps, in no particular order."""
-        raise NotSupported(f"watch() is not supported on {self.mode}", hint="read the keys again from time to time")
+    # -- watching -----------------------------------------------------------------------------------------------------
+    async def begin_watch(self, deadline: float) -> Hold:
+        """Return a new timestamp. For a while, later changes are kept and get timestamps in the order of real time."""
+        raise self._no_watch()
+
+    async def renew_watch(self, timestamp: int, timeout_s: float) -> None:
+        """Prolong what `begin_watch` promises, for the changes after `timestamp`."""
+        raise self._no_watch()
+
+    async def changes(self, low: bytes, high: bytes, after_ts: int, until_ts: int) -> ChangePage:
+        """Return changes after `after_ts` for the first keys of [low, high). See `txn/listings.py`."""
+        raise self._no_watch()
+
+    def _no_watch(self) -> NotSupported:
+        return NotSupported(f"watch() is not supported on {self.mode}", hint="read the keys again from time to time")
 
     # -- writes -------------------------------------------------------------------------------------------------------
     async def write_one(self, key: bytes, value: bytes | None, timeout_s: float | None) -> None:

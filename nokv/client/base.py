@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, decode_batch, expiry_after
-from nokv.api.arguments import as_bytes, check_version, deleted_range, missing_key, scan_range
+from nokv.api.arguments import as_bytes, check_sequence, check_version, deleted_range, missing_key, scan_range
 from nokv.api.derived import MISSING, update_batches
 from nokv.api.types import Buffer, BytesLike, Isolation, Pairs, Ttl
 from nokv.client.absent import AbsentMethods
@@ -315,12 +315,18 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         point = ReadPoint(self.backend, hold=Hold(timestamp))
         return AsyncClusterSnapshot(self.backend, self.reads_from_follower, point)
 
-    def watch(self, *, prefix: Buffer = b"", family: Any = None) -> AsyncClusterWatcher:
-        """Return an iterator of the changes to keys with this prefix, in commit order, from now on. It polls."""
+    def watch(self, *, prefix: Buffer = b"", family: Any = None, after: int | None = None) -> AsyncClusterWatcher:
+        """Return an iterator of the changes to keys with this prefix, in commit order.
+
+        It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""
+        from nokv.client.txn.feed import ChangeFeed
         from nokv.client.watch import AsyncClusterWatcher
 
         self.backend.deadlines.check_open()
-        return AsyncClusterWatcher(self.backend, family_of(self.backend, family), as_bytes(prefix, "prefix"))
+        check_sequence(after)
+        return AsyncClusterWatcher(
+            ChangeFeed(self.backend, family_of(self.backend, family), as_bytes(prefix, "prefix"), after)
+        )
 
     # -- transactions -------------------------------------------------------------------------------------------------
     def transaction(

@@ -15,22 +15,22 @@ from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts
 from nokv.api.types import Ttl
 from nokv.client.arguments import SMALL_BYTES_MAX, STEP_VALUE_MAX, Write, check_sizes, coordinator_addresses, is_small
-from nokv.client.backend import Backend, Commit, Pair, RawChange, Scan, warn_not_atomic
+from nokv.client.backend import Backend, Commit, Pair, Scan, warn_not_atomic
 from nokv.client.families import add_family, read_catalog, remove_family
 from nokv.client.routing.calls import ALONE, Call, CallKind
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.routing.waves import Waves
-from nokv.client.transport import Coordinators, StorePool
+from nokv.client.transport import FOR_WATCH, Coordinators, StorePool
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.holds import SNAPSHOT_HOLD_MS, Hold
-from nokv.client.txn.merging import PutMerger
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.reads import Reader
 from nokv.client.txn.readset import RangeRead, ReadSet
 from nokv.client.txn.timestamps import FOR_LONG
 from nokv.errors import (
+    Closed,
     Conflict,
     DeadlineExceeded,
     KeyLocked,
@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from nokv.client.txn.commit import Committer
     from nokv.client.txn.ranges import RangeLocks
     from nokv.client.txn.steps import Steps
+    from nokv.mvcc.changes import ChangePage
 
 __all__ = ["ClusterBackend"]
 
@@ -112,13 +113,14 @@ class ClusterBackend(Backend):
         self.oracle = Oracle(self.sender)
         self.reader = Reader(self.sender, self.oracle)
         self.finishing = Finishing()
-        self._merger = PutMerger(self._put_by_value)
         self._has_ranges = False
         self._long_scans = 0
 
     async def close(self) -> None:
         if self.deadlines.closed:
             return
+        for end in list(self.on_close):
+            end(Closed("the client is closed"))
         self.waves.hurry()
         await self.finishing.wait()
         self.deadlines.closed = True
@@ -192,10 +194,17 @@ class ClusterBackend(Backend):
 
         return await read_expiries(self.sender, low, high, hold.timestamp, deadline)
 
-    async def changes(self, low: bytes, high: bytes, after: Hold, until: Hold, deadline: float) -> list[RawChange]:
-        from nokv.client.txn.listings import read_changes
+    # -- watching -----------------------------------------------------------------------------------------------------
+    async def begin_watch(self, deadline: float) -> Hold:
+        return Hold(await self.oracle.watch_timestamp(deadline))
 
-        return await read_changes(self.sender, self.reader, low, high, after.timestamp, until.timestamp, deadline)
+    async def renew_watch(self, timestamp: int, timeout_s: float) -> None:
+        await self.sender.control.renew(timestamp, SNAPSHOT_HOLD_MS, timeout_s, FOR_WATCH)
+
+    async def changes(self, low: bytes, high: bytes, after_ts: int, until_ts: int) -> ChangePage:
+        from nokv.client.txn.listings import ChangeLister
+
+        return await ChangeLister(self.sender, self.oracle, self.reader).page(low, high, after_ts, until_ts)
 
     # -- writes -------------------------------------------------------------------------------------------------------
     async def commit(self, commit: Commit, deadline: float) -> None:
@@ -401,17 +410,12 @@ class ClusterBackend(Backend):
         """Write pairs in a transaction. A small write without a time to live commits by value."""
         if self.sender.cluster_v3 and ttl is None and is_small(pairs):
             try:
-                await self.deadlines.on_loop()
-                if await self._merger.put(dict(pairs), deadline):
-                    return
-                return await self._put_by_value(dict(pairs), deadline)
+                hold, began_s = await self.oracle.commit_id(deadline)
+                commit = Commit(sorted(dict(pairs).items()), {}, hold, began_s, False, values={})
+                return await self.commit(commit, deadline)
             except Conflict:
                 self.stats["retries"] += 1
         await super().put_in_transaction(pairs, ttl, deadline)
-
-    async def _put_by_value(self, writes: dict[bytes, bytes], deadline: float) -> None:
-        hold, began_s = await self.oracle.commit_id(deadline)
-        await self.commit(Commit(sorted(writes.items()), {}, hold, began_s, False, values={}), deadline)
 
     async def read_newest(self, keys: list[bytes], deadline: float) -> list[bytes | None] | None:
         call = self._read_call(keys, deadline, CallKind.READ)

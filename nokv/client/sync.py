@@ -102,14 +102,14 @@ class ClusterClient(BlockingWrites, AbsentMethods):
 
         return ClusterSnapshot(self._live, self._live().run(take()))
 
-    def watch(self, *, prefix: Buffer = b"", family: Any = None) -> ClusterWatcher:
-        """Return an iterator of the changes to keys with this prefix, in commit order, from now on. It polls."""
+    def watch(self, *, prefix: Buffer = b"", family: Any = None, after: int | None = None) -> ClusterWatcher:
+        """Return an iterator of the changes to keys with this prefix, in commit order.
+
+        It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""
         from nokv.client.watch import ClusterWatcher
 
         async def begin() -> AsyncClusterWatcher:
-            watcher = self._inner.watch(prefix=prefix, family=family)
-            await watcher.load()
-            return watcher
+            return await self._inner.watch(prefix=prefix, family=family, after=after).__aenter__()
 
         return ClusterWatcher(self._live, self._live().run(begin()))
 

@@ -29,7 +29,7 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.db.db import Core
 from nokv._ext.read.iterator import family_bounds
 from nokv._ext.read.view import Store
-from nokv.api.arguments import as_bytes, check_isolation
+from nokv.api.arguments import as_bytes, check_isolation, check_sequence
 from nokv.api.derived import run_transaction
 from nokv.api.types import Isolation
 from nokv.engine.access import Access, is_held
@@ -305,21 +305,23 @@ class DB(Core, DirectoryMapping):
         """An upper bound of the sequence numbers in tables."""
         return self._versions.last_sequence
 
-    def watch(self, *, prefix: Buffer = b"", family: Family | str | None = None) -> Watcher:
-        """Return a blocking iterator of the changes to keys with this prefix, in order, from now on.
+    def watch(self, *, prefix: Buffer = b"", family: Family | str | None = None, after: int | None = None) -> Watcher:
+        """Return a blocking iterator of the changes to keys with this prefix, in order.
 
-        It raises FellBehind if it lags by more than four times `wal_segment_bytes` of log, and NotFound after the
-        family has been dropped. Expiry is not a change."""
+        It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes have left the
+        log, which keeps four times `wal_segment_bytes` for open watchers, and NotFound after the family has been
+        dropped. Expiry is not a change."""
         from nokv.engine.directory.contents import WAL_DIRECTORY
         from nokv.engine.watch import Watcher
 
         self._check_open()
+        check_sequence(after)
         number, prefix = self._family_number(family), as_bytes(prefix, "prefix")
         handle = self._find_family(family if isinstance(family, str) else number)
         if handle is None:
             raise NotFound(f"family {number} does not exist")
         check, log = partial(self._family_number, handle), f"{self.path}/{WAL_DIRECTORY}"
-        watcher = Watcher(self._watch_source(), self._files, log, number, prefix, check)
+        watcher = Watcher(self._watch_source(), self._files, log, number, prefix, check, after)
         watcher.emptied = self._dropping == number  # it may have begun after the deletion of the keys
         if (self._family_number(family), check()) != (number, number):  # it has begun after a drop
             raise NotFound(f"the family {handle.name!r} was dropped")

@@ -29,6 +29,7 @@ __all__ = ["Change", "OwnLog", "Source", "Watcher"]
 
 WAIT_S = 1.0  # after this time a waiting watcher notices a closed database, or a writer that died before its wake-up
 ATTEMPTS = 3  # attempts to list the log while its files are being replaced
+_RESUME_HINT = "watch again, then scan for the current state"
 
 
 @dataclass(slots=True)
@@ -61,7 +62,14 @@ class Watcher:
     """An iterator of `Change`, made by `db.watch`. One thread reads it, and any thread may close it."""
 
     def __init__(
-        self, source: Source, files: Files, log: str, family: int, prefix: bytes, check_family: Callable[[], object]
+        self,
+        source: Source,
+        files: Files,
+        log: str,
+        family: int,
+        prefix: bytes,
+        check_family: Callable[[], object],
+        after: int | None = None,
     ) -> None:
         """`check_family` raises NotFound once the family has been dropped."""
         self._source, self._files, self._log = source, files, log
@@ -69,9 +77,19 @@ class Watcher:
         self.emptied = False  # the last record has deleted the whole family, as the first step of a drop does
         self._prefix = bytes([family]) + prefix
         self._number, self._sequence = source.position()
+        if after is not None and after != self._sequence:
+            if after > self._sequence:  # a crash may have lost writes that were not synced
+                source.close()
+                raise FellBehind(f"the database has no sequence {after}", hint=_RESUME_HINT)
+            self._number, self._sequence = 0, after
         self._segment: tuple[LiveSegmentReader, int] | None = None
         self._pending: deque[tuple[int, bytes, bytes | None, bytes | None]] = deque()
         self.closed = False
+
+    @property
+    def sequence(self) -> int:
+        """Every change up to this sequence has been returned. `watch(after=sequence)` continues from here."""
+        return self._pending[0][0] - 1 if self._pending else self._sequence
 
     def poll(self, timeout_s: float | None = 0) -> Change | None:
         """Return the next change, or None after `timeout_s` seconds or a `close`.
@@ -125,7 +143,7 @@ class Watcher:
         self._check_family()
         raise FellBehind(
             f"the changes after sequence {self._sequence} are not in the log",
-            hint="the watcher was too slow, or tables were ingested: watch again, then scan for the current state",
+            hint=f"the watcher was too slow, or tables were ingested: {_RESUME_HINT}",
         )
 
     def _advance(self, segment: LiveSegmentReader, end: int, target: int) -> bool:

@@ -6,11 +6,11 @@ runs on the store's thread.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.command import check_writes, unpack_reads
+from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.cluster.transaction import is_step
 from nokv.errors import (
     Busy,
@@ -22,6 +22,7 @@ from nokv.errors import (
     StoreNotMatch,
     UsageError,
 )
+from nokv.mvcc.changes import SCAN_CHANGES
 from nokv.mvcc.requests import Step, StepKind, check_step, decode_step
 from nokv.raftstore.checked_reads import CheckedReads, RegionRead
 from nokv.raftstore.context import StoreContext
@@ -29,17 +30,15 @@ from nokv.raftstore.kv.cleanup import CommitCleanup
 from nokv.raftstore.kv.parts import BATCH_BYTES_MAX
 from nokv.raftstore.kv.requests import KvRequest, Outlet, Reply
 from nokv.raftstore.kv.scans import SCAN_GROUP_MAX, wants_versions
-from nokv.raftstore.router import Epoch
+from nokv.raftstore.peer import StorePeer
 from nokv.raftstore.service.diagnostics import (
     AdmissionKind,
     AdmissionOutcome,
     admission_outcome,
 )
 from nokv.raftstore.store_directory import Ability
+from nokv.raftstore.watchers import Watchers
 from nokv.region import Region
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = ["Admission"]
 
@@ -59,138 +58,143 @@ class Admission:
     """
 
     def __init__(
-        self, store: StoreContext, cleanup: CommitCleanup, checked: CheckedReads, ask_abilities: Callable[[int], None]
+        self,
+        store: StoreContext,
+        cleanup: CommitCleanup,
+        checked: CheckedReads,
+        watchers: Watchers,
+        ask_abilities: Callable[[int], None],
     ) -> None:
         self.closed = False
         self._store = store
         self._cleanup = cleanup
         self._checked = checked
+        self._watchers = watchers
         self._ask_abilities = ask_abilities
 
-    def submit(
-        self,
-        *,
-        request_id: int,
-        region_id: int,
-        store_id: int,
-        epoch: Epoch,
-        write: bool,
-        commands: bytes,
-        reply: Reply,
-        deadline_ms: int = 0,
-        read_ts: int = 0,
-        answer_bytes_max: int = 0,
-        outlet: Outlet | None = None,
-        follower: bool = False,
-        passing: Sequence[int] = (),
-        ts_reached: bool = False,
-    ) -> None:
+    def submit(self, group: RegionCommands, reply: Reply, outlet: Outlet | None = None) -> None:
         """Check one group of commands and queue it at its region.
 
         This never raises a NoKVError. Every outcome, including a refusal, is passed to `reply`.
         """
-        kind = _WRITE if write else _READ
-        now = self._store.clock.monotonic_ns()
-        deadline_ns = now + (deadline_ms or self._store.options.deadline_ms_default) * 1_000_000
-        for tracer in self._store.tracers:
-            reply = tracer.submitted(region_id, reply)
-        request = KvRequest(request_id, write, commands, reply, deadline_ns, read_ts, answer_bytes_max, outlet)
+        store = self._store
+        deadline_ns = store.now_ns() + (group.deadline_ms or store.options.deadline_ms_default) * 1_000_000
+        for tracer in store.tracers:
+            reply = tracer.submitted(group.region_id, reply)
+        request = KvRequest(
+            group.request_id, group.write, group.commands, reply, deadline_ns, group.read_ts, group.answer_bytes_max
+        )
+        request.outlet, request.range_version = outlet, group.version
         try:
-            if self.closed:
-                raise NotLeader("the store stops", region_id=region_id)
-            peer = self._store.router.check(region_id, store_id, epoch, follower=follower and not write)
-            region = peer.region
-            request.range_version = epoch.version
-            if write:
-                if len(commands) > ENTRY_BYTES_MAX:
-                    self._check_size(region, len(commands))
-                if is_step(commands):
-                    if len(commands) > ENTRY_BYTES_MAX:
-                        raise UsageError(f"a step of a transaction has at most {ENTRY_BYTES_MAX:,} bytes")
-                    request.step = decode_step(commands, region.start_key, region.end_key)
-                    self._check_transactions(region)
-                    request.count = len(request.step.members)
-                    if not self._store.new_format.v3 and request.step.needs_v3:
-                        raise Busy("this store has not heard yet that the format cluster-v3 is on")
-                    if request.step.kind is StepKind.LOCK_RANGES:
-                        self._store.new_format.require_v3("create families or delete ranges at once")
-                        self._check_ability(region, Ability.RANGES, "families and range deletes")
-                    self._store.timestamps.check_read(check_step(request.step), peer.applier.state.max_ts)
-                else:
-                    request.count = check_writes(commands, region.start_key, region.end_key)
+            peer = self._route(group)
+            if request.write:
+                self._decode_write(request, peer)
             else:
-                request.passing = passing
-                request.reads, request.all_gets = unpack_reads(commands, region.start_key, region.end_key)
-                if not request.all_gets:
-                    if len(request.reads) > SCAN_GROUP_MAX:
-                        raise UsageError(f"a group with a scan has at most {SCAN_GROUP_MAX} commands")
-                    if wants_versions(request.reads):
-                        self._check_transactions(region)
-            reached = ts_reached or not read_ts or read_ts <= max(peer.applied.max_ts, self._store.timestamps.newest)
-            if not reached and self._store.gate is not None:
-                if not write:
-                    self._store.gate.wait(partial(self._resume_dated, request, region_id, epoch, follower=follower))
-                    return
-                request.read_ts = 0  # for a write it is only a hint
-            if request.read_ts > peer.applier.state.max_ts:
-                self._store.timestamps.check_read(request.read_ts, peer.applier.state.max_ts)
-            if self._cleanup.commits and self._waits_for_cleanup(request, region_id, epoch, follower=follower):
+                self._decode_read(request, peer, group)
+            if request.read_ts and self._waits_for_timestamp(request, peer, group):
                 return
-            if not (write or read_ts) and request.all_gets and self._checked.takes(peer):
-                otherwise = partial(self._resume, request, region_id, epoch, follower=follower)
-                self._checked.add(RegionRead(self._store, peer, request, otherwise))
+            if self._cleanup.commits and self._waits_for_cleanup(request, group):
                 return
-            peer.requests.submit(request)
+            if not (request.write or request.read_ts) and request.all_gets and self._checked.takes(peer):
+                self._checked.add(RegionRead(store, peer, request, partial(self._resume, request, group)))
+                return
+            self._queue(request, peer)
         except NoKVError as error:
-            self._store.diagnostics.admit(kind, admission_outcome(error), region_id, str(error))
-            reply(request, error, b"", 0)
+            self._refuse(request, group, error)
+
+    def _route(self, group: RegionCommands) -> StorePeer:
+        if self.closed:
+            raise NotLeader("the store stops", region_id=group.region_id)
+        follower = group.follower and not group.write
+        return self._store.router.check(group.region_id, group.store_id, group, follower=follower)
+
+    def _decode_write(self, request: KvRequest, peer: StorePeer) -> None:
+        commands, region = request.commands, peer.region
+        if len(commands) > ENTRY_BYTES_MAX:
+            self._check_size(region, len(commands))
+        if not is_step(commands):
+            request.count = check_writes(commands, region.start_key, region.end_key)
             return
-        self._store.diagnostics.admit(kind, _ACCEPTED, region_id)
-        self._store.flush_soon(peer)
+        if len(commands) > ENTRY_BYTES_MAX:
+            raise UsageError(f"a step of a transaction has at most {ENTRY_BYTES_MAX:,} bytes")
+        step = request.step = decode_step(commands, region.start_key, region.end_key)
+        self._check_transactions(region)
+        request.count = len(step.members)
+        if not self._store.new_format.v3 and step.needs_v3:
+            raise Busy("this store has not heard yet that the format cluster-v3 is on")
+        if step.kind is StepKind.LOCK_RANGES:
+            self._store.new_format.require_v3("create families or delete ranges at once")
+            self._check_ability(region, Ability.RANGES, "families and range deletes")
+        self._store.timestamps.check_read(check_step(step), peer.applied.max_ts)
 
-    def _waits_for_cleanup(self, request: KvRequest, region_id: int, epoch: Epoch, *, follower: bool) -> bool:
+    def _decode_read(self, request: KvRequest, peer: StorePeer, group: RegionCommands) -> None:
+        region = peer.region
+        request.passing = group.passing if request.read_ts else ()
+        request.reads, request.all_gets = unpack_reads(request.commands, region.start_key, region.end_key)
+        if request.all_gets:
+            return
+        request.watches = any(not isinstance(read, bytes) and read[3] & SCAN_CHANGES for read in request.reads)
+        if request.watches and len(request.reads) > 1:
+            raise UsageError("a request for changes has no other commands")
+        if len(request.reads) > SCAN_GROUP_MAX:
+            raise UsageError(f"a group with a scan has at most {SCAN_GROUP_MAX} commands")
+        if wants_versions(request.reads):
+            self._check_transactions(region)
+
+    def _waits_for_timestamp(self, request: KvRequest, peer: StorePeer, group: RegionCommands) -> bool:
+        """Defer a read until the store knows that the cluster has reached its timestamp. Return True if it does so."""
+        store = self._store
+        if store.gate is not None and not group.ts_reached and not self._has_reached(request.read_ts, peer):
+            if not request.write:
+                store.gate.wait(partial(self._resume_dated, request, group))
+                return True
+            request.read_ts = 0  # for a write it is only a hint
+        store.timestamps.check_read(request.read_ts, peer.applied.max_ts)
+        return False
+
+    def _has_reached(self, timestamp: int, peer: StorePeer) -> bool:
+        return timestamp <= max(peer.applied.max_ts, self._store.timestamps.newest)
+
+    def _waits_for_cleanup(self, request: KvRequest, group: RegionCommands) -> bool:
         """Defer a request whose keys are still locked by a committed transaction. Return True if it was deferred."""
-        resume = partial(self._resume, request, region_id, epoch, follower=follower and not request.write)
-        return self._cleanup.defer(self._cleanup.keys_of(request), resume)
+        return self._cleanup.defer(self._cleanup.keys_of(request), partial(self._resume, request, group))
 
-    def _resume_dated(self, request: KvRequest, region_id: int, epoch: Epoch, *, follower: bool) -> None:
+    def _resume_dated(self, request: KvRequest, group: RegionCommands) -> None:
         """Resume a read that has waited for a timestamp."""
         assert self._store.gate is not None
-        peer = self._store.router.find(region_id)
-        if not self.closed and peer and request.read_ts > max(peer.applied.max_ts, self._store.timestamps.newest):
+        peer = self._store.router.find(group.region_id)
+        if not self.closed and peer and not self._has_reached(request.read_ts, peer):
             error: NoKVError = UsageError(f"timestamp {request.read_ts} is in the future of this cluster")
             if self._store.gate.unreachable:
                 error = Busy("no coordinator answers, so this store cannot check the timestamp")
-            self._resume(request, region_id, epoch, follower=follower, refusal=error)
-        elif not self._waits_for_cleanup(request, region_id, epoch, follower=follower):
-            self._resume(request, region_id, epoch, follower=follower)
+            self._resume(request, group, refusal=error)
+        elif not self._waits_for_cleanup(request, group):
+            self._resume(request, group)
 
-    def _resume(
-        self,
-        request: KvRequest,
-        region_id: int,
-        epoch: Epoch,
-        *,
-        follower: bool,
-        refusal: NoKVError | None = None,
-    ) -> None:
+    def _resume(self, request: KvRequest, group: RegionCommands, *, refusal: NoKVError | None = None) -> None:
         """Admit a request that has waited, unless there is a `refusal`. Its region may have changed meanwhile."""
-        kind = AdmissionKind.WRITE if request.write else AdmissionKind.READ
         try:
-            if self.closed:
-                raise NotLeader("the store stops", region_id=region_id)
-            peer = self._store.router.check(region_id, self._store.store_id, epoch, follower=follower)
+            peer = self._route(group)
             if request.deadline_ns <= self._store.now_ns():
                 raise DeadlineExceeded("the deadline passed while the store waited for a coordinator or a lock")
             if refusal is not None:
                 raise refusal
-            peer.requests.submit(request)
+            self._queue(request, peer)
         except NoKVError as error:
-            self._store.diagnostics.admit(kind, admission_outcome(error), region_id, str(error))
-            request.reply(request, error, b"", 0)
-            return
-        self._store.diagnostics.admit(kind, AdmissionOutcome.ACCEPTED, region_id)
-        self._store.flush_soon(peer)
+            self._refuse(request, group, error)
+
+    def _queue(self, request: KvRequest, peer: StorePeer) -> None:
+        if request.watches:
+            self._watchers.submit(peer, request)
+        else:
+            peer.requests.submit(request)
+            self._store.flush_soon(peer)
+        self._store.diagnostics.admit(_WRITE if request.write else _READ, _ACCEPTED, peer.region_id)
+
+    def _refuse(self, request: KvRequest, group: RegionCommands, error: NoKVError) -> None:
+        kind = _WRITE if request.write else _READ
+        self._store.diagnostics.admit(kind, admission_outcome(error), group.region_id, str(error))
+        request.reply(request, error, b"", 0)
 
     # -- steps for several regions ------------------------------------------------------------------------------------
     def decode_spanning(self, request: KvRequest, store_id: int, *, ts_reached: bool) -> Step:
@@ -224,9 +228,7 @@ class Admission:
             raise KeyNotInRegion(f"a key is not in the range of region {region_id}")
         self._check_transactions(region)
         request.count, request.range_version = len(step.members), region.epoch.version
-        peer.requests.submit(request)
-        store.diagnostics.admit(AdmissionKind.WRITE, AdmissionOutcome.ACCEPTED, region_id)
-        store.flush_soon(peer)
+        self._queue(request, peer)
 
     def submit_group(self, region_id: int, steps: list[Step], reply: Reply) -> None:
         """Like `submit_part`, for steps of the store itself."""

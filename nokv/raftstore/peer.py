@@ -98,6 +98,10 @@ class PeerStore(QueueStore, Protocol):
         """Called after the replica has applied a batch of this many commands and bytes."""
         ...
 
+    def commits_applied(self, peer: StorePeer, /) -> None:
+        """Called after a watched region has applied entries."""
+        ...
+
     def leadership_changed(self, peer: StorePeer, was_leader: bool) -> None: ...
     def region_changed(self, peer: StorePeer) -> None:
         """Called after the replica's descriptor has changed."""
@@ -287,6 +291,8 @@ class StorePeer(GroupCallbacks):
                 return
             for tracer in store.tracers:
                 tracer.applied()
+            if self.applier.recent is not None:
+                store.commits_applied(self)
             requests.applied(done)
             for writes in done.writes:
                 store.written(self, writes.commands, writes.size_bytes)

@@ -44,6 +44,7 @@ from nokv.raftstore.snapshot import RegionSnapshots
 from nokv.raftstore.split.apply import Children
 from nokv.raftstore.split.sizes import RegionSizes
 from nokv.raftstore.store_directory import Ability
+from nokv.raftstore.watchers import Watchers
 from nokv.region import Region, RegionState
 
 if TYPE_CHECKING:
@@ -104,8 +105,13 @@ class RegionStore(StoreContext):
         self.replicas = Replicas(self, self, self._promises, randrange)
         self.cleanup = CommitCleanup(lambda *group: self.admission.submit_group(*group), schedule)
         self.checked_reads = CheckedReads(self, schedule)
+        self.watchers = Watchers(self, self.cleanup)
         self.admission: Admission = Admission(
-            self, self.cleanup, self.checked_reads, lambda region_id: self.on_unknown_abilities(region_id)
+            self,
+            self.cleanup,
+            self.checked_reads,
+            self.watchers,
+            lambda region_id: self.on_unknown_abilities(region_id),
         )
         self.garbage = GarbageCollector(self)
         self.children = Children(
@@ -126,7 +132,7 @@ class RegionStore(StoreContext):
         self.meter = Meter(self.clock)
         self.catching_up = CatchingUp(lambda peer: self.read_index(peer.region_id, self.new_id().to_bytes(8, "big")))
         # Every request passes through these, so they are bound directly.
-        self.submit = self.admission.submit
+        self.submit, self.commits_applied = self.admission.submit, self.watchers.applied
         self.replica_lost, self.source_lost = self.replicas.replica_lost, self.replicas.source_lost
         self.snapshot_payload, self.install_snapshot = self.snapshots.payload, self.snapshots.publish
         self.written, self.keep_versions = self.garbage.written, self.garbage.promise
@@ -199,6 +205,7 @@ class RegionStore(StoreContext):
             self.gate.release_all()
         for peer in self.router:
             peer.close("the store stops")
+        self.watchers.close()
         self.host.end_checks()
         self.on_close()
 
@@ -255,6 +262,7 @@ class RegionStore(StoreContext):
             self.topology.publish_waiting(peer)
         self._meet_members(peer)
         self.leaders.follow(peer)
+        self.watchers.changed(peer)
         self.on_leadership(peer)
 
     def _meet_members(self, peer: StorePeer) -> None:
@@ -282,12 +290,14 @@ class RegionStore(StoreContext):
         self.leaders.follow(peer)
         self.uninitialized.settled(peer.region_id)
         self.removed.hosted_again(peer.region)
+        self.watchers.changed(peer)
 
     # -- housekeeping -------------------------------------------------------------------------------------------------
     def tick(self) -> None:
         """Do the periodic work. Call this about once per Raft tick. It costs nothing for an idle region."""
         self.expire_requests()
         self.cleanup.flush()
+        self.watchers.tick()
         self._promises.tick()
         self.leaders.tick()
         self.catching_up.tick()

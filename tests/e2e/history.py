@@ -1,12 +1,13 @@
 """Records a history on a real cluster under faults, and checks that it is strictly serializable.
 
-    python -m tests.e2e.history [--minutes 10] [--seed 1] [--keep DIR]
+    python -m tests.e2e.history [--minutes 10] [--seed 1] [--watch] [--keep DIR]
 
 Clients run plain writes, deletes, range deletes, `expect=`, transactions, gets, scans, snapshots and backups on the
 same four keys. Meanwhile stores and coordinators are killed, paused and cut off from the network, their wall clocks
 jump, and regions are split, merged and moved. The run fails unless each of these has happened. The seed determines the
 events, but not the scheduling of the processes. `--keep` saves the history in DIR/history.jsonl, for `nokv
-check-history --model strict`.
+check-history --model strict`. With `--watch`, the replay of a watcher must equal a snapshot every half second. That
+is a run of its own, because a watcher turns the write leases off.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import signal
 import sys
 import tempfile
 import threading
-from collections import Counter
+from collections import Counter, deque
 from pathlib import Path
 from time import monotonic_ns
 from typing import Any
@@ -39,6 +40,7 @@ from nokv.server.partition import HEAL_SIGNAL, PARTITION_SIGNAL
 from tests.e2e.changes import RegionChanges
 from tests.machine_time import MachineTime
 from tests.sim.cluster.ordered import KEYS, NOT_NOW, OrderedLoad, as_json
+from tests.sim.cluster.watching import replayed
 
 CLIENTS = 6
 TIMEOUT_S = 3.0
@@ -104,8 +106,9 @@ class RangeLoad(OrderedLoad):
 
 
 class History:
-    def __init__(self, directory: Path, seed: int) -> None:
+    def __init__(self, directory: Path, seed: int, *, watch: bool = False) -> None:
         self.seed = seed
+        self.watch = watch
         self.rng = random.Random(seed)
         self.cluster = ShiftedCluster.create(directory, meta_roots=1, coordinators=1 + seed % 2, stores=4)
         self.machine = MachineTime()
@@ -135,11 +138,17 @@ class History:
     def missing(self) -> list[str]:
         """Return the kinds of operations, faults and changes of regions that have not happened."""
         faults = {f"{kind} {role}" for kind in ("kill", "pause", "partition", "jump_clock") for role in ROLES}
-        wanted = self.load.kinds | faults | {"split", "merge", "move", "transfer"}
+        wanted = (
+            self.load.kinds | faults | {"split", "merge", "move", "transfer"} | ({"replay"} if self.watch else set())
+        )
         return sorted(wanted - {*self.load.done, *self.faults, *self.changes.done})
 
     async def _run(self, seconds: float) -> None:
         async with asyncio.TaskGroup() as tasks:
+            if self.watch:
+                begun = asyncio.Event()
+                tasks.create_task(self._replay(begun))
+                await begun.wait()
             for number in range(CLIENTS):
                 tasks.create_task(self._client(random.Random(f"{self.seed}/{number}")))
             tasks.create_task(asyncio.to_thread(self._back_up))
@@ -160,6 +169,33 @@ class History:
                 except NOT_NOW as error:
                     self.refused[type(error).__name__] += 1
                 await asyncio.sleep(rng.random() * 0.02)
+
+    async def _replay(self, begun: asyncio.Event) -> None:
+        """Compare snapshots with the replay of a watcher that began on the empty cluster."""
+        addresses, state, snapshots = self.cluster.coordinator_addresses, {}, deque()
+
+        def compare(before_ts: int) -> None:
+            while snapshots and snapshots[0][0] < before_ts:
+                timestamp, pairs = snapshots.popleft()
+                assert state == pairs, f"seed {self.seed}: the replay is {state}, and {pairs} is at {timestamp}"
+                self.load.done["replay"] += 1
+
+        async with AsyncClusterClient(addresses, timeout_s=RESUME_S) as db, db.watch() as changes:
+            begun.set()
+            while not self._ending.is_set():
+                await asyncio.sleep(0.5)
+                with contextlib.suppress(*NOT_NOW):
+                    snapshot = await db.snapshot(timeout_s=TIMEOUT_S)
+                    snapshots.append((snapshot.timestamp, {key: value async for key, value in snapshot.scan()}))
+                while snapshots:  # the other clients go on writing until the end
+                    try:
+                        change = await asyncio.wait_for(anext(changes), 1.0)
+                    except TimeoutError:
+                        if self._ending.is_set():
+                            return
+                    else:
+                        compare(change.sequence)
+                        replayed(state, [change])
 
     def _back_up(self) -> None:
         while not self._ending.wait(2.0):
@@ -218,11 +254,12 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--watch", action="store_true", help="compare snapshots with the replay of a watcher")
     parser.add_argument("--keep", type=Path, help="a new directory for the cluster and the history")
     options = parser.parse_args(arguments)
     with contextlib.ExitStack() as stack:
         directory = options.keep or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="nokv-"))) / "c"
-        history = History(directory, options.seed)
+        history = History(directory, options.seed, watch=options.watch)
         history.run(options.minutes * 60)
     print(f"seed {options.seed}: {history.load.done.total()} operations are strictly serializable")
     print(f"operations: {dict(history.load.done)}\nrefused or unknown: {dict(history.refused)}")

@@ -190,7 +190,20 @@ def test_optimistic_locking(db: Any) -> None:
         db[b"no page"]
 
 
-def test_a_watcher_ends_with_its_family(db: Any) -> None:
+# -- watching ---------------------------------------------------------------------------------------------------------
+@pytest.fixture(params=[*PLACES, "shared"])
+def watched(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
+    if request.param == "cluster":
+        opened = nokv.connect(request.getfixturevalue("coordinators"), timeout_s=30.0)
+    else:
+        opened = nokv.open(tmp_path / "data", shared=request.param == "shared")
+    with opened as db:
+        db.clear()
+        yield db
+
+
+def test_a_watcher_ends_with_its_family(watched: Any) -> None:
+    db = watched
     jobs = db.family("jobs", create=True)
     with db.watch(family=jobs) as by_handle, db.watch(family="jobs") as by_name:
         jobs.put(b"job", b"old")
@@ -204,7 +217,8 @@ def test_a_watcher_ends_with_its_family(db: Any) -> None:
     db.drop_family("jobs")
 
 
-def test_a_watcher_sees_every_change_in_order(db: Any) -> None:
+def test_a_watcher_sees_every_change_in_order(watched: Any) -> None:
+    db = watched
     db.put(b"job:0", b"before")
     other = db.family("other", create=True)
     with db.watch(prefix=b"job:") as changes, db.watch(family=other) as others:
@@ -229,6 +243,57 @@ def test_a_watcher_sees_every_change_in_order(db: Any) -> None:
         assert changes.poll() is None
         cleared = next(others)
         assert (cleared.kind, cleared.key, cleared.end) == ("delete_range", b"", None) and others.poll() is None
+
+
+def test_a_watcher_gets_every_put_of_many_threads_once_and_causes_before_effects(watched: Any) -> None:
+    def work(number: int) -> None:
+        for turn in range(20):
+            watched.put(b"job:9", b"%d %d" % (number, turn))
+            watched.put(b"job:1", b"%d %d" % (number, turn))
+
+    with watched.watch(prefix=b"job:") as changes:
+        in_threads(4, work)
+        found = list(islice(changes, 160))
+        assert changes.poll() is None
+    for number in range(4):
+        own = [change for change in found if change.value.startswith(b"%d " % number)]
+        expected = [(key, b"%d %d" % (number, turn)) for turn in range(20) for key in (b"job:9", b"job:1")]
+        assert [(change.key, change.value) for change in own] == expected
+        assert len({change.sequence for change in own}) == 40
+
+
+def test_a_watcher_resumes_without_a_gap(watched: Any) -> None:
+    with watched.watch(prefix=b"job:") as changes:
+        watched.put(b"job:0", b"")
+        watched.put_many({b"job:1": b"", b"job:8": b""})
+        first = changes.poll()
+        assert first.key == b"job:0" and changes.sequence >= first.sequence and next(changes).key == b"job:1"
+        sequence = changes.sequence
+    watched.delete(b"job:9")
+    with watched.watch(prefix=b"job:", after=sequence) as changes:
+        keys = [change.key for change in iter(changes.poll, None)]
+        assert keys in ([b"job:8", b"job:9"], [b"job:1", b"job:8", b"job:9"])  # a cluster repeats the whole write
+        sequence = changes.sequence
+    with watched.watch(prefix=b"job:", after=sequence) as changes:
+        assert changes.poll() is None
+    with watched.watch(prefix=b"job:", after=first.sequence) as changes:
+        assert next(changes).key == b"job:1"
+    for wrong in (-1, "7", True):
+        with pytest.raises(nokv.UsageError):
+            watched.watch(after=wrong)
+
+
+def test_a_watcher_cannot_resume_after_changes_that_have_left_the_log(tmp_path: Path) -> None:
+    with nokv.open(tmp_path) as db, db.watch() as changes:
+        sequence = changes.sequence
+    with nokv.open(tmp_path, wal_segment_bytes=65536) as db:
+        for number in range(20):
+            db.put(b"%d" % number, bytes(30_000))
+            db.flush()
+        with pytest.raises(nokv.FellBehind):
+            db.watch(after=sequence).poll()
+        with pytest.raises(nokv.FellBehind):
+            db.watch(after=1 << 40)
 
 
 # -- the same with asyncio --------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import struct
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -16,6 +17,7 @@ from nokv.errors import Corruption, KeyLocked, NoKVError, UsageError
 from nokv.multiraft.checks import QUESTION, answer_check
 from nokv.multiraft.liveness import BUCKETS, Beat, decode_beat, encode_beat
 from nokv.multiraft.wire import CODEC, decode_messages, encode_messages
+from nokv.mvcc.changes import decode_page, encode_page
 from nokv.mvcc.locks import Lock, decode_lock, decode_pending, encode_lock, encode_outcome, encode_pending
 from nokv.mvcc.requests import Step, StepKind, decode_answer, decode_step, encode_answer, encode_step
 from nokv.mvcc.steps import Answer, Outcome
@@ -108,6 +110,9 @@ def parse_command(data: memoryview) -> dict[str, Any]:
             found[name] = parse(whole)
         except NoKVError:
             pass
+    with suppress(Corruption):
+        page = decode_page(whole)
+        assert decode_page(encode_page(page))[:3] == page[:3]
     if (part := command.unpack_part(whole)) is not None:
         found["part"] = part
         assert command.is_part(whole) and command.batch_proposal_id(whole) == part[0]

@@ -2,7 +2,7 @@
 
 python -m tests.sim raft|control|cluster|ledger --seeds 0:200 [--mutant NAME]
 python -m tests.sim raft|control|cluster|ledger --mutants [--seeds 0:500]
-python -m tests.sim liveness --seeds 0:200
+python -m tests.sim liveness|watch --seeds 0:200
 python -m tests.sim lease [--states 200000]
 """
 

@@ -33,6 +33,7 @@ cdef enum:
     SCAN_VERSIONS = 4
     SCAN_LOCKS = 8
     SCAN_FAMILIES = 16
+    SCAN_CHANGES = 32
     # flags of pairs
     PAIRS_MORE = 1
     PAIRS_KEYS_ONLY = 2

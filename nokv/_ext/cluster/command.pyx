@@ -287,7 +287,7 @@ def unpack_reads(bytes group not None, bytes start not None, bytes end not None)
             if not (read_byte(&r, &flags) and read_varint(&r, &limit) and read_bytes(&r, &key, &key_size)
                     and read_bytes(&r, &stop, &stop_size)) or key_size > KEY_BYTES_MAX or stop_size > KEY_BYTES_MAX:
                 raise _malformed("reads")
-            if flags & ~(SCAN_REVERSE | SCAN_KEYS_ONLY | SCAN_VERSIONS | SCAN_LOCKS | SCAN_FAMILIES):
+            if flags & ~(SCAN_REVERSE | SCAN_KEYS_ONLY | SCAN_VERSIONS | SCAN_LOCKS | SCAN_FAMILIES | SCAN_CHANGES):
                 raise _malformed("reads")
             low, high = key[:key_size], stop[:stop_size]
             if (end and low >= end) or (high and high <= start and high > low):

@@ -86,7 +86,7 @@ def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t afte
         if size < BATCH_HEADER_SIZE or not sequences_are_sound(get_fixed64(data), get_fixed32(data + 8)):
             raise Corruption(f"a write batch in segment {segment.number} of the log has an invalid header")
         first, count = get_fixed64(data), get_fixed32(data + 8)
-        if first <= after:
+        if first + count <= after + 1:
             continue
         if first > after + 1:
             return after
@@ -96,12 +96,14 @@ def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t afte
             if not (read_byte(&r, &kind) and read_bytes(&r, &key, &key_size) and key_size
                     and (kind == KIND_DELETE or read_bytes(&r, &value, &value_size)) and record_is_known(kind, value_size)):
                 raise Corruption(f"a write batch in segment {segment.number} of the log is malformed")
+            if first + i <= after:      # a watcher has resumed within this batch
+                continue
             if kind == KIND_RANGE_DELETE:
                 out.append((first + i, key[:key_size], None, value[:value_size]))
             elif key_size >= wanted and memcmp(key, PyBytes_AS_STRING(prefix), wanted) == 0:
                 skip = EXPIRY_SIZE if kind_expires(kind) else 0
                 out.append((first + i, key[:key_size], None if kind == KIND_DELETE else value[skip:value_size], None))
-        after += count
+        after = first + count - 1
         total += size
     return after
 

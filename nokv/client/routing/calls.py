@@ -77,7 +77,7 @@ class Call:
 class Request:
     """Calls of one kind that travel as one group of commands."""
 
-    __slots__ = ("calls", "deadline", "kind", "route", "size", "spans", "write")
+    __slots__ = ("calls", "deadline", "keys", "kind", "route", "size", "spans", "write")
 
     def __init__(self, first: Call) -> None:
         self.calls = [first]
@@ -87,6 +87,7 @@ class Request:
         self.deadline = first.deadline
         self.size = first.size
         self.spans = first.key_regions is not None
+        self.keys = {first.command[0]} if first.kind is _WRITE else _NO_KEYS
 
     def commands(self) -> bytes:
         kind, calls = self.kind, self.calls
@@ -164,6 +165,7 @@ class Request:
 
 
 _USUAL = frozenset((bytes, type(None)))
+_NO_KEYS: set[bytes] = set()
 _SPANNING = (_READ, _STEP)
 
 
@@ -181,6 +183,10 @@ def requests_of(calls: Iterable[Call], now: float, *, spanning: bool) -> list[Re
         for request in candidates:
             apart_s = abs(call.deadline - request.deadline)
             if apart_s <= SLACK_S and apart_s <= SLACK_SHARE * (call.deadline - now):
+                if kind is _WRITE:
+                    if call.command[0] in request.keys:  # each write must become a version, for watchers
+                        continue
+                    request.keys.add(call.command[0])
                 request.calls.append(call)
                 request.size += call.size
                 if call.deadline < request.deadline:

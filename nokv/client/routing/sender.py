@@ -188,10 +188,12 @@ class Sender:
         deadline: float,
         key_regions: Sequence[int] = (),
         more: bool = False,
+        waits_s: float = 0.0,
     ) -> Reply:
         """Send the commands once and return the reply. Raise Again if the attempt had no effect.
 
         kv.proto explains `key_regions`. `more` says that other requests follow, which should share the message.
+        `waits_s` is the time for which the store may keep a read waiting on purpose.
         """
         self.deadlines.check_open()
         region = route.region
@@ -215,8 +217,8 @@ class Sender:
             if write:
                 future = stream.submit(group, deadline=deadline, doubt_s=WRITE_DOUBT_S, more=more)
             else:
-                silence_s = self._silence_s.get(region.region_id, SILENCE_S)
-                doubt_s = READ_DOUBT_S if region.region_id in self._silence_s else math.inf
+                silence_s = self._silence_s.get(region.region_id, SILENCE_S) + waits_s
+                doubt_s = READ_DOUBT_S + waits_s if region.region_id in self._silence_s else math.inf
                 future = stream.submit(group, deadline=deadline, silence_s=silence_s, doubt_s=doubt_s, more=more)
         except Busy as error:
             raise Again(error) from None

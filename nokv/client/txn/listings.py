@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
-from nokv._ext.cluster.command import pack_scan
-from nokv.client.backend import RawChange, Scan
+from nokv._ext.cluster.command import pack_reads, pack_scan
+from nokv.client.backend import Scan
 from nokv.client.routing.attempt import Again, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
+from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.reads import Reader
-from nokv.errors import RetryError, Unavailable
+from nokv.errors import AmbiguousTimestamp, Closed, NoKVError, RetryError, Unavailable, UsageError
+from nokv.mvcc.changes import SCAN_CHANGES, ChangePage, RawChange, decode_page
 from nokv.pb import admin_pb2
 
-__all__ = ["read_changes", "read_expiries"]
+__all__ = ["ChangeLister", "read_expiries"]
+
+WAITS_S = 2.5
+"""A store answers a request for changes within this time, even if there are none."""
+POLL_PAUSE_S = 0.2
+"""The pause after a poll of a store of release 0.3.0 has found nothing."""
 
 
 async def read_expiries(sender: Sender, low: bytes, high: bytes, read_ts: int, deadline: float) -> dict[bytes, int]:
@@ -27,31 +35,75 @@ async def read_expiries(sender: Sender, low: bytes, high: bytes, read_ts: int, d
     return {expiry.key: expiry.expires_at_ms async for answer in answers for expiry in answer.found}
 
 
-async def read_changes(
-    sender: Sender, reader: Reader, low: bytes, high: bytes, after_ts: int, read_ts: int, deadline: float
-) -> list[RawChange]:
-    """Return the writes to [low, high) with after_ts < commit_ts <= read_ts, in no particular order."""
+class ChangeLister:
+    """Sends the requests of watchers (nokv/raftstore/watchers.py)."""
 
-    async def ask() -> list[admin_pb2.ChangesResponse]:
-        request = admin_pb2.ChangesRequest(start_key=low, end_key=high, read_ts=read_ts, after_ts=after_ts)
-        return [answer async for answer in _answers(sender, "Changes", request, after_ts, deadline)]
+    def __init__(self, sender: Sender, oracle: Oracle, reader: Reader) -> None:
+        self._sender = sender
+        self._oracle = oracle
+        self._reader = reader
 
-    answers = await ask()
-    if any(answer.locked for answer in answers):
-        # After a scan at `read_ts`, every transaction in the range has finished or will commit later.
-        async for _ in reader.pages_until(Scan(low, high, values=False), read_ts, deadline):
-            pass
-        answers = await ask()
-    return [
-        RawChange(
-            one.commit_ts,
-            one.key,
-            one.value if one.HasField("value") else None,
-            one.range_end if one.HasField("range_end") else None,
-        )
-        for answer in answers
-        for one in answer.found
-    ]
+    async def page(self, low: bytes, high: bytes, after_ts: int, until_ts: int) -> ChangePage:
+        """Wait until [low, high) is resolved up to `until_ts`, or has a change if that is 0, and return its changes.
+
+        The wait may end early. If the range spans regions, return at once an empty page that ends with the first one.
+        """
+        sender, pages = self._sender, []
+        deadline = sender.deadlines.deadline(None) + WAITS_S
+
+        async def ask(route: Route, _: list[int]) -> None:
+            end = route.region.end_key
+            if end and (not high or end < high):
+                pages.append(ChangePage([], end, 0))
+                return
+            commands = pack_reads([(low, high, after_ts, SCAN_CHANGES)])
+            try:
+                answer = await sender.attempt(
+                    route, commands, write=False, read_ts=until_ts, deadline=deadline, waits_s=WAITS_S
+                )
+            except Closed:
+                raise
+            except UsageError:  # our request is well formed, so the store is of an earlier release
+                return
+            if (page := decode_page(answer[1])).lock is not None:
+                raise Again(page.lock)
+            pages.append(page)
+
+        await sender.everywhere([0], lambda _: low, lambda _: 0, ask, deadline, read_ts=until_ts)
+        page = pages[0] if pages else await self._poll(low, high, after_ts, deadline)
+        if not (pages or page.changes or until_ts):
+            await asyncio.sleep(POLL_PAUSE_S)
+        sender.seen_ts = max((change.commit_ts for change in page.changes), default=0)
+        return page
+
+    async def _poll(self, low: bytes, high: bytes, after_ts: int, deadline: float) -> ChangePage:
+        """Make a store of release 0.3.0 search the stored versions for the changes up to now."""
+
+        async def ask(read_ts: int) -> list[admin_pb2.ChangesResponse]:
+            request = admin_pb2.ChangesRequest(start_key=low, end_key=high, read_ts=read_ts, after_ts=after_ts)
+            return [answer async for answer in _answers(self._sender, "Changes", request, after_ts, deadline)]
+
+        now_ts = await self._oracle.watch_timestamp(deadline)
+        try:
+            answers = await ask(now_ts)
+            if any(answer.locked for answer in answers):
+                # After a scan at `now_ts`, every transaction in the range has finished or will commit later.
+                async for _ in self._reader.pages_until(Scan(low, high, values=False), now_ts, deadline):
+                    pass
+                answers = await ask(now_ts)
+        except AmbiguousTimestamp:
+            answers, now_ts = await ask(after_ts), after_ts  # if this is still readable, a later poll succeeds
+        found = [
+            RawChange(
+                one.commit_ts,
+                one.key,
+                one.value if one.HasField("value") else None,
+                one.range_end if one.HasField("range_end") else None,
+            )
+            for answer in answers
+            for one in answer.found
+        ]
+        return ChangePage(found, high, now_ts)
 
 
 async def _answers(sender: Sender, name: str, request: Any, oldest_ts: int, deadline: float) -> AsyncIterator[Any]:
@@ -71,7 +123,7 @@ async def _answers(sender: Sender, name: str, request: Any, oldest_ts: int, dead
                     request,
                     min(sender.deadlines.left(deadline), silence_s),
                 )
-            except (RetryError, Unavailable) as error:
+            except NoKVError as error:
                 answer = error
         # The request has no epoch. An ordinary read proves that the region is unchanged, or else updates the route. It
         # also proves that the versions at `oldest_ts` had not been collected.
@@ -79,6 +131,8 @@ async def _answers(sender: Sender, name: str, request: Any, oldest_ts: int, dead
         results_of((await sender.attempt(route, commands, write=False, read_ts=oldest_ts, deadline=deadline))[1], 1)
         if isinstance(answer, (RetryError, Unavailable)):
             raise Again(answer)
+        if isinstance(answer, NoKVError):
+            raise answer
         answers.append(answer)
 
     silence_s = sender.deadlines.left(deadline) / 2  # leaves time to find another leader

@@ -6,15 +6,22 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.cluster.transaction import written_keys
 from nokv.errors import DeadlineExceeded, NoKVError
 from nokv.mvcc.requests import Step
 from nokv.raftstore.kv.scans import Scan
+from nokv.region import Region
 
-__all__ = ["KvRequest", "Outlet", "ReadCommand", "Replies", "Reply"]
+__all__ = ["KvRequest", "Outlet", "ReadCommand", "Replies", "Reply", "commands_for"]
 
 ReadCommand = bytes | Scan
 Reply = Callable[["KvRequest", NoKVError | None, bytes, int], None]
+
+
+def commands_for(region: Region, store_id: int, commands: bytes) -> RegionCommands:
+    """Return the message that a client with a current route would send to this store."""
+    return RegionCommands(commands, region.region_id, store_id, region.epoch.conf_version, region.epoch.version)
 
 
 class Outlet(Protocol):
@@ -79,6 +86,8 @@ class KvRequest:
     """True once it has met data that was not in memory. Its next attempt may wait for the disk, so it always ends."""
     loading: bool = False
     """True while another thread reads the keys of this step from the disk."""
+    watches: bool = False
+    """True if the one command in `reads` asks for the changes of its range."""
 
     @property
     def is_dated(self) -> bool:

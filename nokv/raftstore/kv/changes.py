@@ -1,4 +1,7 @@
-"""Lists the writes that committed between two timestamps, for the `watch` of a client."""
+"""Finds the writes between two timestamps among the stored versions, which takes a scan of their range.
+
+This serves a watcher that is behind the index of recent commits (recent.py), and the polls of earlier clients.
+"""
 
 from __future__ import annotations
 
@@ -7,25 +10,24 @@ from typing import TYPE_CHECKING, NamedTuple
 from nokv._ext.cluster.mvcc import TS_MAX, decode_write, encode_key, split_versioned_key, versioned_key
 from nokv.errors import Corruption
 from nokv.keyspace import intersection
+from nokv.mvcc.changes import RawChange
+from nokv.mvcc.locks import KIND_DELETE, KIND_PUT
+from nokv.mvcc.ranges import RangeDeletes
 from nokv.mvcc.steps import scan_locks
-from nokv.mvcc.view import FAMILY_DEFAULT, FAMILY_WRITE, RegionView
+from nokv.mvcc.view import FAMILY_DEFAULT, FAMILY_WRITE, ReadView, RegionView
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["Changes", "changes"]
+__all__ = ["BYTES_MAX", "Changes", "changes", "range_deletes", "value_of"]
 
 ROWS_MAX = 50_000
 BYTES_MAX = 2 << 20
 """An answer ends with the key at which it has looked at ROWS_MAX records or has collected this many bytes."""
-PUT, DELETE = 1, 2  # kinds of commit records
 
 
 class Changes(NamedTuple):
-    writes: list[tuple[int, bytes, bytes | None]]
-    """(commit_ts, raw key, value or None for a delete)"""
-    ranges: list[tuple[int, bytes, bytes]]
-    """(commit_ts, low, high) of range deletes"""
+    found: list[RawChange]
     next_key: bytes
     locked: bool
     """True if the range has locks of an unfinished transaction, which may still add writes to this list."""
@@ -36,7 +38,7 @@ def changes(db: DB, region: tuple[bytes, bytes], low: bytes, high: bytes, after_
 
     The range must be within the bounds of `region`. `next_key` is `high` when the range is finished.
     """
-    writes: list[tuple[int, bytes, bytes | None]] = []
+    found: list[RawChange] = []
     with db.snapshot() as snapshot:
         size, previous = 0, b""
         rows = snapshot.family(FAMILY_WRITE).scan(encode_key(low), encode_key(high) if high else None)
@@ -45,23 +47,32 @@ def changes(db: DB, region: tuple[bytes, bytes], low: bytes, high: bytes, after_
                 high = split_versioned_key(versioned)[0]
                 break
             previous = versioned[:-8]
-            if not after_ts < ~int.from_bytes(versioned[-8:], "big") & TS_MAX <= read_ts:
-                continue
-            (key, commit_ts), (kind, start_ts, value) = split_versioned_key(versioned), decode_write(record)
-            if kind == PUT and value is None:
-                value = snapshot.family(FAMILY_DEFAULT).get(versioned_key(key, start_ts))
-                if value is None:
-                    raise Corruption(f"the value of a commit record is missing: {key[:64]!r}")
-            if kind in (PUT, DELETE):
-                writes.append((commit_ts, key, value if kind == PUT else None))
-                size += len(key) + len(value or b"")
+            is_wanted = after_ts < ~int.from_bytes(versioned[-8:], "big") & TS_MAX <= read_ts
+            if is_wanted and decode_write(record)[0] in (KIND_PUT, KIND_DELETE):
+                key, commit_ts = split_versioned_key(versioned)
+                found.append(RawChange(commit_ts, key, value_of(snapshot, key, record), None))
+                size += len(key) + len(found[-1].value or b"")
         deletes = RegionView(snapshot, *region).ranges
         locked = deletes.lock_in(low, high, read_ts, ()) or any(
             lock.min_commit_ts <= read_ts for _, lock in scan_locks(snapshot, low, high, max_ts=read_ts)
         )
-    ranges = [
-        (record.commit_ts, *common)
+    return Changes(found + range_deletes(deletes, low, high, after_ts, read_ts), high, bool(locked))
+
+
+def value_of(view: ReadView, key: bytes, record: bytes) -> bytes | None:
+    """Return the value that a commit record has put, or None if it is a delete."""
+    kind, start_ts, value = decode_write(record)
+    if kind == KIND_PUT and value is None:
+        value = view.family(FAMILY_DEFAULT).get(versioned_key(key, start_ts))
+        if value is None:
+            raise Corruption(f"the value of a commit record is missing: {key[:64]!r}")
+    return value
+
+
+def range_deletes(deletes: RangeDeletes, low: bytes, high: bytes, after_ts: int, read_ts: int) -> list[RawChange]:
+    """Return the parts in [low, high) of the range deletes with after_ts < commit_ts <= read_ts."""
+    return [
+        RawChange(record.commit_ts, common[0], None, common[1])
         for record in deletes.tombstones.values()
         if after_ts < record.commit_ts <= read_ts and (common := intersection(low, high, record.low, record.high))
     ]
-    return Changes(writes, ranges, high, bool(locked))

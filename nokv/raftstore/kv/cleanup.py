@@ -117,8 +117,7 @@ class CommitCleanup:
             nonlocal left
             left -= 1
             if not left:
-                for commit in self._commits_of(keys):  # other commits took the keys during the wait
-                    self._hurry(commit)
+                self.hurry(keys)  # other commits took the keys during the wait
                 resume()
 
         for commit in holders:
@@ -126,6 +125,11 @@ class CommitCleanup:
         for commit in met:
             self._hurry(commit)
         return bool(holders)
+
+    def hurry(self, keys: Iterable[bytes]) -> None:
+        """Commit these keys as soon as their transactions have all their locks."""
+        for commit in self._commits_of(keys):
+            self._hurry(commit)
 
     def keys_of(self, request: KvRequest) -> Collection[bytes]:
         """Return the keys of a request for `defer`. A scan has those of its range that a commit is locking."""

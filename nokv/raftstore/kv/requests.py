@@ -94,7 +94,9 @@ class RequestQueue:
     @property
     def wants_flush(self) -> bool:
         reads = self.reads
-        return bool(reads.queued or self._uncounted or self._deferred or reads.doubtful) or self.writes.has_work
+        if reads.queued or self._uncounted or self._deferred or reads.doubtful or self._time_passes:
+            return True
+        return self.writes.has_work
 
     def flush(self) -> None:
         """Hand all waiting requests to Raft. Only a leader that has applied an entry of its own term may call this."""
@@ -183,8 +185,9 @@ class RequestQueue:
         self.refuse_queued()
         self.reads.ask_index(reads)
 
-    def pass_time(self) -> None:
-        """Make the next flush advance the time of the region, because values have expired and nothing is written."""
+    def pass_time(self, at_least_ts: int = 0) -> None:
+        """Make the next flush advance the time of the region, for values that have expired or for a watcher."""
+        self.reads.newest_read_ts = max(self.reads.newest_read_ts, at_least_ts)
         self._time_passes = self._room > 0
 
     def freeze(self, frozen: bool) -> None:

@@ -21,6 +21,7 @@ from nokv.errors import NoKVError
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_PLAIN, FAMILY_WRITE, TS_MAX
 from nokv.pb import admin_pb2
 from nokv.raft import ReadState
+from nokv.raftstore.kv.calls import commands_for
 from nokv.raftstore.kv.tracer import Tracer
 
 if TYPE_CHECKING:
@@ -40,17 +41,9 @@ async def explain_get(store: RegionStore, region_id: int, key: bytes) -> admin_p
     get = _Get(store, peer, key)
     store.tracers.append(get)
     try:
-        store.submit(
-            request_id=0,
-            region_id=region_id,
-            store_id=store.store_id,
-            epoch=peer.region.epoch,
-            write=False,
-            commands=pack_gets([key]),
-            reply=get.reply,
-            deadline_ms=DEADLINE_MS,
-            outlet=get,
-        )
+        group = commands_for(peer.region, store.store_id, pack_gets([key]))
+        group.deadline_ms = DEADLINE_MS
+        store.submit(group, get.reply, get)
         await get.answered.wait()
     finally:
         store.tracers.remove(get)

@@ -28,6 +28,7 @@ from nokv.mvcc.locks import decode_lock, lock_key
 from nokv.mvcc.reader import FAMILY_LOCK
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc, raft_pb2
 from nokv.raftstore.control.cut_off import hand_over_all
+from nokv.raftstore.kv.calls import commands_for
 from nokv.raftstore.kv.changes import changes
 from nokv.raftstore.kv.compaction import compact
 from nokv.raftstore.kv.digest import region_digest
@@ -86,7 +87,7 @@ _Batch = tuple[list[RegionCommands], list[int]]
 """A decoded KvBatchRequest: its groups, and the ids of the requests that the client has dropped."""
 _PATHS = ("/nokv.v1.Kv/read", "/nokv.v1.Kv/write")
 _SLOW = tuple(f"the request {path}" for path in _PATHS)
-_Submit = Callable[[RegionCommands, bytes, Outbox], None]
+_Submit = Callable[[RegionCommands, Outbox], None]
 
 
 class KvService(kv_pb2_grpc.KvServicer):
@@ -197,15 +198,14 @@ class KvService(kv_pb2_grpc.KvServicer):
         try:
             async for groups, dropped in requests:
                 for group in groups:
-                    commands = group.commands
                     if group.more or uploads.begun:
                         whole = uploads.take(group)
                         if whole is None:
                             continue
-                        commands = whole
-                    if len(commands) > WHOLE_BYTES_MAX and group.write:
+                        group.commands = whole
+                    if len(group.commands) > WHOLE_BYTES_MAX and group.write:
                         await self._ask_abilities(group.region_id, Ability.PARTS)
-                    submit(group, commands, outbox)
+                    submit(group, outbox)
                 if dropped:
                     uploads.drop(dropped)
                     outbox.drop(dropped)
@@ -223,10 +223,10 @@ class KvService(kv_pb2_grpc.KvServicer):
             if group.more or len(group.commands) > WHOLE_BYTES_MAX:
                 return False
         for group in groups:
-            submit(group, group.commands, outbox)
+            submit(group, outbox)
         return True
 
-    def _submit(self, group: RegionCommands, commands: bytes, outbox: Outbox) -> None:
+    def _submit(self, group: RegionCommands, outbox: Outbox) -> None:
         outbox.unanswered += 1
         if group.request_id > outbox.last_read:  # a group in pieces may end after a later one
             outbox.last_read = group.request_id
@@ -235,13 +235,14 @@ class KvService(kv_pb2_grpc.KvServicer):
         began_s = time.perf_counter()
 
         def timed_reply(request: KvRequest, error: NoKVError | None, results: bytes, commit_ts: int) -> None:
-            REQUESTS[_PATHS[request.write]].observe(time.perf_counter() - began_s, _SLOW[request.write])
+            if not request.watches:  # a watcher waits on purpose
+                REQUESTS[_PATHS[request.write]].observe(time.perf_counter() - began_s, _SLOW[request.write])
             reply(request, error, results, commit_ts)
 
         if group.key_regions:
             deadline_ms = group.deadline_ms or self._store.options.deadline_ms_default
             deadline_ns = self._store.now_ns() + deadline_ms * 1_000_000
-            request = KvRequest(group.request_id, group.write, commands, timed_reply, deadline_ns)
+            request = KvRequest(group.request_id, group.write, group.commands, timed_reply, deadline_ns)
             request.answer_bytes_max, regions = group.answer_bytes_max, list(group.key_regions)
             if group.write:
                 request.read_ts = group.read_ts
@@ -249,22 +250,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             else:
                 SpanningRead(self._store, request, outbox, regions).start(group.store_id)
             return
-        self._store.submit(
-            request_id=group.request_id,
-            region_id=group.region_id,
-            store_id=group.store_id,
-            epoch=group,
-            write=group.write,
-            commands=commands,
-            reply=timed_reply,
-            deadline_ms=group.deadline_ms,
-            read_ts=group.read_ts,
-            answer_bytes_max=group.answer_bytes_max,
-            outlet=outbox,
-            follower=group.follower,
-            passing=group.passing if group.read_ts else (),
-            ts_reached=group.ts_reached,
-        )
+        self._store.submit(group, timed_reply, outbox)
 
     def _on_unknown_abilities(self, region_id: int) -> None:
         task = asyncio.get_running_loop().create_task(self._ask_abilities(region_id, Ability.RANGES))
@@ -302,9 +288,9 @@ class _ReadsOnly:
         self._submit = submit
         self._logged = False
 
-    def __call__(self, group: RegionCommands, commands: bytes, outbox: Outbox) -> None:
+    def __call__(self, group: RegionCommands, outbox: Outbox) -> None:
         if not group.write:  # the store decodes such a group as reads, whatever its bytes say
-            self._submit(group, commands, outbox)
+            self._submit(group, outbox)
             return
         if not self._logged:
             self._logged = True
@@ -599,8 +585,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             )
         except NoKVError as error:
             await abort(context, error)
-        listed = [admin_pb2.KeyChange(commit_ts=ts, key=key, value=value) for ts, key, value in found.writes]
-        listed += [admin_pb2.KeyChange(commit_ts=ts, key=key, range_end=end) for ts, key, end in found.ranges]
+        listed = [
+            admin_pb2.KeyChange(commit_ts=ts, key=key, value=value, range_end=end)
+            for ts, key, value, end in found.found
+        ]
         return admin_pb2.ChangesResponse(found=listed, next_key=found.next_key, locked=found.locked)
 
     async def ExplainGet(self, request: admin_pb2.ExplainGetRequest, context: Any) -> admin_pb2.ExplainGetResponse:
@@ -643,17 +631,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             else:
                 read.set_result(None)
 
-        self._store.submit(
-            request_id=0,
-            region_id=region.region_id,
-            store_id=self._store.store_id,
-            epoch=region.epoch,
-            write=False,
-            commands=pack_gets([key]),
-            reply=reply,
-            read_ts=read_ts,
-            answer_bytes_max=1,
-        )
+        group = commands_for(region, self._store.store_id, pack_gets([key]))
+        group.read_ts, group.answer_bytes_max = read_ts, 1
+        self._store.submit(group, reply)
         await read
 
     async def ExecutionStatus(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nokv.errors import AmbiguousTimestamp, Conflict, FellBehind
+from nokv.errors import AmbiguousTimestamp, Conflict
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
 
@@ -57,29 +57,7 @@ async def reads(db):
         await db.run(give_up)
 
 
-async def watching(db):
-    changes, refused = db.backend.changes, []
-
-    async def refusing(low, high, after, until, deadline):
-        if not refused:
-            refused.append(until.timestamp)
-        if refused[0] in (after.timestamp, until.timestamp):
-            raise AmbiguousTimestamp("the region was written without a coordinator")
-        return await changes(low, high, after, until, deadline)
-
-    db.backend.changes = refusing
-    async with db.watch(prefix=b"job:") as watcher:
-        await db.put(b"job:2", b"")
-        assert (await anext(watcher)).key == b"job:2"
-        refused[0] = watcher._point.known.timestamp
-        with pytest.raises(FellBehind):
-            await watcher.load()
-
-
 def test_on_a_cluster():
     sim = ClusterSim(1)
     with sim.founded():
-        for program in (reads, watching):
-            sim.finish(
-                program.__name__, program(connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng())), 30
-            )
+        sim.finish("reads", reads(connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng())), 30)

@@ -226,7 +226,7 @@ async def a_cancelled_commit_is_finished(t):
 
 
 @script
-async def concurrent_writes_of_one_key_are_merged(t):
+async def concurrent_writes_of_one_key_queue(t):
     puts = (t.db.put_many({b"a": b"%d" % n, b"z%d" % n: b"1"}) for n in range(3))
     first = asyncio.ensure_future(next(puts))
     await asyncio.sleep(0.001)
@@ -588,25 +588,6 @@ async def a_read_with_its_own_timestamp_repeats_after_an_ambiguous_one(t):
     t.once("get", fails(Again(Busy("full"))))
     t.once("at a timestamp", fails(AmbiguousTimestamp("written without a coordinator")))
     await t.call(t.db.get_many([b"a", b"z"]))
-
-
-@script
-async def a_watcher_lists_changes(t):
-    async def changes():
-        return [(one.kind, one.key, one.value) for one in [await anext(watcher) for _ in range(4)]]
-
-    await t.write({b"a": b"before"})
-    async with t.db.watch() as watcher:
-        await t.write({b"b": bytes(2000)})
-        await t.other.delete(b"b")
-        start_ts = await t.lock(b"c", b"z")
-        await t.step(StepKind.COMMIT, start_ts, b"c", ts=await t.other.timestamp(), flag=True)
-        found = await changes()
-    assert found == [
-        ("put", b"b", bytes(2000)),
-        ("delete", b"b", None),
-        *(("put", key, b"theirs") for key in (b"c", b"z")),
-    ]
 
 
 # -- answers that a client does not expect ----------------------------------------------------------------------------

@@ -124,7 +124,7 @@ async def commits(stage):
         assert await db.put(B, b"", expect=0, ttl=60_000) == 1
 
     requests = ["read", *["PUT_IF_VERSION"] * 4, "write", "PUT_IF_VERSION"]
-    assert (await costs.of(written_lately))[:2] == (requests, 3)
+    assert (await costs.of(written_lately))[:2] == (requests, 2)
     assert 59_000 < await db.ttl(B) <= 60_010
     costs.tap.apart()
     assert await costs.of(lambda: db.put_many({A: b"1", Z: b"1"})) == (["PREWRITE", "PREWRITE"], 0, 5)
@@ -360,7 +360,7 @@ async def recreated_family(stage):
 
 
 async def same_keys(stage):
-    """Writers that read nothing queue at the store without a second attempt, and a client merges its own."""
+    """Writers that read nothing queue at the store without a second attempt."""
     clients = [await stage.client() for _ in range(4)]
     taps = [Tap(db) for db in clients]
 
@@ -370,9 +370,55 @@ async def same_keys(stage):
 
     await asyncio.gather(*map(write, range(32)))
     assert [db.stats["retries"] for db in clients] == [0] * 4
-    assert all(tap.requests.count("PREWRITE") <= 2 * 3 for tap in taps)
+    assert all(tap.requests.count("PREWRITE") <= 8 * 2 for tap in taps)
     assert len(set(await clients[0].get_many([A, Z]))) == 1
     assert await clients[0].count(b"9-00", b"9-99") == 32
+
+
+async def round_trips(stage):
+    """Every link takes 30 ms each way. A steady stream of calls waits only for the leader and its quorum."""
+    db, loop = await stage.client(), asyncio.get_running_loop()
+    stage.sim.links.delay_s = stage.sim.network.delay_s = (0.03, 0.03)
+
+    async def compare_and_set():
+        await db.put(B, b"", expect=(await db.get_versioned(B))[1])
+
+    for call, most in (
+        (lambda: db.get(A), 2),
+        (lambda: db.put(A, b"1"), 2),
+        (lambda: db.put_many({A: b"1", Z: b"1"}), 3),
+        (compare_and_set, 4),
+        (lambda: db.run(adding(A)), 4),
+    ):
+        times_s = []
+        for _ in range(13):  # the store earns its write lease during the first four
+            began_s = loop.time()
+            await call()
+            times_s.append(loop.time() - began_s)
+        assert round(sorted(times_s[4:])[4] / 0.06) <= most, times_s
+
+
+async def a_distant_coordinator(stage):
+    db, loop, sim = await stage.client(), asyncio.get_running_loop(), stage.sim
+    dating = stage.leader().node.store.gate._oracle._dating
+    exchange = dating._take
+
+    def late(call, response):
+        loop.call_later(0.2, exchange, call, response)
+        return True
+
+    dating._take = late
+    dating.close()
+    times_s = []
+    while len(times_s) < 6 or sum(times_s[6:]) < 3:
+        began_s = loop.time()
+        await db.put(A, b"")
+        times_s.append(loop.time() - began_s)
+    assert times_s[0] > 0.2 and max(times_s[6:]) < 0.1
+    await db.put(A, b"before")
+    snapshot = await db.snapshot()  # it ends the long lease
+    await (await stage.client()).put(A, b"after")
+    assert await snapshot.get(A) == b"before" and not sim.loop.problems
 
 
 async def long_scans(stage):
@@ -445,6 +491,8 @@ async def expect_behind_a_slow_coordinator(stage):
         nested_runs,
         recreated_family,
         same_keys,
+        round_trips,
+        a_distant_coordinator,
         long_scans,
         scan_on_an_old_route,
         huge_numbers,

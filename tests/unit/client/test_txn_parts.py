@@ -13,13 +13,12 @@ from nokv.client.txn.contention import STALL_S, KeyQueues
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.holds import SNAPSHOT_HOLD_MS, Hold, Holds
 from nokv.client.txn.locks import scan_locks
-from nokv.client.txn.merging import PutMerger
 from nokv.client.txn.oracle import IDS_MAX, IDS_MIN, IDS_S, Oracle
 from nokv.client.txn.readset import RangeRead, ReadSet
 from nokv.client.txn.steps import LOCKS_MET_MAX, PASSING_MAX, UNLOCKING_MAX
 from nokv.client.txn.timestamps import AHEAD, Timestamps
 from nokv.client.txn.transaction import AsyncClusterTransaction
-from nokv.errors import Conflict, DeadlineExceeded, Indeterminate, InvariantError, NotTrusted, Unavailable
+from nokv.errors import Conflict, DeadlineExceeded, InvariantError, NotTrusted, Unavailable
 from nokv.keyspace import Keyspace
 from tests.sim.cluster.transcript import transcribe
 from tests.sim.control.host import VirtualLoop
@@ -48,7 +47,7 @@ class Coordinator:
     def __init__(self, *errors, takes_s=0.1):
         self.calls, self.renewed, self.errors, self.takes_s, self.next = [], [], list(errors), takes_s, 1 << 18
 
-    async def timestamps(self, count, timeout_s, hold_ms):
+    async def timestamps(self, count, timeout_s, hold_ms, purpose=0):
         self.calls.append((count - AHEAD, round(timeout_s, 3), hold_ms))
         await asyncio.sleep(min(self.takes_s, timeout_s))
         if self.errors or timeout_s < self.takes_s:
@@ -173,59 +172,6 @@ async def test_background_work_reports_only_our_own_bugs():
     tasks.append(finishing.start(work(Unavailable("later"))))
     await finishing.wait()
     assert [type(task.exception()) for task in tasks] == [type(None), InvariantError]
-
-
-# -- merged writes ----------------------------------------------------------------------------------------------------
-class Committer:
-    def __init__(self, *errors):
-        self.batches, self.errors, self.merger = [], list(errors), PutMerger(self.commit)
-
-    async def commit(self, writes, deadline):
-        self.batches.append((writes, deadline))
-        await asyncio.sleep(1)
-        if self.errors and (error := self.errors.pop(0)):
-            raise error
-
-    async def put(self, delay_s, writes, deadline=100):
-        await asyncio.sleep(delay_s)
-        return await self.merger.put(writes, deadline)
-
-
-@virtual
-async def test_writes_that_begin_with_one_key_are_merged_if_their_deadlines_and_sizes_allow():
-    c, many = Committer(), {b"k%d" % number: b"" for number in range(70)}
-    found = await results(
-        c.put(0, {b"a": b"1", b"z": b"1"}),
-        c.put(0.1, {b"a": b"2", b"y": b"2"}, 101),
-        c.put(0.2, {b"a": b"3"}, 102),
-        c.put(0.3, {b"a": b"earlier"}, 100.5),
-        c.put(0.3, {b"a": b"later"}, 110),
-        c.put(0.3, {b"a": b"large"} | many, 101),
-        c.put(0.4, {b"b": b"4", b"z": b"4"}),
-    )
-    assert found == [True] * 3 + [False] * 3 + [True] and not c.merger._next
-    assert c.batches == [
-        ({b"a": b"1", b"z": b"1"}, 100),
-        ({b"b": b"4", b"z": b"4"}, 100),
-        ({b"a": b"3", b"y": b"2"}, 101),
-    ]
-    await asyncio.sleep(0)
-    assert not c.merger._tasks
-
-
-@virtual
-async def test_merged_writes_are_repeated_alone_only_if_nothing_was_written():
-    for error, shared in ((Conflict("no"), False), (Indeterminate("?"), Indeterminate), (KeyError(), KeyError)):
-        c = Committer(error, error)
-        calls = [asyncio.create_task(c.put(delay_s, {b"a": b""})) for delay_s in (0, 0.1, 0.1, 0.1)]
-        await asyncio.sleep(0.5)
-        calls[1].cancel()
-        assert await results(*calls) == [type(error), asyncio.CancelledError, shared, shared]
-    c = Committer()
-    calls = [asyncio.create_task(c.put(delay_s, {b"a": b""})) for delay_s in (0, 0.1)]
-    await asyncio.sleep(0.5)
-    next(iter(c.merger._tasks)).cancel()
-    assert await results(*calls) == [asyncio.CancelledError] * 2
 
 
 # -- what a transaction has read --------------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from typing import Any
 
 import nokv
 from nokv._ext.cluster import command
+from nokv._ext.cluster.protowire import RegionCommands
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import NoKVError
@@ -28,6 +29,14 @@ from nokv.testing.network import SimLoop, SimNetwork
 
 TICK_S = 0.1
 PROMISE_NS = 900_000_000
+
+
+def submit(store, *, commands, region_id, store_id, epoch, reply, outlet=None, **fields):
+    """Pass a store the message of a client, with these fields."""
+    group = RegionCommands(commands, region_id, store_id, epoch.conf_version, epoch.version)
+    for name, value in fields.items():
+        setattr(group, name, tuple(value) if name == "passing" else value)
+    store.submit(group, reply, outlet)
 
 
 class SimStore:
@@ -211,7 +220,8 @@ class Sim:
         region_id = changes.get("region_id", 1)
         region = at.peer(region_id).region if at.hosts(region_id) else Region(1)
         fields: dict[str, Any] = {"region_id": 1, "store_id": at.store_id, "epoch": region.epoch} | changes
-        at.store.submit(
+        submit(
+            at.store,
             request_id=self._request_id,
             write=write,
             commands=commands,

@@ -11,6 +11,7 @@ from nokv._ext.cluster.command import pack_gets, unpack_results
 from nokv.errors import NotLeader
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
+from tests.unit.raftstore.sim import submit
 
 
 @pytest.mark.parametrize("then", ["confirmed", "unanswered", "closed"])
@@ -26,9 +27,10 @@ def test_the_answer_is_held_and_counted_until_the_check_ends(then):
         host, store = process.node.host, process.node.store
         outlet, answers, held, receive = SimpleNamespace(full=False, unsent_bytes=0), [], [], host.receive
 
-        def submit():
+        def send():
             host.receive = lambda *batch: held.append(batch)
-            store.submit(
+            submit(
+                store,
                 request_id=1,
                 region_id=peer.region_id,
                 store_id=store.store_id,
@@ -47,7 +49,7 @@ def test_the_answer_is_held_and_counted_until_the_check_ends(then):
             for batch in held if then == "confirmed" else ():
                 receive(*batch)
 
-        process.life.call_soon(submit)
+        process.life.call_soon(send)
         await asyncio.sleep(0.02)
         assert outlet.unsent_bytes > len(b"value") and not answers
         process.life.call_soon(go_on)

@@ -55,9 +55,10 @@ def test_changes_are_those_after_one_timestamp_and_up_to_another(db):
         listed(db)
     db.family("default").put(versioned_key(b"d", 14), b"long")
     found = listed(db, b"b", b"e")
-    assert found.writes == [(20, b"b", b"v"), (11, b"b", b"v"), (12, b"c", None), (15, b"d", b"long")]
-    assert (sorted(found.ranges), found.next_key, found.locked) == ([(11, b"b", b"e"), (20, b"b", b"e")], b"e", False)
-    assert listed(db, b"z").ranges == []
+    writes = [(20, b"b", b"v", None), (11, b"b", b"v", None), (12, b"c", None, None), (15, b"d", b"long", None)]
+    assert found.found[:4] == writes and sorted(found.found[4:]) == [(11, b"b", None, b"e"), (20, b"b", None, b"e")]
+    assert (found.next_key, found.locked) == (b"e", False)
+    assert listed(db, b"z").found == []
 
 
 def test_changes_say_whether_a_lock_may_still_add_one(db):
@@ -74,7 +75,7 @@ def test_an_answer_of_changes_ends_between_two_keys(db, limit, value, monkeypatc
         record(db, key, 12)
     for most, next_key in ((value - 1, b"c"), (value, b"c"), (value + 1, b"")):
         monkeypatch.setattr(changes, limit, most)
-        assert (listed(db).next_key, len(listed(db).writes)) == (next_key, 4 if next_key else 6)
+        assert (listed(db).next_key, len(listed(db).found)) == (next_key, 4 if next_key else 6)
 
 
 def test_expiry_times_are_those_of_the_values_that_a_reader_sees(db):

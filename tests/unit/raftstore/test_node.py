@@ -42,6 +42,7 @@ from nokv.raftstore.ports import ControlPort
 from nokv.raftstore.snapshot import decode_manifest
 from nokv.region import Peer, Region, Store
 from tests.support.addresses import free_address
+from tests.unit.raftstore.sim import submit
 
 PLAIN = {b"key-%05d" % i: b"value-%d" % i for i in range(2000)}
 
@@ -440,7 +441,8 @@ async def test_a_leader_without_a_successor_finishes_its_writes_before_it_stops(
     await cluster.leads(1)
     await cluster.expand(2, 201)
     errors = []
-    leader.store.submit(
+    submit(
+        leader.store,
         request_id=1,
         region_id=1,
         store_id=1,

@@ -19,7 +19,7 @@ from nokv.histories.linearizability import Operation, find_violation
 from nokv.raftstore.store import StoreOptions
 from nokv.region import Peer, PeerRole
 from tests.counts import sampled
-from tests.unit.raftstore.sim import Sim, SimStore
+from tests.unit.raftstore.sim import Sim, SimStore, submit
 from tests.unit.raftstore.test_faults import fault
 
 KEYS = [b"key-%02d" % i for i in range(24)]
@@ -75,7 +75,8 @@ class Clients:
                 self.histories[key].remove(operation)  # the request had no effect
 
         commands = command.pack_writes([(key, value)]) if write else command.pack_gets([key])
-        store.store.submit(
+        submit(
+            store.store,
             request_id=self.calls,
             region_id=peer.region_id,
             store_id=store.store_id,

@@ -7,6 +7,7 @@ import asyncio
 from nokv._ext.cluster.command import pack_writes
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
+from tests.unit.raftstore.sim import submit
 
 KEYS = [b"1", b"3", b"5", b"7"]
 
@@ -30,9 +31,10 @@ def test_one_sync_for_the_writes_of_all_regions_and_no_ready_for_their_reads():
         (process,) = {process for process, _ in sim.operator.leaders()}
         store, errors = process.node.store, []
 
-        def submit():
+        def send():
             for peer in store.leaders.led():
-                store.submit(
+                submit(
+                    store,
                     request_id=peer.region_id,
                     region_id=peer.region_id,
                     store_id=store.store_id,
@@ -42,7 +44,7 @@ def test_one_sync_for_the_writes_of_all_regions_and_no_ready_for_their_reads():
                     reply=lambda request, error, *_: errors.append(error),
                 )
 
-        process.life.call_soon(submit)
+        process.life.call_soon(send)
         while len(errors) < len(KEYS):
             await asyncio.sleep(0.001)
         assert errors == [None] * len(KEYS)

@@ -15,6 +15,7 @@ from nokv.pb import kv_pb2
 from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.kv.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX
 from nokv.raftstore.service.replies import PIECE_BYTES, UNSENT_BYTES_MAX, Outbox
+from tests.unit.raftstore.sim import submit
 
 from .sim import Sim
 
@@ -124,7 +125,8 @@ def test_many_values_come_in_parts_of_one_moment(tmp_path: Path) -> None:
     while len(found) < len(keys):
         requests: list[KvRequest] = []
         region = store.peer().region
-        store.store.submit(
+        submit(
+            store.store,
             request_id=1,
             region_id=1,
             store_id=1,

@@ -1,0 +1,286 @@
+"""Fetches the changes of a watcher from the leaders of its regions, in the background. One event loop.
+
+One request waits at each region until its range changes. A change can be released only when no other region can still
+commit below it, so the feed then asks the others to resolve up to its timestamp. docs/transactions.md has the design.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from nokv.api.arguments import successor
+from nokv.client.backend import Backend
+from nokv.client.keyspaces import Family, resolve
+from nokv.client.txn.ordering import ChangeOrder
+from nokv.client.txn.readpoint import ReadPoint
+from nokv.engine.watch import Change
+from nokv.errors import (
+    DeadlineExceeded,
+    FellBehind,
+    NoKVError,
+    NotFound,
+    PreconditionFailed,
+    RetryError,
+    Unavailable,
+    UsageError,
+)
+from nokv.keyspace import KeyRange, own_ranges
+from nokv.mvcc.changes import ChangePage, RawChange
+
+__all__ = ["ChangeFeed"]
+
+READY_BYTES_MAX = 8 << 20
+"""The feed stops fetching at this size of unread changes, until all of them have been read."""
+CHANGE_BYTES = 200  # the memory of a change beside its key and value
+RENEW_S = 3.0
+RENEWALS_PER_ADVANCE = 5
+"""After this many renewals the position moves to the present, so that a quiet range does not keep old versions."""
+PAUSE_S = 0.1
+REGION_PAUSE_S = 0.001
+"""The pause between two rounds for each region beyond the first, because a round may write an entry in every region."""
+FIRST_TIMESTAMP = 1 << 48
+"""The sequences of a directory are below this, and the timestamps of a cluster are above it."""
+
+_TRANSIENT = (Unavailable, DeadlineExceeded, RetryError)
+_RESUME_HINT = "watch again, then scan for the current state"
+
+
+class ChangeFeed:
+    """The changes of a prefix after the timestamp `after`, or from now on. Any thread may take them from `ready`."""
+
+    def __init__(self, backend: Backend, family: Family, prefix: bytes, after: int | None) -> None:
+        self.ready: deque[Change] = deque()
+        self.closed = False
+        self._backend = backend
+        self._family = family
+        self._prefix = prefix
+        self._after = after
+        self._start: ReadPoint | None = ReadPoint(backend, take=backend.begin_watch).start()
+        self._space = backend.plain
+        self._ranges: list[KeyRange] = []
+        self._order = ChangeOrder([], after or 0)
+        self._released_ts = after or 0  # raised only after the changes are in `ready`
+        self._began_ts = 0
+        self._wanted_ts = 0
+        self._ready_bytes = 0
+        self._failure: BaseException | None = None
+        self._last_error: NoKVError | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._news = asyncio.Event()  # set and replaced whenever a condition of `_until` may have changed
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._listeners: set[asyncio.Task[None]] = set()
+
+    @property
+    def sequence(self) -> int:
+        """The timestamp up to which every change has been taken from `ready`."""
+        released_ts = self._released_ts
+        return self.ready[0].sequence - 1 if self.ready else released_ts
+
+    # -- the reader's side --------------------------------------------------------------------------------------------
+    def start(self) -> None:
+        if self._loop is None and not self.closed:
+            self._loop = asyncio.get_running_loop()
+            self._backend.on_close.add(self.fail)
+            self._spawn(self._run())
+
+    async def open(self) -> None:
+        """Wait until the regions follow their changes. Raise the error that prevents that."""
+        await self._wait_for(lambda: self._began_ts != 0)
+        await self._reach(self._began_ts)
+
+    async def wait(self, timeout_s: float | None) -> None:
+        """Wait for a change or a close. If the time passes first, fetch the changes that have committed until then."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._wait_for(lambda: False)
+        except TimeoutError:
+            await self._reach(await self._now_ts())
+
+    async def _now_ts(self) -> int:
+        return (await self._backend.begin_watch(self._backend.deadlines.deadline(None))).timestamp
+
+    async def _reach(self, timestamp: int) -> None:
+        self._wanted_ts = max(self._wanted_ts, timestamp)
+        try:
+            async with asyncio.timeout(self._backend.deadlines.timeout(None)):
+                await self._wait_for(lambda: self._released_ts >= timestamp)
+        except TimeoutError:
+            raise self._backend.deadlines.too_late(self._last_error or Unavailable("a region is silent")) from None
+
+    async def _wait_for(self, condition: Callable[[], bool]) -> None:
+        """Wait for the condition, a change or a close. The changes before a failure are delivered before it."""
+        self.start()
+        self._announce()  # the feed may be waiting for room, or for a timestamp to resolve
+        await self._until(lambda: bool(self.ready) or self.closed or self._failure is not None or condition())
+        if self._failure is not None and not self.ready and not self.closed:
+            raise self._failure
+
+    def close(self) -> None:
+        """Stop fetching, and end a wait. Any thread may call this."""
+        self.closed = True
+        if self._loop is not None and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self.fail, None)
+
+    def fail(self, error: BaseException | None) -> None:
+        """End all tasks. A reader gets `error` after the changes that are ready."""
+        self._failure, self._start = self._failure or error, None
+        self._backend.on_close.discard(self.fail)
+        for task in self._tasks:
+            task.cancel()
+        self._announce()
+
+    # -- tasks --------------------------------------------------------------------------------------------------------
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        self._listeners.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.fail(error)
+
+    def _announce(self) -> None:
+        news, self._news = self._news, asyncio.Event()
+        news.set()
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            await self._news.wait()
+
+    def _has_room(self) -> bool:
+        return not self.ready or self._ready_bytes < READY_BYTES_MAX
+
+    async def _run(self) -> None:
+        """Start the other tasks, and keep the versions that they need for as long as the reader takes changes."""
+        await self._begin()
+        self._spawn(self._resolve_rounds())
+        unread = 0
+        while True:
+            for task in self._listeners:  # splits have left a listener for each part, also of a merged region
+                task.cancel()
+            for bounds in self._ranges:
+                self._listeners.add(self._spawn(self._listen(*bounds)))
+            for _ in range(RENEWALS_PER_ADVANCE):
+                if self._has_room() or len(self.ready) != unread:
+                    with contextlib.suppress(*_TRANSIENT):  # at worst a store reports that the position is too old
+                        await self._backend.renew_watch(self._released_ts, RENEW_S)
+                unread = len(self.ready)
+                await asyncio.sleep(RENEW_S)
+            if self._has_room():
+                with contextlib.suppress(*_TRANSIENT):
+                    self._want(await self._now_ts())
+
+    async def _begin(self) -> None:
+        assert self._start is not None
+        await self._start.fix()
+        now_ts, self._start = (await self._start.hold()).timestamp, None
+        after_ts = now_ts if self._after is None else self._after
+        if after_ts > now_ts:
+            raise UsageError(f"the sequence {after_ts} is in the future of this cluster")
+        if after_ts < FIRST_TIMESTAMP <= now_ts:
+            raise FellBehind(f"the sequence {after_ts} is from before this cluster", hint=_RESUME_HINT)
+        self._space = await resolve(self._backend, self._family, self._backend.deadlines.deadline(None))
+        await self._check_family()
+        self._ranges = own_ranges(*self._space.bounds(self._prefix, successor(self._prefix) or b""))
+        self._order, self._released_ts, self._began_ts = ChangeOrder(self._ranges, after_ts), after_ts, now_ts
+        self._announce()
+
+    async def _listen(self, low: bytes, high: bytes) -> None:
+        """Keep a request waiting for the changes of a range. Leave the keys beyond its region to another listener."""
+        now = asyncio.get_running_loop().time
+        while True:
+            began_s, resolved_ts = now(), self._order.resolved_ts(low, high)
+            page = await self._fetch(low, high, 0)
+            if page.end != high:
+                self._listeners.add(self._spawn(self._listen(page.end, high)))
+                high = page.end
+            elif not page.changes and page.resolved_ts <= resolved_ts:
+                await asyncio.sleep(began_s + PAUSE_S - now())
+            newest_ts = max((change.commit_ts for change in page.changes), default=0)
+            await self._until(partial(self._has_released, newest_ts))  # or the next request would return them again
+
+    def _has_released(self, timestamp: int) -> bool:
+        return self._released_ts >= timestamp
+
+    def _want(self, timestamp: int) -> None:
+        self._wanted_ts = max(self._wanted_ts, timestamp)
+        self._announce()
+
+    async def _resolve_rounds(self) -> None:
+        while True:
+            await self._until(lambda: self._wanted_ts > self._released_ts)
+            timestamp = self._wanted_ts
+            requests = await self._resolve(self._order.unresolved(timestamp), timestamp)
+            await asyncio.sleep((requests - 1) * REGION_PAUSE_S)
+
+    async def _resolve(self, ranges: list[KeyRange], timestamp: int) -> int:
+        """Ask all regions of `ranges` at once to resolve up to `timestamp`, and return the number of requests."""
+
+        async def ask(low: bytes, high: bytes) -> None:
+            page = await self._fetch(low, high, timestamp)
+            if page.resolved_ts < timestamp and page.end != high and not page.changes:  # it spans regions
+                tasks.append(self._spawn(ask(low, page.end)))
+            if page.end != high:
+                tasks.append(self._spawn(ask(page.end, high)))
+
+        tasks: list[asyncio.Task[None]] = []
+        tasks += [self._spawn(ask(*bounds)) for bounds in ranges]
+        for task in tasks:  # the list grows meanwhile
+            await task
+        return (len(tasks) + 1) // 2
+
+    async def _fetch(self, low: bytes, high: bytes, until_ts: int) -> ChangePage:
+        """Get one page, however long that takes, and deliver the changes that it releases."""
+        while True:
+            await self._until(self._has_room)
+            try:
+                page = await self._backend.changes(low, high, self._order.resolved_ts(low, high), until_ts)
+                break
+            except PreconditionFailed as error:
+                raise FellBehind(f"the changes are gone: {error}", hint=_RESUME_HINT) from None
+            except _TRANSIENT as error:
+                self._last_error = error
+                await asyncio.sleep(PAUSE_S)
+        self._deliver(self._order.add(low, page))
+        self._want(max((change.commit_ts for change in page.changes), default=0))
+        return page
+
+    def _deliver(self, released: list[RawChange]) -> None:
+        space, last = self._space, self._space.bounds(b"", b"")[1]
+        if not self.ready:
+            self._ready_bytes = 0
+        for commit_ts, key, value, end in released:
+            self._ready_bytes += CHANGE_BYTES + len(key) + len(value or b"")
+            if end is None:
+                self.ready.append(Change("delete" if value is None else "put", space.unwrap(key), value, commit_ts))
+                continue
+            own_end = None if end == last else space.unwrap(end)
+            self.ready.append(Change("delete_range", space.unwrap(key), None, commit_ts, own_end))
+            if space.id and [(key, end)] == self._ranges:
+                self._spawn(self._end_if_dropped())
+        self._released_ts = self._order.released_ts
+
+    async def _check_family(self) -> None:
+        if self._space.id:
+            (await self._backend.catalog(0, self._backend.deadlines.deadline(None))).find(self._space.id)
+
+    async def _end_if_dropped(self) -> None:
+        """Raise NotFound after the family's last change if the family has been dropped."""
+        while True:
+            try:
+                try:
+                    return await self._check_family()
+                except NotFound:
+                    self._want(now_ts := await self._now_ts())
+                    await self._until(partial(self._has_released, now_ts))
+                    raise NotFound(f"the family {self._space.name!r} was dropped") from None
+            except _TRANSIENT:
+                await asyncio.sleep(PAUSE_S)

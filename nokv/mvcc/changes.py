@@ -1,0 +1,70 @@
+"""The answer of a store to a watcher, and its packed form (docs/formats/command.md). Pure."""
+
+from __future__ import annotations
+
+import struct
+from typing import Any, NamedTuple
+
+from nokv._ext.cluster.command import pack_results, unpack_results
+from nokv.errors import Corruption, KeyLocked, UsageError
+
+__all__ = ["SCAN_CHANGES", "ChangePage", "RawChange", "decode_page", "encode_page"]
+
+SCAN_CHANGES = 32
+"""The flag of a scan that asks for changes. Its limit is the timestamp after which they are wanted."""
+
+_HEAD = struct.Struct(">BQ")  # kind, commit_ts
+_PUT, _DELETE, _DELETE_RANGE = 1, 2, 3
+
+
+class RawChange(NamedTuple):
+    """A put, a delete (`value` is None), or a delete of [key, end) (`end` is not None, and empty for no bound)."""
+
+    commit_ts: int
+    key: bytes
+    value: bytes | None
+    end: bytes | None
+
+
+class ChangePage(NamedTuple):
+    """Changes of the keys from the start of the requested range up to `end`, in no particular order.
+
+    The page has every change of these keys after the requested timestamp and up to `resolved_ts`, and no other change
+    can still commit there. It may have later changes too.
+    """
+
+    changes: list[RawChange]
+    end: bytes
+    resolved_ts: int
+    lock: KeyLocked | None = None
+    """A lock whose transaction keeps `resolved_ts` below the timestamp that the watcher asked for."""
+
+
+def encode_page(page: ChangePage) -> bytes:
+    pairs = [
+        (key, _HEAD.pack(_DELETE_RANGE, commit_ts) + end)
+        if end is not None
+        else (key, _HEAD.pack(_DELETE if value is None else _PUT, commit_ts) + (value or b""))
+        for commit_ts, key, value, end in page.changes
+    ]
+    return pack_results([(pairs, False, False), page.end, page.resolved_ts, page.lock])
+
+
+def decode_page(packed: bytes) -> ChangePage:
+    """Decode a store's answer. Raises Corruption."""
+    try:
+        results: list[Any] = unpack_results(packed)
+    except UsageError as error:
+        raise Corruption(f"a store's answer is malformed: {error}") from error
+    match results:
+        case [(list(pairs), _), bytes(end), int(resolved_ts), None | KeyLocked() as lock]:
+            return ChangePage([_decode_change(*pair) for pair in pairs], end, resolved_ts, lock)
+    raise Corruption("a request for changes was answered with something else")
+
+
+def _decode_change(key: bytes, data: bytes) -> RawChange:
+    if len(data) < _HEAD.size or not _PUT <= data[0] <= _DELETE_RANGE:
+        raise Corruption(f"a store has sent a malformed change: {data[: _HEAD.size].hex()}")
+    kind, commit_ts = _HEAD.unpack_from(data)
+    rest = data[_HEAD.size :]
+    return RawChange(commit_ts, key, rest if kind == _PUT else None, rest if kind == _DELETE_RANGE else None)

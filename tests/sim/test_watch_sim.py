@@ -1,0 +1,38 @@
+"""Watchers under faults, splits, merges and moves. See cluster/watching.py."""
+
+import pytest
+
+from nokv.coordinator.write_leases import WriteLeases
+from nokv.raftstore.kv import recent
+from nokv.raftstore.watchers import Watchers
+from tests.sim.cluster.watching import WatchSim
+from tests.sim.values import Violation
+
+SEEDS = 200
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long(ci=seed < 6)) for seed in range(1, SEEDS))]
+)
+def test_seeds(seed, monkeypatch):
+    if seed % 2:  # so that watchers fall behind the index
+        monkeypatch.setattr(recent, "COMMITS_MAX", 4)
+    sim = WatchSim(seed)
+    sim.run()
+    assert len(sim.changes) > len(sim.resumed) > 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("owner", "name", "bug"),
+    [
+        (Watchers, "_resolved", lambda self, peer, waiter: (peer.applied.max_ts, None)),
+        (WriteLeases, "suspend", lambda self, until_ns: None),
+    ],
+    ids=["locks_ignored", "leases_go_on"],
+)
+def test_planted_bugs_are_found(owner, name, bug, monkeypatch):
+    monkeypatch.setattr(owner, name, bug)
+    with pytest.raises(Violation, match=r"replay|acknowledged|does not follow|resumed"):
+        for seed in range(SEEDS):
+            WatchSim(seed).run()
