@@ -14,8 +14,8 @@ from nokv.region import Peer, Region, Store
 __all__ = [
     "ENABLE_HINT",
     "FORMATS",
+    "FORMAT_V2",
     "FORMAT_V3",
-    "NEW_FORMAT",
     "LeaderReport",
     "OperationOutcome",
     "Release",
@@ -25,12 +25,12 @@ __all__ = [
     "StoreReport",
 ]
 
-NEW_FORMAT = "cluster-v2"
+FORMAT_V2 = "cluster-v2"
 """The name of the formats that release 0.1.0 cannot read. They are enabled in a cluster that has an id."""
-ENABLE_HINT = f"when every process runs this release: nokv upgrade enable {NEW_FORMAT}"
+ENABLE_HINT = f"when every process runs this release: nokv upgrade enable {FORMAT_V2}"
 FORMAT_V3 = "cluster-v3"
 """The name of the formats that release 0.2.0 cannot read, such as families and range deletes."""
-FORMATS: dict[str, str] = {NEW_FORMAT: "0.1.0", FORMAT_V3: "0.2.0"}
+FORMATS: dict[str, str] = {FORMAT_V2: "0.1.0", FORMAT_V3: "0.2.0"}
 """The named formats of a cluster that this release supports, in the order in which they are switched on.
 
 Each name maps to the newest release that cannot read the format.

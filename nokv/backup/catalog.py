@@ -14,6 +14,7 @@ from nokv.backup.listing import BACKUP_FILE, ID, RUN_FILE, SIZE_MAX, Backup, Bac
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, Stored
 from nokv.errors import Corruption, NotFound, UsageError
+from nokv.timestamps import compose
 
 __all__ = [
     "ABANDONED",
@@ -228,7 +229,7 @@ def _read_list(storage: Storage, folder: str, path: str) -> bytes:
 
 
 def _is_at_most(backup: Backup, at: int | None) -> bool:
-    return at is None or (backup.timestamp or backup.created_ms << 18) <= at
+    return at is None or (backup.timestamp or compose(backup.created_ms)) <= at
 
 
 def _may_be_newer(other: Backup | None, other_id: str, chosen: Backup, at: int | None) -> bool:

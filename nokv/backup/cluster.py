@@ -16,6 +16,7 @@ from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
 from nokv.errors import NoKVError, PreconditionFailed, UsageError
 from nokv.keyspace import PLAIN_NAME, Catalog, Keyspace, in_area
 from nokv.rpc.tls import load_tls
+from nokv.timestamps import physical_ms
 from nokv.transfer.cluster import AsyncClusterRows
 from nokv.transfer.digest import ContentDigest
 
@@ -61,7 +62,7 @@ class ClusterReader:
         hint = "nokv backup mark prints a timestamp that the cluster keeps for ten minutes"
         if at > now:
             raise UsageError(f"timestamp {at} is in the future: the cluster is at {now}", hint=hint)
-        if at >> 18 < self._founded_ms():
+        if physical_ms(at) < self._founded_ms():
             raise PreconditionFailed(f"timestamp {at} is older than the cluster", hint=hint)
 
     def _founded_ms(self) -> int:

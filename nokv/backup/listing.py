@@ -9,6 +9,7 @@ from typing import Any
 
 from nokv.env.whole import json_checksum
 from nokv.errors import Corruption
+from nokv.timestamps import physical_ms
 
 __all__ = [
     "BACKUP_FILE",
@@ -78,7 +79,7 @@ class Backup:
     @property
     def data_ms(self) -> int:
         """The Unix time of the data, which for a cluster may be earlier than `created_ms`."""
-        return self.timestamp >> 18 or self.created_ms
+        return physical_ms(self.timestamp) or self.created_ms
 
     @property
     def order(self) -> tuple[int, int, int, str]:

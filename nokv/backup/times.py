@@ -9,6 +9,7 @@ from decimal import Decimal
 from email.utils import parsedate_to_datetime
 
 from nokv.errors import UsageError
+from nokv.timestamps import compose
 
 __all__ = ["parse_timestamp"]
 
@@ -42,7 +43,7 @@ def parse_timestamp(text: str) -> int:
     if not 0 < ms < 1 << 45:
         hint = "a timestamp of nokv backup mark, Unix seconds, 2026-03-01T14:30, or '5m ago'"
         raise UsageError(f"{text!r} is not a time", hint=hint)
-    return ((ms + 1) << 18) - 1
+    return compose(ms + 1) - 1
 
 
 def _ms(moment: datetime) -> int:

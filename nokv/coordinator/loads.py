@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from nokv.coordinator.placement import TRANSFER_LEADER, Step
+from nokv.coordinator.placement import TRANSFER_LEADER, ReplicaStep
 from nokv.region import Peer, PeerRole, Region
 
 __all__ = ["Handover", "Led", "handover", "load_steps", "voter_on"]
@@ -31,7 +31,7 @@ class Led:
 class Handover:
     region: Region
     source: int
-    step: Step
+    step: ReplicaStep
 
 
 def load_steps(
@@ -85,4 +85,4 @@ def voter_on(region: Region, store_id: int) -> Peer | None:
 def handover(region: Region, source: int, target: int, reason: str) -> Handover:
     peer = voter_on(region, target)
     assert peer is not None
-    return Handover(region, source, Step(TRANSFER_LEADER, target, peer.peer_id, reason))
+    return Handover(region, source, ReplicaStep(TRANSFER_LEADER, target, peer.peer_id, reason))

@@ -23,7 +23,7 @@ from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
 from nokv.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
 from nokv.coordinator.safepoint import HOLD_MS_MAX, SafePoint
 from nokv.coordinator.scheduler import Operation, Scheduler
-from nokv.coordinator.tso import TSO_COUNT_MAX, TsoAllocator, logical
+from nokv.coordinator.tso import TSO_COUNT_MAX, TsoAllocator
 from nokv.coordinator.view import ClusterView, Route
 from nokv.coordinator.write_leases import LONG_LEASE_WAIT_NS, WRITE_LEASE_WAIT_NS, Lessee, WriteLeases
 from nokv.env.ports import Clock
@@ -54,6 +54,7 @@ from nokv.metaroot.state import Incarnation
 from nokv.metaroot.wire import Assessment
 from nokv.region import Peer, Region, Store, StoreState
 from nokv.rpc.cluster import ClusterId
+from nokv.timestamps import logical
 
 __all__ = ["CatchUp", "CoordinatorNode", "Degraded", "Freshness", "NotLeaseHolder", "Published"]
 

@@ -20,7 +20,7 @@ __all__ = [
     "REMOVE_PEER",
     "TRANSFER_LEADER",
     "Candidate",
-    "Step",
+    "ReplicaStep",
     "balance_step",
     "gathering_step",
     "replica_step",
@@ -56,7 +56,7 @@ class Candidate:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class ReplicaStep:
     """One change to a region. `store_id` is the store of the affected peer, and `peer_id` is 0 for a new peer."""
 
     kind: str
@@ -74,7 +74,7 @@ def replica_step(
     source: int = 0,
     settled: bool = True,
     abandoned: bool = True,
-) -> Step | None:
+) -> ReplicaStep | None:
     """Return the next step towards `wanted` voters in different zones, on stores that stay, or None.
 
     `source` is the store from which the current move began, if that is known. `settled` says that the last change was
@@ -102,13 +102,13 @@ def replica_step(
             reason = f"the region has {len(voters)} replicas, {wanted} are wanted"
         else:
             reason = f"store {leaving.store_id} {'is gone' if candidates[leaving.store_id].gone else 'is leaving'}"
-        return Step(ADD_LEARNER, target.store_id, 0, reason)
+        return ReplicaStep(ADD_LEARNER, target.store_id, 0, reason)
     return _spread_over_zones(region, voters, candidates)
 
 
 def balance_step(
     region: Region, weight: int, candidates: Mapping[int, Candidate], slack: int
-) -> tuple[Step, int] | None:
+) -> tuple[ReplicaStep, int] | None:
     """Choose a move from a fuller store to an emptier one. Return its first step and the fuller store, or None.
 
     A move is chosen only if it reduces the difference between the two stores. The reverse move would need a difference
@@ -132,40 +132,46 @@ def balance_step(
     reason = (
         f"store {giver} has {_megabytes(candidates[giver])} MB, store {taker} has {_megabytes(candidates[taker])} MB"
     )
-    return Step(ADD_LEARNER, taker, 0, reason), giver
+    return ReplicaStep(ADD_LEARNER, taker, 0, reason), giver
 
 
-def gathering_step(region: Region, neighbour: Region, candidates: Mapping[int, Candidate]) -> tuple[Step, int] | None:
+def gathering_step(
+    region: Region, neighbour: Region, candidates: Mapping[int, Candidate]
+) -> tuple[ReplicaStep, int] | None:
     """Choose a move towards the stores of `neighbour`. Return its first step and the store that it leaves, or None."""
     members, wanted = ({peer.store_id for peer in one.peers} for one in (region, neighbour))
     crowding = _crowding(candidates, members)
     for target, source in product(sorted(wanted - members), sorted(members - wanted)):
         if candidates[target].takes and _crowding(candidates, members - {source} | {target}) <= crowding:
-            return Step(ADD_LEARNER, target, 0, f"it is small and idle, like region {neighbour.region_id}"), source
+            return ReplicaStep(
+                ADD_LEARNER, target, 0, f"it is small and idle, like region {neighbour.region_id}"
+            ), source
     return None
 
 
-def step_towards(region: Region, leader_store: int, stores: Set[int]) -> Step | None:
+def step_towards(region: Region, leader_store: int, stores: Set[int]) -> ReplicaStep | None:
     """Return the next step towards one voter on each of `stores`, which an operator has chosen, or None."""
     unwanted = [peer for peer in region.peers if peer.store_id not in stores]
     missing = [store_id for store_id in stores if region.peer_on(store_id) is None]
     for peer in region.peers:
         if peer.role is PeerRole.LEARNER:
             kind = REMOVE_PEER if peer in unwanted else PROMOTE
-            return Step(kind, peer.store_id, peer.peer_id, f"the replica on store {peer.store_id} does not vote yet")
+            return ReplicaStep(
+                kind, peer.store_id, peer.peer_id, f"the replica on store {peer.store_id} does not vote yet"
+            )
     if len(region.peers) > len(stores):
         victim = min(unwanted, key=lambda peer: peer.store_id == leader_store)
         reason = f"store {victim.store_id} gives its replica up"
         if victim.store_id != leader_store:
-            return Step(REMOVE_PEER, victim.store_id, victim.peer_id, reason)
+            return ReplicaStep(REMOVE_PEER, victim.store_id, victim.peer_id, reason)
         successor = next(peer for peer in region.peers if peer.store_id in stores)
-        return Step(TRANSFER_LEADER, successor.store_id, successor.peer_id, reason)
+        return ReplicaStep(TRANSFER_LEADER, successor.store_id, successor.peer_id, reason)
     if missing:
-        return Step(ADD_LEARNER, min(missing), 0, f"store {min(missing)} gets a replica")
+        return ReplicaStep(ADD_LEARNER, min(missing), 0, f"store {min(missing)} gets a replica")
     return None
 
 
-def _settle_learner(learner: Peer, voters: int, candidates: Mapping[int, Candidate], wanted: int) -> Step | None:
+def _settle_learner(learner: Peer, voters: int, candidates: Mapping[int, Candidate], wanted: int) -> ReplicaStep | None:
     candidate = candidates[learner.store_id]
     if not candidate.stays or voters > wanted:
         why = (
@@ -173,15 +179,15 @@ def _settle_learner(learner: Peer, voters: int, candidates: Mapping[int, Candida
             if candidate.stays
             else f"store {candidate.store_id} does not stay"
         )
-        return Step(REMOVE_PEER, learner.store_id, learner.peer_id, why)
+        return ReplicaStep(REMOVE_PEER, learner.store_id, learner.peer_id, why)
     if not candidate.live:
         return None
-    return Step(PROMOTE, learner.store_id, learner.peer_id, f"store {learner.store_id} gets a replica")
+    return ReplicaStep(PROMOTE, learner.store_id, learner.peer_id, f"store {learner.store_id} gets a replica")
 
 
 def _give_up_one(
     voters: list[Peer], leader_store: int, candidates: Mapping[int, Candidate], wanted: int, source: int
-) -> Step | None:
+) -> ReplicaStep | None:
     """Return the step that removes the least useful voter, or first moves the leadership away from it.
 
     The preferred voter is on a store that is gone, silent or leaving. Next comes one that shares its zone with others,
@@ -204,12 +210,14 @@ def _give_up_one(
     victim = max(voters, key=uselessness)
     reason = f"the region has {len(voters)} voters, {wanted} are wanted"
     if victim.store_id != leader_store:
-        return Step(REMOVE_PEER, victim.store_id, victim.peer_id, reason)
+        return ReplicaStep(REMOVE_PEER, victim.store_id, victim.peer_id, reason)
     successors = [peer for peer in voters if peer is not victim and candidates[peer.store_id].takes]
     if not successors:
         return None
     successor = min(successors, key=lambda peer: (candidates[peer.store_id].load, peer.store_id))
-    return Step(TRANSFER_LEADER, successor.store_id, successor.peer_id, f"store {victim.store_id} gives its replica up")
+    return ReplicaStep(
+        TRANSFER_LEADER, successor.store_id, successor.peer_id, f"store {victim.store_id} gives its replica up"
+    )
 
 
 def _best_target(region: Region, candidates: Mapping[int, Candidate], replaced: Peer | None) -> Candidate | None:
@@ -227,7 +235,7 @@ def _best_target(region: Region, candidates: Mapping[int, Candidate], replaced: 
     )
 
 
-def _spread_over_zones(region: Region, voters: list[Peer], candidates: Mapping[int, Candidate]) -> Step | None:
+def _spread_over_zones(region: Region, voters: list[Peer], candidates: Mapping[int, Candidate]) -> ReplicaStep | None:
     members = [peer.store_id for peer in voters]
     if len({_zone(candidates[store_id]) for store_id in members}) == len(members):
         return None
@@ -239,7 +247,9 @@ def _spread_over_zones(region: Region, voters: list[Peer], candidates: Mapping[i
         moved = [target.store_id if store_id == peer.store_id else store_id for store_id in members]
         if _crowding(candidates, moved) < now:
             zone = candidates[peer.store_id].zone
-            return Step(ADD_LEARNER, target.store_id, 0, f"zone {zone} has more replicas than zone {target.zone}")
+            return ReplicaStep(
+                ADD_LEARNER, target.store_id, 0, f"zone {zone} has more replicas than zone {target.zone}"
+            )
     return None
 
 

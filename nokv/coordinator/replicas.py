@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from nokv.coordinator.placement import ADD_LEARNER, Candidate, Step, balance_step, gathering_step, replica_step
+from nokv.coordinator.placement import ADD_LEARNER, Candidate, ReplicaStep, balance_step, gathering_step, replica_step
 from nokv.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
 from nokv.region import SMALL_REGION_BYTES, PeerRole, Region, StoreState
 
@@ -30,7 +30,7 @@ DORMANT_NS = 600_000_000_000
 class PlannedStep:
     region: Region
     leader_store: int
-    step: Step
+    step: ReplicaStep
 
 
 @dataclass(slots=True)
@@ -86,7 +86,7 @@ class ReplicaPlanner:
         self._ours[region.region_id] = region.epoch.conf_version
 
     def plan(
-        self, view: ClusterView, under_way: Mapping[int, Step], avoided: Iterable[int], now_ns: int
+        self, view: ClusterView, under_way: Mapping[int, ReplicaStep], avoided: Iterable[int], now_ns: int
     ) -> list[PlannedStep]:
         """Return the new steps to start.
 
@@ -173,7 +173,7 @@ class ReplicaPlanner:
         self,
         odd: list[Region],
         weights: Mapping[int, int],
-        under_way: Mapping[int, Step],
+        under_way: Mapping[int, ReplicaStep],
         candidates: dict[int, Candidate],
         view: ClusterView,
     ) -> _Moves:
@@ -283,7 +283,7 @@ class ReplicaPlanner:
         candidates: dict[int, Candidate],
         moves: _Moves,
         view: ClusterView,
-        under_way: Mapping[int, Step],
+        under_way: Mapping[int, ReplicaStep],
         avoided: set[int],
         now_ns: int,
     ) -> list[PlannedStep]:
@@ -329,7 +329,7 @@ class ReplicaPlanner:
     def _is_ours(self, region: Region) -> bool:
         return self._ours.get(region.region_id) == region.epoch.conf_version
 
-    def _forget_all_but(self, odd: list[Region], under_way: Mapping[int, Step], view: ClusterView) -> None:
+    def _forget_all_but(self, odd: list[Region], under_way: Mapping[int, ReplicaStep], view: ClusterView) -> None:
         kept = {region.region_id for region in odd} | under_way.keys()
         kept |= view.truth.pending.keys() | view.truth.pending_ranges.keys()
         self._odd_since = {key: since for key, since in self._odd_since.items() if abs(key) in kept}

@@ -8,13 +8,15 @@ that time has passed.
 
 from __future__ import annotations
 
+from nokv.timestamps import LOGICAL_BITS
+
 __all__ = ["HOLD_MS_MAX", "SafePoint"]
 
 HOLD_MS_MAX = 600_000
 """Maximum duration of a hold without a renewal. A client that names no duration gets this one."""
 HOLD_STEP_S = 15
 """`longest_hold_s` is a multiple of this, so that it rarely changes."""
-BUCKET_BITS = 18 + 10
+BUCKET_BITS = LOGICAL_BITS + 10
 """Holds are grouped into buckets of about one second of timestamps, so many clients cost no more than one."""
 
 

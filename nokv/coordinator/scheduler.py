@@ -27,7 +27,7 @@ from itertools import chain, islice
 from nokv.control import OperationOutcome
 from nokv.coordinator.gathering import Saturation, gather_steps
 from nokv.coordinator.loads import Led, load_steps
-from nokv.coordinator.placement import ADD_LEARNER, REMOVE_PEER, TRANSFER_LEADER, Step
+from nokv.coordinator.placement import ADD_LEARNER, REMOVE_PEER, TRANSFER_LEADER, ReplicaStep
 from nokv.coordinator.replicas import ReplicaPlanner
 from nokv.coordinator.view import ClusterView
 from nokv.region import PeerRole, Region, Store, StoreState
@@ -71,7 +71,7 @@ class Operation:
     deadline_ms: int  # the same deadline by the wall clock, for the store
     since_ms: int = 0
     reason: str = ""
-    step: Step | None = None
+    step: ReplicaStep | None = None
     conf_version: int = 0
 
 
@@ -240,7 +240,15 @@ class Scheduler:
         self._plan_at_ns = now_ns + (PLAN_NS if moving else PLAN_IDLE_NS)
 
     def _begin(
-        self, region: Region, source: int, step: Step, now_ns: int, now_ms: int, limit_ns: int, *, move: bool = True
+        self,
+        region: Region,
+        source: int,
+        step: ReplicaStep,
+        now_ns: int,
+        now_ms: int,
+        limit_ns: int,
+        *,
+        move: bool = True,
     ) -> None:
         """Create a pending operation. `move` says that the step is a part of a replica's move."""
         self._next += 1
@@ -354,7 +362,7 @@ class Scheduler:
 
     def _target(
         self, region: Region, source: int, leaving: bool, counts: dict[int, int], view: ClusterView, now_ns: int
-    ) -> Step | None:
+    ) -> ReplicaStep | None:
         """Return the step that transfers the region's leadership to a better store, or None if there is none."""
         if not self._may_move(region, view, now_ns):
             return None
@@ -368,7 +376,7 @@ class Scheduler:
         reason = (
             f"store {source} {'is leaving' if leaving else f'leads {counts.get(source, 0)} regions'}, store {best[1]} "
         )
-        return Step(TRANSFER_LEADER, best[1], best[2], f"{reason}leads {best[0]}")
+        return ReplicaStep(TRANSFER_LEADER, best[1], best[2], f"{reason}leads {best[0]}")
 
 
 def _leaves(store: Store, view: ClusterView) -> bool:

@@ -1,6 +1,6 @@
 """Allocates timestamps that increase strictly, even across restarts, hand-overs and bad clocks.
 
-Pure. A timestamp is physical milliseconds << 18 | logical counter. The caller makes sure that it holds the lease, and
+Pure. `nokv.timestamps` has the layout of a timestamp. The caller makes sure that it holds the lease, and
 passes the clocks in. Nothing is handed out at or above the era's fence in the rooted log, and a successor starts at
 that fence, whatever its clock says. Within an era, time advances with the monotonic clock. A wall clock that is set
 back therefore changes nothing, and one that is ahead is followed by at most a second per window.
@@ -11,23 +11,12 @@ once would move the cluster's time ahead and expire values early. It never waits
 
 from __future__ import annotations
 
-__all__ = ["LOGICAL_BITS", "TSO_COUNT_MAX", "TsoAllocator", "compose", "logical", "physical_ms"]
+from nokv.timestamps import LOGICAL_BITS, compose, logical, physical_ms
 
-LOGICAL_BITS = 18
+__all__ = ["TSO_COUNT_MAX", "TsoAllocator"]
+
 TSO_COUNT_MAX = 1 << LOGICAL_BITS
 FOLLOW_WALL_MS_MAX = 1_000
-
-
-def compose(physical: int, logical: int = 0) -> int:
-    return (physical << LOGICAL_BITS) | logical
-
-
-def physical_ms(timestamp: int) -> int:
-    return timestamp >> LOGICAL_BITS
-
-
-def logical(timestamp: int) -> int:
-    return timestamp & (TSO_COUNT_MAX - 1)
 
 
 class TsoAllocator:

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 import nokv
 from nokv._ext.base.disk import sync_data
 from nokv.rpc.tls import RENEW_DAYS, Tls, client_context, split_address
+from nokv.timestamps import physical_ms
 
 __all__ = ["OK", "PROBLEM", "Finding", "certificates", "clock", "cluster_clock", "disk", "limits", "ports", "versions"]
 
@@ -108,7 +109,7 @@ def clock() -> Iterator[Finding]:
 def cluster_clock(coordinators: list[str], tls_dir: str | None) -> Iterator[Finding]:
     with nokv.connect(coordinators, tls_dir=tls_dir, timeout_s=3.0) as client:
         before = time.time()
-        theirs = (client.timestamp() >> 18) / 1000
+        theirs = physical_ms(client.timestamp()) / 1000
         apart = max(before - theirs, theirs - time.time(), 0)
     if apart > 5:  # a new lease holder starts a few seconds ahead
         yield Finding(WARNING, f"its clock is {apart:,.0f} s from ours", "run an NTP client on every machine")

@@ -26,7 +26,7 @@ from nokv.local.expectations import Expectation, Observer
 from nokv.local.faults import check_fault, inflict
 from nokv.local.reports import DrillReport, DrillStep
 
-__all__ = ["HOLD_S", "HOLD_S_MAX", "Drill", "Step"]
+__all__ = ["HOLD_S", "HOLD_S_MAX", "Drill", "DrillStep"]
 
 LOG = "drills.log"
 HOLD_S, HOLD_S_MAX = 8.0, 120.0
@@ -35,7 +35,7 @@ POLL_S = 0.05
 
 
 @dataclass(slots=True)
-class Step:
+class DrillStep:
     expected: str
     state: str = "waiting"  # waiting, seen, missed, skipped
     seen: str = ""
@@ -58,7 +58,7 @@ class Drill:
         self.state = "planned"  # planned, running, recovering; then passed, failed or stopped
         self.error = ""
         self._hold_s = hold_s
-        self._steps = [(one, Step(one.text)) for one in (*observer.during(), observer.after())]
+        self._steps = [(one, DrillStep(one.text)) for one in (*observer.during(), observer.after())]
         self._ending = threading.Event()
 
     def report(self) -> DrillReport:
@@ -71,7 +71,7 @@ class Drill:
         """Undo the fault now. Expected effects that have not been seen yet are marked as skipped."""
         self._ending.set()
 
-    def run(self, on_step: Callable[[Step], None] = lambda _step: None) -> bool:
+    def run(self, on_step: Callable[[DrillStep], None] = lambda _step: None) -> bool:
         """Run the drill, and return True if it passed. The fault is undone even after an error or an interrupt.
 
         `on_step` is called for each step once its outcome is known.
@@ -111,7 +111,7 @@ class Drill:
             log.write(json.dumps({"time": now, **self.report()}) + "\n")
 
 
-def _await(expectation: Expectation, step: Step, began: float, ending: threading.Event) -> Step:
+def _await(expectation: Expectation, step: DrillStep, began: float, ending: threading.Event) -> DrillStep:
     deadline = time.monotonic() + STEP_S_MAX
     while not ending.is_set():
         try:

@@ -36,11 +36,12 @@ from nokv.multiraft.membership.directory import MemberRecord, read_member, write
 from nokv.multiraft.raftlog import RaftLog
 from nokv.raft.types import ConfState
 from nokv.region import Region, RegionState, Store
+from nokv.timestamps import compose
 
 __all__ = ["StoreReport", "Survey", "rebuild", "recover", "survey"]
 
 IDS_AHEAD = 1 << 20
-TIMESTAMPS_AHEAD = 60_000 << 18
+TIMESTAMPS_AHEAD = compose(60_000)
 """One minute. A coordinator with a correct clock never issues timestamps further ahead than this."""
 EVENTS_PER_ENTRY = 8
 """The largest events are regions with 64 KiB bounds, and an entry is limited to 1 MiB."""
@@ -198,7 +199,7 @@ def rebuild(
 
 
 def _fences(id_fence: int, tso_fence: int, time_ms: int) -> TruthRecovered:
-    return TruthRecovered(id_fence + IDS_AHEAD, max(tso_fence, time_ms << 18) + TIMESTAMPS_AHEAD)
+    return TruthRecovered(id_fence + IDS_AHEAD, max(tso_fence, compose(time_ms)) + TIMESTAMPS_AHEAD)
 
 
 def _start_new_log(

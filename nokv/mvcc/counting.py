@@ -25,6 +25,7 @@ from nokv._ext.cluster.mvcc import (
 )
 from nokv.mvcc.promoted import PromotedData
 from nokv.mvcc.view import FAMILY_WRITE, ReadView, RegionView
+from nokv.timestamps import physical_ms
 
 __all__ = ["present_stamp", "present_version", "write_counted"]
 
@@ -73,7 +74,9 @@ def write_counted(payload: bytes, view: ReadView, batch: WriteBatch, write_famil
                 batch.put(place, encode_write(_DELETE, commit_ts), write_family)
                 continue
             before = known.get(key)
-            version = known[key] = (present_version(view, key, commit_ts >> 18) if before is None else before) + 1
+            version = known[key] = (
+                present_version(view, key, physical_ms(commit_ts)) if before is None else before
+            ) + 1
             if len(value) > SHORT_VALUE_MAX:
                 batch.put(place, value, default_family)
                 record = encode_write(_PUT, commit_ts, version=version)

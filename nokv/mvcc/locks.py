@@ -9,6 +9,7 @@ from typing import Any
 
 from nokv._ext.cluster.mvcc import encode_key, lock_start_ts, versioned_key
 from nokv.errors import Corruption
+from nokv.timestamps import physical_ms
 
 __all__ = [
     "KIND_DELETE",
@@ -27,7 +28,6 @@ __all__ = [
     "is_pending",
     "lock_key",
     "outcome_key",
-    "physical_ms",
 ]
 
 KIND_PUT = 1
@@ -60,10 +60,6 @@ class Lock:
 
     def expires_ms(self) -> int:
         return physical_ms(self.start_ts) + self.ttl_ms
-
-
-def physical_ms(timestamp: int) -> int:
-    return timestamp >> 18
 
 
 def lock_key(key: bytes) -> bytes:

@@ -44,6 +44,7 @@ from nokv.mvcc.view import (
     ReadView,
     RegionView,
 )
+from nokv.timestamps import physical_ms
 
 __all__ = [
     "FAMILY_DEFAULT",
@@ -307,7 +308,7 @@ def _spans(start: bytes, end: bytes, *, families: bool) -> list[KeyRange]:
 
 def _lifetimes_at(ts: int) -> Lifetimes:
     """Return the expiry state for a reader at `ts`. Nothing has expired for a reader without a timestamp."""
-    return Lifetimes(0 if ts == TS_MAX else ts >> 18)
+    return Lifetimes(0 if ts == TS_MAX else physical_ms(ts))
 
 
 def _key_locked(key: bytes, record: bytes) -> KeyLocked:

@@ -18,10 +18,11 @@ from nokv._ext.cluster.transaction import COUNTS_VERSIONS, pack_answer, pack_ste
 from nokv._ext.db.db import Core
 from nokv.errors import KeyLocked, UsageError
 from nokv.mvcc import range_steps, steps
-from nokv.mvcc.locks import decode_lock, physical_ms
+from nokv.mvcc.locks import decode_lock
 from nokv.mvcc.reader import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader, ReadView
 from nokv.mvcc.steps import Answer, Mutation, Outcome
 from nokv.mvcc.view import RegionView
+from nokv.timestamps import physical_ms
 
 __all__ = [
     "GROUPED_KINDS",

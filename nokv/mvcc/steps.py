@@ -36,9 +36,9 @@ from nokv.mvcc.locks import (
     is_pending,
     lock_key,
     outcome_key,
-    physical_ms,
 )
 from nokv.mvcc.reader import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, ReadView
+from nokv.timestamps import physical_ms
 
 __all__ = [
     "Answer",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from time import perf_counter_ns
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
-from nokv.engine.tools.explain import Step
+from nokv.engine.tools.explain import ExplainedStep
 from nokv.errors import DeadlineExceeded, NotLeader, NotSupported, RetryError, Unavailable
 from nokv.operator.leader import Waiter
 from nokv.pb.coordinator_pb2 import Route
@@ -16,14 +16,14 @@ __all__ = ["explain_get"]
 
 def explain_get(
     coordinators: list[str], key: bytes, tls: Tls | None, timeout_s: float
-) -> tuple[list[Step], int | None]:
+) -> tuple[list[ExplainedStep], int | None]:
     """Return the steps of a get, and the value's size or None. Like a client, it retries during an election."""
     began = perf_counter_ns()
-    answers: list[tuple[list[Step], int | None]] = []
+    answers: list[tuple[list[ExplainedStep], int | None]] = []
     causes: list[str] = []
 
     def attempt() -> str:
-        steps = [Step("retries", perf_counter_ns() - began, causes[-1])] if causes else []
+        steps = [ExplainedStep("retries", perf_counter_ns() - began, causes[-1])] if causes else []
         route = _route(coordinators, key, tls, steps)
         try:
             answers.append((steps, _ask_leader(route, key, tls, steps)))
@@ -40,21 +40,21 @@ def explain_get(
     return answers[0]
 
 
-def _route(coordinators: list[str], key: bytes, tls: Tls | None, steps: list[Step]) -> Route:
+def _route(coordinators: list[str], key: bytes, tls: Tls | None, steps: list[ExplainedStep]) -> Route:
     def ask(address: str) -> Route:
         with CoordinatorAdmin(address, tls=tls) as coordinator:
             routes = coordinator.routes(key, 1).routes
             if not routes:
                 raise Unavailable("no region serves this key yet")
             detail = f"region {routes[0].region.region_id}, says {address}"
-            steps.append(Step("route", perf_counter_ns() - began, detail))
+            steps.append(ExplainedStep("route", perf_counter_ns() - began, detail))
             return routes[0]
 
     began = perf_counter_ns()
     return first_answer(coordinators, ask)
 
 
-def _ask_leader(route: Route, key: bytes, tls: Tls | None, steps: list[Step]) -> int | None:
+def _ask_leader(route: Route, key: bytes, tls: Tls | None, steps: list[ExplainedStep]) -> int | None:
     region_id = route.region.region_id
     for store in sorted(route.stores, key=lambda store: store.store_id != route.leader.store_id):
         began, name = perf_counter_ns(), f"store {store.store_id}"
@@ -62,10 +62,10 @@ def _ask_leader(route: Route, key: bytes, tls: Tls | None, steps: list[Step]) ->
             try:
                 status = admin.region_status(region_id)
             except Unavailable:
-                steps.append(Step("leader", perf_counter_ns() - began, f"{name} does not answer"))
+                steps.append(ExplainedStep("leader", perf_counter_ns() - began, f"{name} does not answer"))
                 continue
             if not status.is_leader:
-                steps.append(Step("leader", perf_counter_ns() - began, f"{name} does not lead"))
+                steps.append(ExplainedStep("leader", perf_counter_ns() - began, f"{name} does not lead"))
                 continue
             asked = perf_counter_ns()
             try:
@@ -73,8 +73,8 @@ def _ask_leader(route: Route, key: bytes, tls: Tls | None, steps: list[Step]) ->
             except NotSupported:
                 raise NotSupported(f"{name} runs a release that cannot explain a get", hint="upgrade it") from None
             network_ns = max(perf_counter_ns() - asked - answer.elapsed_ns, 0)
-        steps.append(Step("leader", asked - began, f"{name} at {store.address}, term {status.term}"))
-        steps.append(Step("network", network_ns, "to the store and back"))
-        steps += [Step(step.name, step.elapsed_ns, step.detail) for step in answer.steps]
+        steps.append(ExplainedStep("leader", asked - began, f"{name} at {store.address}, term {status.term}"))
+        steps.append(ExplainedStep("network", network_ns, "to the store and back"))
+        steps += [ExplainedStep(step.name, step.elapsed_ns, step.detail) for step in answer.steps]
         return answer.value_bytes if answer.found else None
     raise NotLeader(f"region {region_id} has no leader")

@@ -9,7 +9,7 @@ from collections.abc import Set
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
 from nokv.admin.store import RegionStatus
-from nokv.coordinator.placement import ADD_LEARNER, PROMOTE, REMOVE_PEER, Step, step_towards
+from nokv.coordinator.placement import ADD_LEARNER, PROMOTE, REMOVE_PEER, ReplicaStep, step_towards
 from nokv.errors import Busy, EpochNotMatch, NotFound, NotLeader, PreconditionFailed, Unavailable, UsageError
 from nokv.operator.facts import Facts, gather
 from nokv.operator.leader import Waiter, find_leader
@@ -36,7 +36,7 @@ def move_region(
         with CoordinatorAdmin(at, tls=tls) as coordinator:
             return coordinator.alloc_id()
 
-    def take(leader: AdminClient, step: Step) -> None:
+    def take(leader: AdminClient, step: ReplicaStep) -> None:
         if step.kind == ADD_LEARNER:
             peer_id = first_answer(coordinators, new_id)
             leader.add_learner(region_id, peer_id, step.store_id, addresses[step.store_id], waiter.left())

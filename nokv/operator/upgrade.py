@@ -12,7 +12,7 @@ from typing import Any
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.admin.store import RegionStatus
-from nokv.control import FORMATS, NEW_FORMAT, Release
+from nokv.control import FORMAT_V2, FORMATS, Release
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, UsageError
 from nokv.operator.facts import Facts, gather
 from nokv.operator.health import disruptions, judge
@@ -179,7 +179,7 @@ def _release(reported: meta_pb2.Release, cluster_id: str, *, since_0_2: bool) ->
     """
     if (release := release_from_pb(reported)) is not None:
         return release
-    return Release("0.2.0", (NEW_FORMAT,), (NEW_FORMAT,) if cluster_id else ()) if since_0_2 else Release("0.1.0")
+    return Release("0.2.0", (FORMAT_V2,), (FORMAT_V2,) if cluster_id else ()) if since_0_2 else Release("0.1.0")
 
 
 def _formats(processes: list[ReleaseRow], common_blockers: list[str]) -> list[FormatRow]:

@@ -120,10 +120,10 @@ class Admission:
         step = request.step = decode_step(commands, region.start_key, region.end_key)
         self._check_transactions(region)
         request.count = len(step.members)
-        if not self._store.new_format.v3 and step.needs_v3:
+        if not self._store.formats.v3 and step.needs_v3:
             raise Busy("this store has not heard yet that the format cluster-v3 is on")
         if step.kind is StepKind.LOCK_RANGES:
-            self._store.new_format.require_v3("create families or delete ranges at once")
+            self._store.formats.require_v3("create families or delete ranges at once")
             self._check_ability(region, Ability.RANGES, "families and range deletes")
         self._store.timestamps.check_read(check_step(step), peer.applied.max_ts)
 
@@ -202,7 +202,7 @@ class Admission:
         store = self._store
         if store_id != store.store_id:
             raise StoreNotMatch(f"this is store {store.store_id}, not {store_id}")
-        if not store.new_format.v3:
+        if not store.formats.v3:
             raise Busy("this store has not heard yet that the format cluster-v3 is on")
         if len(request.commands) > ENTRY_BYTES_MAX:
             raise UsageError(f"a step of a transaction has at most {ENTRY_BYTES_MAX:,} bytes")
@@ -242,7 +242,7 @@ class Admission:
 
         A store of an earlier release would skip the records that transactions write.
         """
-        self._store.new_format.require("serve transactions, versions or a time to live")
+        self._store.formats.require("serve transactions, versions or a time to live")
         self._check_ability(region, Ability.TRANSACTIONS, "transactions")
 
     def _check_ability(self, region: Region, ability: Ability, what: str) -> None:
@@ -259,7 +259,7 @@ class Admission:
         raise Busy(f"store {unconfirmed[0]} has not said yet whether it knows {what}")
 
     def _check_size(self, region: Region, size: int) -> None:
-        self._store.new_format.require(f"write more than {ENTRY_BYTES_MAX:,} bytes at once")
+        self._store.formats.require(f"write more than {ENTRY_BYTES_MAX:,} bytes at once")
         joined = self._store.joins_parts(region)
         limit = BATCH_BYTES_MAX if joined else ENTRY_BYTES_MAX
         if size > limit:

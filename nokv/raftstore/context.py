@@ -90,8 +90,8 @@ class StoreContext:
         self.publisher = Publisher(self.diagnostics)
         self.timestamps = HeardTimestamps(clock)
         self.leaders = Leaders(clock)
-        self.new_format = FormatSwitch(self.now_ns)
-        self.other_stores = StoreDirectory(store_id, address, self.meta, self.new_format)
+        self.formats = FormatSwitch(self.now_ns)
+        self.other_stores = StoreDirectory(store_id, address, self.meta, self.formats)
         self.address_of, self.joins_parts = self.other_stores.address_of, self.other_stores.joins_parts
         self.lost = LostReplicas(self.meta)
         self.removed = RemovedReplicas(store_id, db, self.meta)
@@ -179,7 +179,7 @@ class StoreContext:
 
     @property
     def records_undated(self) -> bool:
-        return self.new_format.v3
+        return self.formats.v3
 
     def time_ms(self) -> int:
         return self.timestamps.now_ms()

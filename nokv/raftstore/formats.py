@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from nokv.control import ENABLE_HINT, FORMAT_V3, NEW_FORMAT
+from nokv.control import ENABLE_HINT, FORMAT_V2, FORMAT_V3
 from nokv.errors import Busy, NotSupported
 
 __all__ = ["FormatSwitch"]
@@ -19,10 +19,10 @@ FOUNDING_NS = 5_000_000_000
 
 
 class FormatSwitch:
-    """The formats that are on: `on` is cluster-v2, and `v3` is cluster-v3. A store without a control plane has both."""
+    """Whether cluster-v2 and cluster-v3 are on. A store without a control plane has both."""
 
     def __init__(self, now_ns: Callable[[], int]) -> None:
-        self.on = True
+        self.v2 = True
         self.v3 = True
         self._now_ns = now_ns
         self._off_since_ns: int | None = None
@@ -34,9 +34,9 @@ class FormatSwitch:
         If the store `has_served` without an id, its cluster is not new, so callers are refused at once instead of being
         told to try again.
         """
-        self.on, self._stays_off = False, has_served
+        self.v2, self._stays_off = False, has_served
 
-    def heard_off(self) -> None:
+    def note_no_cluster_id(self) -> None:
         """Record that a coordinator has said that the cluster has no id.
 
         A new cluster gets its id soon after its start. So the format counts as staying off only when a coordinator
@@ -48,11 +48,11 @@ class FormatSwitch:
 
     def require(self, what: str) -> None:
         """Raise NotSupported if cluster-v2 is off, or Busy if that is not known yet. `what` names the operation."""
-        if self.on:
+        if self.v2:
             return
         if not self._stays_off:
-            raise Busy(f"this store does not know yet whether the format {NEW_FORMAT} is on")
-        raise NotSupported(f"the cluster cannot {what} while the format {NEW_FORMAT} is off; {ENABLE_HINT}")
+            raise Busy(f"this store does not know yet whether the format {FORMAT_V2} is on")
+        raise NotSupported(f"the cluster cannot {what} while the format {FORMAT_V2} is off; {ENABLE_HINT}")
 
     def require_v3(self, what: str) -> None:
         """Like `require`, for cluster-v3. A store learns of both formats at once when a new cluster is founded."""

@@ -270,18 +270,18 @@ class RegionStore(StoreContext):
         if peer.hosted and self.other_stores.unconfirmed(Ability.RANGES, peer.region):
             self.on_unknown_abilities(peer.region_id)
 
-    def use_new_format(self) -> None:
+    def use_format_v2(self) -> None:
         """Turn the format cluster-v2 on. The cluster has an id, so no store can go back to an older release."""
-        if not self.new_format.on:
-            self.new_format.on = True
+        if not self.formats.v2:
+            self.formats.v2 = True
             for peer in self.hosted():
                 self._meet_members(peer)
 
     def use_format_v3(self) -> None:
         """Record durably that the format cluster-v3 is on, so that no process goes back to release 0.2.0."""
-        if not self.new_format.v3:
+        if not self.formats.v3:
             self.meta.save_format_v3()
-            self.new_format.v3 = True
+            self.formats.v3 = True
             self.other_stores.older.clear()  # All stores have been upgraded since they reported missing abilities.
         self.db._enable_table_format()
 

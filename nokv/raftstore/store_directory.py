@@ -44,8 +44,8 @@ class Ability(Enum):
 class StoreDirectory:
     """The directory of the other stores. `store_id` and `address` are those of this store."""
 
-    def __init__(self, store_id: int, address: str, meta: LocalMeta, new_format: FormatSwitch) -> None:
-        self.new_format = new_format
+    def __init__(self, store_id: int, address: str, meta: LocalMeta, formats: FormatSwitch) -> None:
+        self.formats = formats
         self.on_address: Callable[[int], None] = lambda store_id: None
         """Called with the id of a store whose address has changed."""
         self._store_id = store_id
@@ -106,7 +106,7 @@ class StoreDirectory:
         return [store_id for store_id in stores if store_id not in able]
 
     def joins_parts(self, region: Region) -> bool:
-        return self.new_format.on and not self.unconfirmed(Ability.PARTS, region)
+        return self.formats.v2 and not self.unconfirmed(Ability.PARTS, region)
 
     def learn_abilities(self, store_id: int, abilities: Iterable[Ability]) -> None:
         """Record a store's abilities durably, because the store may be down when they are needed.

@@ -8,6 +8,7 @@ import weakref
 
 from nokv.client.transport import Coordinators
 from nokv.errors import NoKVError
+from nokv.timestamps import physical_ms
 
 __all__ = ["HOLD_MS", "SNAPSHOT_HOLD_MS", "Hold", "Holds"]
 
@@ -27,7 +28,7 @@ class Hold:
     def __init__(self, timestamp: int, time_ms: int = 0) -> None:
         """`time_ms` is the Unix time of a timestamp that does not contain it, such as a revision of etcd."""
         self.timestamp = timestamp
-        self.time_ms = time_ms or timestamp >> 18
+        self.time_ms = time_ms or physical_ms(timestamp)
 
 
 class Holds:

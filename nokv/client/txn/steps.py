@@ -34,9 +34,10 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.mvcc.locks import Lock, decode_lock, decode_pending, physical_ms
+from nokv.mvcc.locks import Lock, decode_lock, decode_pending
 from nokv.mvcc.requests import Step, StepKind, decode_answer, digest_of, encode_step
 from nokv.mvcc.steps import Answer, Mutation, Outcome
+from nokv.timestamps import physical_ms
 
 __all__ = ["Steps", "commit_ts_of", "forgotten"]
 

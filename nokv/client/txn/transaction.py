@@ -368,7 +368,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         for name in pending:
             space = self._spaces[name]
             spaces[name] = space if isinstance(space, Keyspace) else await resolve(self.backend, space, deadline)
-        if not any([own.values or own.erased for own in pending.values()]):
+        if not any(own.values or own.erased for own in pending.values()):
             return
         if self.backend.unfixed:
             await fix_read_points(self.backend)
@@ -516,6 +516,6 @@ def _raw(
             expiries[space.wrap(key)] = expiry if expiry > 0 else min(created_ms - expiry, EXPIRY_MS_LIMIT)
         if own.erased:
             cleared += filter(None, (raw_range(space, keys) for keys in own.erased))
-    if any([space.id for space in spaces.values()]):
+    if any(space.id for space in spaces.values()):
         check_step_sizes(list(writes.items()))  # a family's prefix makes its keys longer
     return writes, expiries, cleared

@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from nokv._ext.sst.table import Table
     from nokv.engine.db import DB
 
-__all__ = ["Lookup", "Step"]
+__all__ = ["ExplainedStep", "Lookup"]
 
 Entry = tuple[bytes, int, bytes]
 """An entry as (family || key, kind, value)."""
 _KINDS = {0: "a delete", 2: "found, with a time to live", 4: "found, in a value file", 5: "found, in a value file"}
 
 
-class Step(NamedTuple):
+class ExplainedStep(NamedTuple):
     name: str
     elapsed_ns: int
     detail: str
@@ -36,7 +36,7 @@ class Lookup:
     """Looks up keys in one view of the database. Each call appends to `steps`."""
 
     def __init__(self, db: DB) -> None:
-        self.steps: list[Step] = []
+        self.steps: list[ExplainedStep] = []
         self._view = db.view
         self._sequence = db.sequence
         self._families = db.families()
@@ -67,7 +67,9 @@ class Lookup:
             began = perf_counter_ns()
             covering = list(islice(filter(self._covers, tables), 1 if number else None))
             if tables and not covering:
-                self.steps.append(Step(f"level {number}", perf_counter_ns() - began, "no table covers the key"))
+                self.steps.append(
+                    ExplainedStep(f"level {number}", perf_counter_ns() - began, "no table covers the key")
+                )
             for table in covering:
                 yield from self._in_table(f"level {number}", table)
 
@@ -82,10 +84,12 @@ class Lookup:
         block = probe.block_of(table, self._prefix) if passes else None
         elapsed_ns = perf_counter_ns() - began
         if block is None:
-            self.steps.append(Step(level, elapsed_ns, f"{name}: its {'index' if passes else 'filter'} says no"))
+            self.steps.append(
+                ExplainedStep(level, elapsed_ns, f"{name}: its {'index' if passes else 'filter'} says no")
+            )
             return
         number, blocks, size, cached = block
-        self.steps.append(Step(level, elapsed_ns, f"{name}, block {number + 1:,} of {blocks:,}"))
+        self.steps.append(ExplainedStep(level, elapsed_ns, f"{name}, block {number + 1:,} of {blocks:,}"))
         began = perf_counter_ns()
         entry = probe.first_in_table(table, self._prefix)
         elapsed_ns = perf_counter_ns() - began
@@ -95,5 +99,5 @@ class Lookup:
         if entry is not None and not (entry[0] == self._prefix if self._exact else entry[0].startswith(self._prefix)):
             entry = None
         outcome = "not here" if entry is None else _KINDS.get(entry[1], "found")
-        self.steps.append(Step(name, elapsed_ns, f"{where}: {outcome}" if where else outcome))
+        self.steps.append(ExplainedStep(name, elapsed_ns, f"{where}: {outcome}" if where else outcome))
         return [] if entry is None else [entry]

@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Protocol
 
-from nokv.control import ENABLE_HINT, FORMAT_V3, FORMATS, NEW_FORMAT
+from nokv.control import ENABLE_HINT, FORMAT_V2, FORMAT_V3, FORMATS
 from nokv.errors import Busy, MemberRefused, NoKVError, PreconditionFailed, UsageError, WrongCluster
 from nokv.metaroot.client import RootClient
 from nokv.metaroot.events import ClusterNamed, RootEvent, RootJoined, RootLeft, RootPeer
@@ -472,7 +472,7 @@ class MemberNode:
     async def _enable_v3(self) -> None:
         cluster_id, others = self._node.machine.state.cluster_id, self._host.others()
         if not cluster_id:
-            raise PreconditionFailed(f"{FORMAT_V3} stays off: {NEW_FORMAT} has to be switched on first")
+            raise PreconditionFailed(f"{FORMAT_V3} stays off: {FORMAT_V2} has to be switched on first")
         answers = await self._statuses(others)
         if len(answers) < len(others) or not _all_support(FORMAT_V3, answers):
             raise PreconditionFailed(f"{FORMAT_V3} stays off: a meta-root is silent, or runs an earlier release")
@@ -483,7 +483,7 @@ class MemberNode:
         node = self._node
         await node.barrier()
         if not await self._has_cluster_id():
-            raise Busy(f"the format {NEW_FORMAT} is off, so no meta-root can be rebuilt", hint=ENABLE_HINT)
+            raise Busy(f"the format {FORMAT_V2} is off, so no meta-root can be rebuilt", hint=ENABLE_HINT)
         async with self._changing:
             known = node.machine.state.roots.get(root.node_id)
             if known is None and not empty and root.peer_id in node.voters:
@@ -528,7 +528,7 @@ class MemberNode:
         node = self._node
         await node.barrier()
         if not await self._has_cluster_id():
-            raise PreconditionFailed(f"the format {NEW_FORMAT} is off: the members cannot change yet", hint=ENABLE_HINT)
+            raise PreconditionFailed(f"the format {FORMAT_V2} is off: the members cannot change yet", hint=ENABLE_HINT)
         state = node.machine.state
         known = state.roots.get(node_id)
         here = known is not None and bool(known.address)

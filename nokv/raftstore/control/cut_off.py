@@ -12,7 +12,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from nokv.errors import NoKVError
-from nokv.mvcc.locks import physical_ms
+from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
     from nokv.raftstore.kv.dating import TimestampGate

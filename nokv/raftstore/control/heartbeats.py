@@ -17,6 +17,7 @@ from nokv.errors import MemberRefused, NoKVError
 from nokv.raftstore.control.reporting import LeaderReports
 from nokv.raftstore.ports import ControlPort, FencePort, IdentityPort, ViewsPort
 from nokv.region import Store
+from nokv.timestamps import compose
 
 if TYPE_CHECKING:
     from nokv.raftstore.control.operations import OperationRunner
@@ -29,7 +30,7 @@ logger = logging.getLogger("nokv.raftstore")
 CONTROL_TIMEOUT_S = 3.0
 BEATS_MISSED_MAX = 5
 """A warning is logged after this many consecutive heartbeats have failed."""
-CLOCK_LAG_TS = 1 << 18
+CLOCK_LAG_TS = compose(1)
 """A heartbeat's timestamp is used one millisecond late, so that commits between two heartbeats stay below the next
 TSO value."""
 

@@ -11,6 +11,7 @@ from nokv.mvcc.locks import LockedKeys
 from nokv.mvcc.view import ReadView
 from nokv.raftstore.kv.views import region_view
 from nokv.region import Region
+from nokv.timestamps import physical_ms
 
 __all__ = ["RegionDigest", "region_digest"]
 
@@ -29,7 +30,7 @@ def region_digest(view: ReadView, region: Region, max_ts: int) -> RegionDigest:
 
     `view` must not change during the call. `max_ts` comes from the apply state, and decides what has expired.
     """
-    reader, lifetimes = MvccReader(region_view(view, region), LockedKeys()), Lifetimes(max_ts >> 18)
+    reader, lifetimes = MvccReader(region_view(view, region), LockedKeys()), Lifetimes(physical_ms(max_ts))
     state = hashlib.sha256()
     keys = size = 0
     start, more = region.start_key, True

@@ -21,6 +21,7 @@ from nokv._ext.cluster.sweep import sweep
 from nokv.errors import Busy, ReadOnly
 from nokv.mvcc import FAMILY_LOCK
 from nokv.raftstore.kv.collected import collected_key, encode_collected
+from nokv.timestamps import LOGICAL_BITS, physical_ms
 
 if TYPE_CHECKING:
     from nokv.mvcc.promoted import Segment
@@ -43,6 +44,7 @@ REST = 10
 REST_MIN_NS = 1_000_000_000
 REST_MAX_NS = 600_000_000_000
 """After this time a sweep is due if anything at all was written."""
+_SECOND_BITS = LOGICAL_BITS + 10  # promises are grouped by about one second of timestamps
 PROMISE_NS = 60_000_000_000
 """How long versions are kept for a client that was told to continue a read at a timestamp."""
 RECLAIM_BYTES_MIN = 8 << 20
@@ -89,7 +91,7 @@ class _Region:
         while self.marks and self.marks[0][0] <= safe:
             self.old = self.marks.pop(0)[1]
         more = self.old - self.swept
-        if now_ns >= self.due_ns and 0 < self.expires_ms <= safe >> 18:
+        if now_ns >= self.due_ns and 0 < self.expires_ms <= physical_ms(safe):
             return True
         return more > 0 and now_ns >= self.rests_until_ns and (more * WORTH >= self.seen or now_ns >= self.due_ns)
 
@@ -169,12 +171,12 @@ class GarbageCollector:
 
     def promise(self, timestamp: int) -> None:
         """Keep the versions of this timestamp for a minute, because a client was told to continue reading at it."""
-        self._promises[timestamp >> 28] = self._store.clock.monotonic_ns() + PROMISE_NS
+        self._promises[timestamp >> _SECOND_BITS] = self._store.clock.monotonic_ns() + PROMISE_NS
 
     def safe_point(self, now_ns: int) -> int:
         for second in [second for second, until_ns in self._promises.items() if until_ns <= now_ns]:
             del self._promises[second]
-        return min((second << 28 for second in self._promises), default=self._store.timestamps.safe_point)
+        return min((second << _SECOND_BITS for second in self._promises), default=self._store.timestamps.safe_point)
 
     def tick(self) -> None:
         if self._reclaims_left:
@@ -195,7 +197,9 @@ class GarbageCollector:
             if self._sweep is not None or not safe:
                 continue
             whole = stats.is_due(safe, now_ns)
-            if whole and _time_of(peer) < stats.expires_ms <= safe >> 18:  # the region is idle: advance its time first
+            if whole and _time_of(peer) < stats.expires_ms <= physical_ms(
+                safe
+            ):  # the region is idle: advance its time first
                 if peer.is_leader:
                     peer.requests.pass_time()
                     self._store.flush_soon(peer)
@@ -385,4 +389,4 @@ def _time_of(peer: StorePeer) -> int:
     """Return the time by which a value has expired for every later reader of the region, on every replica.
 
     The safe point alone is not enough, because readers without a timestamp go by the region's newest timestamp."""
-    return peer.applied.max_ts >> 18
+    return physical_ms(peer.applied.max_ts)

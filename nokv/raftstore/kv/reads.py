@@ -31,7 +31,7 @@ from nokv.errors import (
 )
 from nokv.mvcc import TS_MAX, MvccReader
 from nokv.mvcc.counting import present_stamp
-from nokv.mvcc.locks import LockedKeys, physical_ms
+from nokv.mvcc.locks import LockedKeys
 from nokv.mvcc.view import RegionView
 from nokv.raft import ReadState
 from nokv.raftstore.applier import Applier
@@ -39,6 +39,7 @@ from nokv.raftstore.kv import undated
 from nokv.raftstore.kv.calls import KvRequest, Replies
 from nokv.raftstore.kv.ports import QueueStore
 from nokv.raftstore.kv.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX, run_scan, wants_versions
+from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult

@@ -10,10 +10,11 @@ from collections.abc import Callable
 
 from nokv.env import Clock
 from nokv.errors import Busy, UsageError
+from nokv.timestamps import compose, physical_ms
 
 __all__ = ["HeardTimestamps"]
 
-READ_AHEAD_TS = 60_000 << 18
+READ_AHEAD_TS = compose(60_000)
 """A read's timestamp may be at most a minute ahead of what this store has seen, as later commits must stay above it."""
 AHEAD_MAX = 64
 SLOWEST_RATE = 0.75
@@ -49,14 +50,14 @@ class HeardTimestamps:
         """Return a timestamp below every one that any coordinator will hand out from now on."""
         timestamp, fence, heard_ns = self._fenced
         passed_ms = int((self._clock.monotonic_ns() - heard_ns) * SLOWEST_RATE) // 1_000_000
-        return max(self.newest, min(timestamp + (passed_ms << 18), fence - (1 << 18)))
+        return max(self.newest, min(timestamp + compose(passed_ms), fence - compose(1)))
 
     def now_ms(self) -> int:
         """Estimate the coordinator's time with this store's clock.
 
         The estimate may prompt a request for the real time, but must not decide what has expired.
         """
-        return (self.newest >> 18) + (self._clock.monotonic_ns() - self._asked_ns) // 1_000_000
+        return physical_ms(self.newest) + (self._clock.monotonic_ns() - self._asked_ns) // 1_000_000
 
     def check_read(self, read_ts: int, applied_ts: int) -> None:
         """Raise UsageError or Busy if `read_ts` is too far in the future for a region that is at `applied_ts`.
@@ -65,7 +66,7 @@ class HeardTimestamps:
         """
         if read_ts <= applied_ts:
             return
-        newest = max(applied_ts, self.newest, self._clock.time_ms() << 18)
+        newest = max(applied_ts, self.newest, compose(self._clock.time_ms()))
         if read_ts > newest + READ_AHEAD_TS:
             self._check_with_control(read_ts)
             raise UsageError(f"timestamp {read_ts} is more than a minute in the future")

@@ -56,10 +56,10 @@ class StoreIdClaim:
         self._peers = peers
         self._make_token = make_token
         self.identity = store.meta.identity()
-        store.new_format.v3 = store.meta.format_v3()
+        store.formats.v3 = store.meta.format_v3()
         if not self.identity.cluster_id:
             has_served = bool(store.waiting) or any(peer.applied.max_ts for peer in store.hosted())
-            store.new_format.begin_off(has_served=has_served)
+            store.formats.begin_off(has_served=has_served)
         self.removed: list[Region] = []
         self.done = False
         self.allowed = False
@@ -73,7 +73,7 @@ class StoreIdClaim:
         except NotSupported:
             record = StoreRecord("")
         if not record.cluster_id:
-            store.new_format.heard_off()
+            store.formats.note_no_cluster_id()
             self._go_without()
             return
         verdict = judge(self.identity, record)
@@ -122,7 +122,7 @@ class StoreIdClaim:
         store.meta.save_identity(self.identity)
         if record.v3:
             store.use_format_v3()
-        store.use_new_format()
+        store.use_format_v2()
         self.done = self.allowed = True
         self.waits_for = ""
         for replica in lost:

@@ -65,7 +65,7 @@ class PeerStores:
 
     async def require(self, ability: Ability, region: Region, other_stores: StoreDirectory, what: str) -> None:
         """Raise an error that names the first store of `region` without `ability`. `what` describes the operation."""
-        other_stores.new_format.require(what)
+        other_stores.formats.require(what)
         for store_id in other_stores.unconfirmed(ability, region):
             address = other_stores.address_of(store_id)
             abilities = await self.abilities(address) if address else None

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.command import pack_gets, unpack_results
 from nokv._ext.cluster.mvcc import decode_write, encode_key, versioned_key
-from nokv.engine.tools.explain import Lookup, Step
+from nokv.engine.tools.explain import ExplainedStep, Lookup
 from nokv.errors import NoKVError
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_PLAIN, FAMILY_WRITE, TS_MAX
 from nokv.pb import admin_pb2
@@ -61,7 +61,7 @@ class _Get(Tracer):
 
     def __init__(self, store: RegionStore, peer: StorePeer, key: bytes) -> None:
         self.full, self.unsent_bytes = True, 0
-        self.steps: list[Step] = []
+        self.steps: list[ExplainedStep] = []
         self.value: bytes | None = None
         self.error: NoKVError | None = None
         self.answered = asyncio.Event()
@@ -72,7 +72,7 @@ class _Get(Tracer):
 
     def _step(self, name: str, detail: str) -> None:
         before, self._last_ns = self._last_ns, perf_counter_ns()
-        self.steps.append(Step(name, self._last_ns - before, detail))
+        self.steps.append(ExplainedStep(name, self._last_ns - before, detail))
 
     def read_index_asked(self, region_id: int, context: bytes) -> None:
         if self._round is None and region_id == self._peer.region_id:
@@ -94,7 +94,7 @@ class _Get(Tracer):
         self._last_ns = perf_counter_ns()
         resume()
 
-    def _look_up(self) -> list[Step]:
+    def _look_up(self) -> list[ExplainedStep]:
         lookup = Lookup(self._store.db)
         newest = lookup.first_with_prefix(FAMILY_WRITE, encode_key(self._key), "cluster's writes")
         if newest is None or not self._peer.applier.reader.rewritten(self._key, TS_MAX):

@@ -179,7 +179,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         if self._ended:
             context.set_trailing_metadata(((LAST_READ, "0"),))
             return
-        formats = self._store.new_format
+        formats = self._store.formats
         outbox = Outbox(lambda replies: context.write_now(encode_response(replies, formats.v3)))
         reading = self._streams[outbox] = asyncio.create_task(self._read(request_iterator, outbox, context))
         try:
@@ -263,7 +263,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         A store is asked again, at intervals, until it reports this ability.
         """
         peer, stores = self._store.router.find(region_id), self._stores
-        if peer is None or not peer.hosted or stores is None or not self._store.new_format.on:
+        if peer is None or not peer.hosted or stores is None or not self._store.formats.v2:
             return
         other_stores, now = self._store.other_stores, asyncio.get_running_loop().time()
         due = [
@@ -642,7 +642,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         store, diagnostics = self._store, self._store.diagnostics
         response = admin_pb2.ExecutionStatusResponse(store_id=store.store_id, mode=self._node.mode)
         response.cluster_id = self._node.link.cluster_id
-        response.release.CopyFrom(own_release(formats_on(self._node.link.cluster_id, v3=self._store.new_format.v3)))
+        response.release.CopyFrom(own_release(formats_on(self._node.link.cluster_id, v3=self._store.formats.v3)))
         response.leader_region_ids.extend(peer.region_id for peer in store.leaders.led())
         response.problems.extend(filter(None, [*self._node.link.problems(), self._node.link.control_problem]))
         if (tls := self._node.tls) is not None:

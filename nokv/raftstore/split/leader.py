@@ -123,7 +123,7 @@ class Splitter:
 
         A region that is still getting its replicas, for example after a promotion, has to finish that first.
         """
-        if not peer.hosted or not self._store.new_format.on:
+        if not peer.hosted or not self._store.formats.v2:
             return False
         voters = [member for member in peer.region.peers if member.role is PeerRole.VOTER]
         rested = self._rests_until_ns.get(peer.region_id, 0) <= self._store.now_ns()

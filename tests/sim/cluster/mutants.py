@@ -22,7 +22,7 @@ from nokv.mvcc import FAMILY_LOCK, TS_MAX, MvccReader
 from nokv.mvcc import requests as requests_module
 from nokv.mvcc import steps as steps_module
 from nokv.mvcc.counting import present_stamp
-from nokv.mvcc.locks import LockedKeys, physical_ms
+from nokv.mvcc.locks import LockedKeys
 from nokv.mvcc.requests import Step, StepKind
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.raftstore import snapshot as snapshot_module
@@ -39,6 +39,7 @@ from nokv.raftstore.kv.writes import WriteQueue
 from nokv.raftstore.peer import StorePeer
 from nokv.raftstore.service import spanning_steps
 from nokv.raftstore.service.spanning import SpanningRead
+from nokv.timestamps import physical_ms
 from tests.sim.control.mutants import CONTROL_MUTANTS, Patch
 
 __all__ = ["CLUSTER_MUTANTS", "COMMIT_MUTANTS", "SCRIPTED_MUTANTS"]

@@ -29,7 +29,7 @@ class EchoStore:
         self.keeps = False
         self.on_close: Any = None
         self.meter = Meter(SystemClock())
-        self.new_format = FormatSwitch(lambda: 0)
+        self.formats = FormatSwitch(lambda: 0)
 
     def submit(self, *, request_id: int, commands: bytes, reply: Any, answer_bytes_max: int, **_: Any) -> None:
         from nokv.raftstore.kv.requests import KvRequest

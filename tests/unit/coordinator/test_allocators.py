@@ -10,11 +10,12 @@ from hypothesis import strategies as st
 
 from nokv.coordinator.id_alloc import IdAllocator
 from nokv.coordinator.lease import LeaseCompetitor, LeaseTerms, LeaseView, StepKind
-from nokv.coordinator.tso import TSO_COUNT_MAX, TsoAllocator, compose, physical_ms
+from nokv.coordinator.tso import TSO_COUNT_MAX, TsoAllocator
 from nokv.errors import PreconditionFailed
 from nokv.metaroot.events import Allocator, AllocatorFenced
 from nokv.metaroot.state import RootState
 from nokv.testing.clock import FakeClock
+from nokv.timestamps import compose, physical_ms
 
 
 def test_nothing_before_the_first_fence() -> None:

@@ -9,7 +9,7 @@ from nokv.raftstore.formats import FOUNDING_NS, FormatSwitch
 
 
 @pytest.mark.parametrize(
-    ("has_served", "heard_off_ns", "refusal"),
+    ("has_served", "note_no_cluster_id_ns", "refusal"),
     [
         (True, [], NotSupported),
         (False, [], Busy),
@@ -19,14 +19,14 @@ from nokv.raftstore.formats import FOUNDING_NS, FormatSwitch
     ],
 )
 def test_callers_wait_only_while_the_cluster_may_be_new(
-    has_served: bool, heard_off_ns: list[int], refusal: type[Exception]
+    has_served: bool, note_no_cluster_id_ns: list[int], refusal: type[Exception]
 ) -> None:
     now_ns = 0
     switch = FormatSwitch(lambda: now_ns)
     switch.begin_off(has_served=has_served)
-    for at_ns in heard_off_ns:
+    for at_ns in note_no_cluster_id_ns:
         now_ns = at_ns
-        switch.heard_off()
+        switch.note_no_cluster_id()
     now_ns = 9 * FOUNDING_NS
     with pytest.raises(refusal):
         switch.require("split regions")

@@ -129,6 +129,6 @@ def test_what_a_store_refuses(sim: Sim) -> None:
     for low, high, drops in ((b"b", b"a", False), (b"a", b"b", True)):
         with pytest.raises(UsageError):
             lock(sim, low, high, flag=drops)
-    sim.stores[1].store.new_format.v3 = False
+    sim.stores[1].store.formats.v3 = False
     with pytest.raises(NotSupported, match="nokv upgrade enable cluster-v3"):
         lock(sim, b"a", b"b")

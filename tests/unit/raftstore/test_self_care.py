@@ -11,11 +11,12 @@ import pytest
 
 from nokv.client.txn.commit import Committer
 from nokv.coordinator.safepoint import SafePoint
-from nokv.coordinator.tso import TsoAllocator, compose, logical, physical_ms
+from nokv.coordinator.tso import TsoAllocator
 from nokv.errors import Indeterminate
 from nokv.mvcc import requests as mvcc_requests
 from nokv.mvcc.requests import Step, StepKind
 from nokv.raftstore.kv import transactions
+from nokv.timestamps import compose, logical, physical_ms
 from tests.sim.cluster.checks import confirmed_leaders
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim

@@ -32,7 +32,7 @@ def locks(coordinators: list[str], limit: int, output: str) -> None:
 async def _find(coordinators: list[str], limit: int) -> list[dict[str, Any]]:
     from nokv.client.client import AsyncClusterClient
     from nokv.client.txn.locks import scan_locks
-    from nokv.mvcc.locks import physical_ms
+    from nokv.timestamps import physical_ms
 
     async with AsyncClusterClient(coordinators, tls_dir=current_tls_dir()) as db:
         found = await scan_locks(db.backend.sender, limit)

@@ -10,7 +10,7 @@ import click
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import counted, duration_text, emit, output_option, table
 from nokv.cli.target import Target, current_tls, parse_bytes, target_options
-from nokv.engine.tools.explain import Lookup, Step
+from nokv.engine.tools.explain import ExplainedStep, Lookup
 from nokv.errors import NotSupported
 
 __all__ = ["explain", "get"]
@@ -53,7 +53,7 @@ def get(key: str, target: Target, timeout_s: float, output: str) -> None:
     emit("explain-get", payload, output, _text)
 
 
-def _in_directory(workdir: str, family: str, key: bytes) -> tuple[list[Step], int | None]:
+def _in_directory(workdir: str, family: str, key: bytes) -> tuple[list[ExplainedStep], int | None]:
     from nokv.transfer.directory import open_directory, require_readable
 
     require_readable(workdir, write=False)
@@ -66,7 +66,7 @@ def _in_directory(workdir: str, family: str, key: bytes) -> tuple[list[Step], in
         elapsed_ns = perf_counter_ns() - began
     hidden = value is None and entry is not None and entry[1] != 0
     detail = "it has expired, or its range was deleted" if hidden else "the get itself, after these steps"
-    return [*lookup.steps, Step("read", elapsed_ns, detail)], None if value is None else len(value)
+    return [*lookup.steps, ExplainedStep("read", elapsed_ns, detail)], None if value is None else len(value)
 
 
 def _text(payload: dict[str, Any]) -> str:

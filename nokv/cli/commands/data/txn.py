@@ -23,7 +23,7 @@ __all__ = ["txn"]
 STEPS = {"get": "KEY", "put": "KEY VALUE", "del": "KEY", "expect": "KEY VALUE", "absent": "KEY"}
 
 
-class Step(NamedTuple):
+class TxnOperation(NamedTuple):
     action: str
     key: bytes
     value: bytes | None = None
@@ -70,17 +70,17 @@ def _database(target: Target, timeout_s: float) -> AbstractContextManager[Any]:
     return open_directory(target.workdir, write=True, join=True)
 
 
-def _step(line: str) -> Step:
+def _step(line: str) -> TxnOperation:
     action, *rest = tokens = tokenize(line)
     require_closed(tokens)
     operation = action.text.lower()
     if operation not in STEPS or len(rest) != len(STEPS[operation].split()):
         known = ", ".join(f"'{name} {words}'" for name, words in STEPS.items())
         raise UsageError(f"{line.strip()[:80]!r} is not a step", hint=f"steps are {known}")
-    return Step(operation, *(token.value() for token in rest))
+    return TxnOperation(operation, *(token.value() for token in rest))
 
 
-def _run(steps: list[Step], data: Data) -> list[dict[str, Any]]:
+def _run(steps: list[TxnOperation], data: Data) -> list[dict[str, Any]]:
     reads = []
     for action, key, value in steps:
         if action == "put":

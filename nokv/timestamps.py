@@ -1,0 +1,18 @@
+"""The layout of a cluster's timestamps: Unix milliseconds in the high bits, and a logical counter below them."""
+
+__all__ = ["LOGICAL_BITS", "compose", "logical", "physical_ms"]
+
+LOGICAL_BITS = 18
+
+
+def compose(physical: int, logical: int = 0) -> int:
+    """Return the timestamp of a time in milliseconds, or the difference between timestamps that are this far apart."""
+    return (physical << LOGICAL_BITS) | logical
+
+
+def physical_ms(timestamp: int) -> int:
+    return timestamp >> LOGICAL_BITS
+
+
+def logical(timestamp: int) -> int:
+    return timestamp & ((1 << LOGICAL_BITS) - 1)
