@@ -31,10 +31,10 @@ class WebTokens:
         if not (private_key or (public_key and not is_secret)):
             raise UsageError("--auth-token names no key", hint="add priv-key=FILE")
         try:
-            self._private_key: Any = algorithm.prepare_key(private_key) if private_key else None
-            self._public_key: Any = self._private_key
+            signing: Any = algorithm.prepare_key(private_key) if private_key else None
+            self._private_key = self._public_key = signing
             if not is_secret:
-                self._public_key = algorithm.prepare_key(public_key) if public_key else self._private_key.public_key()
+                self._public_key = algorithm.prepare_key(public_key) if public_key else signing.public_key()
             if private_key and self.user(self.issue("root", 1), 1) is None:
                 raise UsageError("--auth-token: pub-key does not belong to priv-key")
         except (jwt.PyJWTError, ValueError, TypeError, AttributeError) as error:

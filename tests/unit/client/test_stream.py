@@ -14,6 +14,7 @@ from nokv.client import transport
 from nokv.client.transport import Silent, StoreStream, StreamBroken
 from nokv.env.clock import SystemClock
 from nokv.raftstore.formats import FormatSwitch
+from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.service.handlers import KvService
 from nokv.raftstore.service.meter import Meter
 from nokv.rpc.cluster import ClusterId
@@ -31,14 +32,12 @@ class EchoStore:
         self.meter = Meter(SystemClock())
         self.formats = FormatSwitch(lambda: 0)
 
-    def submit(self, *, request_id: int, commands: bytes, reply: Any, answer_bytes_max: int, **_: Any) -> None:
-        from nokv.raftstore.kv.requests import KvRequest
-
-        request = KvRequest(request_id, False, commands, reply, 0, answer_bytes_max=answer_bytes_max)
+    def submit(self, group: RegionCommands, reply: Any, outlet: Any = None) -> None:
+        request = KvRequest(group.request_id, False, group.commands, reply, 0, answer_bytes_max=group.answer_bytes_max)
         if self.keeps:
             self.kept.append(request)
         else:
-            reply(request, None, commands, 0)
+            reply(request, None, group.commands, 0)
 
 
 @pytest.fixture
