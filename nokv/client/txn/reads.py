@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import AsyncIterator
+from typing import NamedTuple
 
 from nokv._ext.cluster.command import pack_gets, pack_scan
 from nokv.client.backend import Pair, Scan
@@ -18,7 +20,24 @@ from nokv.errors import (
 )
 from nokv.keyspace import AREA_END, AREA_START, in_area
 
-__all__ = ["Reader"]
+__all__ = ["Reader", "Tail"]
+
+
+class Tail(NamedTuple):
+    """The end of a region, where a scan from `low` to the region's `end` found only this many `pairs`."""
+
+    low: bytes
+    end: bytes
+    pairs: int
+
+
+class _Page(NamedTuple):
+    """The pairs of one answer, with the bounds of the range that remains, and whether that is empty."""
+
+    pairs: list[Pair]
+    low: bytes
+    high: bytes
+    done: bool
 
 
 class Reader:
@@ -27,6 +46,8 @@ class Reader:
     def __init__(self, sender: Sender, oracle: Oracle) -> None:
         self._sender = sender
         self._oracle = oracle
+        self.tail = Tail(b"", b"", 0)
+        """Where the last short scan ran over the end of its region."""
 
     async def read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
         """Return the values at `read_ts`, or from one snapshot taken during the call if that is 0."""
@@ -80,20 +101,26 @@ class Reader:
             return await self._read_keys(keys, hold.timestamp, deadline, follower)
         return values
 
+    def crosses(self, scan: Scan) -> bool:
+        """Return True if a scan with a limit will probably need the next region too, as the last one there did."""
+        return not scan.reverse and self.tail.low <= scan.low < self.tail.end and (scan.limit or 0) > self.tail.pairs
+
     async def pages(self, scan: Scan, hold: Hold, timeout_s: float | None) -> AsyncIterator[list[Pair]]:
-        low, high, reverse, left, values, follower = scan
+        low, high, _, left, _, _ = scan
         done, families = bool(high and low >= high), in_area(low)
+        ahead: _Page | None = None
+        boundary = b"" if done else self._boundary_in(scan)
         while not done:
-            pairs, low, high, done = await self._scan_step(
-                low,
-                high,
-                reverse,
-                min(left or 0, sys.maxsize),
-                values,
-                hold.timestamp,
-                self._sender.deadlines.deadline(timeout_s),
-                follower,
-            )
+            rest = scan._replace(low=low, high=high, limit=left)
+            deadline = self._sender.deadlines.deadline(timeout_s)
+            if boundary:
+                page, ahead = await self._both_sides(rest, boundary, hold.timestamp, deadline)
+                boundary = b""
+            else:
+                page, ahead = ahead or await self._scan_step(rest, hold.timestamp, deadline), None
+            pairs, low, high, done = page
+            if left is not None:
+                del pairs[left:]
             if not families:  # skip the regions that hold only named families
                 low, high = AREA_END if in_area(low) else low, AREA_START if in_area(high) else high
             left = None if left is None else left - len(pairs)
@@ -104,21 +131,37 @@ class Reader:
         """Like `pages`, for a timestamp that the caller holds. Each request gets the time that is left now."""
         return self.pages(scan, Hold(timestamp), self._sender.deadlines.left(deadline))
 
-    async def _scan_step(
-        self,
-        low: bytes,
-        high: bytes,
-        reverse: bool,
-        limit: int,
-        values: bool,
-        read_ts: int,
-        deadline: float,
-        follower: bool,
-    ) -> tuple[list[Pair], bytes, bytes, bool]:
-        """Read one page from one region.
+    def _boundary_in(self, scan: Scan) -> bytes:
+        """Return the key at which the scan goes from its first region to its last, if it will read just these two."""
+        find = self._sender.cache.find
+        first = find(scan.low)
+        key = b"" if first is None else first.region.end_key
+        if not key or b"" < scan.high <= key or in_area(key) != in_area(scan.low) or (second := find(key)) is None:
+            return b""
+        if scan.limit is not None:
+            return key if self.crosses(scan) else b""
+        end = second.region.end_key
+        return key if scan.high and (not end or scan.high <= end) else b""
 
-        Return its pairs, the bounds of the remaining range, and whether that range is empty.
-        """
+    async def _both_sides(self, scan: Scan, key: bytes, read_ts: int, deadline: float) -> tuple[_Page, _Page | None]:
+        """Read a page on each side of `key` at once. Return the first, and the second if it directly follows that."""
+        await self._sender.deadlines.on_loop()
+        beyond = scan._replace(high=key) if scan.reverse else scan._replace(low=key)
+        second = asyncio.ensure_future(self._scan_step(beyond, read_ts, deadline))
+        second.add_done_callback(lambda task: task.cancelled() or task.exception())  # its error may be of no concern
+        try:
+            first = await self._scan_step(scan, read_ts, deadline)
+            if len(first.pairs) == scan.limit:
+                self.tail = Tail(b"", b"", 0)  # the region has grown
+                return first, None
+            return first, await second if (first.low, first.high) == (beyond.low, beyond.high) else None
+        finally:
+            second.cancel()
+
+    async def _scan_step(self, scan: Scan, read_ts: int, deadline: float) -> _Page:
+        """Read one page from one region."""
+        low, high, reverse, left, values, follower = scan
+        limit = min(left or 0, sys.maxsize)
         found: list[tuple[list[Pair], bool, Route]] = []
 
         async def read(route: Route, _: list[int]) -> None:
@@ -142,6 +185,6 @@ class Reader:
             raise Corruption("a scan stopped early without a pair")
         if reverse:
             new_high = pairs[-1][0] if more else route.region.start_key
-            return pairs, low, new_high, not new_high or new_high <= low
+            return _Page(pairs, low, new_high, not new_high or new_high <= low)
         new_low = pairs[-1][0] + b"\0" if more else route.region.end_key
-        return pairs, new_low, high, not new_low or bool(high and new_low >= high)
+        return _Page(pairs, new_low, high, not new_low or bool(high and new_low >= high))

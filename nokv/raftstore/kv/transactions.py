@@ -174,10 +174,12 @@ class StepQueue:
             step = request.step
             assert step is not None
             try:
+                busy = in_flight
                 if step.kind is StepKind.RESOLVE:
                     request.keys = self._locks_of(step)
                 elif step.kind is StepKind.LOCK_RANGES:
                     request.keys = {_EVERY_KEY}
+                    busy = in_flight - {step.primary}  # the transaction's own lock orders the writes of that key
                 keys = request.touched_keys()
                 behind_plain = (
                     first_plain
@@ -185,7 +187,7 @@ class StepQueue:
                     and any(first_plain.get(key, request.arrival) < request.arrival for key in keys)
                 )
                 blocked = request.loading or behind_plain
-                if blocked or (in_flight and _overlap(in_flight, keys)) or (reserved and _overlap(reserved, keys)):
+                if blocked or (busy and _overlap(busy, keys)) or (reserved and _overlap(reserved, keys)):
                     self.waiting.append(request)
                     reserved |= keys
                 elif (
@@ -220,6 +222,7 @@ class StepQueue:
         else:
             answer = self._answer_of(step, records, newest_ts + 1, decided.now_ms)
             queues = step.kind is StepKind.PUT_IF_VERSION or (step.flag and step.kind in _CHECK_CONFLICTS)
+            queues |= step.kind is StepKind.LOCK_RANGES and not records  # it has met the lock of another range
             if queues and answer.outcome is Outcome.LOCKED and self._park(request, answer.key, answer.ts, now_ns):
                 return False
             request.results = encode_answer(answer)
