@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from nokv.errors import MemberRefused
 from nokv.region import Peer, Region, Store
 
 __all__ = [
-    "ENABLE_HINT",
     "FORMATS",
     "FORMAT_V2",
     "FORMAT_V3",
@@ -23,11 +23,11 @@ __all__ = [
     "StoreOperation",
     "StoreRecord",
     "StoreReport",
+    "no_rolling_upgrade",
 ]
 
 FORMAT_V2 = "cluster-v2"
 """The name of the formats that release 0.1.0 cannot read. They are enabled in a cluster that has an id."""
-ENABLE_HINT = f"when every process runs this release: nokv upgrade enable {FORMAT_V2}"
 FORMAT_V3 = "cluster-v3"
 """The name of the formats that release 0.2.0 cannot read, such as families and range deletes."""
 FORMATS: dict[str, str] = {FORMAT_V2: "0.1.0", FORMAT_V3: "0.2.0"}
@@ -44,6 +44,20 @@ class Release:
     version: str
     formats: tuple[str, ...] = ()
     enabled: tuple[str, ...] = ()
+
+    @property
+    def may_lack_formats(self) -> bool:
+        """True for the releases that serve without cluster-v3. Later ones switch it on before they serve."""
+        return self.version.startswith(("0.1.", "0.2.", "0.3."))
+
+
+def no_rolling_upgrade(process: str) -> MemberRefused:
+    """Return the error for a process of this release that meets `process`, which serves without cluster-v3."""
+    return MemberRefused(
+        f"{process} runs an earlier release without the format {FORMAT_V3}, and this release cannot run beside it",
+        hint="stop every process of the cluster, and then start them all with this release. To upgrade without a stop, "
+        f"go to release 0.3.0 first, and run `nokv upgrade enable {FORMAT_V3}` there",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +93,7 @@ class StoreReport:
     labels: Mapping[str, str] = field(default_factory=dict)
     drains: bool = False
     cpu_percent: int | None = None
-    """The share of one processor that the store's event loop has used recently. Release 0.2.0 does not report it."""
+    """The share of one processor that the store's event loop has used recently, if it knows that yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,3 +142,5 @@ class StoreRecord:
     heard_ms: int | None = None
     v3: bool = False
     """True if the format cluster-v3 is on."""
+    switches_formats: bool = True
+    """False if a coordinator runs a release that does not switch that format on by itself."""

@@ -104,7 +104,6 @@ class CoordinatorCalls:
 
     def __init__(self, dispatcher: Dispatcher, timeout_s: float) -> None:
         self.safe_point = 0
-        self.format_v3 = False
         self.timestamp_fence = 0
         self.addresses: Mapping[int, str] = {}
         self.views: dict[str, str] = {}
@@ -146,7 +145,6 @@ class CoordinatorCalls:
         self._standbys = sum(not answer.timestamp for answer in answers) if len(self._coordinators.addresses) > 1 else 0
         operations = [operation_from_pb(operation) for answer in answers for operation in answer.operations]
         self.safe_point = max(self.safe_point, *(answer.safe_point for answer in answers))
-        self.format_v3 = self.format_v3 or any(answer.format_v3 for answer in answers)
         newest = max(answers, key=lambda answer: answer.membership_epoch)
         self.views = {address: answer.view for address, answer in found.items()}
         if newest.stores and newest.membership_epoch > self._membership_epoch:
@@ -157,14 +155,13 @@ class CoordinatorCalls:
         return holder.timestamp, operations
 
     async def store_identity(self, store_id: int) -> StoreRecord:
-        """Return the rooted log's record of a store id. Raises NotSupported if only older coordinators answer."""
+        """Return the rooted log's record of a store id. Raises NotSupported for coordinators of release 0.1.0."""
         request = pb.StoreIdentityRequest(store_id=store_id)
         answers = list((await self._everywhere("StoreIdentity", request, limit_s=2.0)).values())
         answer: pb.StoreIdentityResponse = max(answers, key=lambda answer: answer.incarnation)
         heard_ms = min(other.heard_ms for other in answers)
-        return StoreRecord(
-            answer.cluster_id, answer.incarnation, answer.token, answer.address, heard_ms, answer.format_v3
-        )
+        v3, switches = any(one.format_v3 for one in answers), all(one.switches_formats for one in answers)
+        return StoreRecord(answer.cluster_id, answer.incarnation, answer.token, answer.address, heard_ms, v3, switches)
 
     async def region_known(self, region_id: int) -> Region | None:
         """Return the coordinators' descriptor of a region, or None if they do not know it."""
@@ -352,7 +349,7 @@ class CoordinatorCalls:
         return response.first
 
     async def write_timestamp(self, timeout_s: float) -> tuple[int, int]:
-        """Return a timestamp for a store's writes, and its lease in milliseconds. Release 0.2.0 grants no lease."""
+        """Return a timestamp for a store's writes, and its lease in milliseconds."""
         return await self._coordinators.call(self._dating.ask, timeout_s)
 
     def on_recall(self, end_lease: Callable[[], None]) -> None:

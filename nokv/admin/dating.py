@@ -23,8 +23,6 @@ They are thus also above the writes that another store has dated just above an e
 """
 LEASE_ROUND_TRIPS = 8
 """A store asks for a lease of this many round trips, so that the next one arrives before it ends."""
-OLDER_S = 5.0
-"""A coordinator of release 0.2.0 has no such stream. It gets single calls for this long before the next attempt."""
 
 _RELEASE = pb.DateWritesRequest(released=True)
 
@@ -41,24 +39,12 @@ class DatingStream:
         self._call: Any = None
         self._reader: asyncio.Task[None] | None = None
         self._answer: asyncio.Future[tuple[int, int]] | None = None
-        self._older: tuple[Any, float] = (None, 0.0)  # a stub, and until when it gets single calls
         self._ask = pb.DateWritesRequest(count=WRITE_TIMESTAMPS)
         self._last_trip_s = 0.0
 
     async def ask(self, stub: Any, timeout_s: float) -> tuple[int, int]:
         """Return a timestamp and its lease in milliseconds from the coordinator behind `stub`. Raises RpcError."""
         loop = asyncio.get_running_loop()
-        if stub is not self._older[0] or loop.time() >= self._older[1]:
-            try:
-                return await self._exchange(loop, stub, timeout_s)
-            except RpcError as error:
-                if error.code() is not StatusCode.UNIMPLEMENTED:
-                    raise
-                self._older = (stub, loop.time() + OLDER_S)
-        response = await stub.GetTimestamp(pb.TsoRequest(count=WRITE_TIMESTAMPS, hold_ms=1), timeout=timeout_s)
-        return response.first, 0
-
-    async def _exchange(self, loop: asyncio.AbstractEventLoop, stub: Any, timeout_s: float) -> tuple[int, int]:
         answer: asyncio.Future[tuple[int, int]] = loop.create_future()
         if stub is not self._stub or not self._call.write_now(self._ask):
             self.close()

@@ -78,6 +78,8 @@ class Backend(ABC):
     keeps_ttl: ClassVar[bool] = True
     checks_reads: ClassVar[bool] = False
     """True if `commit` checks `Commit.reads`, which makes transactions serializable."""
+    commits_by_value: ClassVar[bool] = False
+    """True if `commit` takes `Commit.values`."""
     deletes_ranges: ClassVar[bool] = False
     """True if `commit` takes `Commit.cleared`."""
     plain: ClassVar[Keyspace] = UNESCAPED
@@ -121,10 +123,6 @@ class Backend(ABC):
         """Keep the versions of this timestamp while `hold` is referenced, if the server can."""
 
     # -- calls without a timestamp ------------------------------------------------------------------------------------
-    @property
-    def commits_by_value(self) -> bool:
-        """True if `commit` takes `Commit.values`."""
-        return False
 
     async def commit_id(self, deadline: float) -> tuple[Hold, float]:
         """Return the `hold` and `began_s` for a small commit by value. This rarely needs a request."""

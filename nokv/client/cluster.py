@@ -15,7 +15,7 @@ from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts
 from nokv.api.types import Ttl
 from nokv.client.arguments import SMALL_BYTES_MAX, STEP_VALUE_MAX, Write, check_sizes, coordinator_addresses, is_small
-from nokv.client.backend import Backend, Commit, Pair, Scan, warn_not_atomic
+from nokv.client.backend import Backend, Commit, Pair, Scan
 from nokv.client.families import add_family, read_catalog, remove_family
 from nokv.client.routing.calls import ALONE, Call, CallKind
 from nokv.client.routing.deadlines import Deadlines
@@ -26,8 +26,7 @@ from nokv.client.transport import FOR_WATCH, Coordinators, StorePool
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.holds import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.txn.oracle import Oracle
-from nokv.client.txn.reads import Reader
-from nokv.client.txn.readset import RangeRead, ReadSet
+from nokv.client.txn.reads import Reader, Tail
 from nokv.client.txn.timestamps import FOR_LONG
 from nokv.errors import (
     Closed,
@@ -36,10 +35,8 @@ from nokv.errors import (
     KeyLocked,
     NoKVError,
     NotSupported,
-    UsageError,
 )
 from nokv.keyspace import (
-    CATALOG_KEY,
     PLAIN,
     PLAIN_NAME,
     Catalog,
@@ -69,7 +66,7 @@ LONG_SCANS = 16
 """After a scan has needed several answers, this many long scans get a timestamp before their first request."""
 SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_FAMILIES = 1, 2, 16  # docs/formats/command.md
 PLAIN_BYTES_MAX = 64 << 20
-"""Maximum size of a plain write. Stores of every release accept such a message, or say that they cannot apply it."""
+"""Maximum size of a plain write."""
 PLAIN_PAIRS_MAX = 250_000
 """Maximum number of pairs in a plain write.
 
@@ -89,6 +86,7 @@ class ClusterBackend(Backend):
     """
 
     checks_reads = True
+    commits_by_value = True
     deletes_ranges = True
     plain = PLAIN
 
@@ -113,7 +111,6 @@ class ClusterBackend(Backend):
         self.oracle = Oracle(self.sender)
         self.reader = Reader(self.sender, self.oracle)
         self.finishing = Finishing()
-        self._has_ranges = False
         self._long_scans = 0
 
     async def close(self) -> None:
@@ -157,10 +154,6 @@ class ClusterBackend(Backend):
 
     def keep(self, hold: Hold) -> None:
         self.oracle.keep(hold)
-
-    @property
-    def commits_by_value(self) -> bool:
-        return self.sender.cluster_v3
 
     async def commit_id(self, deadline: float) -> tuple[Hold, float]:
         return await self.oracle.commit_id(deadline)
@@ -210,7 +203,7 @@ class ClusterBackend(Backend):
     async def commit(self, commit: Commit, deadline: float) -> None:
         locks, first, sender = None, None, self.sender
         if commit.cleared:
-            commit, locks = await self._with_ranges(commit, deadline)
+            commit, locks = self._with_ranges(commit)
         elif commit.values is not None and not commit.reads:
             after_ts = sender.seen_ts
             if (call := self.steps.call_by_value(commit, after_ts, deadline)) is not None:
@@ -228,16 +221,13 @@ class ClusterBackend(Backend):
 
         return partial(Committer, self.sender, self.oracle, self.reader, self.finishing, self.steps)
 
-    async def _with_ranges(self, commit: Commit, deadline: float) -> tuple[Commit, RangeLocks | None]:
+    def _with_ranges(self, commit: Commit) -> tuple[Commit, RangeLocks | None]:
         """Return the commit and the range locks that delete `commit.cleared`."""
         from nokv.client.txn.ranges import RangeLocks
 
-        await self.deadlines.on_loop()
         ranges = disjoint([part for bounds in commit.cleared for part in own_ranges(*bounds)])
         if not ranges:
             return commit, None
-        if await self._ranges_refusal(ranges[0][0], deadline) is not None:
-            return await self._with_deletes_of(ranges, commit, deadline), None
         locks = RangeLocks(self.sender, self.steps, ranges, drops=commit.drops)
         if not (commit.has_read and commit.writes):  # blind deletes of one range queue at the same primary key
             commit = commit._replace(writes=list(({ranges[0][0]: None} | dict(commit.writes)).items()))
@@ -262,9 +252,6 @@ class ClusterBackend(Backend):
             )
         try:
             await self.put_in_transaction(pairs, ttl, deadline)
-        except NotSupported:
-            warn_not_atomic("the cluster has no transactions until its upgrade is finished")
-            return False
         except DeadlineExceeded as error:
             error.add_note("this put_many was a transaction; for a large load pass atomic=False, or a longer timeout_s")
             raise
@@ -284,10 +271,7 @@ class ClusterBackend(Backend):
                 await self.sender.write_group(route, pairs, deadline)
                 written = True
 
-        try:
-            await self.sender.everywhere([0], lambda _: first, lambda _: 0, write, deadline)
-        except (NotSupported, UsageError):  # with the formats of release 0.1.0, a store refuses more than 16 MiB
-            return False
+        await self.sender.everywhere([0], lambda _: first, lambda _: 0, write, deadline)
         return written
 
     async def write(self, writes: Sequence[Write], deadline: float) -> None:
@@ -312,13 +296,10 @@ class ClusterBackend(Backend):
 
     # -- ranges and families ------------------------------------------------------------------------------------------
     async def delete_range(self, low: bytes, high: bytes, timeout_s: float | None) -> None:
-        """Delete a range atomically. Without the format cluster-v3, delete its keys in groups instead."""
+        """Delete a range atomically. The transaction reads nothing, so any recent id serves as its start."""
         deadline, backoff = self.deadlines.deadline(timeout_s), self.deadlines.backoff()
-        if await self._ranges_refusal(low, deadline) is not None:
-            return await super().delete_range(low, high, timeout_s)
         while True:
-            began_s = asyncio.get_running_loop().time()
-            hold = await self.begin(deadline)
+            hold, began_s = await self.oracle.commit_id(deadline)
             try:
                 return await self.commit(Commit([], {}, hold, began_s, False, cleared=[(low, high)]), deadline)
             except Conflict as error:
@@ -347,43 +328,10 @@ class ClusterBackend(Backend):
         catalog = await self.catalog(0, deadline)
         if name == PLAIN_NAME or name in catalog.ids:
             return catalog.find(name)
-        if (refusal := await self._ranges_refusal(CATALOG_KEY, deadline)) is not None:
-            raise refusal
         return await add_family(self, name, deadline)
 
     async def drop_family(self, name: str, deadline: float) -> None:
-        if (refusal := await self._ranges_refusal(CATALOG_KEY, deadline)) is not None:
-            raise refusal
         await remove_family(self, name, deadline)
-
-    async def _ranges_refusal(self, key: bytes, deadline: float) -> NotSupported | None:
-        """Ask the region of `key` why the cluster has no range deletes and families. Return None if it has them."""
-        from nokv.mvcc.requests import Step, StepKind
-
-        if not self._has_ranges:
-            try:
-                await self.steps.one(key, Step(StepKind.LOCK_RANGES, 1, []), deadline)
-            except NotSupported as error:
-                return error
-            self._has_ranges = True
-        return None
-
-    async def _with_deletes_of(self, ranges: list[KeyRange], commit: Commit, deadline: float) -> Commit:
-        """Return the commit with a delete for each key in `ranges`. It then checks that no other key has appeared."""
-        reads = ReadSet()
-        if commit.reads is not None:
-            reads.values, reads.expiries = commit.reads.values, commit.reads.expiries
-            reads.ranges = list(commit.reads.ranges)
-        deletes: dict[bytes, bytes | None] = {}
-        for low, high in ranges:
-            read = RangeRead(low, high, reverse=False)
-            async for page in self.reader.pages_until(Scan(low, high), commit.hold.timestamp, deadline):
-                for key, value in page:
-                    read.add(key, value)
-                    deletes[key] = None
-            read.complete = True
-            reads.ranges.append(read)
-        return commit._replace(writes=sorted((deletes | dict(commit.writes)).items()), reads=reads)
 
     # -- calls that share a request -----------------------------------------------------------------------------------
     async def write_one(self, key: bytes, value: bytes | None, timeout_s: float | None) -> None:
@@ -397,7 +345,7 @@ class ClusterBackend(Backend):
 
     async def put_expiring(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
         """Write pairs with a time to live. A single small pair commits by value, which needs no new timestamp."""
-        if len(pairs) == 1 and self.sender.cluster_v3 and len(pairs[0][0]) + len(pairs[0][1]) <= SMALL_BYTES_MAX:
+        if len(pairs) == 1 and len(pairs[0][0]) + len(pairs[0][1]) <= SMALL_BYTES_MAX:
             ttl_ms = 0 if ttl is None else expiry_after(0, ttl)
             hold, began_s = await self.oracle.commit_id(deadline)
             try:
@@ -408,7 +356,7 @@ class ClusterBackend(Backend):
 
     async def put_in_transaction(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
         """Write pairs in a transaction. A small write without a time to live commits by value."""
-        if self.sender.cluster_v3 and ttl is None and is_small(pairs):
+        if ttl is None and is_small(pairs):
             try:
                 hold, began_s = await self.oracle.commit_id(deadline)
                 commit = Commit(sorted(dict(pairs).items()), {}, hold, began_s, False, values={})
@@ -433,7 +381,7 @@ class ClusterBackend(Backend):
         call = Call(kind, first, address, keys, size, deadline)
         if len(keys) == 1 or (first.region.contains(min(keys)) and first.region.contains(max(keys))):
             return call
-        if kind is not CallKind.READ or not self.sender.cluster_v3:
+        if kind is not CallKind.READ:
             return None
         call.key_regions = []
         for route in map(find, keys):
@@ -445,7 +393,7 @@ class ClusterBackend(Backend):
     async def scan_newest(self, scan: Scan, deadline: float) -> list[Pair] | None:
         low, high, reverse, limit, values, follower = scan
         short = limit is not None and limit <= TOGETHER_KEYS_MAX
-        if follower or not self.sender.cluster_v3 or not (short or high):
+        if follower or not (short or high):
             return None
         route, size = self.sender.cache.find(low), len(low) + len(high)
         if route is None or size > WRITE_KEY_MAX or not (address := route.leader_address()):
@@ -453,6 +401,8 @@ class ClusterBackend(Backend):
         end = route.region.end_key
         inside = not end or b"" < high <= end
         if (reverse or not short) and not inside:
+            return None
+        if not inside and self.reader.crosses(scan):
             return None
         if not short and self._long_scans:
             self._long_scans -= 1
@@ -465,4 +415,8 @@ class ClusterBackend(Backend):
         pairs, more = found
         if more and not short and len(pairs) != limit:
             self._long_scans = LONG_SCANS
-        return pairs if len(pairs) == limit or (inside and not more) else None
+        if len(pairs) == limit or (inside and not more):
+            return pairs  # type: ignore[no-any-return]
+        if not more:
+            self.reader.tail = Tail(low, end, len(pairs))
+        return None

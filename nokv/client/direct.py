@@ -144,7 +144,7 @@ class DirectCalls:
         try:
             if lane.queue:
                 calls = [own, *self._take_queued(lane, own, now)]
-                requests = requests_of(calls, now, spanning=self._sender.cluster_v3)
+                requests = requests_of(calls, now)
             else:
                 requests = [Request(own)]
             for request in requests:
@@ -203,8 +203,8 @@ class DirectCalls:
                     raise
                 message = self._receive_overdue(stream, list(waiting.values()), deadline)
             replies, cluster_v3 = decode_response(message)
-            if cluster_v3:
-                sender.cluster_v3 = True
+            if not (cluster_v3 or write):
+                raise StreamBroken("the store runs an earlier release")  # `Sender` reports that
             for reply in replies:
                 number, packed = reply.request_id, reply.results
                 if reply.more or number in pieces:

@@ -6,23 +6,18 @@ import asyncio
 from collections.abc import Callable
 
 from nokv.client.backend import Backend, Commit, Scan
-from nokv.errors import Conflict, Corruption, PreconditionFailed, UsageError
+from nokv.client.txn.holds import Hold
+from nokv.errors import Conflict, PreconditionFailed, UsageError
 from nokv.keyspace import (
-    AREA_END,
-    AREA_START,
     CATALOG_KEY,
-    PLAIN,
     PLAIN_NAME,
-    RESERVED,
     Catalog,
     Keyspace,
     decode_catalog,
     encode_catalog,
 )
 
-__all__ = ["add_family", "check_reserved_unused", "read_catalog", "remove_family"]
-
-KEYS_SHOWN = 5
+__all__ = ["add_family", "read_catalog", "remove_family"]
 
 
 async def read_catalog(backend: Backend, read_ts: int, deadline: float) -> Catalog:
@@ -53,26 +48,12 @@ async def remove_family(backend: Backend, name: str, deadline: float) -> None:
     await _change(backend, remove, deadline)
 
 
-async def check_reserved_unused(backend: Backend) -> None:
-    """Raise PreconditionFailed if a client of release 0.2.0 has written keys that families would hide or take over."""
-    try:
-        promoted = [
-            Keyspace(*item) for item in (await read_catalog(backend, 0, backend.deadlines.deadline(None))).ids.items()
-        ]
-    except Corruption:  # such a client has written the catalog's key
-        promoted = []
-    bounds = [RESERVED, PLAIN.prefix, AREA_START + b"\0" if promoted else AREA_START]
-    for space in sorted(promoted, key=lambda space: space.id):
-        bounds += space.bounds(b"", b"")
-    bounds.append(AREA_END)
-    found: list[bytes] = []
-    for low, high in zip(bounds[::2], bounds[1::2], strict=True):
-        found += [key async for key, _ in backend.scan(Scan(low, high, limit=KEYS_SHOWN + 1, values=False), None, None)]
-    if found:
-        keys = ", ".join(repr(key[:64]) for key in found[:KEYS_SHOWN]) + (" and more" if found[KEYS_SHOWN:] else "")
+async def _check_unused(backend: Backend, space: Keyspace, hold: Hold) -> None:
+    """Raise PreconditionFailed if a client of release 0.2.0 has written a key that this new family would take over."""
+    async for key, _ in backend.scan(Scan(*space.bounds(b"", b""), limit=1, values=False), hold, None):
         raise PreconditionFailed(
-            f"families would hide keys that begin with their reserved prefix: {keys}",
-            hint="with a client of release 0.2.0, get each key, put it under another name and delete it",
+            f"the key {key[:64]!r} begins with the prefix that families reserve",
+            hint="with a client of release 0.2.0, get each such key, put it under another name and delete it",
         )
 
 
@@ -84,7 +65,10 @@ async def _change(backend: Backend, edit: Callable[[Catalog], Keyspace | None], 
         hold = await backend.begin(deadline)
         try:
             catalog = await read_catalog(backend, hold.timestamp, deadline)
+            known = set(catalog.ids)
             dropped = edit(catalog)
+            for name in catalog.ids.keys() - known:
+                await _check_unused(backend, catalog.find(name), hold)
             commit = Commit([(CATALOG_KEY, encode_catalog(catalog))], {}, hold, began_s, has_read=True)
             if dropped is not None:
                 commit = commit._replace(cleared=[dropped.bounds(b"", b"")], drops=True)

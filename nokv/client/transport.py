@@ -47,12 +47,11 @@ __all__ = [
 
 IN_FLIGHT_MAX = 16_384  # requests per stream; beyond it `submit` raises Busy and the caller backs off
 MESSAGE_BYTES = 4 << 20  # no further request is added to a message of this size
-MESSAGE_BYTES_MAX = 80 << 20  # one value may have 64 MiB, and an older store sends it in one message
+MESSAGE_BYTES_MAX = 80 << 20  # one value may have 64 MiB
 PIECE_BYTES = 1 << 20
 WHOLE_BYTES = PIECE_BYTES + (64 << 10)  # the groups of `put_many` stay in one piece
 DIRECT_BYTES = 64 << 10
 BATCH_PATH = "/nokv.v1.Kv/Batch"
-PIECES_KEY = "nokv-pieces"
 LAST_READ = "nokv-last-read"
 CONNECT_TIMEOUT_S = 1.0
 HEDGE_S = 0.25  # after this much silence of a coordinator, the others are asked too
@@ -147,7 +146,6 @@ class StoreStream:
         self._queue: list[RegionCommands] = []
         self._uploads: deque[tuple[RegionCommands, bytes, int]] = deque()
         self._dropped: list[int] = []
-        self._takes_pieces: bool | None = None
         self._wake = asyncio.Event()
         self._last_id = 0
         self._heard = self._loop.time()
@@ -336,23 +334,12 @@ class StoreStream:
             if self._wake.is_set():
                 return  # the stream may have ended meanwhile, so check its reader first
         while self._queue or self._uploads or self._dropped:
-            if self._takes_pieces is None and any(len(group.commands) > WHOLE_BYTES for group in self._queue):
-                await self._learn_pieces(call)
             groups = self._take()
             dropped, self._dropped = self._dropped, []
             if self._uploads:
                 groups.append(self._next_piece())
             self.messages_sent += 1
             await call.write(encode_request(groups, tuple(dropped)))
-
-    async def _learn_pieces(self, call: Any) -> None:
-        """Find out whether the store accepts pieces. An older store sends no metadata before its first answer."""
-        try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                metadata = await asyncio.shield(call.initial_metadata())
-        except TimeoutError:
-            return
-        self._takes_pieces = any(key == PIECES_KEY for key, _ in metadata or ())
 
     def _take(self) -> list[RegionCommands]:
         """Remove and return the groups for the next message. A group that is too large for one becomes an upload."""
@@ -369,7 +356,7 @@ class StoreStream:
             if pending is None:
                 continue
             pending.sent = True
-            if commands > WHOLE_BYTES and self._takes_pieces:
+            if commands > WHOLE_BYTES:
                 body = group.commands
                 group.commands = b""
                 self._uploads.append((group, body, 0))

@@ -280,7 +280,7 @@ class Scheduler:
         if not (leaving or self.spread_leaders or self._saturation.spreads(now_ns)):
             reported = {store_id: view.stores[store_id].report.cpu_percent for store_id in counts}
             cpu_percent = {store_id: percent for store_id, percent in reported.items() if percent is not None}
-            if len(cpu_percent) == len(reported):  # A store of release 0.2.0 would not report its saturation.
+            if len(cpu_percent) == len(reported):
                 self._gather(source, cpu_percent, view, now_ns, now_ms)
                 return
         if not leaving and counts.get(source, 0) - min(counts.values(), default=0) < 2:

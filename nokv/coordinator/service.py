@@ -343,6 +343,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             address=address,
             heard_ms=heard_ms,
             format_v3=self._node.view.truth.format_v3,
+            switches_formats=True,
         )
 
     async def ListStores(self, request: pb.ListStoresRequest, context: Context) -> pb.ListStoresResponse:

@@ -51,7 +51,7 @@ def lock_ranges(
 
     No other write of the region may be in flight. The answer is DONE only when no other transaction holds a key in the
     ranges. Until then it is LOCKED, but the range locks are taken anyway: they keep new transactions out, so a busy
-    range cannot starve the delete. A client sends a step without ranges to find out whether they are supported.
+    range cannot starve the delete. Clients of 0.3.0 send a step without ranges to ask if it is supported.
     """
     if ranges and start_ts < collected_ts:
         return Answer(Outcome.TOO_OLD, collected_ts, ranges[0][0])

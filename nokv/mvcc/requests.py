@@ -133,11 +133,6 @@ class Step:
             return any(member.is_dated for member in reversed(self.members))  # dated members tend to come last
         return self.kind in _DATED or self.secondaries is not None
 
-    @property
-    def needs_v3(self) -> bool:
-        """True if clients send this step only to a cluster with the format cluster-v3."""
-        return self.checks is not None or self.secondaries is not None or self.kind in _ADDED_IN_V3
-
     def first_key(self, default: bytes) -> bytes:
         return self.mutations[0][0] if self.mutations else default
 
@@ -148,7 +143,6 @@ _PREWRITE, _COMMIT_AT_ONCE, _FORGET = StepKind.PREWRITE, StepKind.COMMIT_AT_ONCE
 _PUT_IF_VERSION = StepKind.PUT_IF_VERSION
 _ABOUT_THE_PRIMARY = (StepKind.CHECK_STATUS, StepKind.HEARTBEAT, StepKind.FORGET)
 _ON_LOCKS = (StepKind.PREWRITE, StepKind.COMMIT, StepKind.ROLL_BACK)
-_ADDED_IN_V3 = (StepKind.GROUP, StepKind.CHECK_KEYS)
 GROUPED_KINDS = (StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE, StepKind.COMMIT, StepKind.FORGET, StepKind.PUT_IF_VERSION)
 """The kinds of step that a GROUP may hold."""
 _KINDS = {kind.value: kind for kind in StepKind}

@@ -12,7 +12,7 @@ from typing import Any
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.admin.store import RegionStatus
-from nokv.control import FORMAT_V2, FORMATS, Release
+from nokv.control import FORMAT_V2, FORMAT_V3, FORMATS, Release, no_rolling_upgrade
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, UsageError
 from nokv.operator.facts import Facts, gather
 from nokv.operator.health import disruptions, judge
@@ -32,7 +32,7 @@ SETTLE_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Upgrade:
-    """The upgrade of one cluster. `meta_roots` (id -> address) is needed if the coordinators run release 0.1.0."""
+    """The upgrade of one cluster. `meta_roots` (id -> address) is used if no coordinator names them."""
 
     coordinators: list[str]
     tls: Tls | None = None
@@ -44,7 +44,9 @@ class Upgrade:
         The top-level `format`, `enabled` and `blockers` describe the first format that is off, or the last one if all
         are on.
         """
-        facts = self._facts()
+        return self._status(self._facts())
+
+    def _status(self, facts: Facts) -> UpgradeStatus:
         processes = [self._about("coordinator", one.address, one.address) for one in facts.coordinators]
         named = {one["name"] for one in processes} | set(self.coordinators)
         holders = {c.holder: c.holder_address for c in facts.coordinators if c.holder_address not in {"", *named}}
@@ -98,20 +100,17 @@ class Upgrade:
         roles: dict[str, str] = {}
 
         def waits_for() -> str:
+            processes = self.status()["processes"]
+            _refuse_earlier(processes)
             if obstacle := _obstacle(self._facts()):
                 return obstacle
-            processes = self.status()["processes"]
             roles.update({one["name"]: one["role"] for one in processes})
-            named = any(one["role"] == "coordinator" and one["release"] != "0.1.0" for one in processes)
-            silent = named and name.startswith("meta-root-") and "meta-root" not in roles.values()
+            silent = name.startswith("meta-root-") and "meta-root" not in roles.values()
             return "the meta-roots do not answer, or cannot be reached from here" if silent else ""
 
         waiter.until(waits_for)
         if name not in roles:
-            order = (
-                "" if "meta-root" in roles.values() else "; upgrade the coordinators first: they name the meta-roots"
-            )
-            raise NotFound(f"no process {name!r} is known", hint=f"one of: {', '.join(roles)}{order}")
+            raise NotFound(f"no process {name!r} is known", hint=f"one of: {', '.join(roles)}")
         if roles[name] == "store":
             return self._hand_over(int(name.removeprefix("store-")), waiter)
         enough = list(roles.values()).count(roles[name]) >= (2 if roles[name] == "coordinator" else 3)
@@ -146,6 +145,26 @@ class Upgrade:
         ]
 
     # -- the format ---------------------------------------------------------------------------------------------------
+    def finish(self) -> str:
+        """Switch all formats on in a cluster that has just started with this release, or return what is missing.
+
+        Raises MemberRefused if a process still runs an earlier release. Every meta-root and every store with a replica
+        has to answer, because a silent one might come back with such a release.
+        """
+        facts = self._facts()
+        processes = self._status(facts)["processes"]
+        _refuse_earlier(processes)
+        roots = [one for one in processes if one["role"] == "meta-root"]
+        hosts = {f"store-{peer.store_id}" for region in facts.regions for peer in region.peers}
+        for one in (*roots, *(one for one in processes if one["name"] in hosts)):
+            if not one["release"]:
+                return f"{one['name']} does not answer at {one['address']}"
+        if not roots:
+            return "the meta-roots do not answer"
+        for name in FORMATS:
+            enable_format([one["address"] for one in roots], name, self.tls)
+        return ""
+
     def enable(self, name: str, waiter: Waiter, agreed: Callable[[], bool] = lambda: True) -> UpgradeStatus:
         """Turn the format on permanently, and return the status once every process uses it. Safe to repeat.
 
@@ -180,6 +199,14 @@ def _release(reported: meta_pb2.Release, cluster_id: str, *, since_0_2: bool) ->
     if (release := release_from_pb(reported)) is not None:
         return release
     return Release("0.2.0", (FORMAT_V2,), (FORMAT_V2,) if cluster_id else ()) if since_0_2 else Release("0.1.0")
+
+
+def _refuse_earlier(processes: list[ReleaseRow]) -> None:
+    """Raise MemberRefused if cluster-v3 is off, and one of the processes runs a release that serves without it."""
+    if not any(FORMAT_V3 in one["formats_enabled"] for one in processes):
+        for one in processes:
+            if one["release"] and Release(one["release"]).may_lack_formats:
+                raise no_rolling_upgrade(one["name"])
 
 
 def _formats(processes: list[ReleaseRow], common_blockers: list[str]) -> list[FormatRow]:

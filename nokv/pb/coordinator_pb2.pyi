@@ -406,20 +406,22 @@ class StoreIdentityRequest(_message.Message):
     def __init__(self, store_id: _Optional[int] = ...) -> None: ...
 
 class StoreIdentityResponse(_message.Message):
-    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3")
+    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3", "switches_formats")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     HEARD_MS_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V3_FIELD_NUMBER: _ClassVar[int]
+    SWITCHES_FORMATS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     incarnation: int
     token: str
     address: str
     heard_ms: int
     format_v3: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: bool = ...) -> None: ...
+    switches_formats: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: bool = ..., switches_formats: bool = ...) -> None: ...
 
 class PublishRootEventRequest(_message.Message):
     __slots__ = ("events",)

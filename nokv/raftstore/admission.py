@@ -6,7 +6,6 @@ runs on the store's thread.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from nokv._ext.cluster.command import check_writes, unpack_reads
@@ -18,7 +17,6 @@ from nokv.errors import (
     KeyNotInRegion,
     NoKVError,
     NotLeader,
-    NotSupported,
     StoreNotMatch,
     UsageError,
 )
@@ -29,48 +27,31 @@ from nokv.raftstore.context import StoreContext
 from nokv.raftstore.kv.cleanup import CommitCleanup
 from nokv.raftstore.kv.parts import BATCH_BYTES_MAX
 from nokv.raftstore.kv.requests import KvRequest, Outlet, Reply
-from nokv.raftstore.kv.scans import SCAN_GROUP_MAX, wants_versions
+from nokv.raftstore.kv.scans import SCAN_GROUP_MAX
 from nokv.raftstore.peer import StorePeer
 from nokv.raftstore.service.diagnostics import (
     AdmissionKind,
     AdmissionOutcome,
     admission_outcome,
 )
-from nokv.raftstore.store_directory import Ability
 from nokv.raftstore.watchers import Watchers
-from nokv.region import Region
 
 __all__ = ["Admission"]
 
-ENTRY_BYTES_MAX = 16 << 20
-"""Maximum size of a group of writes in a region that has a store of the first release.
-
-Such a store cannot join parts, so the group has to fit into one entry.
-"""
+STEP_BYTES_MAX = 16 << 20
 # Module globals are faster to look up than enum members, and every request needs these.
 _READ, _WRITE, _ACCEPTED = AdmissionKind.READ, AdmissionKind.WRITE, AdmissionOutcome.ACCEPTED
 
 
 class Admission:
-    """Admits or refuses the requests that reach a store.
+    """Admits or refuses the requests that reach a store."""
 
-    `ask_abilities(region_id)` asks the other stores of a region which log entries they understand.
-    """
-
-    def __init__(
-        self,
-        store: StoreContext,
-        cleanup: CommitCleanup,
-        checked: CheckedReads,
-        watchers: Watchers,
-        ask_abilities: Callable[[int], None],
-    ) -> None:
+    def __init__(self, store: StoreContext, cleanup: CommitCleanup, checked: CheckedReads, watchers: Watchers) -> None:
         self.closed = False
         self._store = store
         self._cleanup = cleanup
         self._checked = checked
         self._watchers = watchers
-        self._ask_abilities = ask_abilities
 
     def submit(self, group: RegionCommands, reply: Reply, outlet: Outlet | None = None) -> None:
         """Check one group of commands and queue it at its region.
@@ -110,21 +91,18 @@ class Admission:
 
     def _decode_write(self, request: KvRequest, peer: StorePeer) -> None:
         commands, region = request.commands, peer.region
-        if len(commands) > ENTRY_BYTES_MAX:
-            self._check_size(region, len(commands))
+        if len(commands) > BATCH_BYTES_MAX:
+            raise UsageError(
+                f"a group of writes has at most {BATCH_BYTES_MAX:,} bytes, not {len(commands):,}",
+                hint="smaller values, or fewer at once",
+            )
         if not is_step(commands):
             request.count = check_writes(commands, region.start_key, region.end_key)
             return
-        if len(commands) > ENTRY_BYTES_MAX:
-            raise UsageError(f"a step of a transaction has at most {ENTRY_BYTES_MAX:,} bytes")
+        if len(commands) > STEP_BYTES_MAX:
+            raise UsageError(f"a step of a transaction has at most {STEP_BYTES_MAX:,} bytes")
         step = request.step = decode_step(commands, region.start_key, region.end_key)
-        self._check_transactions(region)
         request.count = len(step.members)
-        if not self._store.formats.v3 and step.needs_v3:
-            raise Busy("this store has not heard yet that the format cluster-v3 is on")
-        if step.kind is StepKind.LOCK_RANGES:
-            self._store.formats.require_v3("create families or delete ranges at once")
-            self._check_ability(region, Ability.RANGES, "families and range deletes")
         self._store.timestamps.check_read(check_step(step), peer.applied.max_ts)
 
     def _decode_read(self, request: KvRequest, peer: StorePeer, group: RegionCommands) -> None:
@@ -138,8 +116,6 @@ class Admission:
             raise UsageError("a request for changes has no other commands")
         if len(request.reads) > SCAN_GROUP_MAX:
             raise UsageError(f"a group with a scan has at most {SCAN_GROUP_MAX} commands")
-        if wants_versions(request.reads):
-            self._check_transactions(region)
 
     def _waits_for_timestamp(self, request: KvRequest, peer: StorePeer, group: RegionCommands) -> bool:
         """Defer a read until the store knows that the cluster has reached its timestamp. Return True if it does so."""
@@ -202,10 +178,8 @@ class Admission:
         store = self._store
         if store_id != store.store_id:
             raise StoreNotMatch(f"this is store {store.store_id}, not {store_id}")
-        if not store.formats.v3:
-            raise Busy("this store has not heard yet that the format cluster-v3 is on")
-        if len(request.commands) > ENTRY_BYTES_MAX:
-            raise UsageError(f"a step of a transaction has at most {ENTRY_BYTES_MAX:,} bytes")
+        if len(request.commands) > STEP_BYTES_MAX:
+            raise UsageError(f"a step of a transaction has at most {STEP_BYTES_MAX:,} bytes")
         if not ts_reached and request.read_ts > store.timestamps.newest:
             request.read_ts = 0  # it is only a hint
         store.timestamps.check_read(request.read_ts, store.timestamps.newest)
@@ -226,7 +200,6 @@ class Admission:
         keys = request.touched_keys().union([member.mutations[0][0] for member in step.members])
         if min(keys) < region.start_key or (region.end_key and max(keys) >= region.end_key):
             raise KeyNotInRegion(f"a key is not in the range of region {region_id}")
-        self._check_transactions(region)
         request.count, request.range_version = len(step.members), region.epoch.version
         self._queue(request, peer)
 
@@ -235,35 +208,3 @@ class Admission:
         deadline_ns = self._store.now_ns() + self._store.options.deadline_ms_default * 1_000_000
         group = Step(StepKind.GROUP, 1, (), members=steps)
         self.submit_part(region_id, KvRequest(region_id, True, b"", reply, deadline_ns, step=group))
-
-    # -- checks -------------------------------------------------------------------------------------------------------
-    def _check_transactions(self, region: Region) -> None:
-        """Raise an error unless every store of the region supports transactions.
-
-        A store of an earlier release would skip the records that transactions write.
-        """
-        self._store.formats.require("serve transactions, versions or a time to live")
-        self._check_ability(region, Ability.TRANSACTIONS, "transactions")
-
-    def _check_ability(self, region: Region, ability: Ability, what: str) -> None:
-        unconfirmed = self._store.other_stores.unconfirmed(ability, region)
-        if not unconfirmed:
-            return
-        self._ask_abilities(region.region_id)
-        for store_id in unconfirmed:
-            if ability in self._store.other_stores.older.get(store_id, ()):
-                raise NotSupported(
-                    f"store {store_id} of region {region.region_id} runs an earlier release, without {what}",
-                    hint="update every store, then try again",
-                )
-        raise Busy(f"store {unconfirmed[0]} has not said yet whether it knows {what}")
-
-    def _check_size(self, region: Region, size: int) -> None:
-        self._store.formats.require(f"write more than {ENTRY_BYTES_MAX:,} bytes at once")
-        joined = self._store.joins_parts(region)
-        limit = BATCH_BYTES_MAX if joined else ENTRY_BYTES_MAX
-        if size > limit:
-            hint = "smaller values, or fewer at once"
-            if not joined:
-                hint += "; larger ones when every store of the region is reachable and runs this release"
-            raise UsageError(f"a group of writes has at most {limit:,} bytes, not {size:,}", hint=hint)

@@ -17,7 +17,6 @@ from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, MVCC_FAMILIES
 from nokv.mvcc.locks import LockedKeys
 from nokv.raftstore.control.leaders import Leaders
 from nokv.raftstore.control.outbox import Publisher
-from nokv.raftstore.formats import FormatSwitch
 from nokv.raftstore.kv.timestamps import HeardTimestamps
 from nokv.raftstore.kv.tracer import Tracer
 from nokv.raftstore.localmeta import LocalMeta
@@ -90,9 +89,8 @@ class StoreContext:
         self.publisher = Publisher(self.diagnostics)
         self.timestamps = HeardTimestamps(clock)
         self.leaders = Leaders(clock)
-        self.formats = FormatSwitch(self.now_ns)
-        self.other_stores = StoreDirectory(store_id, address, self.meta, self.formats)
-        self.address_of, self.joins_parts = self.other_stores.address_of, self.other_stores.joins_parts
+        self.other_stores = StoreDirectory(store_id, address, self.meta)
+        self.address_of = self.other_stores.address_of
         self.lost = LostReplicas(self.meta)
         self.removed = RemovedReplicas(store_id, db, self.meta)
         self._schedule = schedule
@@ -176,10 +174,6 @@ class StoreContext:
     @property
     def newest_timestamp(self) -> int:
         return self.timestamps.newest
-
-    @property
-    def records_undated(self) -> bool:
-        return self.formats.v3
 
     def time_ms(self) -> int:
         return self.timestamps.now_ms()

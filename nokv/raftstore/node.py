@@ -309,7 +309,7 @@ class StoreNode:
         self._merger = Merger(self.store, self._peers, self.link.publishing)
         ids = self.control if isinstance(self.control, IdsPort) else None
         self._changes = MemberChanges(self.store, self._peers, ids, self.link.publishing)
-        self._splitter = Splitter(self.store, self._peers, self._tasks, ids, self.link.publishing)
+        self._splitter = Splitter(self.store, self._tasks, ids, self.link.publishing)
         await self.link.register()
         await self._serve()
         self._start_loops()

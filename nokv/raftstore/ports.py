@@ -94,13 +94,11 @@ class IdentityPort(IdsPort, Protocol):
     If the control plane does not implement this, as in tests and embedded use, stores have no identity.
     """
 
-    format_v3: bool
-    """True once the answer to a heartbeat has said that the format cluster-v3 is on."""
     addresses: Mapping[int, str]
     """The address of every store, from the latest heartbeat's answer. The object is replaced when it changes."""
 
     async def store_identity(self, store_id: int) -> StoreRecord:
-        """Read the store's record from the meta-root. Raises NotSupported if only older coordinators answer."""
+        """Read the store's record from the meta-root. Raises NotSupported for coordinators of release 0.1.0."""
         ...
 
     async def all_regions(self) -> list[Region]:

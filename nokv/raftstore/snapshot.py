@@ -434,7 +434,7 @@ class RegionSnapshots:
         view = self._store.db.snapshot()  # at exactly the applied index: apply runs on this thread
         region, applied, merged = peer.region, peer.applied, self._merges.into(region_id)
         learns = any(member.role is PeerRole.LEARNER for member in region.peers)
-        link = learns and self._store.formats.v3 and region_id not in self._rewrite
+        link = learns and region_id not in self._rewrite
         self._rewrite.discard(region_id)
 
         def work() -> SnapshotManifest:

@@ -43,7 +43,6 @@ from nokv.raftstore.service.meter import Meter
 from nokv.raftstore.snapshot import RegionSnapshots
 from nokv.raftstore.split.apply import Children
 from nokv.raftstore.split.sizes import RegionSizes
-from nokv.raftstore.store_directory import Ability
 from nokv.raftstore.watchers import Watchers
 from nokv.region import Region, RegionState
 
@@ -97,8 +96,6 @@ class RegionStore(StoreContext):
         )
         self.on_close: Callable[[], None] = lambda: None
         self.on_leadership: Callable[[StorePeer], None] = lambda peer: None
-        self.on_unknown_abilities: Callable[[int], None] = lambda region_id: None
-        """Asks the other stores of this region which log entries they understand."""
         self._held: list[Region] = []
         self._drains = self.meta.drains()
         self._promises = VotePromises(self.meta, lease_clock, vote_promise_ns)
@@ -106,13 +103,7 @@ class RegionStore(StoreContext):
         self.cleanup = CommitCleanup(lambda *group: self.admission.submit_group(*group), schedule)
         self.checked_reads = CheckedReads(self, schedule)
         self.watchers = Watchers(self, self.cleanup)
-        self.admission: Admission = Admission(
-            self,
-            self.cleanup,
-            self.checked_reads,
-            self.watchers,
-            lambda region_id: self.on_unknown_abilities(region_id),
-        )
+        self.admission: Admission = Admission(self, self.cleanup, self.checked_reads, self.watchers)
         self.garbage = GarbageCollector(self)
         self.children = Children(
             self,
@@ -145,7 +136,8 @@ class RegionStore(StoreContext):
         """Check the store's identity, load the catalog, and start the peers.
 
         If `trusted` is false, it is not known yet whether this directory is the store's newest. Replicas that have
-        other members then wait until `trust` is called.
+        other members then wait until `trust` is called. So do all replicas that an earlier release has left without
+        the format cluster-v3, because their first write may rule out the way back.
         """
         self.replicas.trusted = trusted
         self._check_identity()
@@ -161,7 +153,7 @@ class RegionStore(StoreContext):
                     self.raftlog.group(region.region_id).remove()
                 continue
             posture.region_count += 1
-            if trusted or len(region.peers) == 1:
+            if trusted or (len(region.peers) == 1 and self.meta.format_v3()):
                 self.replicas.open_peer(region)
             else:
                 self._held.append(region)
@@ -260,33 +252,11 @@ class RegionStore(StoreContext):
     def leadership_changed(self, peer: StorePeer, was_leader: bool) -> None:
         if peer.is_leader and not was_leader:
             self.topology.publish_waiting(peer)
-        self._meet_members(peer)
         self.leaders.follow(peer)
         self.watchers.changed(peer)
         self.on_leadership(peer)
 
-    def _meet_members(self, peer: StorePeer) -> None:
-        """Ask the region's other stores for their abilities now, as one may be down by the time this replica leads."""
-        if peer.hosted and self.other_stores.unconfirmed(Ability.RANGES, peer.region):
-            self.on_unknown_abilities(peer.region_id)
-
-    def use_format_v2(self) -> None:
-        """Turn the format cluster-v2 on. The cluster has an id, so no store can go back to an older release."""
-        if not self.formats.v2:
-            self.formats.v2 = True
-            for peer in self.hosted():
-                self._meet_members(peer)
-
-    def use_format_v3(self) -> None:
-        """Record durably that the format cluster-v3 is on, so that no process goes back to release 0.2.0."""
-        if not self.formats.v3:
-            self.meta.save_format_v3()
-            self.formats.v3 = True
-            self.other_stores.older.clear()  # All stores have been upgraded since they reported missing abilities.
-        self.db._enable_table_format()
-
     def region_changed(self, peer: StorePeer) -> None:
-        self._meet_members(peer)
         self.leaders.follow(peer)
         self.uninitialized.settled(peer.region_id)
         self.removed.hosted_again(peer.region)

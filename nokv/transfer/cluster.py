@@ -101,7 +101,6 @@ class AsyncClusterRows:
         self._tls_dir = tls_dir
         self._backend = self.client.backend
         self._space = self._backend.plain
-        self._warnings: set[str] = set()  # shared with the stores of the other families
         self._unread: list[str] = []  # the families that a caller of `rows` has not asked about
         self._listed = False
         self._pinned: Hold | None = None
@@ -229,7 +228,7 @@ class AsyncClusterRows:
 
     def left_out(self) -> list[str]:
         unread = f"not exported: the families {', '.join(self._unread)} (--family exports one)"
-        return sorted(self._warnings) + [unread] * bool(self._unread)
+        return [unread] * bool(self._unread)
 
     async def _expiries(
         self, start: bytes | None, end: bytes | None, prefix: bytes | None, read_ts: int
@@ -265,12 +264,7 @@ class AsyncClusterRows:
     def _ask_leader(self, address: str, region_id: int, low: bytes, end: bytes, read_ts: int) -> tuple[Expiries, bytes]:
         from nokv.transfer.expiries import ask_leader  # imported late, because a get does not need it
 
-        expiries, high = ask_leader(address, region_id, low, end, read_ts, tls_dir=self._tls_dir)
-        if expiries is None:
-            self._warnings.add(
-                "a store of an earlier release does not report expiry times, so its values never expire in the file"
-            )
-        return expiries or {}, high
+        return ask_leader(address, region_id, low, end, read_ts, tls_dir=self._tls_dir)
 
     async def close(self) -> None:
         await self.client.close()

@@ -31,7 +31,6 @@ CASES = [
     for name, want in json.loads((release / "expected.json").read_text())["directories"].items()
 ]
 DIRECTORIES = [case for case in CASES if case.values[2]["shape"] == "standalone"]
-FIRST = "803c394"  # release 0.1.0
 BACKUPS = [case for case in CASES if case.values[2]["shape"] == "backup"]
 CLUSTERS = [case for case in CASES if case.values[2]["shape"] in ("seeded", "cluster")]
 
@@ -142,12 +141,10 @@ def test_a_cluster_starts_and_keeps_its_data(release: Path, name: str, want: dic
             assert digest(db.scan()) == want["plain"]
             db.put(b"zz", b"1")
             assert db.get(b"zz") == b"1"
-            if want["shape"] == "cluster" and release.name == FIRST:  # An operator must enable the format.
-                with pytest.raises(nokv.NotSupported, match="nokv upgrade enable cluster-v2"):
-                    db.put(b"zz", b"2", ttl=60)
-                ok("upgrade", "enable", "cluster-v2", "--confirm", "cluster-v2", "--coordinator", coordinators[0])
+            db.family("new", create=True).put(b"k", b"v")
             db.put(b"zz", b"2", ttl=60)
         status = json.loads(ok("upgrade", "status", "--json", "--coordinator", coordinators[0]))
         assert {one["role"] for one in status["processes"]} == {"coordinator", "meta-root", "store"}
         for one in status["processes"]:
             assert (one["release"], one["formats"]) == (nokv.__version__, list(FORMATS))
+        assert status["enabled"] and status["format"] == "cluster-v3"

@@ -37,7 +37,8 @@ BROKEN_STREAM = re.compile(r"Indeterminate\(.the connection broke while a write 
 RELEASES = {"0.1.0": "803c394", "0.2.0": "48beb85", "0.3.0": "a534cec"}
 DEPLOY = ROOT / "examples" / "deploy"
 NODES = (1, 2, 3)
-LARGE = os.urandom(6 << 20)  # the new format would cut it into parts
+UNITS = ("nokv-coordinator", "nokv-meta-root", "nokv-store")
+LARGE = os.urandom(6 << 20)  # a store cuts it into parts
 
 
 @pytest.fixture(scope="module")
@@ -146,19 +147,22 @@ class Machines:
                         self._patch.setenv(*setting.split("="))
                 case ["ln", *_] as words:
                     subprocess.run(words, check=True)
-                case ["systemctl", "restart", *units] | ["systemctl", "enable", "--now", *units]:
+                case ["systemctl", "restart" | "start", *units] | ["systemctl", "enable", "--now", *units]:
                     for unit in units:
                         self.start(node, unit, self._exec_start(unit, node))
+                case ["systemctl", "stop", *units]:
+                    for unit in units:
+                        self.stop(node, unit)
                 case _:
                     raise AssertionError(f"the test cannot run: {command}")
 
-    def roll(self, upgrade: Upgrade, commands: list[str], *nodes: int, enabled: bool = False) -> set[str]:
+    def roll(self, upgrade: Upgrade, commands: list[str], *nodes: int) -> set[str]:
         """Run the commands on one machine after the other, and return the releases that run afterwards."""
         for node in nodes:
             self.run(commands, node)
         upgrade.wait_healthy(Waiter(120))
         status = until(partial(complete_status, upgrade), "every process answers")
-        assert bool(status["enabled"]) == enabled
+        assert status["enabled"]
         return {one["release"] for one in status["processes"]}
 
     def _exec_start(self, unit: str, node: int) -> list[str]:
@@ -170,12 +174,20 @@ class Machines:
         """Restart a unit as systemd does: send SIGTERM, wait for the exit, and start it without waiting
         for readiness.
         """
-        if (before := self._running.get((node, unit))) is not None:
-            before.terminate()
-            assert before.wait(90) == 0
+        self.stop(node, unit)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("NOKV_")}
         with open(self._top / f"{unit}-{node}.log", "ab") as log:
             self._running[node, unit] = subprocess.Popen(words, stdout=log, stderr=log, env=environment)
+
+    def stop(self, node: int, unit: str) -> None:
+        if (before := self._running.pop((node, unit), None)) is not None:
+            before.terminate()
+            assert before.wait(90) == 0
+
+    def last_words(self, node: int, unit: str) -> str:
+        """Wait until the unit has failed, and return the end of its log."""
+        assert self._running.pop((node, unit)).wait(90) != 0
+        return (self._top / f"{unit}-{node}.log").read_text()[-600:]
 
     def wait_ready(self) -> None:
         logs = list(self._top.glob("nokv-*.log"))
@@ -246,75 +258,41 @@ def load(old: Path, coordinators: list[str], tls_dir: str = "", *options: str) -
             assert db.get_many([b"a counter", b"z counter"]) == [b"%d" % increments] * 2
 
 
-@pytest.mark.parametrize("old", ["0.1.0"], indirect=True)
-def test_forward_back_forward_and_the_new_format(machines: Machines, old: Path) -> None:
-    before, forward = blocks("A rolling upgrade")
-    (back,), ((dry_run, enable),) = blocks("Back to the release before"), blocks("Switch the new format on")
-    machines.run(before)
+@pytest.mark.parametrize("old", ["0.1.0", "0.2.0"], indirect=True)
+def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped(machines: Machines, old: Path) -> None:
+    (settings, _), (link, prepare, *_) = blocks("A rolling upgrade")
+    stop, start = blocks("An upgrade with a stop")
+    machines.run([settings])
     coordinators = os.environ["NOKV_COORDINATOR"].split(",")
-    upgrade = Upgrade(coordinators, load_tls("ca/admin"))
-    roll = partial(machines.roll, upgrade)
 
+    def old_client(code: str) -> None:
+        program = f"import nokv, sys; db = nokv.connect(sys.argv[1:], tls_dir='ca/admin', timeout_s=60); {code}"
+        subprocess.run([old / "bin/python", "-P", "-c", program, *coordinators], check=True)
+
+    old_client(f"db.put(b'b', b'1'); db.put({RESERVED + (256).to_bytes(4, 'big') + b'mine'!r}, b'')")
+    assert "stop every process of the cluster" in refusal(machines.meant(prepare, 1))
+    with nokv.connect(coordinators, tls_dir="ca/admin") as db, pytest.raises(nokv.Unavailable, match="cluster-v3"):
+        db.get(b"b")
+    for unit in UNITS:
+        machines.run([link, f"systemctl restart {unit}"])
+        assert "stop every process of the cluster" in machines.last_words(1, unit)
+        machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", f"systemctl restart {unit}"])
+        Upgrade(coordinators, load_tls("ca/admin")).wait_healthy(Waiter(120))
+        old_client("assert db.get(b'b') == b'1'; db.put(b'c', b'2')")
+
+    for commands in (stop, start):
+        for node in NODES:
+            machines.run(commands, node)
+    upgrade = Upgrade(coordinators, load_tls("ca/admin"))
+    assert machines.roll(upgrade, []) == {nokv.__version__}
     with load(old, coordinators, "ca/admin"), nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db:
-        assert roll(forward, 1, 2) == {"0.1.0", nokv.__version__}
-        refused = refusal(enable)
-        assert all(f"{role}-3 runs release 0.1.0" in refused for role in ("coordinator", "meta-root", "store"))
-        assert roll(forward, 3) == {nokv.__version__}
-        machines.run([dry_run])
-        db.put(b"large", LARGE)
-        for new in (
-            lambda: db.run(lambda txn: txn.put(b"k", b"v")),
-            lambda: db.put(b"k", b"v", ttl=60),
-            lambda: db.get_versioned(b"k"),
-            lambda: db.put(b"k", LARGE * 3),
-        ):
-            with pytest.raises(nokv.NotSupported, match="nokv upgrade enable cluster-v2"):
-                new()
-        assert "nokv upgrade enable cluster-v2" in call("region", "split", "--key", "o").stderr
-        assert roll(back, *NODES) == {"0.1.0"}
-        assert db.get(b"large") == LARGE
-        assert roll(forward, *NODES) == {nokv.__version__}
-        machines.run([enable, enable])
-        ok("region", "split", "--key", "o")
-        db.run(lambda txn: (txn.put(b"a", b"1"), txn.put(b"z", b"2")))
-    check_replicas(coordinators)
-    run_as_the_container_would(machines, upgrade)
-
-
-@pytest.mark.parametrize("old", ["0.2.0"], indirect=True)
-def test_transactions_go_on_through_an_upgrade_from_0_2_0(machines: Machines, old: Path) -> None:
-    before, forward = blocks("A rolling upgrade")
-    (back,) = blocks("Back to the release before")
-    enable = "nokv upgrade enable cluster-v3 --confirm cluster-v3"
-    machines.run(before)
-    coordinators = os.environ["NOKV_COORDINATOR"].split(",")
-    upgrade = Upgrade(coordinators, load_tls("ca/admin"))
-    # A new cluster turns cluster-v2 on by itself a moment after its start. This waits until all processes know.
-    founded = [old / "bin/nokv", "upgrade", "enable", "cluster-v2", "--confirm", "cluster-v2"]
-    until(lambda: subprocess.run(founded, check=False).returncode == 0, "cluster-v2 is on")
-    ok("region", "split", "--key", "o")
-
-    with (
-        load(old, coordinators, "ca/admin", "transactions"),
-        nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db,
-    ):
-        db.put_many({b"b": b"1", b"y": b"2"})
-        assert machines.roll(upgrade, forward, 1, 2) == {"0.2.0", nokv.__version__}
-        assert "store-3 runs release 0.2.0" in refusal(enable)
-        assert machines.roll(upgrade, forward, 3) == {nokv.__version__}
-        with pytest.raises(nokv.NotSupported, match="nokv upgrade enable cluster-v3"):
+        assert db.get_many([b"b", b"c"]) == [b"1", b"2"]
+        with pytest.raises(nokv.PreconditionFailed, match="the prefix that families reserve"):
             db.family("users", create=True)
-        db.put(b"large", LARGE)
-        assert machines.roll(upgrade, back, *NODES) == {"0.2.0"}
-        assert db.get_many([b"b", b"y", b"large"]) == [b"1", b"2", LARGE]
-        assert machines.roll(upgrade, forward, *NODES) == {nokv.__version__}
-        program = "import nokv, sys; nokv.connect(sys.argv[1:], tls_dir='ca/admin', timeout_s=60).{}"
-        old_client, key = [old / "bin/python", "-P", "-c"], RESERVED + b"mine"
-        subprocess.run([*old_client, program.format(f"put({key!r}, b'')"), *coordinators], check=True)
-        assert "families would hide keys" in refusal(enable)
-        subprocess.run([*old_client, program.format(f"delete({key!r})"), *coordinators], check=True)
-        machines.run([enable])
+        old_client(f"db.delete({RESERVED + (256).to_bytes(4, 'big') + b'mine'!r})")
         db.family("users", create=True).put(b"b", b"Ada")
+        ok("region", "split", "--key", "o")
+        db.run(lambda txn: (txn.put(b"a", LARGE), txn.put(b"z", b"2")))
         db.delete_range(b"b", b"c")
         assert (db.get(b"b"), db.family("users").get(b"b")) == (None, b"Ada")
     check_replicas(coordinators)
@@ -330,7 +308,7 @@ def test_transactions_go_on_through_an_upgrade_from_0_3_0(machines: Machines, ol
     founded = [old / "bin/nokv", "upgrade", "enable", "cluster-v3", "--confirm", "cluster-v3"]
     until(lambda: subprocess.run(founded, check=False).returncode == 0, "cluster-v3 is on")
     ok("region", "split", "--key", "o")
-    roll, previous = partial(machines.roll, upgrade, enabled=True), "0.3.0.dev0"  # as that commit calls itself
+    roll, previous = partial(machines.roll, upgrade), "0.3.0.dev0"  # as that commit calls itself
 
     with (
         load(old, coordinators, "ca/admin", "transactions"),
@@ -345,6 +323,7 @@ def test_transactions_go_on_through_an_upgrade_from_0_3_0(machines: Machines, ol
         assert (db.get(b"large"), db.family("users").get(b"b")) == (LARGE, b"Ada")
         assert roll(forward, *NODES) == {nokv.__version__}
     check_replicas(coordinators)
+    run_as_the_container_would(machines, upgrade)
 
 
 def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:
@@ -357,16 +336,14 @@ def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:
     subprocess.run([sys.executable, *check[1:]], env={**os.environ, "NOKV_METRICS": metrics}, check=True)
 
 
-@pytest.mark.parametrize("old", ["0.1.0"], indirect=True)
+@pytest.mark.parametrize("old", ["0.3.0"], indirect=True)
 def test_a_local_cluster(old: Path) -> None:
     subprocess.run([old / "bin/nokv", "cluster", "up", "--dir", "c", "--coordinators", "2", "--detach"], check=True)
     try:
-        assert "cannot be partitioned" in call("cluster", "drill", "partition", "store-1", "--dir", "c").stderr
         with load(old, LocalCluster.load("c").coordinator_addresses):
-            assert "next: nokv upgrade enable" in ok("upgrade", "restart", "--dir", "c")
+            assert "format cluster-v3 is on" in ok("upgrade", "restart", "--dir", "c")
         ok("cluster", "kill", "store-3", "--dir", "c")
         assert call("upgrade", "prepare", "store-1", "--dir", "c", "--wait", 1).returncode == 5
-        assert "store-3 does not answer" in call("upgrade", "enable", "cluster-v2", "--dir", "c").stderr
     finally:
         ok("cluster", "down", "--dir", "c")
 

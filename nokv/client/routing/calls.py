@@ -173,13 +173,13 @@ def _is_whole(call: Call, values: list[Any]) -> bool:
     return len(values) == len(call.command) and _USUAL.issuperset(map(type, values))
 
 
-def requests_of(calls: Iterable[Call], now: float, *, spanning: bool) -> list[Request]:
-    """Combine the calls of one lane: one request for each kind and region. `spanning` joins some regions."""
+def requests_of(calls: Iterable[Call], now: float) -> list[Request]:
+    """Combine the calls of one lane: one request for each kind and region, or for all regions of a kind that spans."""
     requests: list[Request] = []
     with_room: dict[tuple[int, int], list[Request]] = {}
     for call in calls:
         kind, region_id = call.kind, call.route.region.region_id
-        candidates = with_room.setdefault((kind, 0 if spanning and kind in _SPANNING else region_id), [])
+        candidates = with_room.setdefault((kind, 0 if kind in _SPANNING else region_id), [])
         for request in candidates:
             apart_s = abs(call.deadline - request.deadline)
             if apart_s <= SLACK_S and apart_s <= SLACK_SHARE * (call.deadline - now):

@@ -69,8 +69,6 @@ class Sender:
         self.cache = RouteCache()
         self.followers = FollowerReads(pool, deadlines.randrange)
         self.succession = Succession(pool, self.cache, self.group)
-        self.cluster_v3 = False
-        """True once a store has said that the format cluster-v3 is on, which it then stays."""
         self._seen_ts = 0
         self._locator = Locator(self.cache, control, deadlines, stats)
         self._next_voter: dict[int, int] = {}  # region id -> the candidate to try next while no leader is known
@@ -254,10 +252,11 @@ class Sender:
             if error.sent:
                 raise unanswered(f"{address} did not answer a write within the deadline") from None
             raise DeadlineExceeded(f"{address}: a write could not be sent within the deadline") from None
-        if stream.cluster_v3:
-            self.cluster_v3 = True
+        if not stream.cluster_v3 and not write:
+            raise _without_v3(address)
         if reply.error and (refusal := error_of(reply)):
-            raise self._judge(route, refusal, write)
+            outcome = self._judge(route, refusal, write)
+            raise outcome if stream.cluster_v3 or isinstance(outcome, Indeterminate) else _without_v3(address)
         if route.leader is None or route.leader.store_id != store_id:
             self.cache.set_leader(region.region_id, region.peer_on(store_id), address)
         if self._silence_s and not write:
@@ -304,3 +303,9 @@ class Sender:
             return
         self._next_voter[region_id] = tried
         self.cache.set_leader(region_id, None)
+
+
+def _without_v3(address: str) -> Again:
+    """Refuse the answer of a store that may have misread the request. In a new cluster of 0.3.0, that soon ends."""
+    hint = "stop the cluster and start it with this release, or use the client of the cluster's own release"
+    return Again(Unavailable(f"the store at {address} runs an earlier release without cluster-v3", hint=hint))

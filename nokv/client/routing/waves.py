@@ -145,7 +145,7 @@ class Waves:
             return
         loop = asyncio.get_running_loop()
         lane.sent_s, lane.under_way = loop.time(), set()
-        requests = requests_of(calls, lane.sent_s, spanning=self._sender.cluster_v3)
+        requests = requests_of(calls, lane.sent_s)
         for request in requests:
             task = loop.create_task(self._run(lane, request, more=len(requests) > 1))
             self._running[task] = request

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
+from functools import partial
 from typing import Any
 
 from nokv.client.arguments import is_small
@@ -100,7 +101,7 @@ class Committer:
 
     async def _with_locks(self, parts: Parts | None, deadline: float) -> None:
         simple = self._reads is None and self._ranges is None and not self._doubt.unsure
-        self._parallel = simple and self._sender.cluster_v3 and (parts is not None or is_small(self._writes))
+        self._parallel = simple and (parts is not None or is_small(self._writes))
         if self._parallel:
             await self._in_parallel(parts or self._steps.divide(self._writes) or [], deadline)
         else:
@@ -272,11 +273,9 @@ class Committer:
     async def _two_phases(self, deadline: float) -> None:
         beating = self._stay_alive()
         try:
-            earliest = await self._prewrite(deadline, set())
+            earliest = await self._lock_all(deadline)
             if self._committed_ts:  # the one-step commit had succeeded before the region was split
                 return
-            if self._ranges is not None:
-                earliest = max(earliest, await self._ranges.lock(self._lock_step, self._give_way, deadline))
             done = await self._commit_primary(earliest, deadline)
         except (Exception, asyncio.CancelledError):
             self._unlock(self._settle())
@@ -284,6 +283,21 @@ class Committer:
         finally:
             beating.cancel()
         self._unlock(self._commit_others(done))
+
+    async def _lock_all(self, deadline: float) -> int:
+        """Lock the keys and the ranges, and return the earliest possible commit timestamp."""
+        if self._ranges is None:
+            return await self._prewrite(deadline, set())
+        lock_ranges = partial(self._ranges.lock, self._lock_step, self._give_way, deadline)
+        if self._has_read or len(self._writes) > 1 or self._steps.contended:
+            return max(await self._prewrite(deadline, set()), await lock_ranges())
+        # A plain range delete takes both at once. If two of them block each other, the later one gives way.
+        both = [asyncio.ensure_future(work) for work in (self._prewrite(deadline, set()), lock_ranges())]
+        try:
+            return max(await asyncio.gather(*both))
+        finally:
+            for task in both:
+                task.cancel()
 
     def _prewrite_step(self, positions: list[int]) -> Step:
         writes, values = [self._writes[at] for at in positions], self._values

@@ -23,12 +23,10 @@ from nokv.client.routing.waves import Waves
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.timestamps import UNREAD_MS
 from nokv.errors import (
-    Closed,
     Conflict,
     Corruption,
     Indeterminate,
     KeyLocked,
-    NotSupported,
     ReadOnly,
     RetryError,
     Unavailable,
@@ -99,15 +97,6 @@ class Steps:
             again = Again(error)
             again.unsure = True
             raise again from None
-        except Closed:
-            raise
-        except UsageError as error:
-            if self._sender.cluster_v3:  # every store knows every step, so this one is beyond a limit
-                raise
-            raise NotSupported(  # our steps are well formed, so the store does not know them
-                f"region {route.region.region_id} is led by a store of an earlier release: {error}",
-                hint="update every store to use transactions",
-            ) from None
         answer = _decoded(step, packed)
         if self._is_locked(step, answer):
             raise Again(KeyLocked("the key is locked by a transaction", lock=(answer.key, answer.lock)))
@@ -119,7 +108,7 @@ class Steps:
 
     def divide(self, mutations: Sequence[Mutation]) -> list[tuple[Route, list[int]]] | None:
         """Divide small mutations by their cached routes. Return None if they cannot share a request with others."""
-        if not self._sender.cluster_v3 or not is_small(mutations):
+        if not is_small(mutations):
             return None
         parts: dict[int, tuple[Route, list[int]]] = {}
         for at, (key, _) in enumerate(mutations):

@@ -18,9 +18,7 @@ from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
 from nokv.errors import (
     AmbiguousTimestamp,
     Corruption,
-    NotSupported,
     PreconditionFailed,
-    UsageError,
 )
 from nokv.mvcc.requests import Step, StepKind
 from nokv.mvcc.steps import Answer, Outcome
@@ -34,7 +32,7 @@ class Version(int):
     """A key's version that also remembers which write it came from, so it never matches a later life of the key.
 
     It compares and prints as a plain integer. `stamp` identifies the write (nokv/mvcc/counting.py). It is 0 for a
-    missing key, and if a store of release 0.2.0 did not report it."""
+    missing key."""
 
     stamp: int
 
@@ -53,14 +51,11 @@ async def get_versioned(
 
     async def read(read_ts: int, route: Route, _: list[int]) -> None:
         commands = pack_scan(key, key + b"\0", 1, versions=True)
-        try:
-            answer = await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
-        except UsageError as error:  # our request is well formed, so the store does not know it
-            raise _too_old_a_store(route, error) from None
+        answer = await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
         try:
             (result,) = results_of(answer[1], 1)
         except Again as again:
-            if read_ts or not sender.cluster_v3 or not overtaking.shows_in(again.cause):
+            if read_ts or not overtaking.shows_in(again.cause):
                 raise
             return  # a read at a timestamp passes the locks of later transactions
         values = [value for _, value in result[0]] if isinstance(result, tuple) else [b""]
@@ -106,13 +101,12 @@ async def write_expecting(
     """
     check_step_sizes([(key, value)])
     if unique and not isinstance(expected, Version):
-        # A store of release 0.2.0 ignores the stamp and compares the number, which no key ever reaches.
         wanted = Version(VERSION_MAX if expected else 0, expected)
     else:
         wanted = expected if isinstance(expected, Version) else Version(expected)
     # Without a stamp, and on release 0.3.0, a step is refused if its key was written since its start_ts.
     hold, began_s = None, 0.0
-    if sender.cluster_v3 and (wanted.stamp or wanted == 0) and steps.ids_are_recent:
+    if (wanted.stamp or wanted == 0) and steps.ids_are_recent:
         hold, began_s = await oracle.commit_id(deadline)
     while True:
         from_stock = hold is not None
@@ -138,11 +132,7 @@ async def write_expecting(
 
 
 def _version(number: int, stamp: int, *, unique: bool) -> int:
-    if not unique:
-        return Version(number, stamp)
-    if number and not stamp:
-        raise NotSupported('a store of release 0.2.0 does not support versions="unique"', hint="update every store")
-    return stamp
+    return stamp if unique else Version(number, stamp)
 
 
 async def _attempt(sender: Sender, oracle: Oracle, steps: Steps, step: Step, hold: Hold, deadline: float) -> Answer:
@@ -175,10 +165,3 @@ async def _attempt(sender: Sender, oracle: Oracle, steps: Steps, step: Step, hol
             raise forgotten()
         raise PreconditionFailed("the write took so long that its timestamp is too old", hint="call again")
     return answer
-
-
-def _too_old_a_store(route: Route, error: UsageError) -> NotSupported:
-    return NotSupported(
-        f"region {route.region.region_id} is led by a store of an earlier release: {error}",
-        hint="update every store to use versions",
-    )

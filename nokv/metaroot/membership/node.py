@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Protocol
 
-from nokv.control import ENABLE_HINT, FORMAT_V2, FORMAT_V3, FORMATS
+from nokv.control import FORMAT_V3, FORMATS, no_rolling_upgrade
 from nokv.errors import Busy, MemberRefused, NoKVError, PreconditionFailed, UsageError, WrongCluster
 from nokv.metaroot.client import RootClient
 from nokv.metaroot.events import ClusterNamed, RootEvent, RootJoined, RootLeft, RootPeer
@@ -31,7 +31,7 @@ from nokv.pb import root_pb2
 from nokv.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange
 from nokv.raft.errors import LogLost
 from nokv.rpc.callers import Dial
-from nokv.rpc.release import formats_on, own_release
+from nokv.rpc.release import formats_on, own_release, release_from_pb
 
 __all__ = ["MemberHost", "MemberNode"]
 
@@ -44,6 +44,8 @@ ORPHANED_S = 5.0
 STRANDED_S = 2.0
 """A follower asks for the leadership when it has redirected the appends of one coordinator for this long."""
 STRANDED_APPENDS = 3
+_NO_ID_HINT = "it gets one once every meta-root and a coordinator have started with this release"
+
 log = logging.getLogger("nokv.metaroot")
 
 
@@ -187,6 +189,9 @@ class MemberNode:
         driver, others, now = self._driver, self._host.others(), asyncio.get_running_loop().time
         asked_s = now()
         answers = await self._statuses(others)
+        if (earlier := next(filter(_serves_without_v3, answers), None)) is not None:
+            self._refuse(no_rolling_upgrade(f"meta-root {earlier.node_id}"))
+            return
         reports = [report_from_pb(answer) for answer in answers]
         found = driver.decide(self._host.local_member(), reports, others)
         driver.note_round(found, now() - asked_s)
@@ -430,8 +435,8 @@ class MemberNode:
     async def _assign_cluster_id(self, *, asked: bool = False) -> None:
         """Assign the cluster id and record the members, once every member can read these events.
 
-        A cluster founded by release 0.1.0 has no recorded founders. It gets an id only if an operator has `asked`,
-        because it cannot be rolled back to that release afterwards.
+        A cluster founded by release 0.1.0 has no recorded founders. It gets an id only if a coordinator has `asked`,
+        which has made sure that no store runs that release.
         """
         node, others = self._node, self._host.others()
         if not (asked or node.machine.state.cluster_id or self._driver.record.founders):
@@ -472,7 +477,7 @@ class MemberNode:
     async def _enable_v3(self) -> None:
         cluster_id, others = self._node.machine.state.cluster_id, self._host.others()
         if not cluster_id:
-            raise PreconditionFailed(f"{FORMAT_V3} stays off: {FORMAT_V2} has to be switched on first")
+            raise PreconditionFailed(f"{FORMAT_V3} stays off: the cluster has no id yet")
         answers = await self._statuses(others)
         if len(answers) < len(others) or not _all_support(FORMAT_V3, answers):
             raise PreconditionFailed(f"{FORMAT_V3} stays off: a meta-root is silent, or runs an earlier release")
@@ -483,7 +488,7 @@ class MemberNode:
         node = self._node
         await node.barrier()
         if not await self._has_cluster_id():
-            raise Busy(f"the format {FORMAT_V2} is off, so no meta-root can be rebuilt", hint=ENABLE_HINT)
+            raise Busy("no meta-root can be rebuilt before the cluster has an id", hint=_NO_ID_HINT)
         async with self._changing:
             known = node.machine.state.roots.get(root.node_id)
             if known is None and not empty and root.peer_id in node.voters:
@@ -528,7 +533,7 @@ class MemberNode:
         node = self._node
         await node.barrier()
         if not await self._has_cluster_id():
-            raise PreconditionFailed(f"the format {FORMAT_V2} is off: the members cannot change yet", hint=ENABLE_HINT)
+            raise PreconditionFailed("the members cannot change before the cluster has an id", hint=_NO_ID_HINT)
         state = node.machine.state
         known = state.roots.get(node_id)
         here = known is not None and bool(known.address)
@@ -619,6 +624,14 @@ class MemberNode:
                 async with asyncio.timeout(RETRY_S):
                     while pending() and node.leads:
                         await node.changed.wait()
+
+
+def _serves_without_v3(status: root_pb2.RootStatusResponse) -> bool:
+    """Return True for a meta-root of an earlier release without cluster-v3. Only a leader is sure to be up to date."""
+    release = release_from_pb(status.release)
+    if release is None:
+        return True
+    return release.may_lack_formats and status.leader_id == status.node_id and FORMAT_V3 not in release.enabled
 
 
 def _all_support(name: str, statuses: list[root_pb2.RootStatusResponse]) -> bool:

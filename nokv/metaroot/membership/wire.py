@@ -10,15 +10,14 @@ __all__ = ["report_from_pb"]
 
 
 def report_from_pb(message: root_pb2.RootStatusResponse) -> Report:
-    """Convert a status response, which may come from release 0.1.0 and then has no directory ids."""
     return Report(
         message.node_id,
-        empty=_is_empty(message),
+        empty=message.last_index == 0,
         leads=message.leader_id == message.node_id,
         knows_leader=bool(message.leader_id),
         copied=message.copied,
         cluster_id=message.cluster_id,
-        last_index=message.last_index or message.commit_index,
+        last_index=message.last_index,
         last_term=message.last_term,
         term=message.term,
         founders={founder.node_id: founder.directory for founder in message.founders},
@@ -27,10 +26,3 @@ def report_from_pb(message: root_pb2.RootStatusResponse) -> Report:
         matches={member.peer_id: member.match_index for member in message.members if member.peer_id},
         incarnations=dict(message.incarnations),
     )
-
-
-def _is_empty(message: root_pb2.RootStatusResponse) -> bool:
-    """Return True if the meta-root has no log yet."""
-    if not message.format:  # Release 0.1.0 creates its log at once, so only events show that it is in use.
-        return message.last.revision == 0
-    return message.last_index == 0

@@ -130,8 +130,6 @@ class Heartbeats:
             if isinstance(control, FencePort):
                 store.timestamps.heard_fence(timestamp - CLOCK_LAG_TS, control.timestamp_fence)
         store.timestamps.safe_point = max(store.timestamps.safe_point, control.safe_point)
-        if self._truth is not None and self._truth.format_v3:
-            store.use_format_v3()
         if self._truth is not None and self._truth.addresses is not self._known_addresses:
             self._known_addresses = self._truth.addresses
             store.other_stores.learn_addresses(dict(self._truth.addresses))

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Protocol
 from nokv.mvcc.locks import LockedKeys
 from nokv.raftstore.kv.dating import TimestampGate
 from nokv.raftstore.kv.tracer import Tracer
-from nokv.region import Region
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
@@ -46,11 +45,6 @@ class QueueStore(Protocol):
         ...
 
     @property
-    def records_undated(self) -> bool:
-        """True if every store of the cluster understands the entries of undated.py."""
-        ...
-
-    @property
     def newest_timestamp(self) -> int:
         """The newest timestamp from a coordinator. Commits get later ones."""
         ...
@@ -74,6 +68,3 @@ class QueueStore(Protocol):
 
     def propose(self, region_id: int, payload: bytes, /) -> None: ...
     def read_index(self, region_id: int, context: bytes, /) -> None: ...
-    def joins_parts(self, region: Region) -> bool:
-        """Return True if every store of the region can join the parts of a large batch."""
-        ...

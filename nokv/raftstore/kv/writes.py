@@ -142,7 +142,7 @@ class WriteQueue:
                 break
             ready += 1
         if ready < len(gated) and gate.unreachable and not self._is_marking():
-            if undated.is_open(spans) or (spans is None and not self._store.records_undated):
+            if undated.is_open(spans):
                 ready, self._close_ticket = len(gated), None
             else:
                 self._mark(undated.OPEN_ID, max(gate.heard.lower_bound(), *(request.read_ts for request in gated)))
@@ -160,7 +160,7 @@ class WriteQueue:
     def _wants_close(self) -> bool:
         """Return True if a span is open, or if the region should begin to record its spans."""
         spans = self._applier.state.undated
-        if not (self._store.records_undated if spans is None else spans and undated.is_open(spans)):
+        if spans is not None and not (spans and undated.is_open(spans)):
             return False
         if self._store.gate is None or self._applier.frozen is not None:
             return False
@@ -250,7 +250,7 @@ class WriteQueue:
             proposal_id = store.new_id()
             self._proposed[proposal_id] = _Proposal(writes[: len(groups)], floor_reads)
             writes, floor_reads = writes[len(groups) :], []
-            if size > WHOLE_BYTES_MAX and (region := self._applier.region) is not None and store.joins_parts(region):
+            if size > WHOLE_BYTES_MAX:
                 self._parts, self._parts_of = cut(proposal_id, floor, *groups[0]), proposal_id
                 self._plain = writes
                 self.propose_parts()

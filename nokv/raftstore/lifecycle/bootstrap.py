@@ -75,6 +75,7 @@ def write_seed_catalog(db: DB, region: Region, store_id: int, families: Sequence
             batch.put(*promoted_record(families), meta.family)
 
     meta.save_ident(StoreIdent(store_id, ident.address if ident is not None else ""))
+    meta.save_format_v3()
     meta.write(fill)
 
 

@@ -11,13 +11,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from nokv.control import StoreRecord
+from nokv.control import FORMAT_V3, StoreRecord, no_rolling_upgrade
 from nokv.errors import (
     MemberRefused,
     NotSupported,
-    PreconditionFailed,
     Unavailable,
-    UsageError,
     WrongCluster,
 )
 from nokv.metaroot.events import StoreStarted
@@ -39,7 +37,7 @@ class StoreIdClaim:
     """The claim of one process to its store id.
 
     `done` is True once the truth has recorded this start. `allowed` is True if the store may serve and vote, which it
-    also may in a cluster of release 0.1.0, which has no id. `waits_for` says what is missing.
+    may earlier if the other stores vouch for it. `waits_for` says what is missing.
     """
 
     def __init__(
@@ -56,10 +54,8 @@ class StoreIdClaim:
         self._peers = peers
         self._make_token = make_token
         self.identity = store.meta.identity()
-        store.formats.v3 = store.meta.format_v3()
-        if not self.identity.cluster_id:
-            has_served = bool(store.waiting) or any(peer.applied.max_ts for peer in store.hosted())
-            store.formats.begin_off(has_served=has_served)
+        if self.identity.cluster_id and store.meta.format_v3():
+            store.db._enable_table_format()
         self.removed: list[Region] = []
         self.done = False
         self.allowed = False
@@ -71,10 +67,11 @@ class StoreIdClaim:
         try:
             record = await self._truth.store_identity(store.store_id)
         except NotSupported:
-            record = StoreRecord("")
-        if not record.cluster_id:
-            store.formats.note_no_cluster_id()
-            self._go_without()
+            record = StoreRecord("", switches_formats=False)
+        if not record.v3 and not (record.cluster_id and self.identity.cluster_id and store.meta.format_v3()):
+            if not record.switches_formats:
+                raise no_rolling_upgrade("a coordinator")
+            self.waits_for = f"the format {FORMAT_V3} is not on yet; the coordinator's log says why"
             return
         verdict = judge(self.identity, record)
         if verdict is StartVerdict.WRONG_CLUSTER:
@@ -114,15 +111,11 @@ class StoreIdClaim:
             await self._control.publish(StoreStarted(store.store_id, number, self.identity.next_token, store.address))
         except MemberRefused as error:
             raise Unavailable(f"another process starts as store {store.store_id} now: {error}") from None
-        except (UsageError, NotSupported, PreconditionFailed) as error:
-            logger.info("the cluster does not take the start of this store yet: %s", error)
-            self._go_without()
-            return
         self.identity = self.identity.granted(record.cluster_id, number)
         store.meta.save_identity(self.identity)
-        if record.v3:
-            store.use_format_v3()
-        store.use_format_v2()
+        if not store.meta.format_v3():
+            store.meta.save_format_v3()
+        store.db._enable_table_format()
         self.done = self.allowed = True
         self.waits_for = ""
         for replica in lost:
@@ -154,6 +147,9 @@ class StoreIdClaim:
         acknowledgement from it.
         """
         store = self._store
+        if store.waiting and not store.meta.format_v3():
+            self.waits_for = f"no coordinator has confirmed that the format {FORMAT_V3} is on"
+            return
         if self.identity.incarnation:
             others = {peer.store_id for region in store.waiting for peer in region.peers} - {store.store_id}
             for other in others:
@@ -162,16 +158,12 @@ class StoreIdClaim:
                         f"store {store.store_id} was started again since {store.db.path} was its directory",
                         hint="this is an older copy: start it when a coordinator answers, and it is rebuilt",
                     )
-        self._go_without()
+        self.allowed = True
+        self.waits_for = ""
 
     def renew(self) -> None:
         """Request a new incarnation for the running process, so that an earlier copy of its directory counts as old."""
         self.done = False
-
-    def _go_without(self) -> None:
-        """Serve without an identity, as release 0.1.0 did. The claim is tried again later."""
-        self.allowed = True
-        self.waits_for = ""
 
     async def _owner_is_gone(self, record: StoreRecord) -> bool:
         store = self._store

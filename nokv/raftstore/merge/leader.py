@@ -1,9 +1,8 @@
 """Carries out the merge of two neighbouring regions, on the store that leads the target.
 
-1. Check that every store of the regions can apply merges. A store of an earlier release would diverge.
-2. Move the source's leadership to this store.
-3. Publish the plan to the meta-root. Nothing is proposed without it.
-4. Propose the entries to the Raft logs of both regions, which decide the outcome (apply.py).
+1. Move the source's leadership to this store.
+2. Publish the plan to the meta-root. Nothing is proposed without it.
+3. Propose the entries to the Raft logs of both regions, which decide the outcome (apply.py).
 
 If the entries have no effect, the plan is cancelled. apply.py handles the consequences of applying them. Everything
 runs on one event loop.
@@ -18,7 +17,6 @@ from typing import TYPE_CHECKING
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, PreconditionFailed, Unavailable
 from nokv.metaroot.events import RegionMergeCancelled
 from nokv.raftstore.membership.plan import HEARD_WITHIN_S, MembersMissing
-from nokv.raftstore.store_directory import Ability
 from nokv.raftstore.tasks import wait_until
 
 if TYPE_CHECKING:
@@ -69,8 +67,6 @@ class Merger:
                 f"region {target_id} has a replica on store {store.store_id}, and region {source_id} has none there",
                 hint="only regions on the same stores can be merged: move the replicas of one of them first",
             )
-        for region in (target.region, source.region):
-            await self._peers.require(Ability.MERGES, region, store.other_stores, "merge regions")
         plan = await self._plan(target_id, source_id)
         try:
             await self._publishing.publish_planned(plan, plan.target, needed=True)

@@ -10,11 +10,10 @@ from typing import Any
 from nokv.admin.store import StoreCalls
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.pb import admin_pb2_grpc, kv_pb2, kv_pb2_grpc
-from nokv.raftstore.store_directory import Ability, StoreDirectory
 from nokv.region import Peer, Region
 from nokv.rpc.callers import Endpoint
 from nokv.rpc.errors import error_of_status
-from nokv.rpc.http2.status import RpcError, StatusCode
+from nokv.rpc.http2.status import RpcError
 from nokv.rpc.regions import region_from_pb
 from nokv.rpc.tls import Tls, split_address
 from nokv.rpc.transport import open_channel, short_details
@@ -46,40 +45,6 @@ class PeerStores:
         async with self._store(address) as store:
             answer = await store.region_status_message(region_id)
         return region_from_pb(answer.region) if answer.hosted else None
-
-    async def abilities(self, address: str) -> set[Ability] | None:
-        """Return the kinds of Raft entry that the store understands, or None if it does not answer."""
-        async with self._dial(address, self._tls) as channel:
-            try:
-                about = await kv_pb2_grpc.KvStub(channel).About(kv_pb2.AboutRequest(), timeout=self._timeout_s)
-            except RpcError as error:
-                return set() if error.code() is StatusCode.UNIMPLEMENTED else None
-        said = {
-            Ability.PARTS: about.entry_parts,
-            Ability.TRANSACTIONS: about.transactions,
-            Ability.SPLITS: about.region_splits,
-            Ability.MERGES: about.region_merges,
-            Ability.RANGES: about.range_deletes,
-        }
-        return {ability for ability, has in said.items() if has}
-
-    async def require(self, ability: Ability, region: Region, other_stores: StoreDirectory, what: str) -> None:
-        """Raise an error that names the first store of `region` without `ability`. `what` describes the operation."""
-        other_stores.formats.require(what)
-        for store_id in other_stores.unconfirmed(ability, region):
-            address = other_stores.address_of(store_id)
-            abilities = await self.abilities(address) if address else None
-            if abilities is None:
-                raise Unavailable(
-                    f"store {store_id} does not answer, and has not said yet whether it can {what}",
-                    hint="start that store, or wait until it answers",
-                )
-            other_stores.learn_abilities(store_id, abilities)
-            if ability not in abilities:
-                raise PreconditionFailed(
-                    f"store {store_id} at {address} cannot {what}: it runs an earlier release",
-                    hint="update every store of the region first",
-                )
 
     async def end_of(self, address: str, region_id: int) -> tuple[Region, int] | None:
         """If that store saw the region being merged, return its last descriptor and the id of the merge target."""

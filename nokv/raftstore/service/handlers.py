@@ -33,10 +33,10 @@ from nokv.raftstore.kv.changes import changes
 from nokv.raftstore.kv.compaction import compact
 from nokv.raftstore.kv.digest import region_digest
 from nokv.raftstore.kv.expiries import expiries
-from nokv.raftstore.kv.parts import WHOLE_BYTES_MAX
 from nokv.raftstore.kv.reaper import FinishLock
 from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.membership.leader import CHANGE_TIMEOUT_S
+from nokv.raftstore.service.client import PeerStores
 from nokv.raftstore.service.explain import explain_get
 from nokv.raftstore.service.replies import Outbox
 from nokv.raftstore.service.spanning import SpanningRead
@@ -45,7 +45,6 @@ from nokv.raftstore.service.stages import StageClock
 from nokv.raftstore.service.stats import store_metrics
 from nokv.raftstore.snapshot import encode_manifest, export_region
 from nokv.raftstore.split.sizes import region_size
-from nokv.raftstore.store_directory import Ability
 from nokv.region import PeerRole, Region
 from nokv.rpc.access import Caller, caller_of
 from nokv.rpc.errors import store_error_form
@@ -62,7 +61,6 @@ if TYPE_CHECKING:
     from nokv.raftstore.membership.leader import MemberChanges
     from nokv.raftstore.merge.leader import Merger
     from nokv.raftstore.peer import StorePeer
-    from nokv.raftstore.service.client import PeerStores
     from nokv.raftstore.split.leader import Splitter
     from nokv.raftstore.store import RegionStore
     from nokv.rpc.tls import Tls
@@ -73,9 +71,7 @@ UPLOAD_BYTES_MAX = 80 << 20
 """Maximum number of bytes that one stream may buffer for groups whose pieces are still arriving."""
 LAST_READ = "nokv-last-read"
 """The trailer that holds the id of a stream's last request. Requests with a greater id never reached the store."""
-ASK_AGAIN_S = 10.0
-ASK_SILENT_AGAIN_S = 1.0
-PIECES = (("nokv-pieces", "1"),)
+PIECES = (("nokv-pieces", "1"),)  # clients of 0.2.0 and 0.3.0 send a large group in pieces only if they see this
 """Tells a client that it may send a large group in pieces."""
 CHUNK_BYTES = 1 << 20
 logger = logging.getLogger("nokv.raftstore")
@@ -91,20 +87,17 @@ _Submit = Callable[[RegionCommands, Outbox], None]
 
 
 class KvService(kv_pb2_grpc.KvServicer):
-    """The Kv service. `stores` is used to ask other stores for their abilities, which are unknown without it."""
+    """The Kv service. `stores` is used to pass a request on to another store."""
 
     def __init__(
         self, store: RegionStore, stores: PeerStores | None = None, finish_lock: FinishLock | None = None
     ) -> None:
+        self._stores = stores
         self._finish_lock = finish_lock
         self._store = store
-        self._stores = stores
-        self._asked: dict[int, float] = {}
         self._streams: dict[Outbox, asyncio.Task[None]] = {}
-        self._asking: set[asyncio.Task[None]] = set()
         self._ended = False
         store.on_close = self.end_streams
-        store.on_unknown_abilities = self._on_unknown_abilities
 
     def register(self, server: Any) -> None:
         """Add the service to `server`. Its stream uses the compiled codec instead of the generated one."""
@@ -125,6 +118,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             outbox.wake()
 
     async def About(self, request: kv_pb2.AboutRequest, context: Any) -> kv_pb2.AboutResponse:
+        """Return the newest timestamp, and the kinds of log entries that a store of release 0.3.0 asks about."""
         return kv_pb2.AboutResponse(
             entry_parts=True,
             transactions=True,
@@ -179,12 +173,11 @@ class KvService(kv_pb2_grpc.KvServicer):
         if self._ended:
             context.set_trailing_metadata(((LAST_READ, "0"),))
             return
-        formats = self._store.formats
-        outbox = Outbox(lambda replies: context.write_now(encode_response(replies, formats.v3)))
+        outbox = Outbox(lambda replies: context.write_now(encode_response(replies, True)))
         reading = self._streams[outbox] = asyncio.create_task(self._read(request_iterator, outbox, context))
         try:
             while replies := await outbox.take():
-                yield encode_response(replies, formats.v3)
+                yield encode_response(replies, True)
             context.set_trailing_metadata(((LAST_READ, str(outbox.last_read)),))
         finally:
             del self._streams[outbox]
@@ -203,8 +196,6 @@ class KvService(kv_pb2_grpc.KvServicer):
                         if whole is None:
                             continue
                         group.commands = whole
-                    if len(group.commands) > WHOLE_BYTES_MAX and group.write:
-                        await self._ask_abilities(group.region_id, Ability.PARTS)
                     submit(group, outbox)
                 if dropped:
                     uploads.drop(dropped)
@@ -220,7 +211,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         if uploads.begun or dropped or outbox.crowded:
             return False
         for group in groups:
-            if group.more or len(group.commands) > WHOLE_BYTES_MAX:
+            if group.more:
                 return False
         for group in groups:
             submit(group, outbox)
@@ -251,33 +242,6 @@ class KvService(kv_pb2_grpc.KvServicer):
                 SpanningRead(self._store, request, outbox, regions).start(group.store_id)
             return
         self._store.submit(group, timed_reply, outbox)
-
-    def _on_unknown_abilities(self, region_id: int) -> None:
-        task = asyncio.get_running_loop().create_task(self._ask_abilities(region_id, Ability.RANGES))
-        self._asking.add(task)
-        task.add_done_callback(self._asking.discard)
-
-    async def _ask_abilities(self, region_id: int, ability: Ability) -> None:
-        """Ask the other stores of the region which log entries they understand.
-
-        A store is asked again, at intervals, until it reports this ability.
-        """
-        peer, stores = self._store.router.find(region_id), self._stores
-        if peer is None or not peer.hosted or stores is None or not self._store.formats.v2:
-            return
-        other_stores, now = self._store.other_stores, asyncio.get_running_loop().time()
-        due = [
-            store_id
-            for store_id in other_stores.unconfirmed(ability, peer.region)
-            if now - self._asked.get(store_id, -ASK_AGAIN_S) >= ASK_AGAIN_S and self._store.address_of(store_id)
-        ]
-        self._asked.update(dict.fromkeys(due, now))
-        answers = await asyncio.gather(*(stores.abilities(self._store.address_of(store_id)) for store_id in due))
-        for store_id, abilities in zip(due, answers, strict=True):
-            if abilities is None:
-                self._asked[store_id] = now - ASK_AGAIN_S + ASK_SILENT_AGAIN_S
-            else:
-                other_stores.learn_abilities(store_id, abilities)
 
 
 class _ReadsOnly:
@@ -642,7 +606,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         store, diagnostics = self._store, self._store.diagnostics
         response = admin_pb2.ExecutionStatusResponse(store_id=store.store_id, mode=self._node.mode)
         response.cluster_id = self._node.link.cluster_id
-        response.release.CopyFrom(own_release(formats_on(self._node.link.cluster_id, v3=self._store.formats.v3)))
+        response.release.CopyFrom(own_release(formats_on(self._node.link.cluster_id, v3=self._store.meta.format_v3())))
         response.leader_region_ids.extend(peer.region_id for peer in store.leaders.led())
         response.problems.extend(filter(None, [*self._node.link.problems(), self._node.link.control_problem]))
         if (tls := self._node.tls) is not None:

@@ -1,9 +1,8 @@
 """Carries out the split of a region that this store leads.
 
-1. Check that every store of the region can apply splits. A store of release 0.1.0 would diverge.
-2. Get new ids from the coordinator.
-3. Publish the plan to the meta-root. Nothing is proposed without it.
-4. Propose the entry to the region's Raft log, which decides the outcome (peer.py, applier.py).
+1. Get new ids from the coordinator.
+2. Publish the plan to the meta-root. Nothing is proposed without it.
+3. Propose the entry to the region's Raft log, which decides the outcome (peer.py, applier.py).
 
 If the entry has no effect, the plan is cancelled. apply.py handles the consequences of applying it. Everything runs on
 one event loop.
@@ -20,13 +19,11 @@ from nokv.metaroot.events import RegionSplitCancelled
 from nokv.raftstore.ports import IdsPort
 from nokv.raftstore.split.hotkeys import NOTED_MIN, KeyNotes, load_middle
 from nokv.raftstore.split.sizes import middle_key, region_size
-from nokv.raftstore.store_directory import Ability
 from nokv.region import PeerRole, Region
 
 if TYPE_CHECKING:
     from nokv.raftstore.control.publisher import EventPublishing
     from nokv.raftstore.peer import StorePeer
-    from nokv.raftstore.service.client import PeerStores
     from nokv.raftstore.split.plan import RegionSplit
     from nokv.raftstore.store import RegionStore
     from nokv.raftstore.tasks import StoreTasks
@@ -55,13 +52,11 @@ class Splitter:
     def __init__(
         self,
         store: RegionStore,
-        peers: PeerStores,
         tasks: StoreTasks,
         ids: IdsPort | None,
         publishing: EventPublishing | None,
     ) -> None:
         self._store = store
-        self._peers = peers
         self._tasks = tasks
         self._ids = ids
         self._publishing = publishing
@@ -81,7 +76,6 @@ class Splitter:
         region = topology.check_split(region_id, lambda region: region)
         if not key:
             key = await self._tasks.in_thread(lambda: middle_key(self._store.db, region))
-        await self._peers.require(Ability.SPLITS, region, self._store.other_stores, "split regions")
         first_id = await self._ids.alloc_id(1 + len(region.peers))
         split = topology.plan_split(region_id, key, first_id)
         if split.epoch != region.epoch:
@@ -123,7 +117,7 @@ class Splitter:
 
         A region that is still getting its replicas, for example after a promotion, has to finish that first.
         """
-        if not peer.hosted or not self._store.formats.v2:
+        if not peer.hosted:
             return False
         voters = [member for member in peer.region.peers if member.role is PeerRole.VOTER]
         rested = self._rests_until_ns.get(peer.region_id, 0) <= self._store.now_ns()

@@ -59,12 +59,7 @@ class _OneStore(ClusterSim):
         while not self.stores[0].serves:
             await asyncio.sleep(PAUSE_S)
         await self._patiently(b"m", partial(self.operator.split, key=b"m"))
-        while True:
-            db = connect(self.rpc, self.judge, self.coordinator_addresses, _NoJitter())
-            await db.get(b"a")
-            if db.backend.sender.cluster_v3:
-                return
-            await asyncio.sleep(10 * PAUSE_S)
+        await connect(self.rpc, self.judge, self.coordinator_addresses, _NoJitter()).get(b"a")
 
 
 def text(data: bytes | None) -> str:

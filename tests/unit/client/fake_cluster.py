@@ -26,7 +26,9 @@ from nokv.errors import KeyLocked, KeyNotInRegion, UsageError
 from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX
 from nokv.mvcc.counting import present_stamp, present_version
 from nokv.mvcc.locks import decode_lock
-from nokv.mvcc.requests import Records, StepKind, carry_out, decode_step, encode_answer
+from nokv.mvcc.reader import MvccReader
+from nokv.mvcc.requests import Records, Step, StepKind, carry_out, decode_step, encode_answer
+from nokv.mvcc.steps import SHORT_VALUE_MAX, Answer, Outcome
 from nokv.pb import (
     admin_pb2,
     admin_pb2_grpc,
@@ -55,6 +57,8 @@ class FakeCluster:
         self.records = DictView({})  # the records and locks as a store keeps them, for transaction steps
         self.expiries: dict[bytes, int] = {}  # for values written before the promotion
         self.clock = 100
+        self.cluster_v3 = True
+        self.range_locks: dict[int, list[tuple[bytes, bytes]]] = {}  # by start_ts; they keep nobody out
         self.floors: list[int] = []  # the newest timestamp that each writer had seen
         self.stores: dict[int, FakeStore] = {}
         self.coordinator_calls: list[str] = []
@@ -119,14 +123,19 @@ class FakeStore(kv_pb2_grpc.KvServicer):
         self.messages: list[int] = []  # groups in each message
         self.groups = 0
         self.steps: list[StepKind] = []
-        self.answers_as_follower = True  # a store of release 0.1.0 does not
+        self.answers_as_follower = True
         self.hook: Callable[[kv_pb2.RegionCommands], kv_pb2.RegionError | str | None] = lambda group: None
 
     async def Batch(self, requests: Any, context: Any) -> AsyncIterator[kv_pb2.KvBatchResponse]:
+        pieces: dict[int, bytes] = {}
         async for request in requests:
             self.messages.append(len(request.groups))
             replies = []
             for group in request.groups:
+                group.commands = pieces.pop(group.request_id, b"") + group.commands
+                if group.more:
+                    pieces[group.request_id] = group.commands
+                    continue
                 self.groups += 1
                 told = self.hook(group)
                 if told == "silence":
@@ -140,7 +149,7 @@ class FakeStore(kv_pb2_grpc.KvServicer):
                 reply.request_id = group.request_id
                 replies.append(reply)
             if replies:
-                yield kv_pb2.KvBatchResponse(replies=replies)
+                yield kv_pb2.KvBatchResponse(replies=replies, cluster_v3=self.cluster.cluster_v3)
 
     def answer(self, group: kv_pb2.RegionCommands) -> kv_pb2.RegionReply:
         cluster = self.cluster
@@ -159,10 +168,10 @@ class FakeStore(kv_pb2_grpc.KvServicer):
         epoch = group.context.epoch
         if (epoch.conf_version, epoch.version) != (region.epoch.conf_version, region.epoch.version):
             return error(kv_pb2.REGION_ERROR_EPOCH_NOT_MATCH, current_regions=map(region_to_pb, cluster.regions))
+        if group.key_regions:
+            return error(kv_pb2.REGION_ERROR_BUSY, message="this store serves each region by itself")
         try:
             if group.write and is_step(group.commands):
-                if group.commands[2] == StepKind.LOCK_RANGES.value:  # like release 0.2.0, it has no range deletes
-                    return kv_pb2.RegionReply(error=kv_pb2.RegionError(kind=kv_pb2.REGION_ERROR_INVALID))
                 return kv_pb2.RegionReply(results=self.step(group, region))
             results = self.write(group) if group.write else self.read(group, region)
         except KeyNotInRegion as problem:
@@ -187,17 +196,34 @@ class FakeStore(kv_pb2_grpc.KvServicer):
             self.cluster.versions.setdefault(key, []).append((self.cluster.clock, value))
             self.cluster.expiries.pop(key, None)
             version = 0 if value is None else present_version(self.cluster.records, key, 0) + 1
-            record = encode_write(2 if value is None else 1, self.cluster.clock, b"", version=version)
+            short = value if value is None or len(value) <= SHORT_VALUE_MAX else None
+            if short is not value:
+                self.cluster.records.family("default").rows[versioned_key(key, self.cluster.clock)] = value
+            record = encode_write(2 if value is None else 1, self.cluster.clock, short, version=version)
             rows[versioned_key(key, self.cluster.clock)] = record
         return pack_done(len(writes))
 
     def step(self, group: kv_pb2.RegionCommands, region: Region) -> bytes:
-        cluster, records = self.cluster, Records()
         step = decode_step(group.commands, region.start_key, region.end_key)
+        if step.members:
+            return pack_results([self.carry_out(member, group, region) for member in step.members])
+        return self.carry_out(step, group, region)
+
+    def carry_out(self, step: Step, group: kv_pb2.RegionCommands, region: Region) -> bytes:
+        cluster, records = self.cluster, Records()
         self.steps.append(step.kind)
-        step_ts = 0 if step.kind is StepKind.PUT_IF_VERSION else step.ts
+        if step.kind is StepKind.LOCK_RANGES:
+            cluster.range_locks.setdefault(step.start_ts, []).extend(step.mutations)
+            return encode_answer(Answer(Outcome.DONE, cluster.clock + 1))
+        if step.kind is StepKind.COMMIT and step.flag:
+            for low, high in cluster.range_locks.pop(step.start_ts, ()):
+                for key, versions in cluster.versions.items():
+                    if low <= key and (not high or key < high):
+                        versions.append((step.ts, None))
+                        cluster.records.family("write").rows[versioned_key(key, step.ts)] = encode_write(2, 1, None)
+        step_ts = step.ts if step.kind not in (StepKind.PUT_IF_VERSION, StepKind.COMMIT_AT_ONCE) else 0
         cluster.clock = max(cluster.clock, step_ts, group.read_ts) + 1
-        bounds = {"start": region.start_key, "end": region.end_key}
+        bounds = {"start": region.start_key, "end": region.end_key, "reader": MvccReader(cluster.records)}
         answer = carry_out(step, cluster.records, records, next_ts=cluster.clock, collected_ts=0, counts=True, **bounds)
         for number, key, value in records:
             if number == 4:  # the region counts versions, as this one always does
@@ -232,6 +258,7 @@ class FakeStore(kv_pb2_grpc.KvServicer):
                 results.append(self.locked(command, group) or self.cluster.read(command, group.read_ts))
                 continue
             start, end, limit, flags = command
+            start, end = max(start, region.start_key), min(filter(None, (end, region.end_key)), default=b"")
             keys = [
                 key
                 for key in sorted(self.cluster.versions, reverse=bool(flags & 1))

@@ -10,10 +10,9 @@ import pytest
 import nokv
 import nokv.aio
 from nokv._ext.cluster.command import WRITE_KEY_MAX
-from nokv.client.families import check_reserved_unused
 from nokv.client.keyspaces import batch_family, family_of_batch_id
 from nokv.errors import Conflict, NotFound, UsageError
-from nokv.keyspace import CATALOG_KEY, RESERVED, Keyspace
+from nokv.keyspace import RESERVED, Keyspace
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
 
@@ -100,14 +99,14 @@ async def long_keys(db):
 
 async def keys_of_an_older_client(db):
     await db.put(RESERVED + b"escaped", b"")
-    await check_reserved_unused(db.backend)
-    for raw in (RESERVED, CATALOG_KEY, RESERVED + b"user"):
-        await db.backend.write_one(raw, b"not escaped", None)
-        with pytest.raises(nokv.PreconditionFailed, match=re.escape(repr(raw))):
-            await check_reserved_unused(db.backend)
-        await db.backend.write_one(raw, None, None)
+    catalog = await db.backend.catalog(0, db.backend.deadlines.deadline(None))
+    catalog.add("in the catalog")
+    raw = catalog.find("in the catalog").prefix + b"not escaped"
+    await db.backend.write_one(raw, b"", None)
+    with pytest.raises(nokv.PreconditionFailed, match=re.escape(repr(raw))):
+        await db.family("in the catalog", create=True)
+    await db.backend.write_one(raw, None, None)
     await (await db.family("in the catalog", create=True)).put(b"k", b"")
-    await check_reserved_unused(db.backend)
     await db.drop_family("in the catalog")
 
 

@@ -605,16 +605,6 @@ async def errors_of_steps(t):
         t.once("PREWRITE", fails(error))
         await t.call(t.db.run(change("z", "a")))
         await t.cleaned_up(t.db)
-    t.db.backend.steps.divide = lambda mutations: None
-
-    async def older_store(send):
-        t.db.backend.sender.cluster_v3 = False
-        raise UsageError("unknown command")
-
-    t.once("COMMIT_AT_ONCE", older_store)
-    await once(t, change("", "a"))
-    t.once("versions", fails(UsageError("unknown flag")))
-    await t.call(t.db.get_versioned(b"a"))
     await t.call(t.db.delete_range(b"a", b"b" * (WRITE_KEY_MAX + 1)))
 
 
@@ -631,9 +621,6 @@ async def results_of_the_wrong_kind(t):
     for result in (7, ([(b"a", bytes(7))], False, False), ([(b"a", bytes(7) + b"\3")], False, False)):
         t.once("versions", answers(pack_results([result])))
         await t.call(t.db.get_versioned(b"a"))
-    t.db.backend.unique_versions = True
-    t.once("versions", answers(pack_results([result])))
-    await t.call(t.db.get_versioned(b"a"))
 
 
 @script

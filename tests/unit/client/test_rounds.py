@@ -74,6 +74,7 @@ async def reads(stage):
         (lambda: rows(db, A, limit=2), ["read"], 0),
         (lambda: asyncio.gather(rows(db, A, limit=2), rows(db, A, b"4", limit=99, reverse=True)), ["read"], 0),
         (lambda: rows(db, B, limit=99), ["read", "read at", "read at"], 1),
+        (lambda: rows(db, B, limit=99), ["read at", "read at"], 1),
         (lambda: rows(db, prefix=b"0-"), ["read"], 0),
         (lambda: rows(db, A, Z), ["read at"] * 2, 1),
         (lambda: rows(db), ["read at"] * 2, 1),
@@ -383,12 +384,19 @@ async def round_trips(stage):
     async def compare_and_set():
         await db.put(B, b"", expect=(await db.get_versioned(B))[1])
 
+    async def delete_the_next_range():
+        await db.delete_range(b"1-%f" % loop.time(), b"1-%f." % loop.time())
+
     for call, most in (
         (lambda: db.get(A), 2),
         (lambda: db.put(A, b"1"), 2),
         (lambda: db.put_many({A: b"1", Z: b"1"}), 3),
         (compare_and_set, 4),
         (lambda: db.run(adding(A)), 4),
+        (lambda: rows(db, A, limit=10), 4),
+        (lambda: rows(db, A, Z + b"0"), 4),
+        (delete_the_next_range, 5),
+        (lambda: db.delete_range(A, Z), 6),  # it waits until the previous one has released the range
     ):
         times_s = []
         for _ in range(13):  # the store earns its write lease during the first four

@@ -13,7 +13,6 @@ from nokv._ext.cluster.protowire import RegionCommands
 from nokv.client import transport
 from nokv.client.transport import Silent, StoreStream, StreamBroken
 from nokv.env.clock import SystemClock
-from nokv.raftstore.formats import FormatSwitch
 from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.service.handlers import KvService
 from nokv.raftstore.service.meter import Meter
@@ -30,7 +29,6 @@ class EchoStore:
         self.keeps = False
         self.on_close: Any = None
         self.meter = Meter(SystemClock())
-        self.formats = FormatSwitch(lambda: 0)
 
     def submit(self, group: RegionCommands, reply: Any, outlet: Any = None) -> None:
         request = KvRequest(group.request_id, False, group.commands, reply, 0, answer_bytes_max=group.answer_bytes_max)

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv._ext.cluster.transaction import is_step
 from nokv.client import AsyncClusterClient
 from nokv.client.once import get_once
 from nokv.client.txn.timestamps import Timestamps
@@ -19,6 +18,8 @@ from nokv.mvcc.requests import StepKind
 from nokv.pb import kv_pb2
 from nokv.rpc.errors import RegionErrorKind
 from tests.unit.client.fake_cluster import FakeCluster
+
+NOT_SMALL = bytes(40_000)  # too large for a parallel commit
 
 
 def connect(cluster: FakeCluster, **options: Any) -> AsyncClusterClient:
@@ -43,10 +44,10 @@ async def test_several_regions_take_two_phases_primary_first(cluster: FakeCluste
     cluster.split(b"t")
     async with connect(cluster) as db:
         async with db.transaction() as txn:
-            txn.put_many({b"z": b"3", b"n": b"2", b"a": b"1"})
+            txn.put_many({b"z": NOT_SMALL, b"n": b"2", b"a": b"1"})
         steps = cluster.stores[1].steps
         assert steps[:4] == [StepKind.PREWRITE] * 3 + [StepKind.COMMIT]
-        assert await db.get_many([b"a", b"n", b"z"]) == [b"1", b"2", b"3"]
+        assert await db.get_many([b"a", b"n", b"z"]) == [b"1", b"2", NOT_SMALL]
     assert steps[4:] == [StepKind.COMMIT] * 2 + [StepKind.FORGET]  # before the client was closed
     assert not cluster.records.family("lock").rows
 
@@ -217,13 +218,15 @@ async def test_an_answer_that_is_lost(cluster: FakeCluster) -> None:
                 txn.put(b"k", b"2")
 
 
-async def test_a_leader_of_an_earlier_release(cluster: FakeCluster) -> None:
+async def test_a_store_without_the_format_is_not_trusted(cluster: FakeCluster) -> None:
     refusal = kv_pb2.RegionError(kind=kv_pb2.REGION_ERROR_INVALID, message="malformed writes")
-    cluster.stores[1].hook = lambda group: refusal if group.write else None
+    cluster.cluster_v3, cluster.stores[1].hook = False, lambda group: refusal if group.write else None
     async with connect(cluster) as db:
-        with pytest.raises(NotSupported, match="earlier release"):
-            async with db.transaction() as txn:
-                txn.put(b"k", b"1")
+        for call in (lambda: db.get(b"k", timeout_s=1), lambda: db.put(b"k", b"1", timeout_s=1)):
+            with pytest.raises(DeadlineExceeded, match="an earlier release without cluster-v3"):
+                await call()
+        cluster.cluster_v3 = True
+        assert await db.get(b"k") is None
 
 
 async def test_misuse(cluster: FakeCluster) -> None:
@@ -273,7 +276,7 @@ async def test_the_blocking_client(cluster: FakeCluster) -> None:
 
             def always(txn: Any) -> None:
                 txn.put(b"a", txn.get(b"a"))
-                db.put(b"a", b"3")
+                db.put(b"a", txn.get(b"a") + b"3")
 
             with pytest.raises(Conflict):
                 db.run(always, attempts_max=3)
@@ -331,7 +334,7 @@ async def test_only_who_reads_later_keeps_old_versions_for_long(cluster: FakeClu
         await db.put(b"b", b"1", expect=0)
         assert await db.pop(b"z") == b"1"
         await db.snapshot()
-        assert len(cluster.holds) >= 6 and all(0 < hold_ms <= 15_000 for hold_ms in cluster.holds[:-1])
+        assert len(cluster.holds) >= 3 and all(0 < hold_ms <= 15_000 for hold_ms in cluster.holds[:-1])
         assert 60_000 < cluster.holds[-1] < 120_000  # a snapshot outlasts a minute without the GIL
         await db.timestamp()
         assert cluster.holds[-1] == 0
@@ -343,7 +346,7 @@ async def test_put_many_and_get_many_over_regions_are_whole(cluster: FakeCluster
         assert not cluster.stores[1].steps
         cluster.split(b"m")  # the client still knows one region
         await db.put_many({b"a": b"1", b"z": b"1"})
-        assert cluster.stores[1].steps[:3] == [StepKind.PREWRITE, StepKind.PREWRITE, StepKind.COMMIT]
+        assert cluster.stores[1].steps[:2] == [StepKind.PREWRITE, StepKind.PREWRITE]
         await db.backend.finishing.wait()
         read, first_was_read = db.backend.sender.read, asyncio.Event()
 
@@ -367,16 +370,6 @@ async def test_a_large_put_many_in_one_region_takes_no_locks(cluster: FakeCluste
     assert cluster.data() == pairs and cluster.stores[1].groups == 1
 
 
-async def test_a_put_many_that_an_older_store_cannot_take_whole_goes_in_groups(cluster: FakeCluster) -> None:
-    refusal = kv_pb2.RegionError(kind=kv_pb2.REGION_ERROR_NOT_SUPPORTED)
-    cluster.stores[1].hook = lambda group: refusal if is_step(group.commands) or len(group.commands) > 2 << 20 else None
-    pairs = {b"%d" % number: bytes(1 << 20) for number in range(3)}
-    async with connect(cluster, timeout_s=60) as db:
-        with pytest.warns(RuntimeWarning, match="not atomic"):
-            await db.put_many(pairs)
-    assert cluster.data() == pairs
-
-
 async def test_a_put_many_that_is_too_large_for_a_transaction_writes_nothing(cluster: FakeCluster) -> None:
     cluster.split(b"m")
     async with connect(cluster) as db:
@@ -391,5 +384,5 @@ async def test_a_put_many_whose_transaction_is_too_slow_names_the_faster_way(clu
         await db.get_many([b"a", b"z"])
         cluster.stores[1].hook = lambda group: "silence"
         with pytest.raises(DeadlineExceeded, match="atomic=False"):
-            await db.put_many({b"a": b"1", b"z": b"1"}, timeout_s=0.3)
+            await db.put_many({b"a": b"1", b"z": NOT_SMALL}, timeout_s=0.3)
         cluster.stores[1].hook = lambda group: None

@@ -215,7 +215,6 @@ def test_what_a_step_needs():
     every = [plain, parallel, checked, step(AT_ONCE, KEY), step(CHECK_KEYS, KEY)]
     every += [decode_step(encode_step(one), b"", b"") for one in groups]
     assert [one.is_dated for one in every] == [False, True, False, True, True, False, True]
-    assert [one.needs_v3 for one in every] == [False, True, True, False, True, True, True]
     assert [one.keys for one in every[-2:]] == [[KEY], [KEY, b"a", KEY]]
     assert (digest_of(None), len(digest_of(b""))) == (b"", 32)
 

@@ -14,7 +14,9 @@ from nokv.operator.leader import Waiter
 from nokv.pb.admin_pb2 import ExecutionStatusResponse, StoreFigures
 from nokv.pb.meta_pb2 import Release
 from nokv.pb.root_pb2 import RootStatusResponse
+from nokv.region import Peer, Region
 
+REGION = Region(1, b"", b"", peers=(Peer(11, 1), Peer(12, 2)))
 BOTH = ["cluster-v2", "later"]
 FIRST = ExecutionStatusResponse()
 SECOND = ExecutionStatusResponse(figures=StoreFigures())
@@ -41,7 +43,7 @@ def cluster(monkeypatch):
         root = SimpleNamespace(status=lambda: RootStatusResponse(release=Release(version="9", formats=BOTH)))
         stores = {number: StoreFacts(number, str(number)) for number in range(1, len(answers) + 1)}
         monkeypatch.setattr(upgrade, "FORMATS", {"cluster-v2": "0.1.0", "later": "0.2.0"})
-        monkeypatch.setattr(upgrade, "gather", lambda *_, **__: Facts(0, [], [RootFacts(1, "root")], stores))
+        monkeypatch.setattr(upgrade, "gather", lambda *_, **__: Facts(0, [], [RootFacts(1, "root")], stores, [REGION]))
         monkeypatch.setattr(upgrade, "RootAdmin", lambda address, tls: nullcontext(root))
         monkeypatch.setattr(upgrade, "AdminClient", store)
         return upgrade.Upgrade([])
@@ -81,9 +83,24 @@ def test_formats_are_switched_on_in_order(cluster):
 
 
 def test_prepare_waits_for_meta_roots_that_are_silent_for_a_moment(cluster, monkeypatch):
-    coordinator = {"name": "coordinator-1", "role": "coordinator", "release": "9"}
-    roots = [{"name": f"meta-root-{number}", "role": "meta-root", "release": "9"} for number in (1, 2, 3)]
+    coordinator = {"name": "coordinator-1", "role": "coordinator", "release": "9", "formats_enabled": []}
+    roots = [{**coordinator, "name": f"meta-root-{number}", "role": "meta-root"} for number in (1, 2, 3)]
     answers = [[coordinator], [coordinator, *roots]]
     monkeypatch.setattr(upgrade, "_obstacle", lambda _facts: "")
     monkeypatch.setattr(upgrade.Upgrade, "status", lambda _self: {"processes": answers.pop(0)})
     assert cluster().prepare("meta-root-2", Waiter(sleep=lambda _: None)) == []
+
+
+@pytest.mark.parametrize("earlier", [FIRST, SECOND_ON, reporting("0.3.0.dev0", BOTH, ["cluster-v2"])])
+def test_nothing_is_upgraded_beside_a_release_that_serves_without_the_format(cluster, earlier):
+    both = cluster(reporting("9", BOTH), earlier)
+    for step in (both.finish, lambda: both.prepare("store-1", Waiter(0))):
+        with pytest.raises(nokv.errors.MemberRefused, match=r"store-2 runs an earlier release[^$]*stop every process"):
+            step()
+
+
+def test_the_formats_go_on_once_every_store_with_a_replica_answers(cluster, monkeypatch):
+    enabled, new = [], reporting("9", BOTH)
+    monkeypatch.setattr(upgrade, "enable_format", lambda _roots, name, _tls: enabled.append(name))
+    assert cluster(new, None, new).finish() == "store-2 does not answer at 2" and not enabled
+    assert cluster(new, new, None).finish() == "" and enabled == BOTH

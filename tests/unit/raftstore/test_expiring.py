@@ -16,7 +16,7 @@ from nokv.mvcc.steps import Outcome
 from tests.counts import sampled
 
 from .sim import Sim
-from .test_transactions import do, know_each_other
+from .test_transactions import do
 
 SECOND_MS = 1000
 START_MS = 1 << 40
@@ -31,7 +31,6 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
     for store_id in (2, 3):
         sim.empty(store_id)
         sim.expand(store_id, 100 + store_id)
-    know_each_other(sim)
     tell_time(sim, START_MS)
     yield sim
     sim.check()

@@ -18,8 +18,6 @@ from nokv.metaroot.events import (
     TransitionPhase,
 )
 from nokv.pb import admin_pb2
-from nokv.raftstore.service.client import PeerStores
-from nokv.raftstore.store_directory import Ability
 from nokv.region import RegionState
 from tests.unit.raftstore.test_node import PLAIN, Client, Cluster, seed
 from tests.unit.raftstore.test_splitter import MIDDLE, Control, split
@@ -91,17 +89,6 @@ async def test_a_publication_that_fails_stays_visible_and_is_repeated(cluster: C
     cluster.control.refuses = None  # type: ignore[attr-defined]
     await cluster.start(1, address)
     await cluster.nodes[1].wait_until(lambda: RegionMergeCommitted in kinds(cluster), 10, "nobody tells the truth")
-
-
-async def test_an_older_store_in_the_region_is_named(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def abilities(self: PeerStores, address: str) -> set[Ability]:
-        return {Ability.PARTS, Ability.SPLITS}
-
-    monkeypatch.setattr(PeerStores, "abilities", abilities)
-    cluster.nodes[1].store.other_stores._able[Ability.MERGES].clear()
-    with pytest.raises(grpc.aio.AioRpcError, match=r"store 2 at .* cannot merge regions: it runs an earlier release"):
-        await merge(cluster.clients[1])
-    assert kinds(cluster) == [] and len(cluster.nodes[1].regions()) == 2
 
 
 async def test_without_a_coordinator_nothing_happens(cluster: Cluster) -> None:

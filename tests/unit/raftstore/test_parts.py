@@ -12,10 +12,8 @@ from random import Random
 import pytest
 
 from nokv._ext.cluster import command
-from nokv.errors import Indeterminate, UsageError
-from nokv.raft import EntryKind
+from nokv.errors import Indeterminate
 from nokv.raftstore.kv.parts import PART_BYTES, PartJoiner, cut
-from nokv.raftstore.store_directory import Ability
 
 from .sim import Sim
 
@@ -67,10 +65,6 @@ def three(sim: Sim) -> None:
     for store_id in (2, 3):
         sim.empty(store_id)
         sim.expand(store_id, 100 + store_id)
-    for store in sim.stores.values():
-        for other in sim.stores:
-            if other != store.store_id:
-                store.store.other_stores.learn_abilities(other, Ability)
 
 
 def test_large_values_are_replicated_and_survive_restarts(sim: Sim) -> None:
@@ -116,23 +110,3 @@ def test_leadership_lost_under_a_large_write(sim: Sim) -> None:
     leader.start()
     sim.settle()
     assert len({store.digest() for store in [leader, *others]}) == 1
-
-
-def test_a_region_with_a_store_of_the_first_release_gets_whole_entries(sim: Sim) -> None:
-    store = sim.seed({})
-    sim.empty(2)
-    sim.expand(2, 102)
-    sim.put({b"k": bytes(LARGE)})
-    log = store.peer().log
-    kinds = [
-        entry
-        for entry in log.entries(log.first_index(), log.last_index() + 1, 1 << 40)
-        if entry.kind is EntryKind.NORMAL
-    ]
-    assert max(len(entry.data) for entry in kinds) > LARGE
-    with pytest.raises(UsageError, match="at most"):
-        sim.put({b"k": bytes(17 << 20)})
-    store.store.other_stores.learn_abilities(2, Ability)
-    sim.put({b"k": bytes(17 << 20)})
-    store.restart()
-    assert store.store.joins_parts(store.peer().region)

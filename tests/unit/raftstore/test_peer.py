@@ -48,7 +48,6 @@ class OneStore:
     newest_timestamp = 1000
     gate = None
     tracers = ()
-    records_undated = False
 
     def __init__(self, directory: Path) -> None:
         self.db = nokv.open(directory)
@@ -96,9 +95,6 @@ class OneStore:
 
     def read_index(self, region_id: int, context: bytes) -> None:
         self.rounds.append(context)
-
-    def joins_parts(self, region: Region) -> bool:
-        return True
 
     def flush_soon(self, peer: StorePeer) -> None:
         self.flushes += 1

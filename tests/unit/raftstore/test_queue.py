@@ -65,7 +65,7 @@ class Leader:
 
     def __init__(self, db):
         self.db, self.locked_keys, self.gate = db, LockedKeys(), Gate()
-        self.records_undated, self.newest_timestamp, self.now, self.estimate_ms = True, NOW, 0, NOW // MS
+        self.newest_timestamp, self.now, self.estimate_ms = NOW, 0, NOW // MS
         self.proposals, self.rounds, self.kept, self.steps, self.wakes, self.asked = [], [], [], [], 0, 0
         self.new_id, self.keep_versions, self.in_steps = (
             itertools.count(1).__next__,
@@ -90,9 +90,6 @@ class Leader:
 
     def ask_time(self):
         self.asked += 1
-
-    def joins_parts(self, region):
-        return True
 
     def propose(self, region_id, payload):
         self.proposals.append(payload)
@@ -402,26 +399,11 @@ def test_dropped_entries_of_a_span(leader):
     assert leader.applier.state.undated[0][1] < TS_MAX
 
 
-def test_before_the_format_has_spans_reads_are_replicated_and_writes_go_on_undated(leader):
-    leader.applier.state.undated, leader.records_undated = None, False
-    leader.gate.leased, leader.gate.unreachable = False, True
-    newer, newest = leader.get(b"a", read_ts=NOW + 5), leader.get(b"a")
-    leader.queue.flush()
-    leader.confirm()
-    assert outcomes(newer, newest) == [None, [None]]
-    leader.commit()
-    again, put = leader.get(b"a", read_ts=NOW + 5), leader.put(b"a")
-    leader.queue.flush()
-    leader.confirm()
-    assert outcomes(newer, again) == [[None]] * 2
+def test_a_region_of_an_earlier_release_begins_to_record_its_spans(leader):
+    leader.applier.state.undated = None
+    read = leader.get(b"a", read_ts=NOW + 5)
     leader.settle()
-    assert (put.reply.commit_ts, leader.applier.state.undated) == (NOW + 6, None)
-    ahead = leader.get(b"a", read_ts=NOW + 7)
-    leader.queue.flush_follower(asks=True)
-    leader.confirm()
-    leader.records_undated = True
-    leader.settle()
-    assert outcomes(ahead) == [NotLeader] and leader.applier.state.undated == ()
+    assert outcomes(read) == [[None]] and leader.applier.state.undated == ()
 
 
 # -- reads ------------------------------------------------------------------------------------------------------------

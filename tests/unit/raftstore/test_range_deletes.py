@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from nokv.errors import KeyLocked, KeyNotInRegion, NotFound, NotSupported, UsageError
+from nokv.errors import KeyLocked, KeyNotInRegion, NotFound, UsageError
 from nokv.keyspace import Keyspace
 from nokv.mvcc import FAMILY_LOCK, FAMILY_WRITE
 from nokv.mvcc.requests import Step, StepKind, decode_answer, encode_step
@@ -19,7 +19,7 @@ from nokv.raftstore.kv.transactions import StepQueue
 
 from .sim import Sim
 from .test_garbage import collect, records
-from .test_transactions import START, do, know_each_other
+from .test_transactions import START, do
 
 
 @pytest.fixture
@@ -68,7 +68,6 @@ def test_ranges_follow_a_split_a_merge_a_snapshot_and_a_restart(sim: Sim) -> Non
     send(sim, Step(StepKind.RESOLVE, START, [], ts=commit_ts), child)
     sim.merge(1, child)
     sim.expand(sim.empty(2).store_id, 102)
-    know_each_other(sim)
     sim.stores[1].store.timestamps.safe_point = commit_ts  # one replica collects, and the other does not
     sim.loop.run_for(5.0)
     assert [records(store, FAMILY_LOCK) for store in sim.stores.values()] == [0, 2]
@@ -129,6 +128,3 @@ def test_what_a_store_refuses(sim: Sim) -> None:
     for low, high, drops in ((b"b", b"a", False), (b"a", b"b", True)):
         with pytest.raises(UsageError):
             lock(sim, low, high, flag=drops)
-    sim.stores[1].store.formats.v3 = False
-    with pytest.raises(NotSupported, match="nokv upgrade enable cluster-v3"):
-        lock(sim, b"a", b"b")

@@ -15,6 +15,7 @@ from nokv.env.files import OsFiles
 from nokv.errors import MemberRefused
 from nokv.metaroot.events import ClusterNamed
 from nokv.pb import admin_pb2
+from nokv.raftstore.localmeta import LocalMeta
 from nokv.region import Region
 from tests.unit.raftstore.test_node import Cluster, MemoryControl, node, seed
 
@@ -26,15 +27,16 @@ class Truth(MemoryControl):
         super().__init__()
         self._append(ClusterNamed("c1"))
         self.addresses: Mapping[int, str] = {}
-        self.hidden = self.format_v3 = False
+        self.hidden = False
+        self.formats = {"v3": True}
         self.ids = 1000
 
     async def store_identity(self, store_id: int) -> StoreRecord:
         self._check()
         started, store = self.state.incarnations.get(store_id), self.state.stores.get(store_id)
         if started is None or store is None:
-            return StoreRecord("c1")
-        return StoreRecord("c1", started.number, started.token, store.address, 60_000)
+            return StoreRecord("c1", **self.formats)
+        return StoreRecord("c1", started.number, started.token, store.address, 60_000, **self.formats)
 
     async def all_regions(self) -> list[Region]:
         self._check()
@@ -120,3 +122,26 @@ async def test_without_any_coordinator_a_store_tells_what_its_directory_holds(cl
     told = await cluster.clients[1].admin.ExecutionStatus(admin_pb2.ExecutionStatusRequest())
     assert told.cluster_id == "c1" and not told.regions
     assert [peer.store_id for region in told.waiting for peer in region.peers] == [1, 2]
+
+
+async def test_a_directory_without_the_format_serves_nothing_until_it_is_on(tmp_path: Path, monkeypatch) -> None:
+    cluster, workdir = Cluster(tmp_path), tmp_path / "store-1"
+    cluster.control = truth = Truth()
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(LocalMeta, "save_format_v3", lambda self: None)
+        seed(workdir, {b"k": b"old"})
+    truth.formats = {"switches_formats": False}
+    refused = node(workdir, 1, truth)
+    with pytest.raises(MemberRefused, match="a coordinator runs an earlier release without the format cluster-v3"):
+        await refused.start()
+    await refused.stop()
+    truth.formats = {}
+    try:
+        await cluster.start(1)
+        store = cluster.nodes[1].store
+        assert not store.hosted() and not store.meta.format_v3()
+        truth.formats = {"v3": True}
+        await cluster.leads(1)
+        assert await cluster.clients[1].get(1, [b"k"]) == [b"old"] and store.meta.format_v3()
+    finally:
+        await cluster.close()

@@ -15,11 +15,9 @@ from nokv.control import StoreOperation
 from nokv.errors import Unavailable
 from nokv.metaroot.events import RegionSplitCancelled, RegionSplitCommitted, RegionSplitPlanned, RootEvent
 from nokv.pb import admin_pb2
-from nokv.raftstore.service.client import PeerStores
 from nokv.raftstore.split import leader
 from nokv.raftstore.split.leader import Splitter
 from nokv.raftstore.split.sizes import region_size
-from nokv.raftstore.store_directory import Ability
 from tests.unit.raftstore.test_node import PLAIN, Client, Cluster, MemoryControl, seed
 
 MIDDLE = b"key-01000"
@@ -89,17 +87,6 @@ async def test_a_publication_that_fails_stays_visible_and_is_repeated(cluster: C
     cluster.control.refuses = None  # type: ignore[attr-defined]
     await cluster.start(1, address)
     await cluster.nodes[1].wait_until(lambda: RegionSplitCommitted in kinds(cluster), 10, "nobody tells the truth")
-
-
-async def test_an_older_store_in_the_region_is_named(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def abilities(self: PeerStores, address: str) -> set[Ability]:
-        return {Ability.PARTS}
-
-    monkeypatch.setattr(PeerStores, "abilities", abilities)
-    cluster.nodes[1].store.other_stores._able[Ability.SPLITS].discard(2)  # the real store 2 has answered already
-    with pytest.raises(grpc.aio.AioRpcError, match=r"store 2 at .* runs an earlier release"):
-        await split(cluster.clients[1])
-    assert kinds(cluster) == [] and cluster.nodes[1].regions()[0].end_key == b""
 
 
 async def test_without_a_coordinator_nothing_happens(cluster: Cluster) -> None:

@@ -22,7 +22,6 @@ from nokv.mvcc.requests import Step, StepKind, decode_answer, encode_step
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.raftstore.kv.transactions import StepQueue
 from nokv.raftstore.store import StoreOptions
-from nokv.raftstore.store_directory import Ability
 from tests.counts import sampled
 from tests.unit.raftstore.sim import Sim
 from tests.unit.raftstore.test_faults import fault
@@ -154,9 +153,6 @@ def run(directory: Path, seed: int, turns: int = 500) -> Bank:
         sim.expand(store_id, store_id * 100 + 1)
     for store in sim.stores.values():
         store.store.options = store.options = StoreOptions(log_entries_max=25, log_entries_slack=5)
-        for other in sim.stores:
-            if other != store.store_id:
-                store.store.other_stores.learn_abilities(other, Ability)
     sim.network.loss = sim.network.duplication = 0.02
     bank = Bank(sim, rng)
     callers = [Caller(bank) for _ in range(CALLERS)]

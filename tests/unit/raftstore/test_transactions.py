@@ -10,10 +10,9 @@ import pytest
 
 from nokv._ext.cluster import command
 from nokv._ext.cluster.mvcc import encode_key
-from nokv.errors import Busy, Corruption, KeyLocked, NotLeader, NotSupported, UsageError
+from nokv.errors import Corruption, KeyLocked, NotLeader, UsageError
 from nokv.mvcc.requests import Step, StepKind, decode_answer, encode_step
 from nokv.mvcc.steps import Answer, Outcome
-from nokv.raftstore.store_directory import Ability
 
 from .sim import Sim, SimStore
 
@@ -28,17 +27,9 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
     for store_id in (2, 3):
         sim.empty(store_id)
         sim.expand(store_id, 100 + store_id)
-    know_each_other(sim)
     yield sim
     sim.check()
     sim.close()
-
-
-def know_each_other(sim: Sim) -> None:
-    for store in sim.stores.values():
-        for other in sim.stores:
-            if other != store.store_id:
-                store.store.other_stores.learn_abilities(other, Ability)
 
 
 def step(kind: StepKind, start_ts: int, *keys: bytes, value: bytes | None = b"v", **more: Any) -> bytes:
@@ -116,12 +107,9 @@ def test_locks_are_known_after_a_restart_and_a_snapshot(sim: Sim) -> None:
     for store in sim.stores.values():
         store.db.flush()
         store.restart()
-    know_each_other(sim)
     assert isinstance(sim.get([b"k"])[0], KeyLocked)
     sim.remove(sim.stores[3].peer().peer_id) if not sim.stores[3].peer().is_leader else None
     sim.empty(4)
-    for store in sim.stores.values():
-        store.store.other_stores.learn_abilities(4, Ability)
     sim.expand(4, 400)
     assert sim.stores[4].store.locked_keys == sim.leader().store.locked_keys != set()
     do(sim, StepKind.COMMIT, START, b"k", ts=START + 100)
@@ -194,37 +182,9 @@ def test_a_stopped_leader_does_not_call_it_rolled_back(sim: Sim) -> None:
     assert isinstance(answer[0][0], NotLeader)
 
 
-def test_a_follower_asks_what_the_others_understand(tmp_path: Path) -> None:
-    """The follower may have to lead soon, because one of the others has died."""
-    sim, asked = Sim(tmp_path), []
-    sim.seed({})
-    sim.empty(2).store.on_unknown_abilities = asked.append
-    sim.expand(2, 102)
-    sim.settle()
-    assert not sim.stores[2].peer().is_leader
-    assert 1 in asked
-    sim.close()
-
-
-def test_an_older_store_is_named(tmp_path: Path) -> None:
-    sim = Sim(tmp_path)
-    sim.seed({})
-    sim.empty(2)
-    sim.expand(2, 102)
-    asked: list[int] = []
-    leader = sim.leader()
-    leader.store.on_unknown_abilities = asked.append
-    with pytest.raises(Busy, match="store 2 has not said"):
-        do(sim, StepKind.PREWRITE, START, b"k")
-    assert asked == [1]
-    leader.store.other_stores.learn_abilities(2, {Ability.PARTS})
-    with pytest.raises(NotSupported, match="store 2 of region 1 runs an earlier release"):
-        do(sim, StepKind.PREWRITE, START, b"k")
-    leader.store.other_stores.learn_abilities(2, Ability)
-    assert do(sim, StepKind.PREWRITE, START, b"k").outcome is Outcome.DONE
+def test_a_malformed_step_is_refused(sim: Sim) -> None:
     with pytest.raises(UsageError, match="malformed"):
-        sim.call(leader, write=True, commands=step(StepKind.PREWRITE, START, b"k")[:-1])
-    sim.close()
+        sim.call(sim.leader(), write=True, commands=step(StepKind.PREWRITE, START, b"k")[:-1])
 
 
 def test_a_damaged_lock_is_an_error_of_one_request(sim: Sim) -> None:

@@ -12,16 +12,14 @@ import pytest
 import nokv
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster.command import pack_scan, pack_writes, unpack_results
-from nokv.errors import NotSupported
 from nokv.mvcc.counting import present_version
 from nokv.mvcc.requests import StepKind, decode_answer
 from nokv.mvcc.steps import Answer, Outcome
-from nokv.raftstore.store_directory import Ability
 from tests.counts import sampled
 
 from .sim import Sim
 from .test_expiring import START_MS, tell_time
-from .test_transactions import know_each_other, step
+from .test_transactions import step
 
 LONG = b"L" * 3000
 
@@ -33,7 +31,6 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
     for store_id in (2, 3):
         sim.empty(store_id)
         sim.expand(store_id, 100 + store_id)
-    know_each_other(sim)
     tell_time(sim, START_MS)
     yield sim
     sim.check()
@@ -116,18 +113,6 @@ def test_a_transaction_beside_the_first_question(sim: Sim) -> None:
     assert get_versioned(sim, b"plain") == (b"new", 2)
 
 
-def test_a_store_of_an_earlier_release_is_named(tmp_path: Path) -> None:
-    sim = Sim(tmp_path)
-    sim.seed({b"plain": b"old"})
-    sim.empty(2)
-    sim.expand(2, 102)
-    for store in sim.stores.values():
-        store.store.other_stores.learn_abilities(3 - store.store_id, {Ability.PARTS})
-    with pytest.raises(NotSupported, match=r"store 2 .* earlier release"):
-        get_versioned(sim, b"plain")
-    sim.close()
-
-
 def test_promoted_values_that_expire_have_no_version(tmp_path: Path) -> None:
     """Each store expires these values by its own clock, so no version may depend on them."""
     sim = Sim(tmp_path)
@@ -202,7 +187,6 @@ def disturb(sim: Sim, rng: random.Random, clock: Clock, turn: int) -> None:
             if rng.random() < 0.5:
                 store.db.flush()
             store.restart()
-            know_each_other(sim)
         case 1:
             store.store.timestamps.safe_point = clock.ts
             sim.loop.run_for(1.5)
@@ -220,7 +204,6 @@ def disturb(sim: Sim, rng: random.Random, clock: Clock, turn: int) -> None:
         case 3:
             if len(sim.stores) == 3 and len(sim.leader().store.hosted()) == 1:
                 sim.expand(sim.empty(4).store_id, 104)
-                know_each_other(sim)
 
 
 def test_a_leader_does_not_rely_on_a_lost_entry_that_began_the_counting(sim: Sim) -> None:

@@ -14,7 +14,7 @@ from nokv.cli.confirm import ask_name, confirm_option, dry_run_option
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, note, output_option, table
 from nokv.cli.target import cluster_options, current_tls, current_tls_dir, load_cluster
-from nokv.control import FORMAT_V3, FORMATS
+from nokv.control import FORMATS
 
 if TYPE_CHECKING:
     from nokv.operator.leader import Waiter
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
 __all__ = ["upgrade"]
 
-CHECK_TIMEOUT_S = 30.0
 
 COMMANDS = {
     "status": ("nokv.cli.commands.cluster.upgrade:status", "Show each process's release and the enabled formats."),
@@ -41,7 +40,7 @@ COMMANDS = {
 
 @click.group(cls=LazyGroup, lazy=COMMANDS)
 def upgrade() -> None:
-    """Upgrade a running cluster: first the coordinators, then the meta-roots, then the stores, and last the format.
+    """Upgrade a running cluster: first the coordinators, then the meta-roots, and then the stores.
 
     \b
     Example:
@@ -73,20 +72,6 @@ def _upgrade(coordinators: list[str]) -> Upgrade:
     from nokv.operator.upgrade import Upgrade
 
     return Upgrade(coordinators, current_tls())
-
-
-def _check_reserved_unused(coordinators: list[str]) -> None:
-    from nokv.client import AsyncClusterClient
-    from nokv.client.families import check_reserved_unused
-    from nokv.client.loop_thread import LoopThread
-
-    tls = current_tls()  # The loop's thread has no click context.
-
-    async def check() -> None:
-        async with AsyncClusterClient(coordinators, timeout_s=CHECK_TIMEOUT_S, tls_dir=tls) as db:
-            await check_reserved_unused(db.backend)
-
-    LoopThread.shared().run(check())
 
 
 @click.command()
@@ -172,14 +157,14 @@ def restart(directory: str, waiter: Waiter, output: str) -> None:
 def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, waiter: Waiter, output: str) -> None:
     """Enable FORMAT permanently. This is refused until every process supports it.
 
+    A cluster enables cluster-v2 and cluster-v3 by itself once all its processes run this release.
+
     \b
     Example:
-      nokv upgrade enable cluster-v2 --db 10.0.0.1:2379
+      nokv upgrade enable cluster-v3 --db 10.0.0.1:2379
     """
 
     def agreed() -> bool:
-        if name == FORMAT_V3:
-            _check_reserved_unused(coordinators)
         note(f"{name} can be switched on. After that, no process can go back to release {FORMATS[name]}.")
         if not dry_run:
             ask_name(name, confirm)

@@ -346,18 +346,23 @@ async def _coordinator(
     options: dict[str, Any],
     daemon: DaemonOptions,
 ) -> None:
-    from nokv.coordinator.server import CoordinatorConfig, CoordinatorServer
+    from nokv.cli.commands.servers.upgrading import UpgradingCoordinator
+    from nokv.coordinator.server import CoordinatorConfig
     from nokv.metaroot.server import ServerPorts
 
     config = CoordinatorConfig(
         coordinator_id=coordinator_id, address=addr, root_peers=roots or None, workdir=workdir, **options
     )
-    server = CoordinatorServer(config, ports=ServerPorts.over(daemon.tls, daemon.limits))
+    server = UpgradingCoordinator(config, ports=ServerPorts.over(daemon.tls, daemon.limits))
 
     def waits_for() -> str:
-        return "" if server.node is not None and server.node.stats()["holder"] else "no coordinator holds the lease"
+        held = server.node is not None and server.node.stats()["holder"]
+        return server.waits_for or ("" if held else "no coordinator holds the lease")
 
-    await run_daemon(server, lambda: f"coordinator id={coordinator_id} addr={addr}", daemon, waits_for, prompt=True)
+    ready = f"coordinator id={coordinator_id} addr={addr}"
+    await run_daemon(server, lambda: ready, daemon, waits_for, server.refused, prompt=True)
+    if server.refusal is not None:
+        raise server.refusal
 
 
 @configurable("serve")

@@ -1,0 +1,82 @@
+"""A coordinator that finishes the upgrade of a cluster which an earlier release has left without cluster-v3."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from nokv.control import FORMAT_V3
+from nokv.coordinator.node import Freshness
+from nokv.coordinator.server import CoordinatorConfig, CoordinatorServer
+from nokv.errors import MemberRefused, NoKVError
+from nokv.metaroot.server import ServerPorts
+
+__all__ = ["UpgradingCoordinator"]
+
+FIRST_VIEW_S = 1.0
+"""How long the start waits for the meta-root, so that a refusal comes before the process reports that it is ready."""
+RETRY_S = 0.5
+
+logger = logging.getLogger("nokv.coordinator")
+
+
+class UpgradingCoordinator(CoordinatorServer):
+    """A coordinator that switches the formats on. It sets `refused` and `refusal` if it meets an earlier release."""
+
+    def __init__(self, config: CoordinatorConfig, *, ports: ServerPorts) -> None:
+        super().__init__(config, ports=ports)
+        self.refused = asyncio.Event()
+        self.refusal: MemberRefused | None = None
+        self.waits_for = ""
+        self._upgrading: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        await super().start()
+        assert self.node is not None
+        with suppress(TimeoutError, NoKVError):  # `_upgrade` tries again
+            await asyncio.wait_for(self.node.ensure(Freshness.STRONG), FIRST_VIEW_S)
+        if self.node.view.truth.stores:  # a new cluster has none, and its meta-root switches the formats on
+            await self._attempt()
+        self._upgrading = asyncio.create_task(self._upgrade())
+
+    async def stop(self) -> None:
+        if self._upgrading is not None:
+            self._upgrading.cancel()
+        await super().stop()
+
+    async def _upgrade(self) -> None:
+        assert self.node is not None
+        try:
+            while not self.node.view.truth.format_v3:
+                await asyncio.sleep(RETRY_S)
+                await self._attempt()
+        except MemberRefused as error:
+            self.refusal = error
+            self.refused.set()
+        self.waits_for = ""
+
+    async def _attempt(self) -> None:
+        assert self.node is not None
+        if self.node.view.truth.format_v3:
+            return
+        try:
+            await self.node.ensure(Freshness.STRONG)
+        except NoKVError as error:
+            logger.debug("the formats of the cluster are not known yet: %s", error)
+            return
+        if not self.node.view.truth.format_v3 and (obstacle := await self._finish()):
+            waits_for = f"the format {FORMAT_V3} is not on yet, so no store serves: {obstacle}"
+            if waits_for != self.waits_for:
+                logger.warning("%s", waits_for)
+            self.waits_for = waits_for
+
+    async def _finish(self) -> str:
+        from nokv.operator.upgrade import Upgrade
+
+        try:
+            return await asyncio.to_thread(Upgrade([self.address], self._ports.tls).finish)
+        except MemberRefused:
+            raise
+        except NoKVError as error:
+            return str(error)
