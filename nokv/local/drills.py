@@ -24,7 +24,7 @@ from nokv.errors import NoKVError, UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.local.expectations import Expectation, Observer
 from nokv.local.faults import check_fault, inflict
-from nokv.local.reports import DrillReport, DrillStep
+from nokv.local.reports import DrillReport, DrillStepRow
 
 __all__ = ["HOLD_S", "HOLD_S_MAX", "Drill", "DrillStep"]
 
@@ -62,7 +62,9 @@ class Drill:
         self._ending = threading.Event()
 
     def report(self) -> DrillReport:
-        steps = [DrillStep(expected=s.expected, state=s.state, seen=s.seen, after_s=s.after_s) for _, s in self._steps]
+        steps = [
+            DrillStepRow(expected=s.expected, state=s.state, seen=s.seen, after_s=s.after_s) for _, s in self._steps
+        ]
         return DrillReport(
             fault=self.fault, process=self.name, who=self.who, state=self.state, error=self.error, steps=steps
         )

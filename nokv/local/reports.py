@@ -46,7 +46,7 @@ def as_status(overview: Overview) -> ClusterStatus:
     return cast(ClusterStatus, overview)
 
 
-class DrillStep(TypedDict):
+class DrillStepRow(TypedDict):
     expected: str
     state: str
     seen: str
@@ -59,7 +59,7 @@ class DrillReport(TypedDict):
     who: str
     state: str
     error: str
-    steps: list[DrillStep]
+    steps: list[DrillStepRow]
 
 
 class ReplicaDigest(TypedDict):
