@@ -60,9 +60,10 @@ def dump_of(machine: Machine) -> Dump:
 
 def _changes(keyspace: Keyspace) -> Iterator[Change]:
     """Yield the changes that would remain after a complete sweep."""
+    kept_from = 0 if keyspace.is_swept(keyspace.compacted) else keyspace.compacted
     for position, key, record in keyspace.history(b""):
         revision, sub = POSITION.unpack(position)
-        if revision >= keyspace.compacted or (keyspace.head_at(key, keyspace.compacted) or b"").startswith(position):
+        if revision >= kept_from or (keyspace.head_at(key, keyspace.compacted) or b"").startswith(position):
             _, created, version, lease, _ = RECORD.unpack_from(record)
             yield Change(revision, sub, key, not version, value_of(key, record), created, version, lease)
 

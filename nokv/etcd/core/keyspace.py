@@ -16,7 +16,7 @@ response depends on its progress.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import islice, repeat
 from struct import Struct
 
 from nokv.errors import Corruption
@@ -49,13 +49,15 @@ Its fields are the previous version's position, create revision, version (0 for 
 _COUNTERS = Struct(">Qq12sQQ")
 _LEASE = Struct(">q")
 _NO_POSITION = bytes(POSITION.size)
-_NO_VERSION = bytes(8)
+_NO_VERSION = _NO_LEASE = bytes(8)
+_DELETED = bytes(24)  # no create revision, version or lease
 
 SLICE_KEYS = 100
 """The number of keys in one slice of a range read."""
 COUNTED_PER_UNIT = 8
 """Counting this many keys costs as much as reading one."""
 COUNTS_MAX = 256
+DELETED_TOGETHER_MIN = 8
 OPEN_END = b"\0"
 """The range end that means all keys from the start on. An empty end means only the start key."""
 
@@ -147,11 +149,19 @@ class Keyspace:
         return 0 < revision < self.revision + bool(self.changes)
 
     def slices(
-        self, key: bytes, end: bytes, revision: int = 0, *, size: int = SLICE_KEYS, names_only: bool = False
+        self,
+        key: bytes,
+        end: bytes,
+        revision: int = 0,
+        *,
+        size: int = SLICE_KEYS,
+        size_max: int = 0,
+        names_only: bool = False,
     ) -> Iterator[Heads]:
         """Yield the heads of a range in slices, which may be empty. The caller may delete keys that were yielded.
 
         With `names_only`, the heads may belong to later versions, which saves a lookup for each changed key.
+        With `size_max`, each slice is twice as large as the last, up to that size.
         """
         if not end:
             yield self.heads(key, end, revision)
@@ -178,7 +188,7 @@ class Keyspace:
             yield found
             if not following:
                 return
-            key = following
+            key, size = following, max(size, min(2 * size, size_max))
 
     def count(self, key: bytes, end: bytes, revision: int) -> Steps[int]:
         total, size = 0, SLICE_KEYS * COUNTED_PER_UNIT
@@ -265,9 +275,27 @@ class Keyspace:
             _, _, created, version, _ = HEAD.unpack(old)
             self.write(key, value, created, version + 1, lease, old)
 
-    def delete(self, heads: Iterable[tuple[bytes, bytes]]) -> None:
-        for row, old in heads:
-            self.write(row[1:], b"", 0, 0, 0, old)
+    def delete(self, heads: Heads) -> None:
+        """Delete keys. Many are written one kind of row after the other, which is faster for the engine."""
+        if len(heads) < DELETED_TOGETHER_MIN:
+            for row, old in heads:
+                self.write(row[1:], b"", 0, 0, 0, old)
+            return
+        pending, revision = self.rows.pending, self.revision + 1
+        rows, olds = zip(*heads, strict=True)
+        keys = [row[1:] for row in rows]
+        sized_keys = [len(key).to_bytes(2) + key for key in keys]
+        positions = list(map(POSITION.pack, repeat(revision), range(self.changes, self.changes + len(keys))))
+        records = list(map(b"".join, zip([old[:12] for old in olds], repeat(_DELETED), sized_keys)))
+        pending.update({b"a" + old[28:] + row[1:]: None for row, old in heads if old[28:] != _NO_LEASE})
+        pending.update(zip(map(b"d".__add__, keys), positions, strict=True))
+        pending.update(zip(rows, repeat(None)))
+        pending.update(zip(map(b"".join, zip(repeat(b"o"), sized_keys, positions)), olds, strict=True))
+        pending.update(zip(map(b"r".__add__, positions), records, strict=True))
+        self.events += zip(repeat(revision), keys, records)
+        self.key_count -= len(keys)
+        self.size_bytes += sum(map(len, records))
+        self.changes += len(keys)
 
     def write(self, key: bytes, value: bytes, created: int, version: int, lease: int, old: bytes | None) -> None:
         """Record one change. Version 0 deletes the key."""

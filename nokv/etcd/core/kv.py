@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = ["KeyValues"]
 
+DELETED_AT_ONCE_MAX = 1000
 _Plan = tuple[bool, list[tuple[str, Any]]]
 """Whether the comparisons succeeded, and the chosen operations. A nested transaction appears as its own plan."""
 
@@ -153,7 +154,7 @@ class KeyValues:
     def delete(self, request: pb.DeleteRangeRequest, *, answers: bool = True) -> Steps[list[bytes]]:
         keyspace, count = self._keyspace, 0
         previous: list[bytes] = []
-        for heads in keyspace.slices(request.key, request.range_end):
+        for heads in keyspace.slices(request.key, request.range_end, size_max=DELETED_AT_ONCE_MAX):
             keyspace.delete(heads)
             count += len(heads)
             yield len(heads)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
 from typing import IO
 
 from nokv.errors import Corruption, InvariantError
@@ -24,6 +25,8 @@ PAGE_BYTES = 4096
 PAGE_SIZES = tuple(1 << bits for bits in range(9, 17))
 DEPTH_MAX = 32
 NODE_BYTES_MAX = 256 << 20
+LEAF_PAGES = 8
+"""A leaf that is written fills at least this many pages, so that values of a few KiB leave little of them empty."""
 CHILDREN = 100
 """The fan-out of the branch pages that are written. This many of etcd's revision keys fit into one page."""
 
@@ -165,12 +168,12 @@ class _Writer:
     def _runs(self, pairs: Pairs) -> Iterator[list[tuple[bytes, bytes]]]:
         """Yield the pairs for each leaf page."""
         run: list[tuple[bytes, bytes]] = []
-        size = _PAGE.size
+        size, least_bytes = _PAGE.size, (LEAF_PAGES - 1) * self._page_bytes
         for key, value in pairs:
             if run and key <= run[-1][0]:
                 raise InvariantError(f"key {key!r} of a bucket is out of order")
             more = _ELEMENT_BYTES + len(key) + len(value)
-            if len(run) >= 2 and more > -size % self._page_bytes:
+            if size > least_bytes and len(run) >= 2 and more > -size % self._page_bytes:
                 yield run
                 run, size = [], _PAGE.size
             run.append((key, value))
@@ -178,11 +181,11 @@ class _Writer:
         yield run
 
     def _leaf(self, pairs: list[tuple[bytes, bytes]], flags: int) -> tuple[bytes, int]:
-        elements, data = bytearray(), bytearray()
-        for index, (key, value) in enumerate(pairs):
-            elements += _LEAF.pack(flags, (len(pairs) - index) * _ELEMENT_BYTES + len(data), len(key), len(value))
-            data += key + value
-        return pairs[0][0] if pairs else b"", self.page(LEAF, len(pairs), bytes(elements + data))
+        elements, distance = [], len(pairs) * _ELEMENT_BYTES
+        for key, value in pairs:
+            elements.append(_LEAF.pack(flags, distance, len(key), len(value)))
+            distance += len(key) + len(value) - _ELEMENT_BYTES
+        return pairs[0][0] if pairs else b"", self.page(LEAF, len(pairs), b"".join(chain(elements, *pairs)))
 
     def _branch(self, children: list[tuple[bytes, int]]) -> tuple[bytes, int]:
         elements, data = bytearray(), bytearray()

@@ -18,7 +18,7 @@ from nokv.rpc.http2.status import RpcError, StatusCode
 
 __all__ = ["SnapshotService"]
 
-BLOB_BYTES = 32 << 10
+BLOB_BYTES = 256 << 10
 CALLS_MAX = 4
 """Maximum number of concurrent calls. Each uses an anonymous temporary file in the member's directory."""
 

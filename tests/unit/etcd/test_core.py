@@ -299,3 +299,19 @@ def test_a_huge_change_leaves_the_watchers_of_few_of_its_keys_current(store: Sto
     store.apply((Op.COMPACT, arguments(store.keyspace.revision)))
     for stream, keys in zip(streams, wanted.values(), strict=True):
         assert [event.kv.key for one in drain(stream) for event in one.events] == keys and stream.watchers
+
+
+def test_deleting_keys_together_writes_the_rows_of_deleting_them_singly(tmp_path: Path) -> None:
+    results = []
+    for name, size in (("together", 50), ("singly", 1)):
+        with closing(Store(tmp_path / name)) as store:
+            keyspace = store.keyspace
+            for count in range(50):
+                keyspace.put(b"k" * count + b"!", b"v", (count % 3 - 1) << 8, None)
+            keyspace.finish()
+            heads = keyspace.heads(b"\0", b"\0")
+            for at in range(0, len(heads), size):
+                keyspace.delete(heads[at : at + size])
+            keyspace.finish()
+            results.append((store.machine.take_rows(), keyspace.events))
+    assert results[0] == results[1]
