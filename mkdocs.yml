@@ -46,6 +46,7 @@ nav:
           - docs/migration.md
           - docs/client.md
           - docs/operations.md
+          - docs/deployment.md
           - docs/security.md
           - docs/monitoring.md
           - docs/dashboard.md
