@@ -8,6 +8,8 @@ import os
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -30,6 +32,7 @@ from tests.sim.control.host import VirtualLoop
 from tests.support.waiting import until
 
 JOBS = int(os.environ.get("CELERY_JOBS", 10_000))
+WORKERS = 8
 
 
 def test_a_gateway_that_loses_its_cluster_sends_its_clients_to_another():
@@ -92,28 +95,19 @@ def test_redis_py_and_ioredis_leave_a_gateway_that_hangs(tmp_path):
 
 @pytest.mark.e2e
 @pytest.mark.long
-@pytest.mark.timeout(1500)
+@pytest.mark.timeout(3000)
 def test_celery_loses_no_job_while_each_gateway_and_the_leading_store_are_killed(tmp_path):
-    """A gateway is killed while a job runs. If it died between a pop and its reply, that job would be lost."""
+    """A gateway is killed while every worker runs a job. If it dies between a pop and its reply, that job is lost."""
     ports, done = free_ports(2), tmp_path / "done"
-    url, holds = ";".join(f"sentinel://127.0.0.1:{port}/1" for port in ports), [JOBS // 4, JOBS // 2]
-    worker = [
-        "-m",
-        "celery",
-        "-A",
-        "tests.redis_gateway.celery_app",
-        "worker",
-        "--pool",
-        "solo",
-        "--without-mingle",
-        "--without-gossip",
-    ]
+    url = ";".join(f"sentinel://127.0.0.1:{port}/1" for port in ports)
+    holds = [range(first, first + WORKERS) for first in (JOBS // 4, JOBS // 2)]
+    worker = "-m celery -A tests.redis_gateway.celery_app worker --pool solo --without-mingle --without-gossip"
 
     def start(port):
         return stack.enter_context(Gateway("--dir", tmp_path / "c", "--addr", f"127.0.0.1:{port}"))
 
     def finished():
-        assert process.poll() is None
+        assert all(process.poll() is None for process in workers)
         return set(map(int, done.read_text().split()))
 
     def leads(store):
@@ -123,17 +117,20 @@ def test_celery_loses_no_job_while_each_gateway_and_the_leading_store_are_killed
     done.touch()
     with cluster_of(tmp_path / "c", 3) as cluster, contextlib.ExitStack() as stack:
         gateways = [start(port) for port in ports]
-        with make_app(url) as app:
-            for number in range(JOBS):
-                app.send_task("note", (number, str(tmp_path), number in holds), ignore_result=True)
-        process = stack.enter_context(running(sys.executable, *worker, env=os.environ | {"BROKER": url}))
-        for at, number in enumerate(holds):
-            until((tmp_path / f"started-{number}").exists, limit_s=600)
+        with make_app(url) as app, ThreadPoolExecutor(10) as senders:
+            jobs = ((number, str(tmp_path), number in holds[0] or number in holds[1]) for number in range(JOBS))
+            assert all(senders.map(partial(app.send_task, "note", ignore_result=True), jobs))
+        words, variables = [sys.executable, *worker.split()], os.environ | {"BROKER": url}
+        workers = [stack.enter_context(running(*words, f"--hostname=w{n}", env=variables)) for n in range(WORKERS)]
+        for at, numbers in enumerate(holds):
+            for number in numbers:
+                until((tmp_path / f"started-{number}").exists, limit_s=600)
             with Wire(ports[at]) as wire:
                 assert b"cmdstat_brpop" in wire("INFO commandstats")
             gateways[at].kill()
-            (tmp_path / f"killed-{number}").touch()
-            until(lambda number=number: len(finished()) > number + 50, limit_s=600)
+            for number in numbers:
+                (tmp_path / f"killed-{number}").touch()
+            until(lambda numbers=numbers: len(finished()) > numbers.stop + 200, limit_s=600)
             gateways[at] = start(ports[at])
         until(lambda: len(finished()) > JOBS * 3 // 4, limit_s=600)
         cluster.kill(until(lambda: next(filter(leads, cluster.role("store")), None)).name)

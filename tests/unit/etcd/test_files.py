@@ -8,7 +8,7 @@ import struct
 import pytest
 
 from nokv.errors import Corruption
-from nokv.etcd.core.dump import Dump
+from nokv.etcd.core.dump import Change, Dump
 from nokv.etcd.files.bbolt import PAGE_BYTES, write_database
 from tests.fuzz.etcd_files import DUMP, database_of, parse_snapshot, snapshot_of
 
@@ -40,7 +40,8 @@ def test_either_meta_page_is_enough() -> None:
 
 
 def test_a_branch_that_points_to_itself() -> None:
-    data = bytearray(snapshot_of(DUMP))
+    changes = [Change(n, 0, b"k", False, bytes(PAGE_BYTES), 2, n) for n in range(2, 30)]
+    data = bytearray(snapshot_of(Dump(30, 0, changes)))
     (root,) = struct.unpack_from("<Q", database_of(bytes(data)).buckets[b"key"])
     struct.pack_into("<Q", data, root * PAGE_BYTES + 24, root)
     with pytest.raises(Corruption, match="used twice"):
