@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, decode_batch, expiry_after
 from nokv.api.arguments import as_bytes, check_sequence, check_version, deleted_range, missing_key, scan_range
 from nokv.api.derived import MISSING, update_batches
-from nokv.api.types import Buffer, BytesLike, Isolation, Pairs, Ttl
+from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.absent import AbsentMethods
 from nokv.client.arguments import ReadFrom, Versions, are_unique, from_follower
 from nokv.client.backend import Backend
@@ -315,7 +315,9 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         point = ReadPoint(self.backend, hold=Hold(timestamp))
         return AsyncClusterSnapshot(self.backend, self.reads_from_follower, point)
 
-    def watch(self, *, prefix: Buffer = b"", family: Any = None, after: int | None = None) -> AsyncClusterWatcher:
+    def watch(
+        self, *, prefix: Buffer = b"", family: FamilyLike = None, after: int | None = None
+    ) -> AsyncClusterWatcher:
         """Return an iterator of the changes to keys with this prefix, in commit order.
 
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import threading
-from typing import Any
 from weakref import WeakValueDictionary
 
 from nokv._ext.base.batch import ForeignFamily
 from nokv.api.arguments import is_empty
-from nokv.api.types import Range
+from nokv.api.types import FamilyLike, Range
 from nokv.client.backend import Backend
 from nokv.errors import Conflict, NotFound, UsageError
 from nokv.keyspace import (
@@ -51,7 +50,7 @@ _in_batches: WeakValueDictionary[int, BatchFamily] = WeakValueDictionary()
 _batch_mutex = threading.Lock()
 
 
-def family_of(backend: Backend, family: Any) -> Family:
+def family_of(backend: Backend, family: FamilyLike) -> Family:
     """Interpret the argument `family=` of a transaction or batch."""
     if family is None or (isinstance(family, (str, int)) and family in (PLAIN_NAME, 0)):
         return backend.plain

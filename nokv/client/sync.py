@@ -6,9 +6,9 @@ import contextlib
 import os
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Self, TypeVar, cast
 
-from nokv.api.types import Buffer, Isolation
+from nokv.api.types import Buffer, FamilyLike, Isolation
 from nokv.client.absent import AbsentMethods
 from nokv.client.arguments import ReadFrom, Versions
 from nokv.client.base import ATTEMPTS_MAX, AsyncClient
@@ -102,7 +102,7 @@ class ClusterClient(BlockingWrites, AbsentMethods):
 
         return ClusterSnapshot(self._live, self._live().run(take()))
 
-    def watch(self, *, prefix: Buffer = b"", family: Any = None, after: int | None = None) -> ClusterWatcher:
+    def watch(self, *, prefix: Buffer = b"", family: FamilyLike = None, after: int | None = None) -> ClusterWatcher:
         """Return an iterator of the changes to keys with this prefix, in commit order.
 
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""

@@ -17,7 +17,7 @@ from nokv.api.arguments import as_bytes, check_isolation, deleted_range, is_empt
 from nokv.api.buffer import ABSENT, PAUSE, PendingWrites, Walk, merge
 from nokv.api.derived import DONE, AsyncTransactionMethods, Done
 from nokv.api.typed_method import async_transaction_typed
-from nokv.api.types import Buffer, BytesLike, Isolation, Pairs, Ttl
+from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.arguments import check_step_sizes, is_small
 from nokv.client.backend import RUN_AGAIN, Backend, Commit, Pair, Scan
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
@@ -136,15 +136,15 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
     # -- reads --------------------------------------------------------------------------------------------------------
     @overload
-    async def get(self, key: Buffer, *, family: Any = None) -> bytes | None: ...
+    async def get(self, key: Buffer, *, family: FamilyLike = None) -> bytes | None: ...
     @overload
-    async def get(self, key: Buffer, default: _D, *, family: Any = None) -> bytes | _D: ...
-    async def get(self, key: Buffer, default: Any = None, *, family: Any = None) -> Any:
+    async def get(self, key: Buffer, default: _D, *, family: FamilyLike = None) -> bytes | _D: ...
+    async def get(self, key: Buffer, default: Any = None, *, family: FamilyLike = None) -> Any:
         """Return the value of `key` as this transaction sees it, or `default`."""
         (value,) = await self.get_many([key], family=family)
         return default if value is None else value
 
-    async def get_many(self, keys: Iterable[Buffer], *, family: Any = None) -> list[bytes | None]:
+    async def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key."""
         point = self._check()
         space = self.backend.plain if family is None else await self.keyspace(family)
@@ -167,11 +167,11 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             found.update(zip(missing, values, strict=True))
         return [found[key] for key in wanted]
 
-    async def contains(self, key: Buffer, *, family: Any = None) -> bool:
+    async def contains(self, key: Buffer, *, family: FamilyLike = None) -> bool:
         """Return True if `key` has a value."""
         return await self.get(key, family=family) is not None
 
-    async def ttl(self, key: Buffer, *, family: Any = None) -> int | None:
+    async def ttl(self, key: Buffer, *, family: FamilyLike = None) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
         if await self.get(key, family=family) is None:
             raise missing_key(key)
@@ -197,7 +197,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         limit: int | None = None,
         keys: bool = True,
         values: bool = True,
-        family: Any = None,
+        family: FamilyLike = None,
     ) -> AsyncClusterScan:
         """Iterate over pairs in key order, including this transaction's writes so far.
 
@@ -255,7 +255,13 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
     # -- writes -------------------------------------------------------------------------------------------------------
     def put(
-        self, key: Buffer, value: BytesLike, family: Any = None, *, ttl: Ttl = None, expires_at_ms: int | None = None
+        self,
+        key: Buffer,
+        value: BytesLike,
+        family: FamilyLike = None,
+        *,
+        ttl: Ttl = None,
+        expires_at_ms: int | None = None,
     ) -> None:
         """Store `value` under `key` at the commit. The transaction itself sees it at once.
 
@@ -272,12 +278,12 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             check_step_sizes([(key, value)])
         self._pending(self._name(family), 1).write(key, value, expires_at_ms or None)
 
-    def put_many(self, pairs: Pairs, family: Any = None, *, ttl: Ttl = None) -> None:
+    def put_many(self, pairs: Pairs, family: FamilyLike = None, *, ttl: Ttl = None) -> None:
         """Store all pairs at the commit. If one is malformed, raise UsageError and store none."""
         expiry = self._expiry(ttl)
         self._write(checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs), family, expiry)
 
-    def delete(self, key: Buffer, family: Any = None) -> None:
+    def delete(self, key: Buffer, family: FamilyLike = None) -> None:
         """Delete `key` at the commit. It need not exist."""
         self._check()
         self._write([(as_bytes(key), None)], family, None)
@@ -286,7 +292,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         self,
         start: Buffer | None = None,
         end: Buffer | None = None,
-        family: Any = None,
+        family: FamilyLike = None,
         *,
         prefix: Buffer | None = None,
     ) -> Done:
@@ -300,7 +306,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             self._pending(name, 1).erase(first, last)
         return DONE
 
-    def clear(self, family: Any = None) -> Done:
+    def clear(self, family: FamilyLike = None) -> Done:
         """Delete every key, as `delete_range()` does."""
         return self.delete_range(family=family)
 
@@ -308,7 +314,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         point = self._check()
         return None if ttl is None else -expiry_after(int((point.clock() - self._created_s) * 1000) + 1, ttl)
 
-    def _write(self, writes: list[Any], family: Any, expiry: int | None) -> None:
+    def _write(self, writes: list[Any], family: FamilyLike, expiry: int | None) -> None:
         self._check()
         check_step_sizes(writes)
         pending = self._pending(self._name(family), len(writes))
@@ -323,7 +329,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         return pending
 
     # -- families -----------------------------------------------------------------------------------------------------
-    def _name(self, family: Any) -> str:
+    def _name(self, family: FamilyLike) -> str:
         """Return the name of `family`, and remember which keyspace the name stands for in this transaction."""
         if family is None:
             return PLAIN_NAME
@@ -347,7 +353,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             return family in self.backend.family_names
         return isinstance(self._spaces.get(family), Keyspace)
 
-    async def keyspace(self, family: Any) -> Keyspace:
+    async def keyspace(self, family: FamilyLike) -> Keyspace:
         """Return the keyspace of `family`. A name or id is looked up once. Raise NotFound."""
         space = family_of(self.backend, family)
         if not isinstance(space, Keyspace):
