@@ -1,4 +1,4 @@
-"""The sections of docs/operations.md about systemd, containers and upgrades, with the real earlier releases.
+"""The manual's sections about systemd, containers and upgrades, with the real earlier releases.
 
 The releases are built from git history, unless NOKV_RELEASES names a folder with one environment per version.
 Three folders stand for three machines. `systemctl` and `docker run` start the command lines of examples/deploy.
@@ -76,7 +76,8 @@ def away_from_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 def blocks(title: str) -> list[list[str]]:
     """Return the commands of each code block in a section."""
-    section = (ROOT / "docs/operations.md").read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
+    pages = (ROOT / "docs/operations.md").read_text() + (ROOT / "docs/upgrading.md").read_text()
+    section = pages.split(f"\n## {title}\n")[1].split("\n## ")[0]
     return [re.split(r"\n| && ", block.replace("\\\n", "").strip()) for block in section.split("```")[1::2]]
 
 
