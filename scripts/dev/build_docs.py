@@ -29,7 +29,7 @@ def stage(pages: Path) -> None:
         shutil.copytree(ROOT / folder, pages / folder, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "nokv/dashboard/static/icon.svg"):
         shutil.copy(ROOT / name, pages)
-    for folder in (pages / "examples", *(path for path in (pages / "examples").iterdir() if path.is_dir())):
+    for folder in (pages / "examples", *(path for path in (pages / "examples").rglob("*") if path.is_dir())):
         _write_listing(folder)
     for page in pages.rglob("*.md"):
         _adapt(page)
@@ -47,7 +47,7 @@ def _write_listing(folder: Path) -> None:
         elif path.suffix == ".json":
             parts.append(f"## {path.name}\n\n[Download it]({path.name}).")
         else:
-            language = {".py": "python", ".yml": "yaml"}.get(path.suffix, "ini")
+            language = {".py": "python", ".yml": "yaml", ".yaml": "yaml"}.get(path.suffix, "ini")
             parts.append(f"## {path.name}\n\n````{language}\n{path.read_text('utf-8')}````")
     (folder / "README.md").write_text("\n\n".join(parts) + "\n", "utf-8")
 
