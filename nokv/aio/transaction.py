@@ -10,7 +10,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast, overload
 from nokv.aio.handles import AsyncFamily
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host, copy_signature
-from nokv.api.derived import DONE, MISSING, Done
+from nokv.api.derived import DONE, Done
 from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import BytesLike, FamilyLike, Pairs, Ttl
 from nokv.engine.transaction import Transaction
@@ -78,10 +78,10 @@ class AsyncTransaction:
     @overload
     async def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
     @overload
-    async def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
-    async def pop(self, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
+    async def pop(self, key: Buffer, default: D, /, *, family: FamilyLike = None) -> bytes | D: ...
+    async def pop(self, key: Buffer, *default: Any, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If there is none, return the default, or raise NotFound."""
-        return await self._blocking(lambda txn: txn.pop(key, default, family=_plain(family)))
+        return await self._blocking(lambda txn: txn.pop(key, *default, family=_plain(family)))
 
     scan = _scanning(Transaction.scan)
     count = _threaded(Transaction.count)
