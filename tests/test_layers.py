@@ -141,7 +141,7 @@ NETWORK_FILES = frozenset(
         "nokv/raftstore/membership/stale_peers.py",
         "nokv/raftstore/merge/leader.py",
         "nokv/raftstore/node.py",
-        "nokv/raftstore/service/client.py",
+        "nokv/raftstore/peer_stores.py",
         "nokv/raftstore/service/explain.py",
         "nokv/raftstore/service/handlers.py",
         "nokv/raftstore/service/replies.py",
@@ -290,6 +290,19 @@ def test_arrows_point_down() -> None:
         if ROW[target] > ROW[folder] or (ROW[target] == ROW[folder] and not imported.typing_only):
             wrong.append(f"{imported}: {target} is not below {folder}")
     _report(wrong)
+
+
+def test_the_folders_of_raftstore_have_an_order() -> None:
+    """A folder imports only earlier ones when it runs. It may name the types of the parts that the store gives it."""
+    order = ["kv", "membership", "split", "merge", "lifecycle", "control", "service"]
+    assert sorted(order) == sorted(path.parent.name for path in (ROOT / "nokv/raftstore").glob("*/__init__.py"))
+
+    def rank(module: str) -> int | None:
+        parts = module.split(".")
+        return order.index(parts[2]) if parts[1:2] == ["raftstore"] and parts[2:] and parts[2] in order else None
+
+    ranked = [(one, rank(_module(one.path)), rank(one.module)) for one in _imports() if not one.typing_only]
+    _report([str(one) for one, own, other in ranked if own is not None and other is not None and other > own])
 
 
 def test_no_module_imports_itself_through_others() -> None:

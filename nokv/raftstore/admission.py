@@ -24,16 +24,16 @@ from nokv.mvcc.changes import SCAN_CHANGES
 from nokv.mvcc.requests import Step, StepKind, check_step, decode_step
 from nokv.raftstore.checked_reads import CheckedReads, RegionRead
 from nokv.raftstore.context import StoreContext
+from nokv.raftstore.diagnostics import (
+    AdmissionKind,
+    AdmissionOutcome,
+    admission_outcome,
+)
 from nokv.raftstore.kv.cleanup import CommitCleanup
 from nokv.raftstore.kv.parts import BATCH_BYTES_MAX
 from nokv.raftstore.kv.requests import KvRequest, Outlet, Reply
 from nokv.raftstore.kv.scans import SCAN_GROUP_MAX
 from nokv.raftstore.peer import StorePeer
-from nokv.raftstore.service.diagnostics import (
-    AdmissionKind,
-    AdmissionOutcome,
-    admission_outcome,
-)
 from nokv.raftstore.watchers import Watchers
 
 __all__ = ["Admission"]

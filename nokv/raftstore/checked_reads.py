@@ -17,11 +17,11 @@ from nokv._ext.sst.residency import without_waiting
 from nokv.errors import KeyLocked
 from nokv.raft.config import ReadMode
 from nokv.raftstore.context import StoreContext
+from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome
 from nokv.raftstore.kv.calls import KvRequest
 from nokv.raftstore.kv.reads import NEVER_MS
 from nokv.raftstore.kv.scans import ANSWER_BYTES_MAX
 from nokv.raftstore.peer import StorePeer
-from nokv.raftstore.service.diagnostics import AdmissionKind, AdmissionOutcome
 from nokv.timestamps import physical_ms
 
 __all__ = ["CheckedReads", "RegionRead"]

@@ -17,6 +17,9 @@ from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, MVCC_FAMILIES
 from nokv.mvcc.locks import LockedKeys
 from nokv.raftstore.control.leaders import Leaders
 from nokv.raftstore.control.outbox import Publisher
+from nokv.raftstore.diagnostics import (
+    Diagnostics,
+)
 from nokv.raftstore.kv.timestamps import HeardTimestamps
 from nokv.raftstore.kv.tracer import Tracer
 from nokv.raftstore.localmeta import LocalMeta
@@ -25,9 +28,6 @@ from nokv.raftstore.membership.removal import RemovedReplicas
 from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.peer import StorePeer
 from nokv.raftstore.router import Router
-from nokv.raftstore.service.diagnostics import (
-    Diagnostics,
-)
 from nokv.raftstore.store_directory import StoreDirectory
 
 if TYPE_CHECKING:

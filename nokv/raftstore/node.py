@@ -48,8 +48,8 @@ from nokv.raftstore.membership.leader import MemberChanges
 from nokv.raftstore.membership.stale_peers import StalePeerChecker
 from nokv.raftstore.merge.leader import Merger
 from nokv.raftstore.merge.small import Replica, SmallRegions
+from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.ports import ControlPort, IdentityPort, IdsPort
-from nokv.raftstore.service.client import PeerStores
 from nokv.raftstore.service.handlers import AdminService, KvService
 from nokv.raftstore.split.leader import Splitter
 from nokv.raftstore.split.sizes import region_size

@@ -19,7 +19,9 @@ from nokv.region import Region, Store
 if TYPE_CHECKING:
     pass
 
-__all__ = ["ControlPort", "FencePort", "IdentityPort", "IdsPort", "PlansPort", "ViewsPort"]
+__all__ = ["CONTROL_TIMEOUT_S", "ControlPort", "FencePort", "IdentityPort", "IdsPort", "PlansPort", "ViewsPort"]
+
+CONTROL_TIMEOUT_S = 3.0
 
 
 @runtime_checkable

@@ -11,13 +11,13 @@ from nokv.errors import (
 )
 from nokv.raft import LogLost, RaftConfig, RawNode
 from nokv.raftstore.context import StoreContext
+from nokv.raftstore.diagnostics import (
+    TopologyOutcome,
+)
 from nokv.raftstore.localmeta import ApplyState
 from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica
 from nokv.raftstore.peer import PeerStore, StorePeer
 from nokv.raftstore.promises import VotePromises
-from nokv.raftstore.service.diagnostics import (
-    TopologyOutcome,
-)
 from nokv.region import Region
 
 if TYPE_CHECKING:

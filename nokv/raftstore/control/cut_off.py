@@ -16,7 +16,7 @@ from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
     from nokv.raftstore.kv.dating import TimestampGate
-    from nokv.raftstore.service.client import PeerStores
+    from nokv.raftstore.peer_stores import PeerStores
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["CutOffLeaders", "hand_over_all"]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from nokv.control import StoreReport
 from nokv.errors import MemberRefused, NoKVError
 from nokv.raftstore.control.reporting import LeaderReports
-from nokv.raftstore.ports import ControlPort, FencePort, IdentityPort, ViewsPort
+from nokv.raftstore.ports import CONTROL_TIMEOUT_S, ControlPort, FencePort, IdentityPort, ViewsPort
 from nokv.region import Store
 from nokv.timestamps import compose
 
@@ -23,11 +23,10 @@ if TYPE_CHECKING:
     from nokv.raftstore.control.operations import OperationRunner
     from nokv.raftstore.store import RegionStore
 
-__all__ = ["CONTROL_TIMEOUT_S", "Heartbeats"]
+__all__ = ["Heartbeats"]
 
 logger = logging.getLogger("nokv.raftstore")
 
-CONTROL_TIMEOUT_S = 3.0
 BEATS_MISSED_MAX = 5
 """A warning is logged after this many consecutive heartbeats have failed."""
 CLOCK_LAG_TS = compose(1)

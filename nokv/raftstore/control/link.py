@@ -25,8 +25,8 @@ from nokv.raftstore.lifecycle.ownership import StoreIdClaim
 from nokv.raftstore.lifecycle.registration import Registrar
 from nokv.raftstore.membership.rebuild import ReplicaRebuilder
 from nokv.raftstore.membership.stale_peers import StalePeerChecker
+from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.ports import ControlPort, IdentityPort
-from nokv.raftstore.service.client import PeerStores
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks
 from nokv.region import Store

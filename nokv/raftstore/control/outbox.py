@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from nokv.metaroot.events import RootEvent
-from nokv.raftstore.service.diagnostics import Diagnostics, PublishState
+from nokv.raftstore.diagnostics import Diagnostics, PublishState
 
 __all__ = ["PendingEvent", "Publisher"]
 

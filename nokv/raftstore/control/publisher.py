@@ -21,10 +21,9 @@ from nokv.metaroot.events import (
     RegionSplitCancelled,
     RegionSplitCommitted,
 )
-from nokv.raftstore.control.heartbeats import CONTROL_TIMEOUT_S
+from nokv.raftstore.diagnostics import PublishState
 from nokv.raftstore.merge.plan import MergePlan
-from nokv.raftstore.ports import ControlPort, PlansPort
-from nokv.raftstore.service.diagnostics import PublishState
+from nokv.raftstore.ports import CONTROL_TIMEOUT_S, ControlPort, PlansPort
 from nokv.raftstore.tasks import wait_until
 from nokv.region import Region
 

@@ -20,6 +20,13 @@ from nokv.metaroot.events import (
     RootEvent,
 )
 from nokv.raftstore.control.outbox import PendingEvent
+from nokv.raftstore.diagnostics import (
+    AdmissionKind,
+    AdmissionOutcome,
+    PublishState,
+    TopologyOutcome,
+    admission_outcome,
+)
 from nokv.raftstore.membership.plan import (
     MemberProgress,
     MembershipChange,
@@ -31,13 +38,6 @@ from nokv.raftstore.membership.plan import (
     successor,
 )
 from nokv.raftstore.merge.plan import MergeEntry, MergePlan
-from nokv.raftstore.service.diagnostics import (
-    AdmissionKind,
-    AdmissionOutcome,
-    PublishState,
-    TopologyOutcome,
-    admission_outcome,
-)
 from nokv.raftstore.split.plan import RegionSplit
 from nokv.region import Peer, Region, RegionEpoch, RegionState
 

@@ -24,8 +24,8 @@ from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica
 from nokv.region import PeerRole, Region, StoreState
 
 if TYPE_CHECKING:
+    from nokv.raftstore.peer_stores import PeerStores
     from nokv.raftstore.ports import ControlPort, IdentityPort
-    from nokv.raftstore.service.client import PeerStores
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["StoreIdClaim"]

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from nokv.errors import MemberRefused, NoKVError, WrongCluster
-from nokv.raftstore.control.heartbeats import CONTROL_TIMEOUT_S
+from nokv.raftstore.ports import CONTROL_TIMEOUT_S
 
 if TYPE_CHECKING:
     from nokv.multiraft.transport import RaftTransport

@@ -22,8 +22,8 @@ from nokv.region import Peer, PeerRole, Region
 if TYPE_CHECKING:
     from nokv.control import StoreOperation
     from nokv.raftstore.control.publisher import EventPublishing
+    from nokv.raftstore.peer_stores import PeerStores
     from nokv.raftstore.ports import IdsPort
-    from nokv.raftstore.service.client import PeerStores
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["CHANGE_TIMEOUT_S", "MemberChanges"]

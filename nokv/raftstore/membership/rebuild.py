@@ -17,8 +17,8 @@ from nokv.raftstore.membership.lost_replicas import LostReplica, RebuildStep, ne
 from nokv.region import Peer, PeerRole, Region
 
 if TYPE_CHECKING:
+    from nokv.raftstore.peer_stores import PeerStores
     from nokv.raftstore.ports import IdentityPort
-    from nokv.raftstore.service.client import PeerStores
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["ReplicaRebuilder"]

@@ -4,7 +4,7 @@
 - A message arrives for an unknown peer. If that peer is a learner, it is new. If it is a voter, it has voted and
   acknowledged entries that this directory does not know about, so its state was lost.
 
-This module decides when to ask and acts on the answers. service/client.py makes the calls. Everything runs on one event
+This module decides when to ask and acts on the answers. peer_stores.py makes the calls. Everything runs on one event
 loop.
 """
 
@@ -19,7 +19,7 @@ from nokv.errors import NoKVError
 
 if TYPE_CHECKING:
     from nokv.raftstore.peer import StorePeer
-    from nokv.raftstore.service.client import PeerStores
+    from nokv.raftstore.peer_stores import PeerStores
     from nokv.raftstore.store import RegionStore
     from nokv.raftstore.tasks import StoreTasks
 

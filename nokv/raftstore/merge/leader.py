@@ -22,7 +22,7 @@ from nokv.raftstore.tasks import wait_until
 if TYPE_CHECKING:
     from nokv.raftstore.control.publisher import EventPublishing
     from nokv.raftstore.merge.plan import MergePlan
-    from nokv.raftstore.service.client import PeerStores
+    from nokv.raftstore.peer_stores import PeerStores
     from nokv.raftstore.store import RegionStore
     from nokv.region import Region
 

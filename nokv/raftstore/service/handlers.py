@@ -36,7 +36,7 @@ from nokv.raftstore.kv.expiries import expiries
 from nokv.raftstore.kv.reaper import FinishLock
 from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.membership.leader import CHANGE_TIMEOUT_S
-from nokv.raftstore.service.client import PeerStores
+from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.service.explain import explain_get
 from nokv.raftstore.service.replies import Outbox
 from nokv.raftstore.service.spanning import SpanningRead

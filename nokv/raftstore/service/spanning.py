@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, cast
 
 from nokv._ext.cluster.command import pack_results, unpack_reads
 from nokv.errors import NoKVError, NotLeader, StoreNotMatch, UsageError
+from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome
 from nokv.raftstore.kv.calls import KvRequest
 from nokv.raftstore.kv.scans import ANSWER_BYTES_MAX
-from nokv.raftstore.service.diagnostics import AdmissionKind, AdmissionOutcome
 from nokv.raftstore.service.replies import Outbox
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from nokv.errors import Busy, NoKVError
 from nokv.multiraft.ports import MessageSink, SnapshotOffer, SnapshotReceiver, SnapshotStaging
 from nokv.multiraft.wire import GroupMessage
 from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
-from nokv.raftstore.service.client import PeerStores
+from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.tasks import StoreTasks
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId

@@ -7,7 +7,7 @@ from nokv.errors import EpochNotMatch
 from nokv.metaroot.events import RegionPublished
 from nokv.raftstore.control.outbox import PendingEvent, Publisher
 from nokv.raftstore.control.publisher import EventPublishing
-from nokv.raftstore.service.diagnostics import Diagnostics
+from nokv.raftstore.diagnostics import Diagnostics
 from nokv.region import Region
 from nokv.testing.clock import FakeClock
 
