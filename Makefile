@@ -162,6 +162,8 @@ bench: build $(VENV)/.bench
 	$(PY) -m bench.cluster | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.rpc | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.watch | tee -a $(ARTIFACTS)/bench.md
+	$(PY) -m bench.delay | tee -a $(ARTIFACTS)/bench.md
+	$(PY) -m bench.fast_paths | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.startup | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.shared | tee -a $(ARTIFACTS)/bench.md
 	$(PY) -m bench.cache | tee -a $(ARTIFACTS)/bench.md

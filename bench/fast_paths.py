@@ -1,0 +1,111 @@
+"""Switch each fast path of a cluster off in turn, and measure what it buys: `python -m bench.fast_paths`.
+
+Each path runs the work that it exists for, with one blocking caller, on three stores and two regions. A cell is the
+median time of a call without the path, divided by that with it, in rounds that alternate. The second column has the
+relays of `bench.delay`.
+"""
+
+from __future__ import annotations
+
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import nokv
+from bench.delay import KEYS, increment, median_s, two_regions
+from nokv.client.cluster import ClusterBackend
+from nokv.client.loop_thread import LoopThread
+from nokv.client.routing.waves import NOT_SENT
+from nokv.client.transport import FOR_WATCH
+from nokv.client.txn.commit import Committer
+
+GET = "import sys; from nokv.cli.main import main; {} sys.argv[0] = 'nokv'; main()"
+WITHOUT_ONCE = "import nokv.client.once as once; once.get_once = lambda *_: (False, None);"
+SUSPENDED_MS = 60_000
+
+Row = tuple[Callable[[], object], Callable[[], AbstractContextManager[Any]]]
+"""The work, and a block in which its fast path is off."""
+
+
+def rows_on(db: Any, address: str) -> dict[str, Row]:
+    backend: ClusterBackend = db._inner.backend
+    both, patches = partial(increment, keys=(b"counter", b"z counter")), [""]
+
+    @contextmanager
+    def without_once() -> Iterator[None]:
+        patches.append(WITHOUT_ONCE)
+        yield
+        patches.pop()
+
+    def command() -> None:
+        words = [sys.executable, "-c", GET.format(patches[-1]), "get", KEYS[0].decode(), "--db", address]
+        subprocess.run(words, check=True, stdout=subprocess.DEVNULL)
+
+    async def in_two_phases(committer: Committer, _parts: object, deadline: float) -> None:
+        await backend.deadlines.on_loop()
+        await committer._two_phases(deadline)
+
+    return {
+        "[parallel commit](#parallel-commit) | `run` over two regions": (
+            lambda: db.run(both),
+            lambda: patch.object(Committer, "_with_locks", in_two_phases),
+        ),
+        "[clean-up by the store](#clean-up-by-the-store) | the same": (
+            lambda: db.run(both),
+            lambda: patch.object(backend.steps, "on_one_store", lambda _parts: False),
+        ),
+        "[commit by value](#commits-by-value) | `run` on one key": (
+            lambda: db.run(increment),
+            lambda: patch.object(backend, "commits_by_value", False),
+        ),
+        "[spanning read](#reads) | `get_many` over two regions": (
+            lambda: db.get_many(KEYS),
+            lambda: patch.object(backend, "_read_call", lambda *_: None),
+        ),
+        "`nokv/client/direct.py` | get": (
+            lambda: db.get(KEYS[0]),
+            lambda: patch.object(backend.waves, "direct", lambda _call: NOT_SENT),
+        ),
+        "`nokv/client/once.py` | the command `nokv get`": (command, without_once),
+    }
+
+
+def gains(address: str, rounds: int, calls: int) -> dict[str, float]:
+    found = {}
+    with nokv.connect(address, timeout_s=30) as db:
+        db.put_many(dict.fromkeys(KEYS, b"value"))
+        for name, (work, switched_off) in rows_on(db, address).items():
+            ratios, count = [], 3 if "command" in name else calls
+            for _ in range(1 if "command" in name else rounds):
+                with switched_off():
+                    slow_s = median_s(work, count)
+                ratios.append(slow_s / median_s(work, count))
+            found[name] = statistics.median(ratios)
+        # The coordinator grants no lease for a while after a watcher's request, so this cannot alternate.
+        put = partial(db.put, KEYS[0], b"value")
+        fast_s = median_s(put, rounds * calls)
+        control = db._inner.backend.sender.control  # type: ignore[attr-defined]
+        LoopThread.shared().run(control.timestamps(1, 30, SUSPENDED_MS, FOR_WATCH))
+        return {"[write lease](#writes) | put": median_s(put, rounds * calls) / fast_s, **found}
+
+
+def main() -> None:
+    columns = []
+    for delayed, rounds, calls in ((False, 5, 150), (True, 1, 11)):
+        with tempfile.TemporaryDirectory(prefix="nokv-bench-") as directory:
+            with two_regions(Path(directory) / "nokv", delayed=delayed) as address:
+                columns.append(gains(address, rounds, calls))
+    print("| fast path | work | loopback | 30 ms each way |\n|---|---|--:|--:|")
+    for name in columns[0]:
+        print(f"| {name} |", *(f"{column[name]:.2f} |" for column in columns))
+
+
+if __name__ == "__main__":
+    main()
