@@ -103,6 +103,7 @@ def test_readers_share_tables(tmp_path, table_format, compression):
             for _ in range(ROUNDS // 1000):
                 start, end, limit = rng.randrange(300), rng.randrange(2000, len(pairs)), rng.randrange(1, 4000)
                 found = db.scan(pairs[start][0], pairs[end][0], limit=limit)
+                found = list(found) if me else found  # a list keeps the pairs, and holds a lock of its own meanwhile
                 assert all(pair == wanted for pair, wanted in zip(found, pairs[start:end][:limit], strict=True))
 
         together(scan, get, scan, get)

@@ -116,7 +116,6 @@ static inline int nokv_begin_reading(nokv_reading* reading) {
     PyThreadState* thread = PyThreadState_GetUnchecked();
     const uint32_t bit = (uint32_t)1 << thread->id % NOKV_READERS;
     nokv_slot* slot = &nokv_lock->slots[thread->id % NOKV_READERS];
-    if (thread->critical_section != 0) return 0;        /* compiled code has called it */
     if (!(__atomic_load_n(&nokv_lock->used, __ATOMIC_SEQ_CST) & bit)) (void)__atomic_or_fetch(&nokv_lock->used, bit, __ATOMIC_SEQ_CST);
     for (int waited = 0;; waited = 1) {
         PyThreadState* nobody = NULL;
