@@ -66,6 +66,7 @@ nav:
           - docs/shell.md
       - docs/guarantees.md
       - docs/stability.md
+      - docs/platforms.md
       - docs/upgrading.md
       - docs/performance.md
       - docs/benchmarks.md
