@@ -155,23 +155,37 @@ class Sweeper:
         that, and a small remainder is not worth another one."""
         rounds, remainder_max = 0, written // 8
         while due > remainder_max and rounds < 3:  # a whole round to count, and one to evict
-            start, end, pairs, cutoff = self._claim(db, int(min(due * (1 + 1 / SWEEP_RATIO), SLICE_BYTES_MAX)))
+            start, end, pairs, cutoff, last = self._claim(db, int(min(due * (1 + 1 / SWEEP_RATIO), SLICE_BYTES_MAX)))
             census = self._sweep(db, start, end, pairs, cutoff)
-            db.run(lambda txn, n=written, c=census, last=not end: self._update(txn, n, c, last=last))
+            db.run(partial(self._update, written=written, census=census, last=last))
             due -= sum(census.sizes.values())
-            rounds, written = rounds + (not end), 0
+            rounds, written = rounds + last, 0
 
-    def _claim(self, db: Any, due: int) -> tuple[bytes, bytes, list[tuple[bytes, bytes]], Cutoff]:
-        """Move the hand over the next slice. Return its start, end (empty for the last), entries and cutoff.
+    def _claim(self, db: Any, due: int) -> tuple[bytes, bytes, list[tuple[bytes, bytes]], Cutoff, bool]:
+        """Move the hand over the next slice. Return the start and end of the entries that were read (an empty end is
+        unbounded), those entries, the cutoff, and whether the round has ended.
 
-        The scan is not part of the transaction, so it is repeated only if another process has moved the hand."""
-        while True:
+        The scan is not part of the transaction, so another process may move the hand meanwhile. The next attempts then
+        count keys without reading values. Otherwise all writers would read each slice, and only one would sweep it."""
+        start = _State.decode(db.get(self._state)).hand
+        pairs, end = self._read(db, start, b"", due)
+        if (cutoff := db.run(partial(self._move_hand, start=start, end=end))) is not None:
+            return start, end, pairs, cutoff, not end
+        count = max(len(pairs), 1)
+        while cutoff is None:
             start = _State.decode(db.get(self._state)).hand
-            scan = db.scan(self._entries + start, successor(self._entries), limit=SLICE_KEYS_MAX + 1)
-            pairs, following = take_slice(scan, due, SLICE_KEYS_MAX, ENTRY_OVERHEAD)
-            end = following[len(self._entries) :]
-            if (cutoff := db.run(partial(self._move_hand, start=start, end=end))) is not None:
-                return start, end, pairs, cutoff
+            keys = list(db.scan(self._entries + start, successor(self._entries), values=False, limit=count + 1))
+            end = keys[count][len(self._entries) :] if len(keys) > count else b""
+            cutoff = db.run(partial(self._move_hand, start=start, end=end))
+        pairs, following = self._read(db, start, end, SLICE_BYTES_MAX)  # any rest is left to the next round
+        return start, following or end, pairs, cutoff, not end
+
+    def _read(self, db: Any, start: bytes, end: bytes, bytes_max: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
+        """Return the first entries of a range, and the key that follows them in it, which is empty if none does."""
+        stop = self._entries + end if end else successor(self._entries)
+        scan = db.scan(self._entries + start, stop, limit=SLICE_KEYS_MAX + 1)
+        pairs, following = take_slice(scan, bytes_max, SLICE_KEYS_MAX, ENTRY_OVERHEAD)
+        return pairs, following[len(self._entries) :]
 
     def _move_hand(self, txn: Any, start: bytes, end: bytes) -> Cutoff | None:
         state = _State.decode(txn.get(self._state))
