@@ -227,6 +227,7 @@ class StoreStream:
         if not pending.future.done():
             hangs = now - max(pending.since, self._heard) >= HANGS_S
             pending.future.set_exception(Silent(f"{self.address} did not answer", sent=sent, store_hangs=hangs))
+            pending.future.exception()  # mark it as retrieved, in case the caller is gone
 
     def forget(self, request_id: int) -> bool:
         """Stop waiting for a request, and tell the store if it was sent.

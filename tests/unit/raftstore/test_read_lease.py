@@ -19,6 +19,7 @@ def started(directory: Path, *, read_lease: bool = True) -> Sim:
         sim.empty(store_id)
         sim.expand(store_id, store_id * 100 + 1)
     sim.put({b"k": b"1"})
+    sim.get([b"k"])  # the first read of a table waits for the disk
     sim.settle()
     sim.loop.run_for(0.5)
     return sim
@@ -83,8 +84,8 @@ def test_a_leader_that_is_cut_off_reads_nothing_old(sim: Sim) -> None:
     written = False
     seen: list[NoKVError | None] = []
     while not written:
-        if rest[0].peer().serves_own_term:
-            sim.put({b"k": b"2"}, at=rest[0])
+        if elected := [store for store in rest if store.peer().serves_own_term]:
+            sim.put({b"k": b"2"}, at=elected[0])
             written = True
         elif len(seen) % 4 == 0:  # an election needs some time
             rest[0].host.campaign(1)

@@ -264,7 +264,7 @@ def test_the_engine_is_asked_twice_to_free_what_was_swept(store, error, monkeypa
         store.garbage.tick()
         store.garbage.tick()
         ((work, done),), store.jobs[:] = store.jobs, []
-        assert work == store.db.reclaim
+        assert work == store.db._reclaim
         if isinstance(error, OSError):
             with pytest.raises(OSError, match="disk"):
                 done(None, error)

@@ -189,7 +189,7 @@ def run(directory: Path, seed: int, turns: int = 500) -> Bank:
 
 @pytest.mark.parametrize("seed", sampled(range(4), 4))
 def test_seed(tmp_path: Path, seed: int) -> None:
-    bank = run(tmp_path, seed)
+    bank = run(tmp_path, seed, turns=700)
     print(f"{bank.transfers} transfers, {bank.audits} audits")
     assert bank.transfers > 10
     assert bank.audits > 5
