@@ -92,6 +92,7 @@ async def test_writers_go_on_at_a_limited_rate_while_space_is_reclaimed(tmp_path
     database = DirectoryDatabase(nokv.open(tmp_path))
     server = gateway.Gateway(database, Settings(disk_bytes_max=10_000_000, eviction_policy="allkeys-lru"))
     monkeypatch.setattr(server.space, "_compact", compact)
+    monkeypatch.setattr("nokv.redis.server.space.PACED_BYTES_PER_S_MIN", 0)
     monkeypatch.setattr("nokv.redis.server.space._Round.progress", lambda _: clock.now_s)
     await command(database, *(f"SET old{number} {'x' * 10_000}" for number in range(900)))
     reclaiming = asyncio.create_task(server.space.reclaim())
@@ -216,3 +217,18 @@ def test_two_gateways_keep_one_limit(cluster):
             assert [str(reply)[:4] for reply in other.many("DEL hot", "SET more 1")] == ["1", "-OOM"]
             one("DEL", *one("KEYS *"))
             until(lambda: other("SET more 1") == "+OK")
+
+
+async def test_a_round_that_begins_above_the_limit_lets_the_waiting_writers_go_on(tmp_path, monkeypatch):
+    database = DirectoryDatabase(nokv.open(tmp_path))
+    server = gateway.Gateway(database, Settings(disk_bytes_max=100_000, eviction_policy="allkeys-lru"))
+    monkeypatch.setattr(server.space, "_compact", asyncio.Event().wait)
+    await command(database, f"SET large {'x' * 200_000}")
+    (client := Connection(server)).connection_made(wire := Transport())
+    client.data_received(b"SET k v\r\n")
+    await async_until(lambda: server.throttled_clients)
+    reclaiming = asyncio.create_task(server.space.reclaim())
+    await async_until(lambda: wire.lines == ["+OK"])
+    reclaiming.cancel()
+    await asyncio.wait([reclaiming])
+    await database.close()

@@ -140,12 +140,14 @@ class DiskSpace:
             self._check_size()
 
     async def _begin_round(self, limit: int) -> _Round:
+        used = self.used_bytes()
+        expected_s = (0.01 + used * ROUND_S_PER_BYTE) * self._round_factor
+        self._round = current = _Round(max(limit - used, limit // 32), expected_s)
+        self._check_size()  # Writers that wait above the limit get their share from now on.
         async with self._database.snapshot() as read:
             keys = await read(lambda call: sum(call.counts(space)[0] for space in call.spaces))
-        used = self.used_bytes()
-        expected_s = (0.01 + used * ROUND_S_PER_BYTE + keys * ROUND_S_PER_KEY) * self._round_factor
-        self._round = _Round(max(limit - used, limit // 32), expected_s)
-        return self._round
+        current.expected_s += keys * ROUND_S_PER_KEY * self._round_factor
+        return current
 
     async def reclaim(self) -> bool:
         """Wait until space is short, and then compact and evict until there is enough."""
