@@ -27,6 +27,7 @@ from posix.uio cimport iovec
 
 from nokv._ext.base.cursor cimport CURSOR_OK
 from nokv._ext.sst.blockcache cimport Residency, nokv_assert_gil
+from nokv._ext.threads.clock cimport nokv_monotonic_ns
 
 import mmap
 
@@ -89,6 +90,8 @@ cdef enum:
     WARM_HITS = 64                      # waits without a miss after which the store counts as warm again
     STRIDE_BYTES = 128 << 10            # Linux reads at least this much for one request
     REQUESTS_MAX = 64                   # in one system call
+    WINDOW = 8                          # extents that are requested together,
+    SLOW_NS = 2000000                   # as long as each window takes more than this
     PIECE_BYTES = 512 << 10
     PIECE_MISSES = 6                    # a piece is read at this miss
     ARRIVAL_MISSES = 64                 # for this many misses of the directory, the piece may still be on its way
@@ -200,10 +203,7 @@ cdef bint bring_in(const Extent* requested, const Extent* needed, int count) noe
     nokv_assert_gil()
     cdef PyThreadState* thread = PyEval_SaveThread()
     cdef Usage before = nokv_look()
-    request(requested, count)
-    for i in range(count):
-        for page in range(needed[i].offset >> PAGE_BITS, end_page(needed[i])):
-            nokv_touch(needed[i].table.base + (page << PAGE_BITS))
+    read_extents(requested, needed, count)
     cdef bint missed = nokv_look().waits != before.waits
     PyEval_RestoreThread(thread)
     epoch += before.faults != 0
@@ -216,6 +216,23 @@ cdef bint bring_in(const Extent* requested, const Extent* needed, int count) noe
     else:
         state.hits_needed -= state.hits_needed != 0
     return missed
+
+
+cdef void read_extents(const Extent* requested, const Extent* needed, int count) noexcept nogil:
+    """Request and touch extents. Once a window has been quick, all others are requested together.
+
+    A slow file system may be FUSE. By default it drops requests while nine are pending, and those are then read one by one."""
+    cdef int i, first = 0, end = min(count, <int>WINDOW)
+    cdef long long began
+    cdef uint64_t page
+    while first < count:
+        began = nokv_monotonic_ns()
+        request(requested + first, end - first)
+        for i in range(first, end):
+            for page in range(needed[i].offset >> PAGE_BITS, end_page(needed[i])):
+                nokv_touch(needed[i].table.base + (page << PAGE_BITS))
+        first = end
+        end = min(count, first + WINDOW) if nokv_monotonic_ns() - began > SLOW_NS else count
 
 
 cdef inline uint64_t end_page(Extent extent) noexcept nogil:
