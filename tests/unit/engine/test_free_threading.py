@@ -14,6 +14,7 @@ import pytest
 
 import nokv
 from tests.counts import count
+from tests.sanitizer import without_leaks
 
 FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
 ROUNDS = count(3000, 30_000, 1_000_000) // (1 if FREE_THREADED else 3)
@@ -53,7 +54,7 @@ def together(*works):
 
 
 def test_the_library_leaves_the_gil_as_it_is(tmp_path):
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHON_GIL"}
+    environment = {name: value for name, value in without_leaks().items() if name != "PYTHON_GIL"}
     environment["PYTHONPATH"] = os.path.dirname(nokv.__path__[0])
     subprocess.run(
         [sys.executable, "-W", "error::RuntimeWarning", "-c", LIBRARY], cwd=tmp_path, env=environment, check=True
