@@ -134,7 +134,7 @@ def test_reported_backups_restore_or_are_named(tmp_path: Path, monkeypatch, seed
     rng, place = random.Random(seed), tmp_path / "place"
     monkeypatch.setattr(changes, "RUNS_MAX", rng.choice([3, 32]))
     monkeypatch.setattr(changes, "RANGE_ROWS_MAX", rng.choice([4, 2048]))
-    data, moments, flipped, written = {}, {}, set(), {}
+    data, moments, flipped, written, given_up = {}, {}, set(), {}, set()
 
     def process(depth):
         dies_at, pauses_at = rng.choice([-1, -1, rng.randrange(20)]), rng.randrange(14) if depth < 2 else -1
@@ -161,6 +161,7 @@ def test_reported_backups_restore_or_are_named(tmp_path: Path, monkeypatch, seed
                 assert not storage.deletes
             else:
                 damaged = list(read_catalog(FolderStorage(str(place))).damaged)
+                given_up.update(damaged)
                 prune(process(depth), keep_last=rng.randrange(1, 4), remove=damaged)
         except (Killed, PreconditionFailed, nokv.NotFound, Corruption, FileNotFoundError):
             pass  # nothing was reported; the checks below show that nothing was lost either
@@ -182,7 +183,11 @@ def test_reported_backups_restore_or_are_named(tmp_path: Path, monkeypatch, seed
                     content[rng.randrange(len(content))] ^= 1 << rng.randrange(8)
                     path.write_bytes(content)
                     flipped.add(str(path.relative_to(place)))
-            found = verify(place)
+            try:
+                found = verify(place)
+            except nokv.NotFound:  # a shared file was damaged, and a prune was told to remove all that needed it
+                assert flipped and max(moments.values(), key=lambda backup: backup.sequence).id in given_up
+                continue
             newest = max((backup.sequence for backup in moments.values()), default=0)
             for backup in moments.values():
                 if backup.id not in found.whole and backup.id not in found.damaged:
