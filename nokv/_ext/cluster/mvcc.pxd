@@ -5,6 +5,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 cdef enum:
     KEY_GROUP = 8
     TIMESTAMP_BYTES = 8
+    LOGICAL_BITS = 18                   # as in nokv/timestamps.py
     RECORD_VERSION = 1
     WRITE_PUT = 1
     WRITE_DELETE = 2

@@ -14,6 +14,7 @@ from libc.string cimport memcmp
 
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT, TRAILER_SIZE, Cursor, Slice, put_trailer, read_trailer
 from nokv._ext.cluster.mvcc cimport (
+    LOGICAL_BITS,
     RECORD_VERSION, SHORT_VALUE_BYTES_MAX, TIMESTAMP_BYTES, WRITE_DELETE, WRITE_INLINE, WRITE_PUT, encoded_key, encoded_size,
     get_big_endian, get_timestamp, is_write_record, put_encoded, put_timestamp, write_expires_ms, write_header_size, write_record,
 )
@@ -143,7 +144,7 @@ cdef class GroupRun:
             if kind == PREWRITE:
                 visible = self.prewrite(step, start_ts, ts, overtaken)
             else:
-                expires_ms = min(max(now_ms, ts >> 18) + 1 + step_ts, EXPIRY_LIMIT) if step_ts else 0
+                expires_ms = min(max(now_ms, ts >> LOGICAL_BITS) + 1 + step_ts, EXPIRY_LIMIT) if step_ts else 0
                 self.commit_at_once(step, start_ts, ts, expires_ms, overtaken)
             if kind == PREWRITE and checks:
                 self.exclusive.update(checks)
@@ -214,7 +215,7 @@ cdef class GroupRun:
                         return UNUSUAL
                     if not any_record and digest is not None and kind == WRITE_PUT:
                         expires_ms = write_expires_ms(c.value.data)
-                        if not 0 < expires_ms <= commit_ts >> 18:
+                        if not 0 < expires_ms <= commit_ts >> LOGICAL_BITS:
                             if c.value.data[1] & WRITE_INLINE:
                                 value = c.value.data[write_header_size(c.value.data):c.value.size]
                             else:

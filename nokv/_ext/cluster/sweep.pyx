@@ -14,6 +14,7 @@ from libc.stdlib cimport free, realloc
 from libc.string cimport memcmp, memcpy, memmove, memset
 
 from nokv._ext.cluster.mvcc cimport (
+    LOGICAL_BITS,
     TIMESTAMP_BYTES, WRITE_DELETE, WRITE_INLINE, WRITE_LOCK, WRITE_PUT, WRITE_ROLLBACK, get_big_endian, get_decoded, get_timestamp,
     is_write_record, put_timestamp, write_expires_ms,
 )
@@ -139,7 +140,7 @@ cdef bint _is_over(const Cursor* c, Sweep* s, uint64_t ts) noexcept nogil:
         return False
     if expires_ms <= s.now_ms and ts <= s.safe:
         return True
-    s.next_ms = min(s.next_ms, max(expires_ms, (ts >> 18) + 1))
+    s.next_ms = min(s.next_ms, max(expires_ms, (ts >> LOGICAL_BITS) + 1))
     return False
 
 
@@ -177,7 +178,7 @@ cdef int _look(Cursor* c, Cursor* plain, Sweep* s) noexcept nogil:
                         s.missed = s.floor
                     elif kind == WRITE_PUT and _is_over(c, s, ts):
                         kind = WRITE_DELETE
-                        s.missed = max(ts, write_expires_ms(c.value.data) << 18)
+                        s.missed = max(ts, write_expires_ms(c.value.data) << LOGICAL_BITS)
                     s.kind = kind
                 if (kind == WRITE_ROLLBACK or kind == WRITE_LOCK) and ts < s.safe and s.mark_count < STEPS_MAX:
                     s.marks[s.mark_count] = ts
@@ -365,7 +366,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     memset(&s, 0, sizeof(Sweep))
     s.family, s.sequence, s.safe = <uint8_t>write_family, sequence, safe
     s.floor, s.plain_family, s.keep, s.skip = deleted_below, plain_family, keep, skip
-    s.now_ms, s.next_ms = min(now_ms, safe >> 18), NEVER
+    s.now_ms, s.next_ms = min(now_ms, safe >> LOGICAL_BITS), NEVER
     s.high, s.high_size = <const uint8_t*>PyBytes_AS_STRING(high), <size_t>PyBytes_GET_SIZE(high)
     run.batch, run.write_family, run.default_family = batch, write_family, default_family
     c = core.open_cursor(view, sequence, cached=False)

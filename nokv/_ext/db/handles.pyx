@@ -47,7 +47,7 @@ cdef class Snapshot:
         core.hold(self.sequence)
         self.open = True
         if self.now_ms:
-            core.hold_moment(self.now_ms)
+            core.pin_read_time(self.now_ms)
 
     def __dealloc__(self):
         self._release()
@@ -57,7 +57,7 @@ cdef class Snapshot:
             self.open = False
             self.core.let_go(self.sequence)
             if self.now_ms:
-                self.core.let_go_moment(self.now_ms)
+                self.core.unpin_read_time(self.now_ms)
 
     cdef int check(self) except -1:
         if not self.open:

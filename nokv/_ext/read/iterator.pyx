@@ -142,7 +142,7 @@ cdef class Iterator:
         core.hold(self.sequence)
         self.held = True
         if now_ms:
-            core.hold_moment(now_ms)
+            core.pin_read_time(now_ms)
         self.view = core.view
         self.c = core.open_cursor(self.view, self.sequence)
         self.passage.runs = self.view.runs
@@ -167,7 +167,7 @@ cdef class Iterator:
             self.held = False
             self.core.let_go(self.sequence)
             if self.now_ms:
-                self.core.let_go_moment(self.now_ms)
+                self.core.unpin_read_time(self.now_ms)
         self.view = None
 
     cdef int check(self) except -1:

@@ -110,7 +110,7 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
     core.hold(scan.sequence)
     scan.held = True
     if now_ms:
-        core.hold_moment(now_ms)
+        core.pin_read_time(now_ms)
         scan.moment_held = True
     core.scans += 1
     return scan
@@ -213,7 +213,7 @@ cdef class Scan:
             self.held = False
             self.core.let_go(self.sequence)
             if self.moment_held:
-                self.core.let_go_moment(self.now_ms)
+                self.core.unpin_read_time(self.now_ms)
         self.view = None
 
     def close(self):

@@ -56,8 +56,8 @@ cdef class Store:
     cdef object user_value(self, View view, int kind, const Slice* value)
     cdef int hold(self, uint64_t sequence) except -1
     cdef void let_go(self, uint64_t sequence) noexcept
-    cdef int hold_moment(self, uint64_t now_ms) except -1
-    cdef void let_go_moment(self, uint64_t now_ms) noexcept
+    cdef int pin_read_time(self, uint64_t now_ms) except -1
+    cdef void unpin_read_time(self, uint64_t now_ms) noexcept
     # Return a walker for a reader at `sequence`. The caller returns it with View.give_back.
     cdef Walker* take_walker(self, View view, uint64_t sequence) except NULL
     cdef Cursor* open_cursor(self, View view, uint64_t sequence, bint cached=*) except NULL

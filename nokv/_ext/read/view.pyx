@@ -325,20 +325,20 @@ cdef class Store:
         if not self.expiring:
             return 0
         # Meanwhile, keep compactions from dropping values that may be alive for this view.
-        self.hold_moment(0)
+        self.pin_read_time(0)
         try:
             now_ms = self._now_ms()
         finally:
-            self.let_go_moment(0)
+            self.unpin_read_time(0)
         return now_ms
 
-    cdef int hold_moment(self, uint64_t now_ms) except -1:
-        """Keep compactions from dropping values that are alive at `now_ms`, until let_go_moment is called."""
+    cdef int pin_read_time(self, uint64_t now_ms) except -1:
+        """Keep compactions from dropping values that are alive at `now_ms`, until unpin_read_time is called."""
         if not snapshots_add(self.read_times, now_ms):
             raise MemoryError()
         return 0
 
-    cdef void let_go_moment(self, uint64_t now_ms) noexcept:
+    cdef void unpin_read_time(self, uint64_t now_ms) noexcept:
         snapshots_remove(self.read_times, now_ms)
 
     def _expired_ms(self):

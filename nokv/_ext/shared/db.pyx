@@ -618,7 +618,7 @@ cdef class PointTransaction:
         tail.hold(self.sequence)
         if self.now_ms:
             try:
-                tail.hold_moment(self.now_ms)
+                tail.pin_read_time(self.now_ms)
             except MemoryError:
                 tail.let_go(self.sequence)
                 raise
@@ -632,7 +632,7 @@ cdef class PointTransaction:
             self.tail = None
             tail.let_go(self.sequence)
             if self.now_ms:
-                tail.let_go_moment(self.now_ms)
+                tail.unpin_read_time(self.now_ms)
 
     def __dealloc__(self):
         self.release()
