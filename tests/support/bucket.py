@@ -70,6 +70,8 @@ class Handler(BaseHTTPRequestHandler):
             **fields,
         }.items():
             self.send_header(name, str(value))
+        if self.close_connection:  # otherwise the client would lose its next request too
+            self.send_header("Connection", "close")
         self.end_headers()
         if self.command != "HEAD":
             self.wfile.write(body)

@@ -18,6 +18,7 @@ from nokv.metaroot.events import RegionBootstrapped
 from nokv.multiraft.raftlog import RaftLog, WalPort
 from nokv.mvcc import MVCC_FAMILIES
 from nokv.raft import ConfState
+from nokv.raftstore.control.cut_off import CutOffLeaders
 from nokv.raftstore.lifecycle.bootstrap import RAFT_INIT_INDEX, RAFT_INIT_TERM
 from nokv.raftstore.localmeta import ApplyState, LocalMeta, StoreIdent
 from nokv.raftstore.node import StoreConfig, StoreNode
@@ -54,6 +55,7 @@ def lay_out(workdir: Path, store_id: int) -> None:
                 meta.put_applied(batch, region.region_id, state)
 
         meta.save_ident(StoreIdent(store_id, ""))
+        meta.save_format_v3()
         meta.write(fill)
         for region in REGIONS:
             conf = ConfState(voters=tuple(p.peer_id for p in region.peers))
@@ -61,7 +63,10 @@ def lay_out(workdir: Path, store_id: int) -> None:
     write_mode(str(workdir), ModeRecord(CLUSTER, store_id), OsFiles())
 
 
-async def test_leaders_of_one_store_are_balanced(tmp_path: Path) -> None:
+async def test_leaders_of_one_store_are_balanced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A store may need a second to connect to the late coordinator, which is ten of this test's heartbeats. It would
+    # count as cut off, and hand its regions over before the coordinator balances them.
+    monkeypatch.setattr(CutOffLeaders, "_is_cut_off", lambda self: False)
     addresses = dict(zip(STORES, free_addresses(3), strict=True))
     (control,) = free_addresses(1)
     async with AsyncExitStack() as stack, asyncio.timeout(60):

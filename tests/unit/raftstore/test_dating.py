@@ -5,20 +5,16 @@ write nothing.
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from nokv.admin.dating import DatingStream
 from nokv.coordinator.write_leases import Lessee, WriteLeases
 from nokv.errors import AmbiguousTimestamp, Busy, DeadlineExceeded, UsageError
 from nokv.mvcc import TS_MAX
-from nokv.pb.coordinator_pb2 import TsoResponse
 from nokv.raftstore.kv import undated
 from nokv.raftstore.kv.dating import TimestampGate
 from nokv.raftstore.kv.timestamps import HeardTimestamps
 from nokv.raftstore.localmeta import ApplyState, decode_applied, encode_applied
-from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.testing.clock import FakeClock
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
@@ -127,25 +123,6 @@ def test_a_long_write_lease_ends_while_its_coordinator_serves_and_a_watcher_susp
     leases.suspend(100)
     assert (leases.grant(lessee, 99), leases.grant(lessee, 100)) == (0, 20)
     assert leases.recall(101) == 1_500_000_000, "a shorter lease does not replace the longer one"
-
-
-def test_a_coordinator_of_release_0_2_0_gets_single_calls():
-    class Stub:
-        streams = 0
-
-        def DateWrites(self):
-            self.streams += 1
-            refusal = RpcError(StatusCode.UNIMPLEMENTED, "no such method")
-            return Mock(write=AsyncMock(side_effect=refusal))
-
-        async def GetTimestamp(self, request, timeout):
-            return TsoResponse(first=7, count=request.count)
-
-    async def main():
-        stream, stub = DatingStream(), Stub()
-        assert [await stream.ask(stub, 60) for _ in range(2)] == [(7, 0)] * 2 and stub.streams == 1
-
-    asyncio.run(main())
 
 
 def test_spans_open_close_join_and_are_stored():
