@@ -64,11 +64,11 @@ def test_stores_finish_the_locks_of_a_dead_client(monkeypatch):
         monkeypatch.setattr(Committer, "_commit_primary", hang)
         for store in sim.stores:
             sim.judge.spawn(store.node._reap_locks(finish))
-        sim.judge.spawn(db.put_many({b"%c%02d" % (first, n): b"" for first in b"0z" for n in range(30)}))
+        sim.judge.spawn(db.put_many({b"%c%02d" % (first, n): b"" for first in b"0z" for n in range(35)}))  # two phases
         await locked.wait()
         await asyncio.sleep(5)
         leaders = [store.node.store for store, _ in confirmed_leaders(sim.stores)]
-        assert all(len(store.locked_keys) == 60 for store in leaders), "the client is alive"
+        assert all(len(store.locked_keys) == 70 for store in leaders), "the client is alive"
         monkeypatch.setattr(Committer, "_ttl_ms", lambda _: 1)  # its heartbeats no longer extend the locks
         await asyncio.sleep(6)
         assert not any(store.locked_keys for store in leaders)
