@@ -11,15 +11,23 @@ from tests.sim.values import Violation
 SEEDS = 200
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long(ci=seed < 6)) for seed in range(1, SEEDS))]
-)
-def test_seeds(seed, monkeypatch):
+def play(seed, monkeypatch):
     if seed % 2:  # so that watchers fall behind the index
         monkeypatch.setattr(recent, "COMMITS_MAX", 4)
     sim = WatchSim(seed)
     sim.run()
     assert len(sim.changes) > len(sim.resumed) > 1
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])
+def test_the_first_seeds(seed, monkeypatch):
+    play(seed, monkeypatch)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(6, SEEDS))
+def test_more_seeds(seed, monkeypatch):
+    play(seed, monkeypatch)
 
 
 @pytest.mark.long
