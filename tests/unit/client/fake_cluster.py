@@ -28,7 +28,7 @@ from nokv.mvcc.counting import present_stamp, present_version
 from nokv.mvcc.locks import decode_lock
 from nokv.mvcc.reader import MvccReader
 from nokv.mvcc.requests import Records, Step, StepKind, carry_out, decode_step, encode_answer
-from nokv.mvcc.steps import SHORT_VALUE_MAX, Answer, Outcome
+from nokv.mvcc.steps import SHORT_VALUE_MAX, Answer, Outcome, scan_locks
 from nokv.pb import (
     admin_pb2,
     admin_pb2_grpc,
@@ -259,6 +259,10 @@ class FakeStore(kv_pb2_grpc.KvServicer):
                 continue
             start, end, limit, flags = command
             start, end = max(start, region.start_key), min(filter(None, (end, region.end_key)), default=b"")
+            locks = (self.locked(key, group) for key, _ in scan_locks(self.cluster.records, start, end))
+            if (locked := next(filter(None, locks), None)) is not None:
+                results.append(locked)
+                continue
             keys = [
                 key
                 for key in sorted(self.cluster.versions, reverse=bool(flags & 1))
