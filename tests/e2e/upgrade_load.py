@@ -2,6 +2,7 @@
 
     python upgrade_load.py PREFIX COORDINATORS TLS_DIR [transactions]
 
+A client goes on until it has written WRITES_MIN keys or an error has occurred, however slow the machine is.
 With `transactions`, the clients also increment two common counters in one transaction.
 Prints one JSON document at the end: the number of writes and increments, every error, and the longest round.
 """
@@ -14,6 +15,7 @@ import time
 import nokv
 
 THREADS = 4
+WRITES_MIN = 51
 
 
 def increment(txn) -> None:
@@ -29,7 +31,7 @@ def main() -> None:
 
     def work(name: str) -> None:
         number = 0
-        while not done.wait(0.005):
+        while not done.wait(0.005) or (number < WRITES_MIN and not found["errors"]):
             key, began = f"{name}/{number:08}".encode(), time.monotonic()
             try:
                 db.put(key, key)
