@@ -163,7 +163,7 @@ def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> Co
     def pages() -> Iterator[Page]:
         for name, number in sorted(families.items(), key=lambda item: item[1]):
             rows = DirectoryRows(db, name)
-            yield number, rows.rows() if db._has_expiring_values else rows.pairs()
+            yield number, rows.rows() if db._expiring else rows.pairs()
 
     return upload.add_rows(families, pages, db.table_bytes())
 

@@ -81,9 +81,9 @@ class Access:
         if self.refusal:
             hint = "open it without read_only" if self.read_only else "close and reopen"
             raise ReadOnly(f"{self.path} is read-only: {self.refusal}", cause=self.refusal, hint=hint)
-        if store.wal.failure is not None:
+        if store._wal.failure is not None:
             raise ReadOnly(
-                f"{self.path} is read-only: {store.wal.failure}", cause=store.wal.failure, hint="close and reopen"
+                f"{self.path} is read-only: {store._wal.failure}", cause=store._wal.failure, hint="close and reopen"
             )
 
     def check_not_inside(self, *others: threading.RLock) -> None:
@@ -138,7 +138,7 @@ class Access:
         with self.write, collector_paused:
             self.check_writable(store)
             try:
-                store.ready = False  # so every other writer asks for room, and waits for the lock
+                store._ready = False  # so every other writer asks for room, and waits for the lock
                 store._exclusive = True
                 yield
             finally:
@@ -146,15 +146,15 @@ class Access:
                 self.let_writers_in(store)
 
     def let_writers_in(self, store: WritableStore) -> None:
-        store.ready = store.state == 0 and not self.refusal and not self.exiting_thread
-        if store.state or self.refusal:  # without the GIL, a refusal may come between the test and the assignment
-            store.ready = False
+        store._ready = store._state == 0 and not self.refusal and not self.exiting_thread
+        if store._state or self.refusal:  # without the GIL, a refusal may come between the test and the assignment
+            store._ready = False
 
     def refuse_writes(self, store: WritableStore, reason: str) -> None:
         """Make the database read-only, for this reason."""
         first = not self.refusal
         self.refusal = self.refusal or reason
-        store.ready = False
+        store._ready = False
         if first:
             report(ERROR, self.path, f"read-only until it is reopened: {reason}")
 

@@ -18,7 +18,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict
-from functools import partial, wraps
+from functools import partial
 from operator import attrgetter
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -35,7 +35,7 @@ from nokv.api.types import Isolation
 from nokv.engine.access import Access, is_held
 from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.directory.mode import STANDALONE, read_mode
-from nokv.engine.handles import DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
+from nokv.engine.handles import INTERNALS, DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import DURABILITIES, EngineOptions
@@ -51,7 +51,6 @@ from nokv.env.signals import finish_first
 from nokv.errors import NoKVError, NotFound, NotSupported, UsageError
 
 if TYPE_CHECKING:
-    from nokv._ext.db.db import View
     from nokv.api.stats import Stats
     from nokv.engine.background.compactor import Merge
     from nokv.engine.background.parts import Background
@@ -116,18 +115,13 @@ class Parts(Protocol):
         ...
 
 
-def _released(method: Callable[..., T]) -> Callable[..., T]:
-    """Return a method that calls the internal `method`, which earlier releases had under a public name."""
-    return wraps(method)(lambda self, *args, **kwargs: getattr(self, method.__name__)(*args, **kwargs))
-
-
 # The compiled core is a base class instead of a member, so that put and get do not pay for an indirection.
 class DB(Core, DirectoryMapping):
     """An open directory, as returned by `nokv.open`. Any thread may use it, and a `with` block closes it.
 
     It is also a mapping of bytes to bytes, which holds the plain family."""
 
-    wal: Wal
+    _wal: Wal
     _log_type: type[Wal] = Wal
     _background: Background | None = None  # the parts, unless the database is read-only
     _table_format = 4
@@ -164,7 +158,7 @@ class DB(Core, DirectoryMapping):
         self._let_go_mutex = threading.RLock()
         self._has_let_go = False
         self.durability = durability
-        self.room_bytes = options.write_buffer_bytes
+        self._room_bytes = options.write_buffer_bytes
         self._now_ms = clock.time_ms
         if read_only:
             from nokv.engine.reader import Reader, Refusal
@@ -188,8 +182,8 @@ class DB(Core, DirectoryMapping):
             )
             self._parts, self._port = background, background.writer
         self._family_id = self._parts.family_id
-        self.state = 0
-        self.ready = not read_only
+        self._state = 0
+        self._ready = not read_only
         _open_databases.add(self)
         if not read_only:
             try:
@@ -414,7 +408,7 @@ class DB(Core, DirectoryMapping):
             numbers = versions.free_family_ids(names)
             if not numbers:  # another thread has just created them
                 return
-            self.family_count = max(self.family_count, *(number + 1 for number in numbers.values()))
+            self._family_count = max(self._family_count, *(number + 1 for number in numbers.values()))
             try:
                 for number in numbers.values():
                     if any(Family(self, "", number).scan(limit=1)):  # written by a batch that is older than the drop
@@ -527,7 +521,7 @@ class DB(Core, DirectoryMapping):
                     raise NotFound(f"the family {name!r} was made after the snapshot", hint="leave it out of `ranges`")
             self.flush()
             return export_tables(
-                self._versions, directory, ranges, view.sequence, version=self.view.version, tombstones=tombstones
+                self._versions, directory, ranges, view.sequence, version=self._view.version, tombstones=tombstones
             )
 
     def _export_linked(
@@ -541,7 +535,7 @@ class DB(Core, DirectoryMapping):
 
         self.flush()
         with typed_os_errors(directory, "exported to"):
-            version = self.view.version
+            version = self._view.version
             return export_tables(self._versions, directory, ranges, snapshot.sequence, version=version, link=True)
 
     def _has_entries(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]]) -> bool:
@@ -606,8 +600,8 @@ class DB(Core, DirectoryMapping):
                 sequences = list(range(first, first + len(groups)))
                 step = "ingest"
                 ingest_tables(background.versions, groups, sequences)
-                self.expiring = self.expiring or background.versions.expiring
-                self.family_count = max(self.family_count, max(background.versions.families.values()) + 1)
+                self._expiring = self._expiring or background.versions.expiring
+                self._family_count = max(self._family_count, max(background.versions.families.values()) + 1)
                 background.compactor.show(self)
                 if sequences:
                     self.sequence = sequences[-1]
@@ -704,7 +698,7 @@ class DB(Core, DirectoryMapping):
     @property
     def closed(self) -> bool:
         """True after `close`."""
-        return self.state != 0
+        return self._state != 0
 
     @property
     def durability(self) -> str:
@@ -716,7 +710,7 @@ class DB(Core, DirectoryMapping):
         if durability not in (*DURABILITIES, *range(len(DURABILITIES))):  # earlier releases took the index
             raise UsageError(f"unknown durability {durability!r}", hint=" | ".join(DURABILITIES))
         self._durability = DURABILITIES.index(durability) if isinstance(durability, str) else durability
-        self.dirty = False  # the next write schedules its sync with the new setting
+        self._dirty = False  # the next write schedules its sync with the new setting
 
     @property
     def mode(self) -> str:
@@ -740,16 +734,16 @@ class DB(Core, DirectoryMapping):
         An interrupt (Ctrl-C) ends the wait but not the close. The directory stays locked until no background thread can
         write to it, and another `close` resumes the wait."""
         if self._access.in_child:
-            self.state = 1  # do nothing else, because the directory belongs to the parent
+            self._state = 1  # do nothing else, because the directory belongs to the parent
             self._parts.end_snapshots(self)
             return
         if self._has_let_go or is_held(self._let_go_mutex):
             return
-        self.wal.check_outside_sync()  # check this before anything is released
+        self._wal.check_outside_sync()  # check this before anything is released
         self._access.check_not_inside(self._access.compaction)
         with self._access.write:
-            self.state = 1
-            self.ready = False
+            self._state = 1
+            self._ready = False
         if self._closer is None:
             self._let_go()
         elif self._nothing_to_do():
@@ -760,7 +754,7 @@ class DB(Core, DirectoryMapping):
 
     def _nothing_to_do(self) -> bool:
         """Return True if a close has nothing to write or wait for, so that it needs no separate thread."""
-        return self._parts.idle and not len(self.view.mem) and not self.view.immutables
+        return self._parts.idle and not len(self._view.mem) and not self._view.immutables
 
     def _let_go(self) -> None:
         """Do the work of `close`. Every step is safe to repeat, which happens after an interrupt."""
@@ -792,12 +786,12 @@ class DB(Core, DirectoryMapping):
 
     def __del__(self) -> None:
         """Release the threads, memory and lock of a database that was not closed. This performs no further I/O."""
-        if self.state != 0 or self._access.in_child:
+        if self._state != 0 or self._access.in_child:
             return  # a close in progress would still hold a reference
         if self._access.exiting_thread or sys.is_finalizing():
             return  # the finalizers of other objects may run later, and write
-        self.state = 1
-        self.ready = False
+        self._state = 1
+        self._ready = False
         with contextlib.suppress(NoKVError, OSError):  # there is no caller to report to
             self._stop_threads()
             self._parts.abandon()
@@ -814,7 +808,7 @@ class DB(Core, DirectoryMapping):
         elif background is not None:
             with access.write:
                 access.exiting_thread = threading.get_ident()
-                self.ready = False
+                self._ready = False
             self._stop_threads()
             access.calls = self._closer = None
             with access.flush, access.compaction:
@@ -825,7 +819,7 @@ class DB(Core, DirectoryMapping):
         """Detach from the directory in the child of a fork. The data that the parent had open can still be read."""
         self._access.forked()
         self._parts.forked()
-        self.ready = False
+        self._ready = False
         self._closer = None
         abandon = getattr(self._lock, "abandon", None)
         if abandon is not None:
@@ -840,30 +834,15 @@ class DB(Core, DirectoryMapping):
     ) -> None:
         self.close()
 
-    # The compiled base classes have fields without an underscore, which only the engine's parts use under those names.
-    _wal = property(attrgetter("wal"))
 
-    @property
-    def _has_expiring_values(self) -> bool:
-        """False if no value with an expiry time has been written or found here."""
-        return self.expiring
+def _alias(name: str) -> property:
+    """Return a property that stands for the attribute `name`."""
+    return property(attrgetter(name), lambda db, value: setattr(db, name, value))
 
-    @property
-    def _view(self) -> View:
-        """The memtables and the live tables."""
-        return self.view
 
-    def _flushed_get(self, family: str | int, key: Buffer) -> bytes | None:
-        """Return the value of `key` in the tables, without the memtables."""
-        return self.flushed_get(family, key)
-
-    # These names were released, so they keep working. `dir` and the reference leave them out.
-    reclaim = _released(_reclaim)
-    enable_table_format = _released(_enable_table_format)
-    on_flush = _released(_call_after_flush)
-    stored_sequence = property(attrgetter("_stored_sequence"))
-    outline = _released(_outline)
-    link_tables = _released(_link_tables)
+# These names were released, so they keep working. Type checkers do not see them, so our own code cannot use them.
+for _name in INTERNALS:
+    setattr(DB, _name, _alias("_call_after_flush" if _name == "on_flush" else f"_{_name}"))
 
 
 def _before_fork() -> None:

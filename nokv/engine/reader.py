@@ -208,8 +208,8 @@ class Reader:
                 self._follower = None
                 continue
             self.versions = versions
-            store.family_count = max(store.family_count, *(number + 1 for number in versions.families.values()))
-            store.expiring = store.expiring or versions.expiring
+            store._family_count = max(store._family_count, *(number + 1 for number in versions.families.values()))
+            store._expiring = store._expiring or versions.expiring
             mems = [layer.mem for layer in self._layers] or [MemTable(1)]
             store._publish(View(mems[0], tuple(mems[1:]), versions.current), max(store.sequence, flushed, self._last))
             return
@@ -224,7 +224,7 @@ class Reader:
         versions = self._manifest.read()
         self._flushed = versions.last_sequence
         wal = ReadOnlyWal(self._files, path)  # finds damage that reading forward alone would not
-        store.wal = wal
+        store._wal = wal
         wal.check_beginning(versions.log_number)
         self._follower = Follower(self._files, path)
 
@@ -257,7 +257,7 @@ class Reader:
     def stats(self, db: WritableStore) -> Stats:
         found = engine_stats(db, self.versions, Work())
         follower = self._follower
-        found["entries"]["snapshots"] += sum(len(m.snapshot_sequences()) for m in self._live_snapshots())
+        found["entries"]["snapshots"] += sum(len(m._snapshot_sequences()) for m in self._live_snapshots())
         found["reader"] = {
             "refreshes": self._refreshes,
             "restarts": self._restarts,
@@ -282,7 +282,7 @@ class Reader:
     def close(self, store: WritableStore) -> None:
         self.versions.close()
         with self.access.view:
-            store.view = View(MemTable(1), (), self.versions.current)
+            store._view = View(MemTable(1), (), self.versions.current)
         self.end_snapshots(store)
         with self.access.manifest:
             self._manifest.close()
@@ -292,7 +292,7 @@ class Reader:
     def end_snapshots(self, store: Store) -> None:
         """Make all snapshots raise Closed from now on."""
         for snapshot in self._live_snapshots():
-            snapshot.state = store.state
+            snapshot._state = store._state
 
     def abandon(self) -> None:
         """Do nothing, because a reader keeps no file open."""

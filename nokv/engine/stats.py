@@ -30,27 +30,27 @@ class Work:
 
 
 def engine_stats(db: WritableStore, versions: VersionSet, work: Work) -> Stats:
-    view = db.view
+    view = db._view
     immutables, tables = view.immutables, versions.stats()
     return {
         "entries": {
             "memtable": len(view.mem) + sum(len(table) for table in immutables),
             "sequence": db.sequence,
-            "snapshots": len(db.snapshot_sequences()),
+            "snapshots": len(db._snapshot_sequences()),
             "families": len(versions.families),
         },
         "write": {
-            "puts": db.puts,
-            "deletes": db.deletes,
-            "range_deletes": db.range_deletes,
-            "batches": db.batches,
-            "bytes": db.written_bytes,
+            "puts": db._puts,
+            "deletes": db._deletes,
+            "range_deletes": db._range_deletes,
+            "batches": db._batches,
+            "bytes": db._written_bytes,
             "waits": work.waits,
             "pauses": work.pauses,
             "paused_ms": int(work.paused_s * 1000),
             "read_only": work.refuses_writes,
         },
-        "read": {"gets": db.gets, "scans": db.scans},
+        "read": {"gets": db._gets, "scans": db._scans},
         "flush": {
             "count": work.flushes,
             "bytes": work.flushed_bytes,
@@ -60,7 +60,7 @@ def engine_stats(db: WritableStore, versions: VersionSet, work: Work) -> Stats:
             "memtable_allocated_bytes": view.mem.allocated_bytes + sum(t.allocated_bytes for t in immutables),
             "last_error": str(work.last_error or ""),
         },
-        "wal": cast("Wal | ReadOnlyWal", db.wal).stats(),
+        "wal": cast("Wal | ReadOnlyWal", db._wal).stats(),
         "compaction": tables["compaction"],
         "cache": tables["cache"],
         "values": tables["values"],

@@ -195,7 +195,7 @@ class OwnLog:
 
     def wait(self, ready: Callable[[], bool], timeout_s: float) -> None:
         self._signal.clear()
-        self._store.dirty = False  # so the next write calls `Writer.log_is_dirty`
+        self._store._dirty = False  # so the next write calls `Writer.log_is_dirty`
         if not ready():
             self._signal.wait(timeout_s)
 

@@ -101,7 +101,7 @@ class DirectoryRows(BulkRows):
     def rows(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> Iterator[Row]:
-        if not self._db._has_expiring_values:
+        if not self._db._expiring:
             for key, value in self._data.scan(start, end, prefix=prefix):
                 yield key, value, None
             return
@@ -116,7 +116,7 @@ class DirectoryRows(BulkRows):
 
     def expiring(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
         """Return True if any value of the directory may expire. The engine does not know that for a range."""
-        return self._db._has_expiring_values
+        return self._db._expiring
 
     def families(self) -> list[str]:
         """List the named families. Those that a store uses internally count only if a program has put data in them."""

@@ -197,7 +197,7 @@ def test_readers_copy_neither_large_records_nor_the_log_after_a_compaction(join,
     monkeypatch.setattr("nokv.engine.shared.db.UNMAP_S", 3600)  # a slow compaction must not make the reader look idle
     writer, db = join(**SMALL), join(**SMALL)
     writer[b"large"] = bytes(1 << 20)
-    assert b"small" not in db and not len(db._tail.view.mem)
+    assert b"small" not in db and not len(db._tail._view.mem)
     before = db._fresh()
     writer.compact()
     assert db._fresh() is before and len(db[b"large"]) == 1 << 20
@@ -213,7 +213,7 @@ def test_old_snapshots_keep_their_data_in_files(join, monkeypatch):
             db.delete(b"%d" % (n - 1))
             snapshots.append((db.snapshot(), dict(db)))
         db.compact()
-    assert len(db) == 4 and not any(len(each.view.mem) for each in db._tails.live)
+    assert len(db) == 4 and not any(len(each._view.mem) for each in db._tails.live)
     for snapshot, seen in snapshots:
         assert dict(snapshot.scan()) == seen and all(snapshot.get(key) == seen.get(key) for key in (b"a", b"0", b"rx0"))
 

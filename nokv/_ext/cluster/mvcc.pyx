@@ -425,7 +425,7 @@ def committed_many(Store core not None, uint64_t sequence, keys not None, uint64
     cdef object value
     cdef int found
     core.check_open()
-    view = core.view
+    view = core._view
     walker = core.take_walker(view, sequence)
     c = walker.c
     try:

@@ -94,7 +94,7 @@ cdef class GroupRun:
         core.check_open()
         self.lock_family, self.write_family, self.default_family = families
         self.core, self.locked, self.promoted_get, self.digest_of = core, locked, promoted_get, digest_of
-        view, self.sequence = core.view, core.sequence
+        view, self.sequence = core._view, core.sequence
         core.hold(self.sequence)
         try:
             walker = core.take_walker(view, self.sequence)

@@ -362,7 +362,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     if keep > skip or deleted_below > safe:
         raise ValueError("sweep: keep must not exceed skip, nor deleted_below the safe point")
     core.check_open()
-    cdef View view = core.view
+    cdef View view = core._view
     memset(&s, 0, sizeof(Sweep))
     s.family, s.sequence, s.safe = <uint8_t>write_family, sequence, safe
     s.floor, s.plain_family, s.keep, s.skip = deleted_below, plain_family, keep, skip
@@ -452,7 +452,7 @@ def find_larger(Store core not None, uint64_t sequence, *, uint64_t key_max, uin
     cdef bint failed = False
     cdef list out = []
     core.check_open()
-    view = core.view
+    view = core._view
     memset(&last, 0, sizeof(Buffer))
     memset(first, 0, sizeof(first))
     first[0] = family

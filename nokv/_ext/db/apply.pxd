@@ -8,13 +8,13 @@ from nokv._ext.wal.segment cimport LiveSegmentReader, WalCore
 cdef class WritableStore(Store):
     """A database as writers see it."""
     cdef public object _port            # a WritePort, set once by the owner
-    cdef public WalCore wal
-    cdef public bint ready              # the fast path may run: the store is open and writable, and need not wait
+    cdef public WalCore _wal
+    cdef public bint _ready             # the fast path may run: the store is open and writable, and need not wait
     cdef public bint _exclusive         # blocks all writes, even nested ones (see nokv/engine/access.py)
     cdef int durability                 # 0 process, 1 interval, 2 sync
-    cdef public bint dirty              # something has been logged since the owner was last notified
-    cdef public uint64_t room_bytes     # the memtable size at which a write asks the owner for more room
-    cdef readonly uint64_t puts, deletes, range_deletes, batches, written_bytes
+    cdef public bint _dirty             # something has been logged since the owner was last notified
+    cdef public uint64_t _room_bytes    # the memtable size at which a write asks the owner for more room
+    cdef readonly uint64_t _puts, _deletes, _range_deletes, _batches, _written_bytes
     # `handle` is the FamilyRef of `family` if that family can be dropped. The write is refused if the family has been
     # dropped, even if that happened while the write waited for room.
     cdef int write_one(self, int kind, uint8_t family, object key, object value, object sync, FamilyRef handle=*) except -1

@@ -8,17 +8,17 @@ def skip_batches(segment: SegmentReader, end: int, path: str) -> int: ...
 
 class WritableStore(Store):
     _port: RoomPort
-    wal: WalCore
-    ready: bool
+    _wal: WalCore
+    _ready: bool
     _exclusive: bool
     _durability: int
-    dirty: bool
-    room_bytes: int
-    puts: int
-    deletes: int
-    range_deletes: int
-    batches: int
-    written_bytes: int
+    _dirty: bool
+    _room_bytes: int
+    _puts: int
+    _deletes: int
+    _range_deletes: int
+    _batches: int
+    _written_bytes: int
     def write(self, batch: WriteBatch, *, sync: bool | None = None, log: bool = True) -> None: ...
     def _append(self, batch: WriteBatch, log: bool, nested: bool, after: int | None) -> bool | None: ...
     def _replay_segment(self, segment: SegmentReader, end: int, flushed: int, path: str) -> None: ...

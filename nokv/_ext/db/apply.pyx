@@ -101,7 +101,7 @@ cdef int _insert_range(Store core, MemTable mem, uint64_t sequence, const Record
     if compare_bytes(start.data, start.size, end.data, end.size) >= 0:
         return 0
     # In a reader beside a writer, the visible sequence counts as held.
-    if newest_snapshot > core.newest_snapshot:
+    if newest_snapshot > core._newest_snapshot:
         held = <uint64_t*>malloc((count + 1) * sizeof(uint64_t))
         if held == NULL:
             return CURSOR_NO_MEMORY
@@ -212,14 +212,14 @@ cdef inline bint may_write(WritableStore store, bint nested) noexcept:
     and does not wait for a commit.
     """
     if nested:
-        return not store._exclusive and store.wal.failure is None
-    return store.ready and store.view.mem.t.used < store.room_bytes and store.wal.failure is None
+        return not store._exclusive and store._wal.failure is None
+    return store._ready and store._view.mem.t.used < store._room_bytes and store._wal.failure is None
 
 
 @cython.no_gc_clear          # what a cursor points into must outlive it, even when a cycle is collected
 cdef class WritableStore(Store):
     def __cinit__(self, *args, **kwargs):
-        self.ready = False
+        self._ready = False
 
     @property
     def _durability(self):
@@ -252,13 +252,13 @@ cdef class WritableStore(Store):
             check_sizes(key, <Py_ssize_t>value_size - (EXPIRY_SIZE if kind_expires(kind) else 0))
         need = BATCH_HEADER_SIZE + record_size(kind, key_size, value_size)
         while True:
-            if self.state != STATE_OPEN:
+            if self._state != STATE_OPEN:
                 self.check_open()
             if handle is not None and handle._dropped:
                 handle.refuse()
-            mem = self.view.mem
+            mem = self._view.mem
             if may_write(self, nested):
-                writer = self.wal.active
+                writer = self._wal.active
                 if writer.base == NULL:
                     batch = WriteBatch()
                     batch.add(kind, family if handle is None else batch.family_id(handle), key, value)
@@ -279,32 +279,32 @@ cdef class WritableStore(Store):
         if writer.commit(RECORD_BATCH, <uint64_t>(end - payload)) < 0:
             # Write the record elsewhere, or raise the error.
             return self.write_one(kind, family, key, value, sync, handle)
-        self.wal.appended += 1
-        self.wal.appended_bytes += need
+        self._wal.appended += 1
+        self._wal.appended_bytes += need
         if mem.add_hashed(self.sequence + 1, kind, prefix, key_size + 1, hash, value_data, value_size,
-                          self.newest_snapshot) != CURSOR_OK:
+                          self._newest_snapshot) != CURSOR_OK:
             self._port.refuse_writes(self, "out of memory after a record was logged")
             raise MemoryError()
         if kind_expires(kind):
-            self.expiring = True
+            self._expiring = True
         self.sequence += 1
-        self.written_bytes += key_size + value_size
+        self._written_bytes += key_size + value_size
         if kind == KIND_DELETE:
-            self.deletes += 1
+            self._deletes += 1
         else:
-            self.puts += 1
-        if writer.end > self.wal.soft_limit:
+            self._puts += 1
+        if writer.end > self._wal.soft_limit:
             self._port.prepare_segment(self)
         return self.after_log(sync)
 
     cdef int after_log(self, object sync) except -1:
-        if not self.dirty:
-            self.dirty = True
+        if not self._dirty:
+            self._dirty = True
             try:
                 self._port.log_is_dirty(self)
             # An interrupt may come before the call starts; the next write then asks again.
             except BaseException:
-                self.dirty = False
+                self._dirty = False
                 raise
         if sync is None:
             if self.durability == DURABILITY_SYNC:
@@ -326,39 +326,39 @@ cdef class WritableStore(Store):
         put_fixed64(batch.data, first)
         put_fixed32(batch.data + 8, batch.count)
         if log:
-            writer = self.wal.active
+            writer = self._wal.active
             if writer is None:
                 raise Closed("the log is closed")
             if writer.append_written(RECORD_BATCH, batch.data, batch.size) < 0:
                 return 1
-            self.wal.appended += 1
-            self.wal.appended_bytes += batch.size
-        if _insert(self, self.view.mem, batch.data, batch.size, self.newest_snapshot) != 1:
+            self._wal.appended += 1
+            self._wal.appended_bytes += batch.size
+        if _insert(self, self._view.mem, batch.data, batch.size, self._newest_snapshot) != 1:
             self._port.refuse_writes(self, "out of memory after a record was logged")
             raise MemoryError()
-        if self.view.mem.t.expiring:
-            self.expiring = True
+        if self._view.mem.t.expiring:
+            self._expiring = True
         self.sequence += batch.count
-        self.batches += 1
-        self.puts += batch.count - batch.deletes - batch.range_deletes
-        self.deletes += batch.deletes
-        self.range_deletes += batch.range_deletes
-        self.written_bytes += batch.size
+        self._batches += 1
+        self._puts += batch.count - batch.deletes - batch.range_deletes
+        self._deletes += batch.deletes
+        self._range_deletes += batch.range_deletes
+        self._written_bytes += batch.size
         return 0
 
     def _append(self, WriteBatch batch not None, bint log, bint nested, after):
         """Write the batch for a caller that holds the write lock, or is `nested`. Return True if it was written, False if `after` (None:
         any) is no longer the newest sequence, and None if the caller has to make room first."""
-        cdef SegmentWriter writer = self.wal.active
+        cdef SegmentWriter writer = self._wal.active
         self.check_open()
         batch.check_families()
         if after is not None and self.sequence != <uint64_t>after:
             return False
         if batch.count == 0:
             return True
-        if batch.family_max >= self.family_count:
+        if batch.family_max >= self._family_count:
             raise NotFound(f"family {batch.family_max} does not exist in this database")
-        if self._exclusive if nested else self.view.mem.t.used >= self.room_bytes:
+        if self._exclusive if nested else self._view.mem.t.used >= self._room_bytes:
             return None
         if log and (writer is None or not writer.has_room(batch.size)):
             return None
@@ -374,19 +374,19 @@ cdef class WritableStore(Store):
         if batch.count == 0:
             self.check_open()
             return
-        if batch.family_max >= self.family_count:
+        if batch.family_max >= self._family_count:
             raise NotFound(f"family {batch.family_max} does not exist in this database")
         if batch.frozen:
             raise UsageError("the batch is being written")
         batch.frozen = True
         try:
             while True:
-                if self.state != STATE_OPEN:
+                if self._state != STATE_OPEN:
                     self.check_open()
                 if batch.families is not None:
                     batch.check_families()
                 if may_write(self, nested):
-                    writer = self.wal.active
+                    writer = self._wal.active
                     if writer.base == NULL:
                         self._port.append_unmapped(self, batch, logged)
                         break
@@ -400,8 +400,8 @@ cdef class WritableStore(Store):
         finally:
             batch.frozen = False
         if logged:
-            writer = self.wal.active
-            if writer is not None and writer.end > self.wal.soft_limit:
+            writer = self._wal.active
+            if writer is not None and writer.end > self._wal.soft_limit:
                 self._port.prepare_segment(self)
             self.after_log(sync)
 
@@ -424,21 +424,21 @@ cdef class WritableStore(Store):
         self.check_open()
         if FREE_THREADED and type(pairs) is list:       # another thread could change the list in the middle of a loop
             pairs = tuple(pairs)
-        while family < self.family_count:
+        while family < self._family_count:
             # Measure again after each wait, because another thread may have changed the list.
             need = _plain_size(pairs)
             if need == 0:
                 break
-            if self.state != STATE_OPEN:
+            if self._state != STATE_OPEN:
                 self.check_open()
             if handle is not None and handle._dropped:
                 handle.refuse()
             if may_write(self, nested):
-                writer = self.wal.active
+                writer = self._wal.active
                 if writer.base == NULL:
                     break
                 if writer.has_room(need) and self.put_plain(family, pairs, need) == 0:
-                    if writer.end > self.wal.soft_limit:
+                    if writer.end > self._wal.soft_limit:
                         self._port.prepare_segment(self)
                     return self.after_log(sync)
             writer = None                       # see the top of the file
@@ -453,7 +453,7 @@ cdef class WritableStore(Store):
 
         The log must have room for them. Return 1 if the disk refused the record, as `write_payload` does.
         """
-        cdef uint8_t* payload = self.wal.active.reserve()
+        cdef uint8_t* payload = self._wal.active.reserve()
         cdef uint8_t* out = payload + BATCH_HEADER_SIZE
         cdef uint8_t* prefix = NULL
         cdef uint32_t count = <uint32_t>len(pairs)
@@ -470,17 +470,17 @@ cdef class WritableStore(Store):
             value = PyTuple_GET_ITEM(pair, 1)
             out = write_record(out, KIND_PUT, <uint8_t>family, <const uint8_t*>PyBytes_AS_STRING(<object>key), Py_SIZE(key),
                                <const uint8_t*>PyBytes_AS_STRING(<object>value), Py_SIZE(value), &prefix)
-        if self.wal.active.commit(RECORD_BATCH, size) < 0:
+        if self._wal.active.commit(RECORD_BATCH, size) < 0:
             return 1
-        self.wal.appended += 1
-        self.wal.appended_bytes += size
-        if _insert(self, self.view.mem, payload, size, self.newest_snapshot) != 1:
+        self._wal.appended += 1
+        self._wal.appended_bytes += size
+        if _insert(self, self._view.mem, payload, size, self._newest_snapshot) != 1:
             self._port.refuse_writes(self, "out of memory after a record was logged")
             raise MemoryError()
         self.sequence += count
-        self.batches += 1
-        self.puts += count
-        self.written_bytes += size
+        self._batches += 1
+        self._puts += count
+        self._written_bytes += size
         return 0
 
     # -- replay -------------------------------------------------------------------------------------------------------
@@ -489,7 +489,7 @@ cdef class WritableStore(Store):
 
         Stop at `end`, or earlier at an invalid record. `segment.offset` tells where the replay stopped.
         """
-        cdef MemTable mem = self.view.mem
+        cdef MemTable mem = self._view.mem
         cdef const uint8_t* data = NULL
         cdef uint32_t size = 0
         cdef uint64_t offset, last
@@ -505,7 +505,7 @@ cdef class WritableStore(Store):
                 continue
             done = _insert(self, mem, data, size, 0)
             if mem.t.expiring:
-                self.expiring = True
+                self._expiring = True
             if done == CURSOR_NO_MEMORY:
                 raise MemoryError()
             if done != 1:
@@ -555,7 +555,7 @@ cdef class WritableStore(Store):
                 continue
             done = _insert(self, mem, data, size, self.sequence)
             if mem.t.expiring:
-                self.expiring = True
+                self._expiring = True
             if done == CURSOR_NO_MEMORY:
                 raise MemoryError()
             if done != 1:

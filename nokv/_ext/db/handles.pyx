@@ -43,7 +43,7 @@ cdef class Snapshot:
             self.sequence = core.sequence
         else:
             self.sequence, self.now_ms = at
-        self.families = core.view.version.families or NO_NAMES
+        self.families = core._view.version.families or NO_NAMES
         core.hold(self.sequence)
         self.open = True
         if self.now_ms:
@@ -168,8 +168,8 @@ cdef class Family(FamilyRef):
         cdef dict families
         if self._dropped:
             self.refuse()
-        if self.core.view.frozen:           # a reader publishes a view before it marks the handles
-            families = self.core.view.version.families
+        if self.core._view.frozen:           # a reader publishes a view before it marks the handles
+            families = self.core._view.version.families
             if families is not None and families.get(self.name) != self.number:
                 self.refuse()
         return 0

@@ -35,13 +35,13 @@ cdef inline int find_unlocked(Store core, const uint8_t* prefix, size_t size, ui
     this does not wait for the disk."""
     cdef CachedBlock* pin
     cdef Py_ssize_t i
-    if core.view.mem.get(prefix, size, hash, sequence, value, kind):
+    if core._view.mem.get(prefix, size, hash, sequence, value, kind):
         return 1
-    for i in range(item_count(<PyObject*>core.view.immutables)):
-        if (<MemTable>item_at(<PyObject*>core.view.immutables, i)).get(prefix, size, hash, sequence, value, kind):
+    for i in range(item_count(<PyObject*>core._view.immutables)):
+        if (<MemTable>item_at(<PyObject*>core._view.immutables, i)).get(prefix, size, hash, sequence, value, kind):
             return 1
     cdef bint waits = allow_waits(False)
-    cdef int found = core.view.version.get(prefix, size, hash, sequence, value, kind, &pin)
+    cdef int found = core._view.version.get(prefix, size, hash, sequence, value, kind, &pin)
     allow_waits(waits)
     return found
 
@@ -62,7 +62,7 @@ cdef inline object get_unlocked(PyObject* store, uint8_t family, object key, con
     memcpy(prefix + 1, PyBytes_AS_STRING(key), size)
     if not begin_reading(&reading):
         return False
-    if (<Store>store).state == STATE_OPEN and not (family and (<Store>store).view.frozen):      # see Family.check
+    if (<Store>store)._state == STATE_OPEN and not (family and (<Store>store)._view.frozen):      # see Family.check
         found = find_unlocked(<Store>store, prefix, size + 1, hash, sequence[0], &value, &kind)
     if found == 1 and kind == KIND_PUT:
         copy = new_bytes(<const char*>value.data, <Py_ssize_t>value.size)
@@ -73,7 +73,7 @@ cdef inline object get_unlocked(PyObject* store, uint8_t family, object key, con
     elif found == 1 and kind != KIND_DELETE:
         found = -1
     if found >= 0:
-        count_read(&reading, &(<Store>store).gets)
+        count_read(&reading, &(<Store>store)._gets)
     end_reading(&reading)
     result = None if copy == NULL else adopt(copy)
     return result if found >= 0 else False

@@ -143,7 +143,7 @@ cdef class Iterator:
         self.held = True
         if now_ms:
             core.pin_read_time(now_ms)
-        self.view = core.view
+        self.view = core._view
         self.c = core.open_cursor(self.view, self.sequence)
         self.passage.runs = self.view.runs
         self.passage.sequence = self.sequence
@@ -469,7 +469,7 @@ cdef bint deleted_range(Store core, View view, bytes lower, bytes upper, uint64_
 
 cdef Py_ssize_t recently_changed(Store core, uint64_t sequence, list ranges) except -2:
     """Like `changed`, when the memtables remember the keys of all writes since `sequence`. Return the range's index, or -1."""
-    cdef View view = core.view
+    cdef View view = core._view
     cdef Py_ssize_t found = len(ranges), i
     cdef uint64_t s
     cdef bytes lower, upper
@@ -496,7 +496,7 @@ def changed(Store core not None, uint64_t sequence, list ranges not None, bint t
 
     The ranges are sorted pairs (lower, upper or None) of family || user key. The caller keeps writers out, and passes
     `tables=False` if it knows that no table holds anything newer."""
-    cdef View view = core.view
+    cdef View view = core._view
     cdef Cursor* c
     cdef Slice target
     cdef bytes lower, upper, key

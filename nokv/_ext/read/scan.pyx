@@ -75,7 +75,7 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
     cdef bytes lower, upper
     cdef int64_t most = -1
     cdef Scan scan
-    if core.state != STATE_OPEN:
+    if core._state != STATE_OPEN:
         core.check_open()
     if not keys and not values:
         raise UsageError("a scan of neither keys nor values", hint="leave one of keys=, values= true")
@@ -106,13 +106,13 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
     scan.chunk_size = most if 0 <= most <= CHUNK_MAX else CHUNK_FIRST
     # No other thread can run from here on, so the view and the sequence belong together.
     scan.sequence = core.sequence if sequence < 0 else <uint64_t>sequence
-    scan.view = core.view
+    scan.view = core._view
     core.hold(scan.sequence)
     scan.held = True
     if now_ms:
         core.pin_read_time(now_ms)
         scan.moment_held = True
-    core.scans += 1
+    core._scans += 1
     return scan
 
 
@@ -192,7 +192,7 @@ cdef class Scan:
     cdef inline int check(self) except -1:
         if self.core is None:
             raise UsageError("this scan does not belong to a database", hint="call scan() of a database, a family or a snapshot")
-        if self.core.state != STATE_OPEN:
+        if self.core._state != STATE_OPEN:
             self.core.check_open()
         return 0
 
@@ -251,7 +251,7 @@ cdef class Scan:
         lock_now()
         if SIDE_BY_SIDE:
             self.reader = reader_number()
-        if self.core is None or self.core.state != STATE_OPEN:
+        if self.core is None or self.core._state != STATE_OPEN:
             self.check()
         if self.position == self.count:
             if not self.done:
@@ -272,7 +272,7 @@ cdef class Scan:
         cdef PyObject* item = NULL
         if not begin_reading(&reading):
             return NULL
-        if self.reader == reader_number() and self.core is not None and self.core.state == STATE_OPEN and not self.busy:
+        if self.reader == reader_number() and self.core is not None and self.core._state == STATE_OPEN and not self.busy:
             if self.position == self.count and self.due and not self.done and self.walker.kept and self.keys and self.values:
                 self.avoids_cache = self.avoids_cache or has_only_records(self.view)
                 if self.avoids_cache and self.chunk_size <= self.room:

@@ -30,19 +30,19 @@ cdef class View:
 
 cdef class Store:
     """A database as readers see it."""
-    cdef public View view
+    cdef public View _view
     cdef public uint64_t sequence       # of the newest visible entry
-    cdef public int state               # STATE_OPEN, ...
-    cdef public bint expiring           # True once an expiring value has been written or found here
-    cdef public int family_count        # ids 0 .. family_count - 1 exist
+    cdef public int _state              # STATE_OPEN, ...
+    cdef public bint _expiring          # True once an expiring value has been written or found here
+    cdef public int _family_count       # ids 0 .. _family_count - 1 exist
     cdef public object _now_ms          # set once by the owner: () -> the time in Unix ms
     cdef public object _family_id       # set once by the owner: (name) -> the id of this family, or NotFound
-    cdef readonly uint64_t newest_snapshot
+    cdef readonly uint64_t _newest_snapshot
     cdef SnapshotList* held             # the sequences that readers hold
     cdef uint64_t* live                 # the values of `held` in rising order; some may have been released
     cdef Py_ssize_t live_count
     cdef SnapshotList* read_times       # the times at which held views judge expiry
-    cdef readonly uint64_t gets, hits, scans
+    cdef readonly uint64_t _gets, _hits, _scans
     cdef readonly uint64_t passed       # entries that scans and iterators stepped over because they gave no value
     cdef object __weakref__
     cdef int check_open(self) except -1

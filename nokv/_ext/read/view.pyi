@@ -14,19 +14,19 @@ class View:
     def __init__(self, mem: MemTable, immutables: tuple[MemTable, ...], version: Version) -> None: ...
 
 class Store:
-    view: View
+    _view: View
     sequence: int
-    state: int
-    expiring: bool
-    family_count: int
+    _state: int
+    _expiring: bool
+    _family_count: int
     _now_ms: Callable[[], int]
     _family_id: Callable[[str], int]
-    newest_snapshot: int
-    gets: int
-    scans: int
+    _newest_snapshot: int
+    _gets: int
+    _scans: int
     passed: int
-    def flushed_get(self, family: object, key: Buffer) -> bytes | None: ...
-    def snapshot_sequences(self) -> list[int]: ...
+    def _flushed_get(self, family: object, key: Buffer) -> bytes | None: ...
+    def _snapshot_sequences(self) -> list[int]: ...
     @property
     def _held_moved(self) -> int: ...
     def _expired_ms(self) -> int: ...

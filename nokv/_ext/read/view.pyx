@@ -167,7 +167,7 @@ cdef inline bint _search_memory(View view, const uint8_t* prefix, size_t size, u
 cdef inline void note_held(Store core) noexcept:
     core.live = core.held.values + core.held.first
     core.live_count = core.held.count
-    core.newest_snapshot = snapshots_newest(core.held)
+    core._newest_snapshot = snapshots_newest(core.held)
 
 
 cdef inline void copy_key(uint8_t* out, const char* key, size_t size) noexcept:
@@ -300,8 +300,8 @@ cdef class Store:
         self.read_times = snapshots_new()
         if self.held == NULL or self.read_times == NULL:
             raise MemoryError()
-        self.state = STATE_CLOSED
-        self.family_count = 1
+        self._state = STATE_CLOSED
+        self._family_count = 1
 
     def __dealloc__(self):
         snapshots_release(self.held)
@@ -322,7 +322,7 @@ cdef class Store:
     cdef uint64_t view_time(self) except? 0:
         """Return the time at which a new view judges expiry. Return 0 without reading the clock if no value can expire."""
         cdef uint64_t now_ms
-        if not self.expiring:
+        if not self._expiring:
             return 0
         # Meanwhile, keep compactions from dropping values that may be alive for this view.
         self.pin_read_time(0)
@@ -344,7 +344,7 @@ cdef class Store:
     def _expired_ms(self):
         """Return a time such that values that had expired by then are absent for all present and future readers, or 0."""
         cdef uint64_t horizon
-        if not self.expiring:
+        if not self._expiring:
             return 0
         horizon = self._now_ms()
         return min(horizon, snapshots_oldest(self.read_times)) if self.read_times.count else horizon
@@ -356,9 +356,9 @@ cdef class Store:
         return copy_value(value)
 
     cdef int check_open(self) except -1:
-        if self.state == STATE_OPEN:
+        if self._state == STATE_OPEN:
             return 0
-        if self.state == STATE_FORKED:
+        if self._state == STATE_FORKED:
             raise Closed("the process forked after this database was opened", hint="open it in one process only")
         raise Closed("the database is closed", hint="open it again with nokv.open")
 
@@ -367,7 +367,7 @@ cdef class Store:
 
     # -- reads --------------------------------------------------------------------------------------------------------
     cdef object read(self, uint8_t family, object key, uint64_t sequence, object default, uint64_t now_ms):
-        return self.read_in(self.view, family, key, sequence, default, now_ms)
+        return self.read_in(self._view, family, key, sequence, default, now_ms)
 
     cdef object read_in(self, View view, uint8_t family, object key, uint64_t sequence, object default, uint64_t now_ms):
         cdef uint8_t small[KEY_ON_STACK]
@@ -377,7 +377,7 @@ cdef class Store:
         cdef Slice value
         cdef int kind = 0, found
         cdef CachedBlock* pin = NULL
-        if self.state != STATE_OPEN:
+        if self._state != STATE_OPEN:
             self.check_open()
         if type(key) is not bytes:
             key = as_bytes(key, "key")
@@ -391,7 +391,7 @@ cdef class Store:
         prefix[0] = family
         memcpy(prefix + 1, PyBytes_AS_STRING(key), size - 1)
         hash = key_hash(family, <const uint8_t*>PyBytes_AS_STRING(key), size - 1)
-        self.gets += 1
+        self._gets += 1
         try:
             found = _search_memory(view, prefix, size, hash, sequence, &value, &kind)
             if not found:
@@ -403,7 +403,7 @@ cdef class Store:
 
     cdef list read_many(self, uint8_t family, object keys, uint64_t sequence, uint64_t now_ms):
         # Read first: it belongs to `sequence`, and a reader's refresh may replace both.
-        cdef View view = self.view
+        cdef View view = self._view
         cdef list items, results, referenced = []
         cdef Py_ssize_t count, i = 0, fetched = 0
         cdef Ask[HINTED] asks
@@ -427,9 +427,9 @@ cdef class Store:
                     if asks[j].table != NULL and is_missing_pages(asks[j].table) and fetched <= i + j < count - 1 and may_wait():
                         fetched = i + j + EXTENTS_MAX
                         _fetch_together(view.version, family, items[i + j:fetched])
-                    if self.state != STATE_OPEN:
+                    if self._state != STATE_OPEN:
                         self.check_open()
-                    self.gets += 1
+                    self._gets += 1
                     pin = NULL
                     found = _search_memory(view, asks[j].prefix, asks[j].size, asks[j].hash, sequence, &value, &kind)
                     if not found:
@@ -445,7 +445,7 @@ cdef class Store:
             self.let_go(sequence)
         return results
 
-    def flushed_get(self, family, key):
+    def _flushed_get(self, family, key):
         """Return the key's value in the tables, ignoring the memtables, or None if it has none there."""
         cdef bytes prefix
         cdef Slice value
@@ -456,7 +456,7 @@ cdef class Store:
         self.check_open()
         prefix = bytes([self._family_number(family)]) + as_bytes(key, "key")
         now_ms = self.view_time()
-        view = self.view
+        view = self._view
         found = view.version.get(prefix, len(prefix), filter_hash(prefix, len(prefix)), <uint64_t>SEQUENCE_MAX, &value, &kind, &pin)
         return _result(self, view, found, kind, &value, pin, None, self.sequence, now_ms)
 
@@ -464,7 +464,7 @@ cdef class Store:
         if family is None:
             return 0
         if isinstance(family, int):
-            if not 0 <= family < self.family_count:
+            if not 0 <= family < self._family_count:
                 raise NotFound(f"family {family} does not exist")
             return family
         if isinstance(family, str):
@@ -473,20 +473,20 @@ cdef class Store:
 
     def _publish(self, View view not None, uint64_t sequence):
         """Replace the view and the sequence of a read-only store together, so that no read sees one without the other."""
-        cdef View old = self.view           # released last, because that may run other threads
+        cdef View old = self._view           # released last, because that may run other threads
         freeze(view)
         self.sequence = sequence
-        self.view = view
+        self._view = view
 
     def _stand_at(self, Store other not None):
         """Make this store show what `other` shows now."""
         self._now_ms = other._now_ms
         self._family_id = other._family_id
-        self.view = other.view
+        self._view = other._view
         self.sequence = other.sequence
-        self.family_count = other.family_count
-        self.expiring = other.expiring
-        self.state = other.state
+        self._family_count = other._family_count
+        self._expiring = other._expiring
+        self._state = other._state
 
     def _memtable_cursor(self, MemTable mem not None):
         """Return a cursor over every entry of a memtable that takes no more writes, for its flush."""
@@ -499,19 +499,19 @@ cdef class Store:
         cdef SnapshotList* known
         cdef SnapshotList* h = self.held
         cdef Py_ssize_t end = h.first + h.count
-        if end < h.capacity and (h.count == 0 or h.values[end - 1] < sequence) and self.view is not None and \
-                self.view.mem.t.held == h:
+        if end < h.capacity and (h.count == 0 or h.values[end - 1] < sequence) and self._view is not None and \
+                self._view.mem.t.held == h:
             h.values[end] = sequence            # the common case
             h.holders[end] = 1
             h.count += 1
             self.live_count = h.count
-            self.newest_snapshot = sequence
+            self._newest_snapshot = sequence
             return 0
         if not snapshots_add(self.held, sequence):
             raise MemoryError()
-        if self.view is not None and not self.view.frozen and self.view.mem.t.held != self.held:
-            known = self.view.mem.t.held
-            self.view.mem.t.held = snapshots_retain(self.held)
+        if self._view is not None and not self._view.frozen and self._view.mem.t.held != self.held:
+            known = self._view.mem.t.held
+            self._view.mem.t.held = snapshots_retain(self.held)
             snapshots_release(known)
         note_held(self)
         return 0
@@ -524,12 +524,12 @@ cdef class Store:
             return
         if h.count == 1 and h.values[last] == sequence:
             h.count = self.live_count = 0
-            self.newest_snapshot = 0
+            self._newest_snapshot = 0
             return
         snapshots_remove(self.held, sequence)
         note_held(self)
 
-    def snapshot_sequences(self):
+    def _snapshot_sequences(self):
         """Return the sequence of each live snapshot and scan, in rising order."""
         cdef Py_ssize_t i
         cdef list found = []

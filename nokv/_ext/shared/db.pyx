@@ -217,7 +217,7 @@ cdef class TailCore(Core):
     @cython.final
     cdef bint has_newer(self, list keys, uint64_t sequence) noexcept:
         """Return True if the memtable has a write after `sequence` to one of `keys` (family || user key)."""
-        cdef MemTable mem = self.view.mem
+        cdef MemTable mem = self._view.mem
         cdef const uint8_t* data
         cdef size_t size
         cdef Node* node
@@ -251,7 +251,7 @@ cdef class SharedCore(Core):
     # -- reads --------------------------------------------------------------------------------------------------------
     @cython.final
     cdef inline bint is_joined(self) noexcept:
-        return self.state == STATE_OPEN and self._page is not None and self._page.descriptor.entry.fd >= 0
+        return self._state == STATE_OPEN and self._page is not None and self._page.descriptor.entry.fd >= 0
 
     @cython.final
     cdef TailCore fresh(self):
@@ -304,8 +304,8 @@ cdef class SharedCore(Core):
         """Return a seekable iterator over start <= key < end. It sees the state at the time of this call."""
         return self.fresh().iterator(start, end, prefix=prefix)
 
-    def flushed_get(self, family, key):
-        return self.fresh().flushed_get(family, key)
+    def _flushed_get(self, family, key):
+        return self.fresh()._flushed_get(family, key)
 
     # -- the end of the log -------------------------------------------------------------------------------------------
     def _append_to(self, SegmentWriter writer, uint64_t epoch):
@@ -389,17 +389,17 @@ cdef class SharedCore(Core):
         memcpy(self.reserve(batch.size, batch.count), batch.data + BATCH_HEADER_SIZE, batch.size - BATCH_HEADER_SIZE)
         if not self.publish(batch.size, batch.count):
             return False
-        self.batches += 1
-        self.puts += batch.count - batch.deletes - batch.range_deletes
-        self.deletes += batch.deletes
-        self.range_deletes += batch.range_deletes
-        self.written_bytes += batch.size
+        self._batches += 1
+        self._puts += batch.count - batch.deletes - batch.range_deletes
+        self._deletes += batch.deletes
+        self._range_deletes += batch.range_deletes
+        self._written_bytes += batch.size
         return True
 
     @cython.final
     cdef int after_append(self, uint64_t size, object sync) except -1:
         cdef ControlPage page = self._page
-        self.dirty = True
+        self._dirty = True
         if page is not None:
             page.wake()
         if self.durability == DURABILITY_SYNC if sync is None else sync:
@@ -449,11 +449,11 @@ cdef class SharedCore(Core):
                          <const uint8_t*>PyBytes_AS_STRING(stored), value_size, &prefix)
             written = self.publish(size, 1)
             self._page.release()
-        self.written_bytes += key_size + value_size
+        self._written_bytes += key_size + value_size
         if kind == KIND_DELETE:
-            self.deletes += 1
+            self._deletes += 1
         else:
-            self.puts += 1
+            self._puts += 1
         return self.after_append(size, sync)
 
     cdef int _put_many(self, int family, object pairs, object sync, FamilyRef handle=None) except -1:
@@ -563,9 +563,9 @@ cdef class SharedCore(Core):
     @cython.final
     cdef int check_batch(self, WriteBatch batch) except -1:
         self.check_open()
-        if batch.family_max >= self.family_count:
+        if batch.family_max >= self._family_count:
             self._see_families()
-            if batch.family_max >= self.family_count:
+            if batch.family_max >= self._family_count:
                 raise NotFound(f"family {batch.family_max} does not exist in this database")
         if batch.families is not None:
             self._see_families()
@@ -644,7 +644,7 @@ cdef class PointTransaction:
         general = super(PointTransaction, self)
         if phase == GENERAL:
             return general
-        if phase == ENDED and self.db.state != STATE_OPEN:
+        if phase == ENDED and self.db._state != STATE_OPEN:
             raise Closed("the transaction has ended", hint="begin another: db.transaction()")
         snapshot = None if phase == ENDED else self.db._snapshot_type(self.tail, (self.sequence, self.now_ms))
         self.phase = GENERAL
@@ -673,7 +673,7 @@ cdef class PointTransaction:
 
     cdef inline bint takes(self, key, family) noexcept:
         return (self.tail is not None and self.phase == POINTS and family is None and type(key) is bytes
-                and PyBytes_GET_SIZE(key) <= KEY_BYTES_MAX and self.db.state == STATE_OPEN)
+                and PyBytes_GET_SIZE(key) <= KEY_BYTES_MAX and self.db._state == STATE_OPEN)
 
     def get(self, key, default=None, *, family=None):
         """Return the value of `key` as this transaction sees it, or `default`. The commit checks that it has not changed."""
@@ -715,7 +715,7 @@ cdef class PointTransaction:
     @cython.final
     cdef int do_commit(self, bint quietly) except -1:
         """Commit and return True. With `quietly`, return False for a certain conflict, which saves the work of describing it."""
-        if self.phase == POINTS and self.db.state == STATE_OPEN:
+        if self.phase == POINTS and self.db._state == STATE_OPEN:
             try:
                 if self.writes and not self.write():
                     if quietly and self.tail is not None and self.tail.has_newer(self.reads, self.sequence):
@@ -762,7 +762,7 @@ cdef class PointTransaction:
         return self.has_ended() == 1
 
     def __enter__(self):
-        if self.phase != POINTS or self.db.state != STATE_OPEN:
+        if self.phase != POINTS or self.db._state != STATE_OPEN:
             self.general().__enter__()
         return self
 

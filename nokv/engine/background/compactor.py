@@ -40,7 +40,7 @@ class LiveSequences:
         self._store = store
 
     def __iter__(self) -> Iterator[int]:
-        return iter(self._store.snapshot_sequences())
+        return iter(self._store._snapshot_sequences())
 
 
 class Compactor:
@@ -99,7 +99,7 @@ class Compactor:
     def _run(self, store: WritableStore) -> None:
         try:
             more = True
-            while more and store.state == 0 and not self._access.refusal:
+            while more and store._state == 0 and not self._access.refusal:
                 if self.load.tables_for_writers < self._awaited_l0_files:
                     return
                 with self._turn():
@@ -171,8 +171,8 @@ class Compactor:
         if len(self._wal.retainers) > 1:  # the deletes of a replicated store are not in the log that is synced here
             return False
         with self._access.compaction:
-            ranges = [part for mem in (store.view.mem, *store.view.immutables) for part in mem.ranges()]
-            covered = covered_tables(self._versions.current, ranges, min(store.snapshot_sequences(), default=None))
+            ranges = [part for mem in (store._view.mem, *store._view.immutables) for part in mem.ranges()]
+            covered = covered_tables(self._versions.current, ranges, min(store._snapshot_sequences(), default=None))
             if not covered:
                 return False
             self._wal.release_reserve()  # for the manifest
@@ -186,5 +186,5 @@ class Compactor:
     def show(self, store: WritableStore) -> None:
         """Make the current set of tables visible to readers."""
         with self._access.view:
-            view = store.view
-            store.view = View(view.mem, view.immutables, self._versions.current)
+            view = store._view
+            store._view = View(view.mem, view.immutables, self._versions.current)

@@ -74,7 +74,7 @@ class Flusher:
 
     def _run(self, store: WritableStore) -> None:
         try:
-            while store.state == 0 and not self._access.refusal and self.flush_oldest(store):
+            while store._state == 0 and not self._access.refusal and self.flush_oldest(store):
                 pass
         except (OSError, NoKVError, MemoryError) as error:
             # After a transient error, writers continue until too many memtables wait. Then they retry and report it.
@@ -88,15 +88,15 @@ class Flusher:
     def flush_oldest(self, store: WritableStore) -> bool:
         """Write the oldest waiting memtable to level 0. Return False if there is none."""
         with self._access.flush:
-            if not store.view.immutables:
+            if not store._view.immutables:
                 return False
             if not self._try_oldest(store):
                 self._compactor.drop_deleted(store)
-                if any(map(frees_space, store.view.immutables)):
+                if any(map(frees_space, store._view.immutables)):
                     self._wal.release_reserve()
                 self._help_offered = False
                 # In one table, the deletes of the newer memtables drop what they have deleted from the older ones.
-                self._write(store, len(store.view.immutables))
+                self._write(store, len(store._view.immutables))
         self._compactor.submit(store)
         self.on_table()
         for callback in list(self._on_flush):
@@ -105,19 +105,19 @@ class Flusher:
 
     def _try_oldest(self, store: WritableStore) -> bool:
         """Flush the oldest memtable. Return False if the disk is full and deletes may make room."""
-        waiting = len(store.view.immutables)
+        waiting = len(store._view.immutables)
         try:
             self._write(store, 1)
         except OSError as error:
-            unchanged = len(store.view.immutables) >= waiting and not self._versions.failure
-            if lacks_space(error) and unchanged and any(map(frees_space, (store.view.mem, *store.view.immutables))):
+            unchanged = len(store._view.immutables) >= waiting and not self._versions.failure
+            if lacks_space(error) and unchanged and any(map(frees_space, (store._view.mem, *store._view.immutables))):
                 return False
             raise
         return True
 
     def _write(self, store: WritableStore, count: int) -> None:
         """Write the `count` oldest memtables to one table. The caller holds the flush lock."""
-        view = store.view
+        view = store._view
         following = (view.mem, *view.immutables)[-count - 1]
         mems = view.immutables[-count:]
         last_sequence = max(mem.largest_sequence for mem in mems)
@@ -129,7 +129,7 @@ class Flusher:
             meta = self._versions.write_level0(
                 source,
                 ranges=[part for mem in mems for part in mem.ranges()],
-                snapshots=store.snapshot_sequences(),
+                snapshots=store._snapshot_sequences(),
                 expired_ms=store._expired_ms(),
                 edit=edit,
                 encoding=self._encoding(source, sum(mem.used_bytes for mem in mems) / max(sum(map(len, mems)), 1)),
@@ -142,8 +142,8 @@ class Flusher:
         used, log_number = sum(mem.used_bytes for mem in mems), following.first_segment
         self._compactor.load.observe(store, source, meta, full=used > self._buffer_bytes // 2)
         with self._access.view:
-            view = store.view
-            store.view = View(view.mem, view.immutables[:-count], self._versions.current)
+            view = store._view
+            store._view = View(view.mem, view.immutables[:-count], self._versions.current)
         del mems, source, following, view  # the pool has its memory before a writer asks for more
         self._count(store, used)
         self._wal.retain(ENGINE, log_number)
@@ -168,7 +168,7 @@ class Flusher:
 
     def _count(self, store: WritableStore, used: int) -> None:
         began_ns, self.began_ns = self.began_ns, None
-        if not store.view.immutables:
+        if not store._view.immutables:
             self.idle.set()
         if began_ns is not None and used > self._buffer_bytes // 2:  # the time of a small flush is mostly its syncs
             rate = used * 1e9 / max(self._clock.monotonic_ns() - began_ns, 1)

@@ -116,7 +116,7 @@ class Background:
     def begin(self, store: WritableStore) -> None:
         """Start the work that the open has found. The store must be open and have its write port."""
         if not self.wal.settled:  # sync what a killed process left, on the same schedule as new writes
-            store.dirty = True
+            store._dirty = True
             self.writer.log_is_dirty(store)
         if self.versions.runner.unfinished is not None:  # its files use disk space until it has finished
             self.compactor.submit(store)
@@ -124,8 +124,8 @@ class Background:
             self.compactor.submit(store)  # the previous process was killed during a load
         self.shorten_log(store)
         if self.reclaimer is not None and (
-            store.view.mem.deletes
-            or store.view.mem.ranges()
+            store._view.mem.deletes
+            or store._view.mem.ranges()
             or self._may_hold_garbage()
             or self.reclaimer.merge_is_due()
         ):
@@ -144,10 +144,10 @@ class Background:
         with self.access.write:
             if sum(number <= self.wal.active_segment for number in self.wal.segments()) <= OLD_SEGMENTS_MAX:
                 return
-            if len(store.view.mem):
+            if len(store._view.mem):
                 self.writer.replace_memtable(store)
-            elif not store.view.immutables:  # otherwise their flush frees the segments
-                store.view.mem.first_segment = self.wal.active_segment
+            elif not store._view.immutables:  # otherwise their flush frees the segments
+                store._view.mem.first_segment = self.wal.active_segment
                 self.versions.apply(VersionEdit(log_number=self.wal.active_segment))
                 self.wal.retain(ENGINE, self.wal.active_segment)
 
@@ -202,7 +202,7 @@ class Background:
                 self.prefaulter.close()
             self.versions.close()
             with self.access.view:
-                store.view = View(MemTable(1), (), self.versions.current)
+                store._view = View(MemTable(1), (), self.versions.current)
             self.arena.close()
 
     def exit(self, store: WritableStore) -> None:

@@ -77,10 +77,10 @@ class Reclaimer:
                 self._ends.get(timeout=TICK_S if idle else TICK_S / IDLE_CHECKS)
             checks += IDLE_CHECKS if idle else 1
             store = self._store()
-            if store is None or self._stopping or store.state != 0:
+            if store is None or self._stopping or store._state != 0:
                 return
-            idle, scanned = store.sequence == seen, seen >= 0 and store.scans - scans > store.sequence - seen
-            seen, scans = store.sequence, store.scans
+            idle, scanned = store.sequence == seen, seen >= 0 and store._scans - scans > store.sequence - seen
+            seen, scans = store.sequence, store._scans
             if (idle or scanned) and self.merge_is_due() and self._access.last_error is None:
                 with contextlib.suppress(RuntimeError):  # no thread can be started, so the next check tries again
                     (self._compactor.submit_idle if idle else self._compactor.submit_for_scans)(store)
@@ -110,21 +110,21 @@ class Reclaimer:
                 sequence,
                 versions.compactions,
                 versions.last_sequence,
-                min(store.snapshot_sequences(), default=None),
+                min(store._snapshot_sequences(), default=None),
             )
             if state != self._state or versions.expiring:
                 self._state = state
                 self._compactor.submit_idle(store)
             versions.remove_obsolete()
         except (OSError, NoKVError, MemoryError, RuntimeError) as error:
-            if store.state == 0:
+            if store._state == 0:
                 self._access.last_error = without_tracebacks(error)
                 self._access.warnings.warn("reclaiming space failed", error)
 
 
 def deletes_much(store: WritableStore, versions: VersionSet) -> bool:
     """Return True if the memtable's deletes and overwrites may hide enough of the tables to be worth a flush."""
-    mem, version = store.view.mem, versions.current
+    mem, version = store._view.mem, versions.current
     tables = [table for level in version.levels for table in level]
     entries = sum(table.meta.entries for table in tables)
     hidden = mem.deletes

@@ -26,7 +26,7 @@ def submit(executor: Executor, store: WritableStore, step: Step) -> bool:
     except Closed:
         return False
     except RuntimeError:
-        if store.state == 0:
+        if store._state == 0:
             raise
         return False
     return True

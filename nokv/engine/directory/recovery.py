@@ -36,10 +36,10 @@ def recover(
     log_number = versions.log_number
     flushed = versions.last_sequence  # everything up to here is in tables
     mem = MemTable(1, pool=arena)
-    store.view = View(mem, (), versions.current)
+    store._view = View(mem, (), versions.current)
     store.sequence = flushed
-    store.expiring = versions.expiring
-    store.family_count = max(versions.families.values(), default=0) + 1
+    store._expiring = versions.expiring
+    store._family_count = max(versions.families.values(), default=0) + 1
 
     def replay(reader: SegmentReader, stop: int, path: str) -> None:
         if reader.number < log_number:
@@ -64,7 +64,7 @@ def recover(
         prefaulter=prefaulter,
         companion=versions,
     )
-    store.wal = wal
+    store._wal = wal
     arena.trim()
     if not fresh:
         wal.check_beginning(log_number)
@@ -76,7 +76,7 @@ def recover(
     wal.retain(ENGINE, mem.first_segment)
     if fresh:  # after the log, as a manifest without a log means that the log was lost
         versions.recover()
-        store.view = View(mem, (), versions.current)
+        store._view = View(mem, (), versions.current)
     if sync_found and not wal.settled:
         wal.sync()
     if store.sequence > flushed:

@@ -88,7 +88,7 @@ class SharedDB(SharedCore, DB):
         self.path = setup.path
         self._absolute_path = setup.path if os.path.isabs(setup.path) else setup.files.absolute(setup.path)
         self.durability = durability
-        self.view = View(MemTable(1), (), Version([]))  # stays empty
+        self._view = View(MemTable(1), (), Version([]))  # stays empty
         self._transaction_type, self._snapshot_type = SharedTransaction, Snapshot
         self._setup = setup
         self._files = setup.files
@@ -106,7 +106,7 @@ class SharedDB(SharedCore, DB):
         self._own_syncs_paid_at = 0.0  # the time at which this process's share has paid for its syncs
         self._start_at = 0.0  # no helper is started for syncs before this time
         self._reserved_timeout_s = TIMEOUT_S  # how long a write waits while the log is reserved
-        self.state = 0
+        self._state = 0
         _shared_databases.add(self)
 
     def _membership(self) -> tuple[Member, ControlPage]:
@@ -172,7 +172,7 @@ class SharedDB(SharedCore, DB):
             self._check_open()
             names = page[Word.NAMES]
             self._families = families = self._tails.manifest.read().families
-            self.family_count = max(self.family_count, *(number + 1 for number in families.values()))
+            self._family_count = max(self._family_count, *(number + 1 for number in families.values()))
             mark_dropped(self._family_handles, families)
             self._names = names
 
@@ -180,7 +180,7 @@ class SharedDB(SharedCore, DB):
         old, self._tail = self._tail, tail
         if old is not None and old is not tail:
             old.retire()
-            self._reads = {"gets": self._reads["gets"] + old.gets, "scans": self._reads["scans"] + old.scans}
+            self._reads = {"gets": self._reads["gets"] + old._gets, "scans": self._reads["scans"] + old._scans}
 
     @property
     def _versions(self) -> VersionSet:
@@ -191,8 +191,8 @@ class SharedDB(SharedCore, DB):
         return self._fresh().sequence
 
     @property
-    def expiring(self) -> bool:  # type: ignore[override]
-        return self._fresh().expiring
+    def _expiring(self) -> bool:  # type: ignore[override]
+        return self._fresh()._expiring
 
     def snapshot(self) -> Snapshot:
         """Return a consistent read view of the current state. Close it, because it keeps memory and removed tables
@@ -271,9 +271,9 @@ class SharedDB(SharedCore, DB):
                     with contextlib.suppress(NoKVError):
                         member.provide_holder_soon()
                 if not (member.in_process or (page[Word.HOLDER] and page.has_holder())):
-                    self.dirty = False  # first, because another thread may write during the sync
+                    self._dirty = False  # first, because another thread may write during the sync
                     if not self._sync_alone(page):
-                        self.dirty = True
+                        self._dirty = True
                     cost_s = max(time.monotonic() - now, SYNC_S_MIN)
                     self._own_syncs_paid_at = max(self._own_syncs_paid_at, now) + cost_s / OWN_SYNCS_SHARE
                     return
@@ -447,12 +447,12 @@ class SharedDB(SharedCore, DB):
         found: dict[str, Any] = self._ask("stats")
         tail, (member, page) = self._fresh(), self._membership()
         with self._mutex:
-            snapshots = sum(len(each.snapshot_sequences()) for each in self._tails.live)
-        found["entries"].update(memtable=len(tail.view.mem), sequence=tail.sequence, snapshots=snapshots)
-        found["write"].update(puts=self.puts, deletes=self.deletes, range_deletes=self.range_deletes)
-        found["write"].update(batches=self.batches, bytes=self.written_bytes)
+            snapshots = sum(len(each._snapshot_sequences()) for each in self._tails.live)
+        found["entries"].update(memtable=len(tail._view.mem), sequence=tail.sequence, snapshots=snapshots)
+        found["write"].update(puts=self._puts, deletes=self._deletes, range_deletes=self._range_deletes)
+        found["write"].update(batches=self._batches, bytes=self._written_bytes)
         found["write"].update(pauses=page.pauses, paused_ms=int(page.paused_s * 1000))
-        found["read"] = {"gets": self._reads["gets"] + tail.gets, "scans": self._reads["scans"] + tail.scans}
+        found["read"] = {"gets": self._reads["gets"] + tail._gets, "scans": self._reads["scans"] + tail._scans}
         found["shared"] = {
             "holder_pid": page[Word.HOLDER],
             "is_holder": member.holder is not None,
@@ -492,13 +492,13 @@ class SharedDB(SharedCore, DB):
             self._page.check_outside()
         try:
             if not self.closed and not (self._page is not None and self._page[Word.FAILED]):
-                if self.dirty and self._member is not None and self._member.holder is None:
+                if self._dirty and self._member is not None and self._member.holder is None:
                     with contextlib.suppress(Closed):  # by another thread
                         self._sync_log()
                 self._closed_synced = True
         finally:
             with self._mutex:
-                self.state = 1
+                self._state = 1
                 self._forget_directory()
                 self._tails.close()
             if self._member is not None:
@@ -523,7 +523,7 @@ class SharedDB(SharedCore, DB):
         self._access = Access(self.path, read_only=False, calls=None)
         self._forget_page()
         self._tails.forked()
-        self.dirty = False
+        self._dirty = False
         if member is not None and member.holder is not None:
             member.holder.forked()
 
@@ -604,7 +604,7 @@ def _before_fork() -> None:
             with contextlib.suppress(NoKVError):
                 db._fresh()  # once here, and not once in each child
         for tail in list(db._tails.live):
-            if tail.newest_snapshot:
+            if tail._newest_snapshot:
                 with contextlib.suppress(NoKVError):
                     next(tail.scan(limit=1), None)
 

@@ -44,7 +44,7 @@ LEAVING_S = 2.0  # how long a close waits for a member that is stopped with the 
 class _Engine(DB):
     _log_type = LentWal
     _table_format = 3  # processes of release 0.3.0 may join at any time
-    wal: LentWal
+    _wal: LentWal
 
 
 class _MembersLock:
@@ -91,7 +91,7 @@ class Holder:
             undo.callback(self._opened.set)
             self._engine = engine = _open_engine(setup)
             undo.callback(engine.close)
-            self._wal = engine.wal
+            self._wal = engine._wal
             self._finds_work = len(self._wal.segments()) > 1 or engine._versions.pick() is not None
             page[Word.FAILED] = 0
             self._wal.is_watched = partial(page.descriptor.is_marked, WATCHING_BYTE)
@@ -130,7 +130,7 @@ class Holder:
         return bool(self._page[Word.PACE])
 
     def _pace(self) -> int:
-        view, setup = self._engine.view, self._setup
+        view, setup = self._engine._view, self._setup
         if self._engine._access.last_error is not None:  # a compaction that has failed is not worth waiting for
             return 0
         unflushed = sum(mem.used_bytes for mem in (view.mem, *view.immutables))
@@ -175,7 +175,7 @@ class Holder:
         with self._log_lock, engine._access.write:
             writer = engine._writable().writer
             for reader, end, path in self._wal.unread(sealed_only=sealed_only):
-                if flushes and len(engine.view.mem) and writer._log_is_long(engine.view.mem):
+                if flushes and len(engine._view.mem) and writer._log_is_long(engine._view.mem):
                     writer.replace_memtable(engine)
                 while reader.offset < end:
                     stop = min(end, reader.offset + min(READ_BYTES, buffer_bytes))
@@ -186,7 +186,7 @@ class Holder:
                     except (Corruption, MemoryError) as error:
                         engine._access.refuse_writes(engine, f"the log cannot be read: {error!r}")
                         engine._writable()
-                    if flushes and engine.view.mem.used_bytes >= buffer_bytes:
+                    if flushes and engine._view.mem.used_bytes >= buffer_bytes:
                         writer.replace_memtable(engine)
 
     @contextlib.contextmanager
@@ -331,7 +331,7 @@ class Holder:
         # The frames of the parent's threads keep the engine alive here. It must not keep removed tables on the disk.
         engine._versions.failure = "forked"  # so the close removes no file
         engine._versions.close()
-        engine.view = View(engine.view.mem, engine.view.immutables, engine._versions.current)
+        engine._view = View(engine._view.mem, engine._view.immutables, engine._versions.current)
 
 
 def _open_engine(setup: Setup) -> _Engine:

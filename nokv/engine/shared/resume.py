@@ -44,6 +44,6 @@ def resume_log(setup: Setup, page: ControlPage) -> bool:
             page[Word.SEGMENT] = wal.active.number  # last, because joining members wait for it
         return wal.grown or len(wal.segments()) > 1
     finally:
-        if hasattr(store, "wal"):
-            cast(LentWal, store.wal).close(sync=False)
+        if hasattr(store, "_wal"):
+            cast(LentWal, store._wal).close(sync=False)
         versions.close()

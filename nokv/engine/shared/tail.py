@@ -50,18 +50,18 @@ class Tail(TailCore):
     def __init__(self, setup: Setup, versions: VersionSet, find_family: Callable[[object], int]) -> None:
         self.versions = versions
         self._find_family = find_family
-        self.view = View(MemTable(1), (), versions.current)
+        self._view = View(MemTable(1), (), versions.current)
         self.sequence = self.flushed = versions.last_sequence
         self.record_bytes_max = max(setup.options.write_buffer_bytes, LARGE_RECORD_BYTES)
-        self.expiring = versions.expiring
-        self.family_count = max(versions.families.values(), default=0) + 1
+        self._expiring = versions.expiring
+        self._family_count = max(versions.families.values(), default=0) + 1
         self._now_ms = setup.clock.time_ms
         self._family_id = versions.family_id
         self._port = _NoWrites()
         self._follower = Follower(setup.files, f"{setup.path}/{WAL_DIRECTORY}")
         self._follower.number = versions.log_number
         self._segment: LiveSegmentReader | None = None
-        self.state = 0
+        self._state = 0
 
     def _family_number(self, family: object) -> int:
         """Return the id of a family, which may have been created after this tail's manifest was read."""
@@ -86,16 +86,16 @@ class Tail(TailCore):
         old = self.versions
         if (versions.last_sequence, versions.families) != (old.last_sequence, old.families):
             return False
-        if self.expiring and self.snapshot_sequences():  # they may see values that the compaction has dropped
+        if self._expiring and self._snapshot_sequences():  # they may see values that the compaction has dropped
             return False
         self.versions, self._family_id = versions, versions.family_id
-        self.view = View(self.view.mem, (), versions.current)
+        self._view = View(self._view.mem, (), versions.current)
         return True
 
     def spill(self, setup: Setup) -> None:
         """Move the memtable of a retired tail into a table without a name, which the kernel can page out."""
-        view, path = self.view, scratch_path(setup.path)
-        source, snapshots = self._memtable_cursor(view.mem), [*self.snapshot_sequences(), self.sequence]
+        view, path = self._view, scratch_path(setup.path)
+        source, snapshots = self._memtable_cursor(view.mem), [*self._snapshot_sequences(), self.sequence]
         source.seek_first()
         ranges = Ranges.merged(view.mem.ranges(), snapshots) if view.mem.ranges() else None
         for written in write_tables(
@@ -116,7 +116,7 @@ class Tail(TailCore):
             level0, *deeper = view.version.levels
             version = Version([[table, *level0], *map(list, deeper)], view.version.values)
             version.families = view.version.families
-            self.view = View(MemTable(1), (), version)
+            self._view = View(MemTable(1), (), version)
 
     def retire(self) -> None:
         """Stop following the log. Existing readers can continue."""
@@ -124,9 +124,9 @@ class Tail(TailCore):
         self._segment = None
 
     def close(self) -> None:
-        self.state = 1
+        self._state = 1
         self.retire()
-        self.view = View(MemTable(1), (), Version([]))
+        self._view = View(MemTable(1), (), Version([]))
         self.versions.close()
 
 
@@ -177,10 +177,10 @@ class Tails:
 
     def spill(self, current: Tail) -> None:
         """Bound the memory of the earlier tails that snapshots and transactions keep alive."""
-        retired = [tail for tail in self.live if tail is not current and tail.newest_snapshot and len(tail.view.mem)]
+        retired = [tail for tail in self.live if tail is not current and tail._newest_snapshot and len(tail._view.mem)]
         room = RETIRED_BUFFERS_MAX * max(self._setup.options.write_buffer_bytes, LARGE_RECORD_BYTES)
         for tail in sorted(retired, key=lambda tail: -tail.sequence):
-            room -= tail.view.mem.used_bytes
+            room -= tail._view.mem.used_bytes
             if room < 0:
                 with contextlib.suppress(OSError):  # on a full disk the data stays in memory
                     tail.spill(self._setup)

@@ -37,7 +37,7 @@ class Lookup:
 
     def __init__(self, db: DB) -> None:
         self.steps: list[ExplainedStep] = []
-        self._view = db.view
+        self._view = db._view
         self._sequence = db.sequence
         self._families = db.families()
         self._prefix, self._exact, self._label = b"", True, ""

@@ -48,7 +48,7 @@ class Load:
 
     def observe(self, store: Store, source: OwnedCursor, meta: FileMeta | None, *, full: bool) -> None:
         """Decide whether a load is running, after the memtable under `source` has become the table `meta`."""
-        before, self._reads = self._reads, (store.gets, store.scans)
+        before, self._reads = self._reads, (store._gets, store._scans)
         if self._factor == 1 or not full or meta is None:
             self.running = False
             return

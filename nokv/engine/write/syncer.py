@@ -22,7 +22,7 @@ IDLE_S = 10.0  # after this time without a write, spare memory is returned to th
 
 def sync_interval(store: WritableStore, wal: Wal) -> None:
     """Sync everything that has been written so far, unless the log has failed."""
-    store.dirty = False
+    store._dirty = False
     with contextlib.suppress(ReadOnly, Closed):  # the log remembers why; the next write raises it
         wal.sync(background=True)
 

@@ -79,8 +79,8 @@ class Pacer:
         """Pause if necessary at the end of a slice, and hand out the next one."""
         now = self._clock.monotonic_ns()
         # Keep no view during the pause. It would keep a compaction from removing its inputs, and leave that to a flush.
-        immutables, capacity = [m.used_bytes for m in store.view.immutables], self._options.write_buffer_bytes
-        used, waiting = store.view.mem.used_bytes, sum(immutables)
+        immutables, capacity = [m.used_bytes for m in store._view.immutables], self._options.write_buffer_bytes
+        used, waiting = store._view.mem.used_bytes, sum(immutables)
         written, took_s = used - self._slice_bytes, (now - self._slice_ns) / 1e9
         for_flush = for_level0 = 0.0
         if waiting and not self._flusher.idle.is_set():
@@ -101,7 +101,7 @@ class Pacer:
                 compaction_s=self._due_bytes() / self._compactor.rate,
             )
         pause = max(for_flush, for_level0)
-        writes, batches = store.sequence - self._slice_counts[0], store.batches - self._slice_counts[1]
+        writes, batches = store.sequence - self._slice_counts[0], store._batches - self._slice_counts[1]
         joined = not batches and self._next_bytes > self._least_bytes
         self._next_bytes = slice_bytes(
             capacity=capacity,
@@ -139,7 +139,7 @@ class Pacer:
         """Return True if the writer has paused and got another slice of a memtable that is already full.
 
         This replaces waiting for the flush, as long as the memtable exceeds its size only a little."""
-        used, capacity = store.view.mem.used_bytes, self._options.write_buffer_bytes
+        used, capacity = store._view.mem.used_bytes, self._options.write_buffer_bytes
         most = capacity + capacity // OVERSHOOT
         if not self._beside or used >= most or not self.backlog_is_full(store):
             return False
@@ -153,18 +153,18 @@ class Pacer:
     def _hand_out(self, store: WritableStore, overshoot: int = 0) -> None:
         """Hand out the next slice. `overshoot` is its size if the memtable is full already."""
         capacity = self._options.write_buffer_bytes
-        used = store.view.mem.used_bytes
-        if (store.view.immutables and self._beside) or self._level0_is_due():
-            store.room_bytes = used + overshoot if overshoot else min(capacity, used + self._next_bytes)
-            self._slice_counts = store.sequence, store.batches
+        used = store._view.mem.used_bytes
+        if (store._view.immutables and self._beside) or self._level0_is_due():
+            store._room_bytes = used + overshoot if overshoot else min(capacity, used + self._next_bytes)
+            self._slice_counts = store.sequence, store._batches
             self._slice_ns = self._clock.monotonic_ns()
             self._slice_bytes = used
         else:
-            store.room_bytes = capacity
+            store._room_bytes = capacity
 
     def backlog_is_full(self, store: WritableStore) -> bool:
         """Return True if too many memtables, or too many bytes in them, wait for their flush."""
-        immutables = store.view.immutables
+        immutables = store._view.immutables
         most = self._options.immutables_max
         return (
             len(immutables) >= most

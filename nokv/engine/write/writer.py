@@ -125,11 +125,11 @@ class Writer(WritePort):
     def _room_for(self, store: WritableStore, size: int) -> None:
         with self._access.write:
             self._access.check_writable(store)
-            used = store.view.mem.used_bytes
+            used = store._view.mem.used_bytes
             full = used >= self._options.write_buffer_bytes
             if full:
                 full = self._access.last_error is not None or not self._pacer.overshoots(store)
-            elif used >= store.room_bytes:
+            elif used >= store._room_bytes:
                 self._pacer.pace(store)
             segment = self._wal.active
             fits = not size or (segment is not None and segment.fits(size))
@@ -142,7 +142,7 @@ class Writer(WritePort):
 
         The memtable cannot grow without bound, because the log does not."""
         segment = self._wal.active
-        failing = store.view.immutables and lacks_space(self._access.last_error)
+        failing = store._view.immutables and lacks_space(self._access.last_error)
         if not (failing and size and segment is not None and segment.fits(size)):  # the flush is tried once a segment
             try:
                 return self._room_for(store, size)
@@ -160,13 +160,13 @@ class Writer(WritePort):
                 if not (lacks_space(error.__cause__) and self._wal.release_reserve()):
                     raise
                 self._room_in_log(size)
-            store.room_bytes = max(store.room_bytes, store.view.mem.used_bytes + 1)
+            store._room_bytes = max(store._room_bytes, store._view.mem.used_bytes + 1)
 
     def _renew(self, store: WritableStore, full: bool, size: int) -> None:
         """Replace the memtable if it is still `full` or retains too much log, and make room for `size` bytes."""
         with self._access.write:
             self._access.check_writable(store)
-            mem = store.view.mem
+            mem = store._view.mem
             full = full and mem.used_bytes >= self._options.write_buffer_bytes
             if not full and size and len(mem) and self._log_is_long(mem):
                 self._flusher.executor.drain()  # the last flush ends by freeing its part of the log
@@ -202,7 +202,7 @@ class Writer(WritePort):
             self._stall("the compaction of level 0")
             self._compactor.wait_for_level0(store, self._options.l0_files_slow)
         # The hash index does not grow while a writer waits for it, and does not fill the buffer by itself either.
-        slots = min(store.view.mem.slots, self._options.write_buffer_bytes // 32)
+        slots = min(store._view.mem.slots, self._options.write_buffer_bytes // 32)
         self._begin_memtable(store, slots)
         self._flusher.idle.clear()
         self._pacer.begin(store)
@@ -226,14 +226,14 @@ class Writer(WritePort):
         fresh = MemTable(self._flusher.count + 2, slots, self._arena)
         fresh.first_segment = self._wal.active_segment
         with self._access.view:
-            view = store.view
-            store.view = View(fresh, (view.mem, *view.immutables), view.version)
+            view = store._view
+            store._view = View(fresh, (view.mem, *view.immutables), view.version)
 
     def flush(self, store: WritableStore) -> None:
         """Write all that is in memory to tables. The caller holds the write lock, or lets others write meanwhile."""
         with self._access.write:
             self._access.check_writable(store)
-            if len(store.view.mem) and not self._queue_deletes(store):
+            if len(store._view.mem) and not self._queue_deletes(store):
                 try:
                     self.replace_memtable(store)
                 except ReadOnly:
@@ -244,7 +244,7 @@ class Writer(WritePort):
     def _queue_deletes(self, store: WritableStore) -> bool:
         """Queue the memtable behind those that the disk has no room for, if it may have deleted their data. Return True
         if it did."""
-        if not (store.view.immutables and lacks_space(self._access.last_error) and frees_space(store.view.mem)):
+        if not (store._view.immutables and lacks_space(self._access.last_error) and frees_space(store._view.mem)):
             return False
         self._access.check_writable(store)
         self._begin_memtable(store)
@@ -258,7 +258,7 @@ class Writer(WritePort):
         try:
             self._access.check_writable(store)
             crowded = self._compactor.load.tables_for_writers >= self._options.l0_files_slow
-            if len(store.view.mem) and not store.view.immutables and not crowded:
+            if len(store._view.mem) and not store._view.immutables and not crowded:
                 self.replace_memtable(store)
             elif self._queue_deletes(store):
                 self._flusher.submit(store)
@@ -267,7 +267,7 @@ class Writer(WritePort):
 
     def finish(self, store: WritableStore) -> None:
         """Flush for a close. A small memtable stays in the log, and so does everything if the flush fails."""
-        view = store.view
+        view = store._view
         if self._access.refusal or self._wal.failure is not None:
             return
         try:
@@ -327,7 +327,7 @@ class Writer(WritePort):
             self._access.check_writable(store)
             try:
                 if not nested:
-                    store.ready = False  # every other writer now asks for room, and waits for the lock
+                    store._ready = False  # every other writer now asks for room, and waits for the lock
                 for _ in range(CHECKS_MAX):
                     sequence = store.sequence
                     check()
@@ -340,8 +340,8 @@ class Writer(WritePort):
 
     def logged(self, store: WritableStore, sync: bool | None) -> None:
         """Sync a logged record, or schedule its sync, as the compiled path does. Call this after `append`."""
-        if not store.dirty:
-            store.dirty = True
+        if not store._dirty:
+            store._dirty = True
             self.log_is_dirty(store)
         if sync or (sync is None and store._durability == DURABILITY_SYNC):
             self._wal.sync()
@@ -364,7 +364,7 @@ class Writer(WritePort):
             else:
                 submit(self._flusher.executor, store, self.sync_interval)
         except BaseException as error:
-            store.dirty = False  # the next write asks again
+            store._dirty = False  # the next write asks again
             if not isinstance(error, RuntimeError) or "shutdown" not in str(error):
                 raise
             self.sync_interval(store)  # the interpreter is exiting and starts no threads, so sync here

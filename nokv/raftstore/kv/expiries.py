@@ -31,7 +31,7 @@ def expiries(db: DB, low: bytes, high: bytes, ts: int) -> tuple[Found, bytes]:
     """
     with db.snapshot() as snapshot:
         written, high = _written(snapshot, low, high, ts)
-        if not db._has_expiring_values:
+        if not db._expiring:
             return written, high
         promoted, high = _promoted(RegionView(snapshot, promoted=promoted_families(snapshot)), low, high, ts)
     return promoted + [(key, at_ms) for key, at_ms in written if not high or key < high], high

@@ -41,10 +41,22 @@ def test_the_public_names(tmp_path, shared):
         assert all(hasattr(db, name) for name in INTERNALS)
 
 
-def test_only_the_engine_uses_the_released_names_of_internals():
-    root, used = Path(nokv.__file__).parent, re.compile(rf"(?<![a-z])db\.({'|'.join(INTERNALS)})\b(?!\(\*)")
-    sources = [path for path in root.rglob("*.py") if root / "engine" not in path.parents]
+def test_our_own_code_does_not_use_the_released_names_of_internals():
+    """mypy finds most such uses. Cython would compile one into a slow lookup."""
+    used = re.compile(rf"(?<![a-z.])(?:self\.)?_?(?:db|core)\.({'|'.join(INTERNALS)})\b(?!\(\*)")
+    root = Path(nokv.__file__).parent
+    sources = [
+        path for path in root.rglob("*.p*") if path.suffix in (".py", ".pyx", ".pxd") and path.parent.name != "raft"
+    ]
     assert [(path.name, name) for path in sources for name in used.findall(path.read_text())] == []
+
+
+def test_the_released_names_of_internals_work(tmp_path):
+    with nokv.open(tmp_path) as db:
+        db.put(b"a", b"1")
+        assert (db.state, db.puts, len(db.view.mem), db.flushed_get(0, b"a")) == (0, 1, 1, None)
+        db.room_bytes += 1
+        assert db.room_bytes == db._room_bytes
 
 
 IMPLEMENTATIONS = {
