@@ -21,7 +21,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from nokv.errors import Closed, UsageError
 
-__all__ = ["Host", "copy_signature", "outcome", "threaded"]
+__all__ = ["Host", "outcome", "threaded"]
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -68,17 +68,12 @@ def threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[A
         found: T = await self._host.call(getattr(self._target, method.__name__), *args, **kwargs)
         return found
 
-    copy_signature(method, call)
-    return cast("Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]", call)
-
-
-def copy_signature(method: Callable[..., object], call: Any) -> None:
-    """Give `call` the name, the docstring and the signature of `method`."""
     signature = inspect.signature(method)
     own, *others = signature.parameters.values()
     if not any(each.kind is each.POSITIONAL_ONLY for each in others):  # compiled methods show `self, /`
         signature = signature.replace(parameters=[own.replace(kind=own.POSITIONAL_OR_KEYWORD), *others])
-    call.__name__, call.__doc__, call.__signature__ = method.__name__, method.__doc__, signature
+    call.__name__, call.__doc__, vars(call)["__signature__"] = method.__name__, method.__doc__, signature
+    return cast("Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]", call)
 
 
 async def outcome(future: concurrent.futures.Future[T]) -> T:

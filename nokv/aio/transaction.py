@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable
-from types import CoroutineType, TracebackType
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast, overload
+from types import TracebackType
+from typing import Any, TypeVar, overload
 
 from nokv.aio.handles import AsyncFamily
 from nokv.aio.scan import AsyncScan
-from nokv.aio.threads import Host, copy_signature
-from nokv.api.derived import DONE, Done
+from nokv.aio.threads import Host
+from nokv.api.derived import DONE, MISSING, Done
+from nokv.api.scans import WrappedScan
 from nokv.api.typed_method import async_transaction_typed
-from nokv.api.types import BytesLike, FamilyLike, Pairs, Ttl
+from nokv.api.types import BytesLike, FamilyLike, Ttl
 from nokv.engine.transaction import Transaction
 from nokv.env.ports import Buffer
 
@@ -20,53 +21,25 @@ __all__ = ["AsyncTransaction"]
 
 T = TypeVar("T")
 D = TypeVar("D")
-P = ParamSpec("P")
-
-
-def _threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]:
-    """Derive a coroutine method from a method of `Transaction`."""
-
-    async def call(self: AsyncTransaction, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        found: T = await self._blocking(lambda txn: getattr(txn, method.__name__)(*args, **_plain_options(kwargs)))
-        return found
-
-    copy_signature(method, call)
-    return cast("Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]", call)
-
-
-def _scanning(method: Callable[Concatenate[Any, P], object]) -> Callable[Concatenate[Any, P], AsyncScan[Any]]:
-    """Derive the asyncio form of `Transaction.scan`."""
-
-    def call(self: AsyncTransaction, /, *args: P.args, **kwargs: P.kwargs) -> AsyncScan[Any]:
-        # A scan sorts the pending writes, which another scan may be reading.
-        walk = self._locked(getattr(self._inner, method.__name__), *args, **_plain_options(kwargs))
-        return AsyncScan(self._host, lambda count: self._locked(walk.fetch, count), walk.close)
-
-    copy_signature(method, call)
-    return call
 
 
 class AsyncTransaction:
-    """A transaction that `async with` commits, or rolls back if the block raises. Its calls run one at a time."""
+    """A transaction that `async with` commits, or rolls back if the block raises. Its calls run one at a time.
+
+    A cancelled commit may or may not have happened."""
 
     def __init__(self, host: Host, inner: Transaction) -> None:
         self._host = host
         self._inner = inner
         self._mutex = threading.Lock()
 
-    def _locked(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def _locked(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         with self._mutex:  # a cancelled call may still be running
             return function(*args, **kwargs)
 
-    @overload
-    async def get(self, key: Buffer, default: None = None, *, family: FamilyLike = None) -> bytes | None: ...
-    @overload
-    async def get(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
-    async def get(self, key: Buffer, default: Any = None, *, family: FamilyLike = None) -> Any:
-        return await self._host.call(self._locked, self._inner.get, key, default, family=_plain(family))
-
-    async def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]:
-        return await self._host.call(self._locked, self._inner.get_many, list(keys), family=_plain(family))
+    def _scanning(self, scan: WrappedScan[T]) -> AsyncScan[T]:
+        # A scan sorts the pending writes, which another scan may be reading.
+        return AsyncScan(self._host, lambda count: self._locked(scan.fetch, count), scan.close)
 
     async def _blocking(self, function: Callable[[Transaction], T]) -> T:
         return await self._host.call(self._locked, function, self._inner)
@@ -75,43 +48,12 @@ class AsyncTransaction:
         """Return True if there is a value under `key`."""
         return await self.get(key, family=family) is not None
 
-    @overload
-    async def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
-    @overload
-    async def pop(self, key: Buffer, default: D, /, *, family: FamilyLike = None) -> bytes | D: ...
-    async def pop(self, key: Buffer, *default: Any, family: FamilyLike = None) -> Any:
-        """Delete `key` and return its value. If there is none, return the default, or raise NotFound."""
-        return await self._blocking(lambda txn: txn.pop(key, *default, family=_plain(family)))
-
-    scan = _scanning(Transaction.scan)
-    count = _threaded(Transaction.count)
-    ttl = _threaded(Transaction.ttl)
-    popitem = _threaded(Transaction.popitem)
-    setdefault = _threaded(Transaction.setdefault)
-    rollback = _threaded(Transaction.rollback)
     typed = async_transaction_typed
 
     @property
     def sequence(self) -> int:
         """The sequence of the snapshot that it reads."""
         return self._inner.sequence
-
-    def put(
-        self,
-        key: Buffer,
-        value: BytesLike,
-        family: FamilyLike = None,
-        *,
-        ttl: Ttl = None,
-        expires_at_ms: int | None = None,
-    ) -> None:
-        self._inner.put(key, value, family=_plain(family), ttl=ttl, expires_at_ms=expires_at_ms)
-
-    def put_many(self, pairs: Pairs, family: FamilyLike = None, *, ttl: Ttl = None) -> None:
-        self._inner.put_many(pairs, ttl=ttl, family=_plain(family))
-
-    def delete(self, key: Buffer, family: FamilyLike = None) -> None:
-        self._inner.delete(key, family=_plain(family))
 
     def delete_range(
         self,
@@ -128,10 +70,6 @@ class AsyncTransaction:
     def clear(self, family: FamilyLike = None) -> Done:
         return self.delete_range(family=family)
 
-    async def commit(self) -> None:
-        """Apply the writes, or raise Conflict and write nothing. A cancelled commit may or may not have happened."""
-        await self._host.call(self._locked, self._inner.commit)
-
     @property
     def closed(self) -> bool:
         return self._inner.closed
@@ -147,11 +85,133 @@ class AsyncTransaction:
         elif not self._inner.closed:
             await self.rollback()
 
+    # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
+    @overload
+    async def get(self, key: Buffer, default: None = None, *, family: FamilyLike = None) -> bytes | None: ...
+    @overload
+    async def get(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
+    async def get(self, key: Buffer, default: Any = None, *, family: FamilyLike = None) -> Any:
+        """Return the value of `key` as this transaction sees it, or `default`.
+
+        The commit checks that it is unchanged."""
+        return await self._host.call(self._locked, self._inner.get, key, default, family=_plain(family))
+
+    async def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]:
+        """Return the values of `keys` in their order, with None for a missing key."""
+        found: list[bytes | None] = await self._host.call(
+            self._locked, self._inner.get_many, list(keys), family=_plain(family)
+        )
+        return found
+
+    def scan(
+        self,
+        start: Buffer | None = None,
+        end: Buffer | None = None,
+        *,
+        prefix: Buffer | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys: bool = True,
+        values: bool = True,
+        family: FamilyLike = None,
+    ) -> AsyncScan[Any]:
+        """Iterate over pairs in key order, including this transaction's writes so far.
+
+        The commit checks the part of the range that was read, including the gaps between its keys."""
+        found = self._locked(
+            self._inner.scan,
+            start,
+            end,
+            prefix=prefix,
+            reverse=reverse,
+            limit=limit,
+            keys=keys,
+            values=values,
+            family=_plain(family),
+        )
+        return self._scanning(found)
+
+    async def count(
+        self,
+        start: Buffer | None = None,
+        end: Buffer | None = None,
+        *,
+        prefix: Buffer | None = None,
+        family: FamilyLike = None,
+    ) -> int:
+        """Return the number of keys with start <= key < end and this prefix. This scans them."""
+        found: int = await self._host.call(
+            self._locked, self._inner.count, start, end, prefix=prefix, family=_plain(family)
+        )
+        return found
+
+    async def ttl(self, key: Buffer, *, family: FamilyLike = None) -> int | None:
+        """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
+        found: int | None = await self._host.call(self._locked, self._inner.ttl, key, family=_plain(family))
+        return found
+
+    def put(
+        self,
+        key: Buffer,
+        value: BytesLike,
+        family: FamilyLike = None,
+        *,
+        ttl: Ttl = None,
+        expires_at_ms: int | None = None,
+    ) -> None:
+        """Store `value` under `key` at the commit. The transaction itself sees it at once.
+
+        `ttl` is in milliseconds or a `timedelta`, and counts from this call. `expires_at_ms` gives a Unix time
+        instead."""
+        self._inner.put(key, value, ttl=ttl, expires_at_ms=expires_at_ms, family=_plain(family))
+
+    def put_many(
+        self,
+        pairs: Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes],
+        family: FamilyLike = None,
+        *,
+        ttl: Ttl = None,
+    ) -> None:
+        """Store all pairs at the commit. If one is malformed, raise UsageError and store none."""
+        self._inner.put_many(pairs, ttl=ttl, family=_plain(family))
+
+    def delete(self, key: Buffer, family: FamilyLike = None) -> None:
+        """Delete `key` at the commit. It need not exist."""
+        self._inner.delete(key, family=_plain(family))
+
+    @overload
+    async def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
+    @overload
+    async def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
+    async def pop(self, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
+        """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
+        return await self._host.call(self._locked, self._inner.pop, key, default, family=_plain(family))
+
+    async def popitem(self, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
+        """Delete the first key and return it with its value. Raise NotFound if there is none."""
+        found: tuple[bytes, bytes] = await self._host.call(self._locked, self._inner.popitem, family=_plain(family))
+        return found
+
+    async def setdefault(
+        self, key: Buffer, default: Any = None, *, ttl: Ttl = None, family: FamilyLike = None
+    ) -> bytes:
+        """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
+        found: bytes = await self._host.call(
+            self._locked, self._inner.setdefault, key, default, ttl=ttl, family=_plain(family)
+        )
+        return found
+
+    async def commit(self) -> None:
+        """Apply the writes atomically. Raise Conflict, and write nothing, if anything that was read has changed.
+
+        Also raises ReadOnly, Closed, and NotFound if it writes to a dropped family. Any error ends the transaction."""
+        await self._host.call(self._locked, self._inner.commit)
+
+    async def rollback(self) -> None:
+        """Discard the writes and end the transaction. This does nothing if it has ended already."""
+        await self._host.call(self._locked, self._inner.rollback)
+
 
 def _plain(family: FamilyLike) -> FamilyLike:
     """Return the blocking handle of an asyncio family. Names and ids are returned as they are."""
     return family._family if isinstance(family, AsyncFamily) else family
-
-
-def _plain_options(options: dict[str, Any]) -> dict[str, Any]:
-    return {**options, "family": _plain(options["family"])} if "family" in options else options

@@ -1,4 +1,9 @@
-"""Structural types for code that works with any NoKV store. They name only what every implementation has."""
+"""Structural types for code that works with any NoKV store. They name only what every implementation has.
+
+A new store method is declared here, in a blocking protocol, and implemented in the engine and in the asyncio client.
+`scripts/dev/gen_api.py` then writes its other forms. The annotations `Key`, `Value`, `Bound` and `Pairs` tell it what a
+typed view encodes and decodes.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +19,21 @@ if TYPE_CHECKING:
 D = TypeVar("D")
 T = TypeVar("T")
 
+Key = bytes
+Value = bytes
+Bound = bytes | None
+
 
 class Batch(Protocol):
     """Writes that are collected in memory and then applied together, in their order."""
 
-    def put(self, key: bytes, value: bytes, family: Any = None, /, *, ttl: Ttl = None) -> None:
+    def put(self, key: Key, value: Value, family: Any = None, /, *, ttl: Ttl = None) -> None:
         """Add a put."""
 
-    def delete(self, key: bytes, family: Any = None, /) -> None:
+    def delete(self, key: Key, family: Any = None, /) -> None:
         """Add a delete."""
 
-    def delete_range(
-        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
-    ) -> object:
+    def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> object:
         """Add a delete of start <= key < end, or of every key with this prefix."""
 
     def clear(self) -> object:
@@ -45,26 +52,27 @@ class Reader(Protocol):
         def typed(self) -> TypedMethod: ...
 
     @overload
-    def get(self, key: bytes, /) -> bytes | None: ...
+    def get(self, key: Key, /) -> Value | None: ...
     @overload
-    def get(self, key: bytes, default: D, /) -> bytes | D: ...
+    def get(self, key: Key, default: D, /) -> Value | D:
+        """Return the value of `key`, or `default` if it is missing."""
 
-    def get_many(self, keys: Iterable[bytes], /) -> list[bytes | None]:
+    def get_many(self, keys: Iterable[Key], /) -> list[Value | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
 
     def scan(
         self,
-        start: bytes | None = None,
-        end: bytes | None = None,
+        start: Bound = None,
+        end: Bound = None,
         *,
-        prefix: bytes | None = None,
+        prefix: Bound = None,
         reverse: bool = False,
         limit: int | None = None,
-    ) -> Iterable[tuple[bytes, bytes]]:
+    ) -> Iterable[tuple[Key, Value]]:
         """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call."""
 
-    def count(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> int:
-        """Return the number of keys that `scan` would find."""
+    def count(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int:
+        """Return the number of keys with start <= key < end and this prefix. This scans them."""
 
 
 @runtime_checkable
@@ -72,41 +80,45 @@ class Keyspace(Reader, Protocol):
     """A store or one of its families. Every method is atomic."""
 
     @overload
-    def put(self, key: bytes, value: bytes, /, *, ttl: Ttl = None, sync: bool | None = None) -> None: ...
+    def put(self, key: Key, value: Value, /, *, ttl: Ttl = None, sync: bool | None = None) -> None: ...
     @overload
-    def put(self, key: bytes, value: bytes, /, *, ttl: Ttl = None, expect: int, sync: bool | None = None) -> int: ...
+    def put(self, key: Key, value: Value, /, *, ttl: Ttl = None, expect: int, sync: bool | None = None) -> int:
+        """Store `value` under `key`. `ttl` makes it expire.
+
+        With `expect`, raise Conflict unless the key has that version, and return the new version."""
 
     def put_many(self, pairs: Pairs, /, *, ttl: Ttl = None, sync: bool | None = None) -> None:
-        """Store all pairs or none."""
+        """Store all pairs, or none."""
 
-    def delete(self, key: bytes, /, *, expect: int | None = None, sync: bool | None = None) -> None:
+    def delete(self, key: Key, /, *, expect: int | None = None, sync: bool | None = None) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
 
     def delete_range(
         self,
-        start: bytes | None = None,
-        end: bytes | None = None,
+        start: Bound = None,
+        end: Bound = None,
         *,
-        prefix: bytes | None = None,
+        prefix: Bound = None,
         sync: bool | None = None,
     ) -> None:
         """Delete every key with start <= key < end, or every key with this prefix."""
 
-    def get_versioned(self, key: bytes, /) -> tuple[bytes | None, int]:
+    def get_versioned(self, key: Key, /) -> tuple[Value | None, int]:
         """Return the value and its version, which `expect` takes. A missing key gives (None, 0)."""
 
-    def ttl(self, key: bytes, /) -> int | None:
+    def ttl(self, key: Key, /) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
 
     @overload
-    def pop(self, key: bytes, /) -> bytes: ...
+    def pop(self, key: Key, /) -> Value: ...
     @overload
-    def pop(self, key: bytes, default: D, /) -> bytes | D: ...
+    def pop(self, key: Key, default: D, /) -> Value | D:
+        """Delete `key` and return its value. If it is missing, return `default` or raise NotFound."""
 
-    def popitem(self) -> tuple[bytes, bytes]:
+    def popitem(self) -> tuple[Key, Value]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
 
-    def setdefault(self, key: bytes, default: bytes, /, *, ttl: Ttl = None) -> bytes:
+    def setdefault(self, key: Key, default: Value, /, *, ttl: Ttl = None) -> Value:
         """Return the value of `key`. If it is missing, store `default` and return that."""
 
     def clear(self) -> None:
@@ -117,27 +129,42 @@ class Keyspace(Reader, Protocol):
 class Transaction(Reader, Protocol):
     """Reads of one snapshot, and writes that take effect together at the commit. It is serializable."""
 
-    def ttl(self, key: bytes, /) -> int | None:
+    def ttl(self, key: Key, /) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
 
-    def put(self, key: bytes, value: bytes, /, *, ttl: Ttl = None, family: FamilyLike = None) -> None:
+    def put(self, key: Key, value: Value, /, *, ttl: Ttl = None, family: FamilyLike = None) -> None:
         """Store `value` under `key` at the commit. The transaction itself sees it at once."""
 
     def put_many(self, pairs: Pairs, /, *, ttl: Ttl = None, family: FamilyLike = None) -> None:
         """Store all pairs at the commit."""
 
-    def delete(self, key: bytes, /, *, family: FamilyLike = None) -> None:
+    def delete(self, key: Key, /, *, family: FamilyLike = None) -> None:
         """Delete `key` at the commit."""
 
     def delete_range(
         self,
-        start: bytes | None = None,
-        end: bytes | None = None,
+        start: Bound = None,
+        end: Bound = None,
         *,
-        prefix: bytes | None = None,
+        prefix: Bound = None,
         family: FamilyLike = None,
     ) -> object:
         """Delete the keys that are in the range at the commit, except those that are put after this call."""
+
+    def clear(self, *, family: FamilyLike = None) -> object:
+        """Delete every key at the commit."""
+
+    @overload
+    def pop(self, key: Key, /) -> Value: ...
+    @overload
+    def pop(self, key: Key, default: D, /) -> Value | D:
+        """Delete `key` and return its value. If it is missing, return `default` or raise NotFound."""
+
+    def popitem(self) -> tuple[Key, Value]:
+        """Delete the first key and return it with its value. Raise NotFound if there is none."""
+
+    def setdefault(self, key: Key, default: Value, /, *, ttl: Ttl = None) -> Value:
+        """Return the value of `key`. If it is missing, store `default` and return that."""
 
     def commit(self) -> None:
         """Apply the writes. Raise Conflict, and write nothing, if anything that was read has changed."""
@@ -176,26 +203,28 @@ class Store(Keyspace, Protocol):
 class AsyncReader(Protocol):
     """The asyncio form of `Reader`."""
 
+    # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
     @overload
-    async def get(self, key: bytes, /) -> bytes | None: ...
+    async def get(self, key: Key, /) -> Value | None: ...
     @overload
-    async def get(self, key: bytes, default: D, /) -> bytes | D: ...
+    async def get(self, key: Key, default: D, /) -> Value | D: ...
 
-    async def get_many(self, keys: Iterable[bytes], /) -> list[bytes | None]: ...
+    async def get_many(self, keys: Iterable[Key], /) -> list[Value | None]:
+        """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
 
     def scan(
         self,
-        start: bytes | None = None,
-        end: bytes | None = None,
+        start: Bound = None,
+        end: Bound = None,
         *,
-        prefix: bytes | None = None,
+        prefix: Bound = None,
         reverse: bool = False,
         limit: int | None = None,
-    ) -> AsyncIterable[tuple[bytes, bytes]]: ...
+    ) -> AsyncIterable[tuple[Key, Value]]:
+        """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call."""
 
-    async def count(
-        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
-    ) -> int: ...
+    async def count(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int:
+        """Return the number of keys with start <= key < end and this prefix. This scans them."""
 
 
 @runtime_checkable
@@ -207,40 +236,44 @@ class AsyncKeyspace(AsyncReader, Protocol):
         @property
         def typed(self) -> AsyncTypedMethod: ...
 
+    # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
     @overload
-    async def put(self, key: bytes, value: bytes, /, *, ttl: Ttl = None, sync: bool | None = None) -> None: ...
+    async def put(self, key: Key, value: Value, /, *, ttl: Ttl = None, sync: bool | None = None) -> None: ...
     @overload
     async def put(
-        self, key: bytes, value: bytes, /, *, ttl: Ttl = None, expect: int, sync: bool | None = None
+        self, key: Key, value: Value, /, *, ttl: Ttl = None, expect: int, sync: bool | None = None
     ) -> int: ...
 
-    async def put_many(self, pairs: Pairs, /, *, ttl: Ttl = None, sync: bool | None = None) -> None: ...
+    async def put_many(self, pairs: Pairs, /, *, ttl: Ttl = None, sync: bool | None = None) -> None:
+        """Store all pairs, or none."""
 
-    async def delete(self, key: bytes, /, *, expect: int | None = None, sync: bool | None = None) -> None: ...
+    async def delete(self, key: Key, /, *, expect: int | None = None, sync: bool | None = None) -> None:
+        """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
 
     async def delete_range(
-        self,
-        start: bytes | None = None,
-        end: bytes | None = None,
-        *,
-        prefix: bytes | None = None,
-        sync: bool | None = None,
-    ) -> None: ...
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None, sync: bool | None = None
+    ) -> None:
+        """Delete every key with start <= key < end, or every key with this prefix."""
 
-    async def get_versioned(self, key: bytes, /) -> tuple[bytes | None, int]: ...
+    async def get_versioned(self, key: Key, /) -> tuple[Value | None, int]:
+        """Return the value and its version, which `expect` takes. A missing key gives (None, 0)."""
 
-    async def ttl(self, key: bytes, /) -> int | None: ...
+    async def ttl(self, key: Key, /) -> int | None:
+        """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
 
     @overload
-    async def pop(self, key: bytes, /) -> bytes: ...
+    async def pop(self, key: Key, /) -> Value: ...
     @overload
-    async def pop(self, key: bytes, default: D, /) -> bytes | D: ...
+    async def pop(self, key: Key, default: D, /) -> Value | D: ...
 
-    async def popitem(self) -> tuple[bytes, bytes]: ...
+    async def popitem(self) -> tuple[Key, Value]:
+        """Delete the first key and return it with its value. Raise NotFound if there is none."""
 
-    async def setdefault(self, key: bytes, default: bytes, /, *, ttl: Ttl = None) -> bytes: ...
+    async def setdefault(self, key: Key, default: Value, /, *, ttl: Ttl = None) -> Value:
+        """Return the value of `key`. If it is missing, store `default` and return that."""
 
-    async def clear(self) -> None: ...
+    async def clear(self) -> None:
+        """Delete every key."""
 
 
 @runtime_checkable
@@ -252,42 +285,67 @@ class AsyncTransaction(AsyncReader, Protocol):
         @property
         def typed(self) -> TransactionTypedMethod: ...
 
-    async def ttl(self, key: bytes, /) -> int | None: ...
+    # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
+    async def ttl(self, key: Key, /) -> int | None:
+        """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
 
-    def put(self, key: bytes, value: bytes, /, *, ttl: Ttl = None, family: FamilyLike = None) -> None: ...
+    def put(self, key: Key, value: Value, /, *, ttl: Ttl = None, family: FamilyLike = None) -> None:
+        """Store `value` under `key` at the commit. The transaction itself sees it at once."""
 
-    def put_many(self, pairs: Pairs, /, *, ttl: Ttl = None, family: FamilyLike = None) -> None: ...
+    def put_many(self, pairs: Pairs, /, *, ttl: Ttl = None, family: FamilyLike = None) -> None:
+        """Store all pairs at the commit."""
 
-    def delete(self, key: bytes, /, *, family: FamilyLike = None) -> None: ...
+    def delete(self, key: Key, /, *, family: FamilyLike = None) -> None:
+        """Delete `key` at the commit."""
 
     def delete_range(
-        self,
-        start: bytes | None = None,
-        end: bytes | None = None,
-        *,
-        prefix: bytes | None = None,
-        family: FamilyLike = None,
-    ) -> object: ...
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None, family: FamilyLike = None
+    ) -> object:
+        """Delete the keys that are in the range at the commit, except those that are put after this call."""
 
-    async def commit(self) -> None: ...
+    def clear(self, *, family: FamilyLike = None) -> object:
+        """Delete every key at the commit."""
 
-    async def rollback(self) -> None: ...
+    @overload
+    async def pop(self, key: Key, /) -> Value: ...
+    @overload
+    async def pop(self, key: Key, default: D, /) -> Value | D: ...
+
+    async def popitem(self) -> tuple[Key, Value]:
+        """Delete the first key and return it with its value. Raise NotFound if there is none."""
+
+    async def setdefault(self, key: Key, default: Value, /, *, ttl: Ttl = None) -> Value:
+        """Return the value of `key`. If it is missing, store `default` and return that."""
+
+    async def commit(self) -> None:
+        """Apply the writes. Raise Conflict, and write nothing, if anything that was read has changed."""
+
+    async def rollback(self) -> None:
+        """Discard the writes and end the transaction."""
 
 
 @runtime_checkable
 class AsyncStore(AsyncKeyspace, Protocol):
     """The asyncio form of `Store`: the result of `nokv.aio.open`, or an `AsyncClusterClient`."""
 
-    def snapshot(self) -> AbstractAsyncContextManager[AsyncReader]: ...
+    # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
+    def snapshot(self) -> AbstractAsyncContextManager[AsyncReader]:
+        """Return a view of the present state that later writes do not change."""
 
-    def transaction(self, *, sync: bool | None = None) -> AbstractAsyncContextManager[AsyncTransaction]: ...
+    def transaction(self, *, sync: bool | None = None) -> AbstractAsyncContextManager[AsyncTransaction]:
+        """Begin a transaction. A `with` block commits it, or rolls it back if the block raises."""
 
-    async def run(self, function: Callable[[AsyncTransaction], Awaitable[T]], /, *, attempts_max: int = 1000) -> T: ...
+    async def run(self, function: Callable[[AsyncTransaction], Awaitable[T]], /, *, attempts_max: int = 1000) -> T:
+        """Call `function` in a transaction and commit, again after each Conflict. Return its result."""
 
-    def write_batch(self) -> AbstractAsyncContextManager[Batch]: ...
+    def write_batch(self) -> AbstractAsyncContextManager[Batch]:
+        """Collect writes in a `with` block, and apply them atomically at its end."""
 
-    async def family(self, name: str, /, *, create: bool = False) -> AsyncKeyspace: ...
+    async def family(self, name: str, /, *, create: bool = False) -> AsyncKeyspace:
+        """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""
 
-    async def drop_family(self, name: str, /) -> None: ...
+    async def drop_family(self, name: str, /) -> None:
+        """Delete a family and all its keys."""
 
-    async def close(self) -> None: ...
+    async def close(self) -> None:
+        """Release the store. Later calls raise Closed."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast, ove
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
 from nokv.api.merging import Instruction, begin_merge, instruction_of, merged_pair
+from nokv.api.protocols import Transaction
 from nokv.api.scans import WrappedScan
 from nokv.api.types import UNREAD, Ttl
 from nokv.errors import Corruption, NotFound, UsageError
@@ -62,16 +63,12 @@ class View(Generic[K, V]):
         key: K = _decoded(self._decode_key, data, "key")
         return key
 
-    def _value_or(self, data: bytes | None, default: D) -> V | D:
-        return default if data is None else self.value_of(data)
-
     def _pairs(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V]) -> list[tuple[bytes, bytes]]:
         items: Any = pairs.items() if isinstance(pairs, Mapping) else pairs
         return [(self.key_bytes(key), self.value_bytes(value)) for key, value in items]
 
-    def _range(self, start: object, end: object, prefix: object) -> dict[str, bytes | None]:
-        bounds = {"start": start, "end": end, "prefix": prefix}
-        return {name: None if at is None else _encoded(self._encode_bound, at, "key") for name, at in bounds.items()}
+    def _bound(self, bound: object) -> bytes | None:
+        return None if bound is None else _encoded(self._encode_bound, bound, "key")
 
     def _counterpart(self, handle: Any) -> Any:
         """Return the part of a transaction, a batch or a snapshot that holds the family of this view."""
@@ -110,14 +107,12 @@ def _decoded(decode: Callable[[bytes], Any], data: bytes, what: str) -> Any:
 class _FamilyWithin:
     """One family of a transaction or a batch: each call passes `family=`."""
 
-    _METHODS = frozenset({"get", "get_many", "scan", "count", "ttl", "put", "put_many", "delete", "delete_range"})
-
     def __init__(self, whole: Any, family: object) -> None:
         self.whole = whole
         self._family = family
 
     def __getattr__(self, name: str) -> Any:
-        if name not in self._METHODS:
+        if name[0] == "_" or name in ("commit", "rollback") or not hasattr(Transaction, name):
             raise AttributeError(f"a family within a transaction has no {name!r}")
         method = getattr(self.whole, name)
         return lambda *args, **options: method(*args, **options | {"family": self._family})
@@ -180,71 +175,6 @@ class Typed(View[K, V], MutableMapping[K, V]):
         return Typed(
             _FamilyWithin(whole, name) if hasattr(whole, "commit") else whole.family(name, **options), *self._kinds
         )
-
-    @overload
-    def get(self, key: K) -> V | None: ...
-    @overload
-    def get(self, key: K, default: V | D) -> V | D: ...
-    def get(self, key: K, default: Any = None) -> Any:
-        """Return the value of `key`, or `default` if it is missing."""
-        data = self.raw.get(self.key_bytes(key))
-        return default if data is None else self.value_of(data)
-
-    def get_many(self, keys: Iterable[K]) -> list[V | None]:
-        """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
-        return [self._value_or(data, None) for data in self.raw.get_many([self.key_bytes(key) for key in keys])]
-
-    def get_versioned(self, key: K) -> tuple[V | None, int]:
-        """Return the value of `key` and its version, which `expect` takes. A missing key gives (None, 0)."""
-        data, version = self.raw.get_versioned(self.key_bytes(key))
-        return self._value_or(data, None), version
-
-    def ttl(self, key: K) -> int | None:
-        """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
-        return cast("int | None", self.raw.ttl(self.key_bytes(key)))
-
-    def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> int | None:
-        """Store `value` under `key`. See `DB.put` for `ttl` and `expect`."""
-        return cast("int | None", self.raw.put(self.key_bytes(key), self.value_bytes(value), **options))
-
-    def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
-        """Store all pairs, or none."""
-        self.raw.put_many(self._pairs(pairs), **options)
-
-    def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
-        """Delete `key`, which need not exist."""
-        self.raw.delete(self.key_bytes(key), **options)
-
-    def scan(
-        self,
-        start: K | Leading | None = None,
-        end: K | Leading | None = None,
-        *,
-        prefix: K | Leading | None = None,
-        reverse: bool = False,
-        limit: int | None = None,
-        **options: Unpack[ScanOptions],
-    ) -> WrappedScan[tuple[K, V]]:
-        """Iterate over the pairs with start <= key < end and this prefix, in the order of the keys."""
-        found = self.raw.scan(**self._range(start, end, prefix), reverse=reverse, limit=limit, **options)
-        return WrappedScan(map(self.pair_of, found), found)
-
-    def count(
-        self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
-    ) -> int:
-        """Return the number of keys in start <= key < end, or with this prefix, by scanning."""
-        return int(self.raw.count(**self._range(start, end, prefix)))
-
-    def delete_range(
-        self,
-        start: K | Leading | None = None,
-        end: K | Leading | None = None,
-        *,
-        prefix: K | Leading | None = None,
-        **options: Unpack[WriteOptions],
-    ) -> None:
-        """Delete every key with start <= key < end, or with this prefix. None means no bound."""
-        self.raw.delete_range(**self._range(start, end, prefix), **options)
 
     def clear(self) -> None:
         """Delete every key, as the handle's `delete_range` does."""
@@ -362,3 +292,77 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def __exit__(self, *error: Any) -> None:
         self.raw.__exit__(*error)
+
+    # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
+    @overload
+    def get(self, key: K) -> V | None: ...
+    @overload
+    def get(self, key: K, default: V | D) -> V | D: ...
+    def get(self, key: K, default: Any = None) -> Any:
+        """Return the value of `key`, or `default` if it is missing."""
+        found = self.raw.get(self.key_bytes(key))
+        return default if found is None else self.value_of(found)
+
+    def get_many(self, keys: Iterable[K]) -> list[V | None]:
+        """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
+        found = self.raw.get_many([self.key_bytes(key) for key in keys])
+        return [None if item is None else self.value_of(item) for item in found]
+
+    def scan(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        **options: Unpack[ScanOptions],
+    ) -> WrappedScan[tuple[K, V]]:
+        """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call."""
+        found = self.raw.scan(
+            self._bound(start), self._bound(end), prefix=self._bound(prefix), reverse=reverse, limit=limit, **options
+        )
+        return WrappedScan(map(self.pair_of, found), found)
+
+    def count(
+        self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
+    ) -> int:
+        """Return the number of keys with start <= key < end and this prefix. This scans them."""
+        found: int = self.raw.count(self._bound(start), self._bound(end), prefix=self._bound(prefix))
+        return found
+
+    def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> int | None:
+        """Store `value` under `key`. `ttl` makes it expire.
+
+        With `expect`, raise Conflict unless the key has that version, and return the new version."""
+        found: int | None = self.raw.put(self.key_bytes(key), self.value_bytes(value), **options)
+        return found
+
+    def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
+        """Store all pairs, or none."""
+        self.raw.put_many(self._pairs(pairs), **options)
+
+    def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
+        """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
+        self.raw.delete(self.key_bytes(key), **options)
+
+    def delete_range(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> None:
+        """Delete every key with start <= key < end, or every key with this prefix."""
+        self.raw.delete_range(self._bound(start), self._bound(end), prefix=self._bound(prefix), **options)
+
+    def get_versioned(self, key: K) -> tuple[V | None, int]:
+        """Return the value and its version, which `expect` takes. A missing key gives (None, 0)."""
+        found = self.raw.get_versioned(self.key_bytes(key))
+        return (None if found[0] is None else self.value_of(found[0]), found[1])
+
+    def ttl(self, key: K) -> int | None:
+        """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
+        found: int | None = self.raw.ttl(self.key_bytes(key))
+        return found

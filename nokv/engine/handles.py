@@ -18,7 +18,6 @@ from nokv.engine.mapping_views import Items, Values, begin_walk, keys_of, known_
 from nokv.errors import Conflict, NotFound
 
 if TYPE_CHECKING:
-    from nokv._ext.read.scan import Scan
     from nokv.env.ports import Buffer
 
 __all__ = [
@@ -41,10 +40,6 @@ class ReadMapping(Mapping[bytes, bytes]):
 
     __slots__ = ()
 
-    if TYPE_CHECKING:
-
-        def scan(self, *args: Any, **options: Any) -> Scan[Any]: ...
-
     def __getitem__(self, key: Buffer) -> bytes:
         pair = merged_pair(key)
         if pair is not None:
@@ -58,10 +53,10 @@ class ReadMapping(Mapping[bytes, bytes]):
         return self.get(cast(bytes, key), UNREAD) is not UNREAD
 
     def __iter__(self) -> Iterator[bytes]:
-        return begin_walk(self, self.scan(values=False))
+        return begin_walk(self, cast(Any, self).scan(values=False))
 
     def __reversed__(self) -> Iterator[bytes]:
-        return self.scan(values=False, reverse=True)
+        return iter(cast(Any, self).scan(values=False, reverse=True))
 
     def __len__(self) -> int:
         """Return the number of keys. This scans them."""
@@ -70,7 +65,7 @@ class ReadMapping(Mapping[bytes, bytes]):
 
     def count(self, start: Buffer | None = None, end: Buffer | None = None, *, prefix: Buffer | None = None) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
-        return count_rows(self.scan(start, end, prefix=prefix, values=False))
+        return count_rows(cast(Any, self).scan(start, end, prefix=prefix, values=False))
 
     def keys(self) -> KeysView[bytes]:
         """Return a view of the keys, in their order. An iteration reads one snapshot."""
@@ -98,7 +93,7 @@ class ReadMapping(Mapping[bytes, bytes]):
             return self is other  # otherwise a list that holds closed handles could not be searched
         if not isinstance(other, Mapping):
             return NotImplemented
-        return dict(self.scan()) == dict(other.items())
+        return dict(cast(Any, self).scan()) == dict(other.items())
 
     __hash__ = object.__hash__  # a handle hashes by identity, whatever it holds
 
