@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast, ove
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
 from nokv.api.merging import Instruction, begin_merge, instruction_of, merged_pair
-from nokv.api.protocols import Transaction
 from nokv.api.scans import WrappedScan
 from nokv.api.types import UNREAD, Ttl
 from nokv.errors import Corruption, NotFound, UsageError
@@ -112,7 +111,7 @@ class _FamilyWithin:
         self._family = family
 
     def __getattr__(self, name: str) -> Any:
-        if name[0] == "_" or name in ("commit", "rollback") or not hasattr(Transaction, name):
+        if name[0] == "_" or name in ("commit", "rollback") or not callable(getattr(self.whole, name, None)):
             raise AttributeError(f"a family within a transaction has no {name!r}")
         method = getattr(self.whole, name)
         return lambda *args, **options: method(*args, **options | {"family": self._family})
