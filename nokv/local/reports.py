@@ -67,3 +67,11 @@ class ReplicaDigest(TypedDict):
     keys: int
     bytes: int
     applied_index: int
+
+
+class StageRow(TypedDict):
+    name: str
+    title: str
+    ok: bool
+    duration_s: float
+    details: dict[str, object]  # Each stage names its own.

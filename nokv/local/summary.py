@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from nokv.local.reports import StageRow
+
 __all__ = ["Summary"]
 
 
@@ -18,7 +20,7 @@ class Summary:
         self.say = say
         self.started = time.time()
         self._clock = time.monotonic()
-        self.stages: list[dict[str, Any]] = []
+        self.stages: list[StageRow] = []
         self.facts: dict[str, Any] = {}
         self.error = ""
 
@@ -26,7 +28,7 @@ class Summary:
     def stage(self, name: str, title: str) -> Iterator[dict[str, Any]]:
         """Announce a stage, and record its duration and outcome. The body adds details to the yielded dict."""
         details: dict[str, Any] = {}
-        record = {"name": name, "title": title, "ok": False, "duration_s": 0.0, "details": details}
+        record: StageRow = {"name": name, "title": title, "ok": False, "duration_s": 0.0, "details": details}
         self.stages.append(record)
         begin = time.monotonic()
         self.say(f"\n=== {len(self.stages)}. {name}: {title}")

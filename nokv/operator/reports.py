@@ -1,6 +1,6 @@
 """The records that `nokv.operator` returns. They are plain dicts, whose keys are the fields of `--json`. Pure."""
 
-from typing import Literal, NotRequired, TypedDict
+from typing import Literal, NotRequired, Required, TypedDict
 
 
 # -- regions ----------------------------------------------------------------------------------------------------------
@@ -205,11 +205,151 @@ class Drain(TypedDict):
 
 
 # -- the meta-root ----------------------------------------------------------------------------------------------------
+# These mirror protobuf messages, which leave out a field that has its default value.
+class Token(TypedDict, total=False):
+    term: int
+    index: int
+    revision: int
+
+
+class Release(TypedDict, total=False):
+    version: str
+    formats: list[str]
+    enabled: list[str]
+
+
+class RootPeer(TypedDict, total=False):
+    node_id: int
+    peer_id: int
+    address: str
+    directory: str
+
+
+class RootMember(TypedDict, total=False):
+    node_id: int
+    address: str
+    voter: bool
+    peer_id: int
+    match_index: int
+    active: bool
+
+
+class RootMembers(TypedDict):
+    cluster_id: str
+    leader_id: int
+    members: list[RootMember]
+    next: str
+    done: NotRequired[str]
+
+
+class _Answer(TypedDict, total=False):
+    """The status of a meta-root or a coordinator. One that did not answer has only `address` and `error`."""
+
+    address: Required[str]
+    error: str
+    cluster_id: str
+    format: int
+    release: Release
+
+
+class RootStatus(_Answer, total=False):
+    node_id: int
+    leader_id: int
+    leader_address: str
+    term: int
+    commit_index: int
+    applied_index: int
+    last: Token
+    members: list[RootMember]
+    first_revision: int
+    standing: str
+    reason: str
+    directory: str
+    peer_id: int
+    last_index: int
+    last_term: int
+    roots: list[RootPeer]
+    copied: bool
+    founders: list[RootPeer]
+    incarnations: dict[str, int]
+
+
+class RootEventRow(TypedDict, total=False):
+    """The fields that all events of the rooted log have. Each kind adds some of the message `RootEvent`."""
+
+    kind: str
+    token: Token
+    time_ms: int
+    author: str
+    summary: str  # Only in the row that stands for a run of routine events.
+
+
+class TruthSource(TypedDict, total=False):
+    source: Required[Literal["running", "stopped"]]
+    node_id: int
+    members: list[int]
+    undecided: int
+    damage: list[str]
+
+
 class RootRecovery(TypedDict):
     node_id: NotRequired[int]
     cluster_id: str
     keeps: list[str]
     loses: list[str]
+
+
+# -- coordinators -----------------------------------------------------------------------------------------------------
+class LeaseRow(TypedDict, total=False):
+    holder: str
+    era: int
+    lease_until_ms: int
+    sealed: bool
+    address: str
+    lease_ttl_ms: int
+    released: bool
+    confirmed: bool
+    id_frontier: int
+    tso_frontier: int
+    incarnation: str
+    revision: int
+    unended_era: int
+    reattached: bool
+
+
+class ViewRow(TypedDict, total=False):
+    served: Token
+    current: Token
+    root_lag: int
+    degraded: str
+    served_by_lease_holder: bool
+    source: str
+    catch_up: str
+    freshness: str
+    cluster_id: str
+
+
+class CoordinatorStatus(_Answer, total=False):
+    coordinator_id: str
+    lease_holder: bool
+    lease: LeaseRow
+    view: ViewRow
+    id_next: int
+    tso_last: int
+    reads_served: int
+    region_count: int
+    store_count: int
+    operations_pending: int
+    operations_issued: int
+    operations_ended: dict[str, int]
+    meta_roots: list[RootPeer]
+    operations: list[dict[str, object]]
+    replicas: int
+
+
+class Leases(TypedDict):
+    problems: list[str]
+    coordinators: list[CoordinatorStatus]
 
 
 # -- upgrades ---------------------------------------------------------------------------------------------------------

@@ -5,12 +5,13 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TypeVar, cast
 
 from nokv.admin.blocking import RootAdmin
 from nokv.errors import Busy, Indeterminate, NotLeader, Unavailable
 from nokv.metaroot.client import CHANGE_S
 from nokv.operator.messages import message_values
+from nokv.operator.reports import RootMember, RootMembers
 from nokv.pb import root_pb2
 from nokv.rpc.tls import Tls
 
@@ -37,7 +38,7 @@ def enable_format(addresses: list[str], name: str, tls: Tls | None = None) -> No
 
 def members_now(
     addresses: list[str], tls: Tls | None = None, *, expected: tuple[int, str] | None = None
-) -> dict[str, Any]:
+) -> RootMembers:
     """Return the members as their leader sees them.
 
     `expected` is the (node id, address or "") of a member that was just added. The result's "next" is then the command
@@ -47,7 +48,7 @@ def members_now(
     return {
         "cluster_id": status.cluster_id,
         "leader_id": status.leader_id,
-        "members": [message_values(each) for each in status.members],
+        "members": [cast(RootMember, message_values(each)) for each in status.members],
         "next": _start_command(status, *expected) if expected is not None else "",
     }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import cast
 
 from nokv.admin.blocking import RootAdmin, first_answer
 from nokv.env.files import OsFiles
@@ -14,6 +14,8 @@ from nokv.metaroot.events import RootRecord
 from nokv.metaroot.state import RootState
 from nokv.metaroot.wire import record_from_pb, state_from_pb
 from nokv.operator.messages import message_values
+from nokv.operator.reports import RootEventRow, RootStatus, TruthSource
+from nokv.pb import root_pb2
 from nokv.rpc.tls import Tls
 
 __all__ = ["Truth", "members", "read_stopped_truth", "read_truth", "root_events", "root_state"]
@@ -21,14 +23,14 @@ __all__ = ["Truth", "members", "read_stopped_truth", "read_truth", "root_events"
 PAGE = 500
 
 
-def members(addresses: list[str], tls: Tls | None) -> list[dict[str, Any]]:
+def members(addresses: list[str], tls: Tls | None) -> list[RootStatus]:
     """Return each meta-root's status, such as its leader, term and indexes. Raises an error if none answers."""
-    found: list[dict[str, Any]] = []
+    found: list[RootStatus] = []
     last: NoKVError | None = None
     for address in addresses:
         try:
             with RootAdmin(address, tls=tls) as peer:
-                found.append({"address": address, **message_values(peer.status())})
+                found.append(cast(RootStatus, {"address": address, **message_values(peer.status())}))
         except NoKVError as error:
             last = error
             found.append({"address": address, "error": str(error)})
@@ -37,10 +39,10 @@ def members(addresses: list[str], tls: Tls | None) -> list[dict[str, Any]]:
     return found
 
 
-def root_state(addresses: list[str], tls: Tls | None, *, linearizable: bool = True) -> Any:
+def root_state(addresses: list[str], tls: Tls | None, *, linearizable: bool = True) -> root_pb2.RootState:
     """Return the state as a protobuf message. If `linearizable` is true, it comes from the leader."""
 
-    def ask(address: str) -> Any:
+    def ask(address: str) -> root_pb2.RootState:
         for _ in range(3):
             with RootAdmin(address, tls=tls) as peer:
                 try:
@@ -54,18 +56,18 @@ def root_state(addresses: list[str], tls: Tls | None, *, linearizable: bool = Tr
     return first_answer(addresses, ask)
 
 
-def root_events(addresses: list[str], tls: Tls | None, *, from_revision: int = 0) -> Iterator[dict[str, Any]]:
+def root_events(addresses: list[str], tls: Tls | None, *, from_revision: int = 0) -> Iterator[RootEventRow]:
     """Yield the events of the log, oldest first."""
     following = from_revision
     while True:
 
-        def ask(address: str, at: int = following) -> Any:
+        def ask(address: str, at: int = following) -> root_pb2.RootReadResponse:
             with RootAdmin(address, tls=tls) as peer:
                 return peer.read(at, PAGE)
 
         answer = first_answer(addresses, ask)
         for event in answer.events:
-            yield message_values(event)
+            yield cast(RootEventRow, message_values(event))
             following = event.token.revision + 1
         if not answer.events or following > answer.last.revision:
             return
@@ -76,7 +78,7 @@ def _records(addresses: list[str], tls: Tls | None, last: int) -> Iterator[RootR
     following = 0
     while following <= last:
 
-        def ask(address: str, at: int = following) -> Any:
+        def ask(address: str, at: int = following) -> root_pb2.RootReadResponse:
             with RootAdmin(address, tls=tls) as peer:
                 answer = peer.read(at, PAGE)
             if not answer.events and answer.last.revision < last:
@@ -99,7 +101,7 @@ class Truth:
 
     state: RootState
     records: list[RootRecord]
-    about: dict[str, Any]
+    about: TruthSource
 
 
 def read_truth(addresses: list[str], tls: Tls | None) -> Truth:
@@ -111,7 +113,7 @@ def read_truth(addresses: list[str], tls: Tls | None) -> Truth:
 def read_stopped_truth(workdir: str) -> Truth:
     """Read the state and the records from the directory of a stopped meta-root."""
     found = read_stopped(workdir, OsFiles())
-    about = {
+    about: TruthSource = {
         "source": "stopped",
         "node_id": found.node_id,
         "members": list(found.members),

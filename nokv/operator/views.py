@@ -6,14 +6,23 @@ The `nokv` commands print these values as tables or JSON, and the shell runs the
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin
 from nokv.errors import NoKVError, NotFound
 from nokv.operator.facts import gather
 from nokv.operator.health import judge, region_json
 from nokv.operator.messages import message_values
-from nokv.operator.reports import Execution, NamedRegionRow, Overview, RegionRow, Regions, Stores
+from nokv.operator.reports import (
+    CoordinatorStatus,
+    Execution,
+    Leases,
+    NamedRegionRow,
+    Overview,
+    RegionRow,
+    Regions,
+    Stores,
+)
 from nokv.rpc.regions import region_from_pb
 from nokv.rpc.tls import Tls
 
@@ -85,15 +94,16 @@ def stores(coordinators: list[str], tls: Tls | None) -> Stores:
     return {"problems": found["problems"], "stores": found["stores"], "operations": found["operations"]}
 
 
-def leases(coordinators: list[str], tls: Tls | None) -> dict[str, Any]:
+def leases(coordinators: list[str], tls: Tls | None) -> Leases:
     """Return each coordinator's lease, view and counters. Raises an error if none answers."""
-    found: list[dict[str, Any]] = []
+    found: list[CoordinatorStatus] = []
     last: NoKVError | None = None
     for address in coordinators:
         try:
             with CoordinatorAdmin(address, tls=tls) as coordinator:
                 answer = coordinator.status()
-                found.append({"address": address, "lease_holder": answer.lease_holder, **message_values(answer)})
+                row = {"address": address, "lease_holder": answer.lease_holder, **message_values(answer)}
+                found.append(cast(CoordinatorStatus, row))
         except NoKVError as error:
             last = error
             found.append({"address": address, "error": str(error)})

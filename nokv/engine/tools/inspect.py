@@ -10,7 +10,7 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
@@ -24,6 +24,7 @@ from nokv.engine.tools.reports import (
     RecordCounts,
     RecordDetails,
     RecordRow,
+    TableReport,
     TypeCount,
     ValueRow,
 )
@@ -201,14 +202,14 @@ def _map(files: Files, path: str) -> Buffer:
     raise UsageError(f"{path} is a directory, not a file", hint=f"nokv manifest show {shlex.quote(path)}")
 
 
-def table_properties(files: Files, path: str, *, check: bool = False) -> dict[str, object]:
+def table_properties(files: Files, path: str, *, check: bool = False) -> TableReport:
     """Return a table's properties. With `check`, read and verify every byte."""
     data = _map(files, path)
     table = Table(data, path, BlockCache(0))
     if check:
         table.verify()
     found, size = table.properties, memoryview(data).nbytes
-    return {
+    report = {
         "path": path,
         "format_version": table.version,
         "size": size,
@@ -219,6 +220,7 @@ def table_properties(files: Files, path: str, *, check: bool = False) -> dict[st
         "value_files": {str(number): count for number, count in found["value_files"].items()},
         "checked": check,
     }
+    return cast(TableReport, report)
 
 
 def table_entries(files: Files, path: str, *, check: bool = False) -> Iterator[EntryRow]:

@@ -72,6 +72,39 @@ class ManifestReport(TypedDict):
     value_files: list[ValueFileRow]
 
 
+class TableReport(TypedDict):
+    """The properties of a table (docs/formats/sst.md), with its path, its size and its compression ratio."""
+
+    path: str
+    format_version: int
+    size: int
+    ratio: float
+    entries: int
+    deletes: int
+    min_sequence: int
+    max_sequence: int
+    raw_bytes: int
+    blocks: int
+    smallest: bytes
+    largest: bytes
+    codec: int
+    created_ms: int
+    external: int
+    expiring: int
+    range_deletes: int
+    range_block_bytes: int
+    expiries: list[int]
+    hash_block_bytes: int
+    dictionary_bytes: int
+    dictionary: str
+    groups: int
+    value_bytes: int
+    stored_value_bytes: int
+    families: list[str]
+    value_files: dict[str, int]
+    checked: bool
+
+
 class EntryRow(TypedDict):
     family: int
     key: bytes

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
 from nokv.cli.output import emit, output_option, table
 from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
 from nokv.errors import UsageError
+from nokv.operator.reports import CoordinatorStatus, Leases
 from nokv.operator.views import leases
 
 __all__ = ["status"]
@@ -30,12 +29,12 @@ def status(addr: tuple[str, ...], coordinator: tuple[str, ...], directory: str |
     emit("coordinator-status", leases(addresses, current_tls()), output, _text)
 
 
-def _text(payload: dict[str, Any]) -> str:
+def _text(payload: Leases) -> str:
     """Format the cluster's problems, followed by the table of coordinators."""
     return "\n".join([*(f"PROBLEM  {problem}" for problem in payload["problems"]), _table(payload["coordinators"])])
 
 
-def _table(found: list[dict[str, Any]]) -> str:
+def _table(found: list[CoordinatorStatus]) -> str:
     rows = []
     for one in found:
         view = one.get("view", {})

@@ -16,6 +16,7 @@ from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluste
 from nokv.errors import InvariantError, PreconditionFailed, UsageError
 from nokv.literal import format_literal
 from nokv.operator.messages import message_values
+from nokv.operator.reports import RootEventRow, RootStatus
 from nokv.operator.truth import Truth, members, read_stopped_truth, read_truth, root_events, root_state
 
 __all__ = ["root", "root_options"]
@@ -121,7 +122,7 @@ def log(addresses: list[str], from_revision: int, limit: int, kind: str, unfolde
     found = root_events(addresses, current_tls(), from_revision=from_revision)
     rows = (event for event in found if any(part in event.get("kind", "") for part in wanted))
 
-    def human(row: dict[str, Any]) -> str:
+    def human(row: RootEventRow) -> str:
         token = row.get("token", {})
         rest = {k: v for k, v in row.items() if k not in ("token", "kind", "time_ms")}
         details = " ".join(f"{name} {_compact(value)}" for name, value in rest.items())
@@ -132,7 +133,7 @@ def log(addresses: list[str], from_revision: int, limit: int, kind: str, unfolde
     emit_rows("root-log", folded(events) if fold else events, output, human)
 
 
-def folded(events: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+def folded(events: Iterable[RootEventRow]) -> Iterator[RootEventRow]:
     """Replace each run of routine events by one row with a `summary`."""
     for routine, run in groupby(events, lambda event: event.get("kind") in ROUTINE_KINDS):
         if not routine:
@@ -169,7 +170,7 @@ def status(addresses: list[str], output: str) -> None:
     emit("root-status", {"peers": peers}, output, _status_text)
 
 
-def _status_text(payload: dict[str, Any]) -> str:
+def _status_text(payload: dict[str, list[RootStatus]]) -> str:
     """Format the table of members, followed by the reason for each member that does not vote."""
     rows = [
         (

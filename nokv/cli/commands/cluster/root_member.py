@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
 from nokv.cli.commands.cluster.root import root_options
@@ -12,6 +10,7 @@ from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option, table
 from nokv.cli.target import POSITIVE, current_tls, parse_peers
 from nokv.errors import UsageError
+from nokv.operator.reports import RootMembers
 from nokv.operator.root_members import change_member, members_now
 
 __all__ = ["add", "list_", "member", "remove", "replace"]
@@ -57,10 +56,11 @@ def _run(
     if action != "list":
         done = change_member(addresses, action, node_id, address, dry_run=dry_run, tls=tls)
     expected = (node_id, address) if action in ("add", "replace") and not dry_run else None
-    emit("root-member", {**members_now(addresses, tls, expected=expected), "done": done}, output, _text)
+    found: RootMembers = {**members_now(addresses, tls, expected=expected), "done": done}
+    emit("root-member", found, output, _text)
 
 
-def _text(payload: dict[str, Any]) -> str:
+def _text(payload: RootMembers) -> str:
     rows = [
         (
             each["node_id"],

@@ -14,7 +14,7 @@ from nokv.errors import UsageError
 from nokv.literal import format_literal
 
 if TYPE_CHECKING:
-    from nokv.engine.tools.reports import EntryRow, ManifestReport, RecordCounts, RecordRow, ValueRow
+    from nokv.engine.tools.reports import EntryRow, ManifestReport, RecordCounts, RecordRow, TableReport, ValueRow
 
 __all__ = ["blob", "manifest", "sst", "wal"]
 
@@ -174,7 +174,7 @@ def sst_show(file: str, entries: bool, check: bool, limit: int, output: str) -> 
         emit("table", table_properties(OsFiles(), file, check=check), output, _properties_text)
 
 
-def _properties_text(payload: dict[str, object]) -> str:
+def _properties_text(payload: TableReport) -> str:
     rows = [(name, _key(value) if isinstance(value, bytes) else value) for name, value in payload.items()]
     return table(["property", "value"], rows)
 
