@@ -226,7 +226,7 @@ class DirectoryStore(Store):
         """Return the size of the tables and of the data that is only in the log. Spare room in the log is left out."""
 
         def volume(db: Any) -> int:
-            mem = (db if self.read_only else db._fresh()).view.mem
+            mem = (db if self.read_only else db._fresh())._view.mem
             return int(db.table_bytes() + (mem.used_bytes if len(mem) else 0))
 
         return self.look(volume, 0)

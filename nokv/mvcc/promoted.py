@@ -79,7 +79,7 @@ class PromotedData:
     def expires(self, raw: bytes) -> bool:
         """Return True if this key has a promoted value with a time to live."""
         space = self._space_of(raw)
-        if space is None or not getattr(self._engine, "expiring", True):
+        if space is None or not getattr(self._engine, "_expiring", True):
             return False
         key = space.unwrap(raw)
         with self.family(space).iterator(key, key + b"\0") as rows:
