@@ -37,6 +37,9 @@ from nokv.errors import NoKVError, NotFound, UsageError
 if TYPE_CHECKING:
     from datetime import timedelta
 
+    from nokv.api import Store as Database
+    from nokv.api import Transaction
+
 __all__ = ["Cache"]
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -162,7 +165,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         """Give the entry a new time limit, or none. Return False if it is missing."""
         name, expires_ms = self._name(key), _deadline(expire)
 
-        def renew(txn: Any) -> int:
+        def renew(txn: Transaction) -> int:
             entry = txn.get(name)
             return self._put(txn, name, renewed(entry, self._stamp(), expires_ms), expires_ms) if entry else 0
 
@@ -248,7 +251,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
     def _fetch(self, name: bytes) -> bytes | None:
         return self._store.look(lambda db: cast("bytes | None", db.get(name)), None)
 
-    def _fetch_again(self, name: bytes, db: Any, error: NoKVError) -> bytes | None:
+    def _fetch_again(self, name: bytes, db: Database, error: NoKVError) -> bytes | None:
         try:
             return self._store.retry(lambda db: cast("bytes | None", db.get(name)), db, error)
         except NoKVError as last:
@@ -311,7 +314,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
             target.delete(name)
         return size
 
-    def _pop(self, txn: Any, name: bytes) -> bytes | None:
+    def _pop(self, txn: Transaction, name: bytes) -> bytes | None:
         entry: bytes | None = txn.get(name)
         if entry is not None:
             txn.delete(name)
@@ -330,7 +333,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         """Store a value if its key is missing. Return whether it was stored, and the entry that was found."""
         name = self._name(key)
 
-        def add(txn: Any) -> tuple[int, bytes | None]:
+        def add(txn: Transaction) -> tuple[int, bytes | None]:
             if found := txn.get(name):
                 return 0, found
             return self._put(txn, name, self._entry(key, name, value, expires_ms, tag), expires_ms), None
@@ -343,7 +346,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         """Atomically replace the value, or MISSING, by `change(value)`, unless that is MISSING. Return the result."""
         name = self._name(key)
 
-        def replace(txn: Any) -> tuple[Any, int]:
+        def replace(txn: Transaction) -> tuple[Any, int]:
             entry = txn.get(name)
             if (value := change(self._value(entry, MISSING) if entry else MISSING)) is MISSING:
                 return value, 0
@@ -364,7 +367,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         pairs = scan(self._store, self._entries, self._entries + b"\xff", strict=True)
         names, count = (name for name, entry in pairs if wanted(*entry_details(entry))), 0
 
-        def remove(txn: Any, batch: list[bytes]) -> int:
+        def remove(txn: Transaction, batch: list[bytes]) -> int:
             chosen = [name for name in batch if wanted(*entry_details(txn.get(name) or b""))]
             for name in chosen:
                 self._pop(txn, name)
@@ -377,7 +380,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
     def _atomically(self, step: Callable[[Cache], T]) -> T:
         """Call `step` with a view of the cache whose calls form one transaction. It is repeated after a conflict."""
 
-        def run(txn: Any) -> tuple[T, int]:
+        def run(txn: Transaction) -> tuple[T, int]:
             batch = Batch(self._store, txn)
             return step(self._view(batch)), batch.written
 
@@ -476,7 +479,7 @@ def _deadline(expire: Expire) -> int:
     return 0 if seconds > EXPIRE_S_MAX else time.time_ns() // 1_000_000 + math.ceil(1000 * max(seconds, 0))
 
 
-def _delete_prefix(db: Any, prefix: bytes) -> None:
+def _delete_prefix(db: Database, prefix: bytes) -> None:
     db.delete_range(prefix=prefix)
 
 

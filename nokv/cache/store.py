@@ -14,7 +14,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from time import monotonic
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import nokv
 from nokv._ext.shared.cacheget import StoreCore
@@ -22,6 +22,10 @@ from nokv.cache.codec import Malformed, decode_value, encode_entry
 from nokv.cache.sweeper import Sweeper
 from nokv.env.exit import after_atexit
 from nokv.errors import Closed, Indeterminate, NoKVError, ReadOnly, Unavailable, UsageError
+
+if TYPE_CHECKING:
+    from nokv.api import Store as Database
+    from nokv.api import Transaction
 
 __all__ = [
     "SIZE_LIMIT_MIN",
@@ -134,7 +138,7 @@ class Store(StoreCore):
         self.check_writable()
         return self.run(lambda db: db.run(step))  # type: ignore[no-any-return]
 
-    def retry(self, step: Callable[[Any], T], db: Any, error: NoKVError) -> T:
+    def retry(self, step: Callable[[Any], T], db: Database, error: NoKVError) -> T:
         """Continue `run` after `step(db)` has raised `error`."""
         for attempt in range(ATTEMPTS_MAX):
             if not self.recover(db, error, attempt):
@@ -146,7 +150,7 @@ class Store(StoreCore):
                 error = again
         raise error
 
-    def recover(self, db: Any, error: NoKVError, attempt: int = 0) -> bool:
+    def recover(self, db: Database, error: NoKVError, attempt: int = 0) -> bool:
         """Return True if a call that failed on `db` has written nothing, and may succeed on the current database."""
         return False
 
@@ -179,7 +183,7 @@ class Store(StoreCore):
         self.check_writable()
         self.run(lambda db: self.load_settings(db, changes))
 
-    def load_settings(self, db: Any, changes: Settings | None = None) -> None:
+    def load_settings(self, db: Database, changes: Settings | None = None) -> None:
         """Adopt the stored settings, after applying `changes` and those of the constructor. If none are stored, store
         the ones that this process knows."""
         key, changes = self.prefix + b"c", self.pending | (changes or {})
@@ -190,7 +194,7 @@ class Store(StoreCore):
         def merged(data: bytes | None) -> Settings:
             return (decode_settings(data) or self.settings) | changes
 
-        def store(txn: Any) -> bytes:
+        def store(txn: Transaction) -> bytes:
             txn.put(key, encoded := encode_entry(merged(txn.get(key)), 0, 0, b"", None))
             return encoded
 
@@ -223,7 +227,7 @@ class Store(StoreCore):
                 raise
             self.report("noting its reads", error)
 
-    def _exchange(self, db: Any) -> None:
+    def _exchange(self, db: Database) -> None:
         read, self.read = self.read, set()
         if fetches := monotonic() > self._stamp_due or not self._loaded:
             self._stamp_due = monotonic() + STAMP_S
@@ -241,7 +245,7 @@ class Store(StoreCore):
                 except NoKVError as error:
                     self.report("an eviction", error)
 
-    def _sweep(self, db: Any) -> None:
+    def _sweep(self, db: Database) -> None:
         self._stamp_due = 0.0
         self._exchange(db)
         if (sweeper := self.sweeper) is not None and sweeper.credit < 0:
@@ -278,7 +282,7 @@ class Batch:
 
     due = float("inf")
 
-    def __init__(self, store: Store, txn: Any) -> None:
+    def __init__(self, store: Store, txn: Transaction) -> None:
         self.db, self.written = txn, 0
         self.size_limit, self.sweeper, self.read = store.size_limit, store.sweeper, store.read
         self.read_only, self.check_writable = store.read_only, store.check_writable
@@ -294,10 +298,10 @@ class Batch:
     def look(self, step: Callable[[Any], T], default: T) -> T:
         return step(self.db)
 
-    def retry(self, step: Callable[[Any], T], db: Any, error: NoKVError) -> T:
+    def retry(self, step: Callable[[Any], T], db: Database, error: NoKVError) -> T:
         raise error
 
-    def recover(self, db: Any, error: NoKVError, attempt: int = 0) -> bool:
+    def recover(self, db: Database, error: NoKVError, attempt: int = 0) -> bool:
         return False
 
     def excuse(self, error: NoKVError) -> None:

@@ -11,11 +11,15 @@ import json
 import os
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nokv._ext.shared.sweep import select_victims, take_slice
 from nokv.api.arguments import successor
 from nokv.eviction import Census, Cutoff
+
+if TYPE_CHECKING:
+    from nokv.api import Store as Database
+    from nokv.api import Transaction
 
 __all__ = ["Sweeper", "engine_options", "is_state"]
 
@@ -122,7 +126,7 @@ class Sweeper:
         """Take the first step after a random number of bytes, so that short-lived processes do their share too."""
         self.credit = int(_random() * self._step_bytes)
 
-    def note(self, db: Any, keys: set[bytes]) -> None:
+    def note(self, db: Database, keys: set[bytes]) -> None:
         """Fetch the current stamp, and record that these entries have been read."""
         self._set_stamp(_State.decode(db.get(self._state)))
         if keys := keys - self._noted:
@@ -138,7 +142,7 @@ class Sweeper:
         if stamp != self.stamp or len(self._noted) > NOTED_MAX:
             self.stamp, self._noted = stamp, set()
 
-    def pay(self, db: Any) -> None:
+    def pay(self, db: Database) -> None:
         """Sweep for the bytes that have been written. Call it when `credit` is negative."""
         steps = -(self.credit // self._step_bytes)
         self.credit += steps * self._step_bytes
@@ -148,7 +152,7 @@ class Sweeper:
             return
         self.sweep(db, SWEEP_RATIO * written, written)
 
-    def sweep(self, db: Any, due: float, written: int = 0) -> None:
+    def sweep(self, db: Database, due: float, written: int = 0) -> None:
         """Move over about `due` bytes of entries that stay, and add `written` to the total of all writes.
 
         Each slice costs three transactions. A full cache evicts as much as is written, so the slice includes room for
@@ -180,14 +184,14 @@ class Sweeper:
         pairs, following = self._read(db, start, end, SLICE_BYTES_MAX)  # any rest is left to the next round
         return start, following or end, pairs, cutoff, not end
 
-    def _read(self, db: Any, start: bytes, end: bytes, bytes_max: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
+    def _read(self, db: Database, start: bytes, end: bytes, bytes_max: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
         """Return the first entries of a range, and the key that follows them in it, which is empty if none does."""
         stop = self._entries + end if end else successor(self._entries)
         scan = db.scan(self._entries + start, stop, limit=SLICE_KEYS_MAX + 1)
         pairs, following = take_slice(scan, bytes_max, SLICE_KEYS_MAX, ENTRY_OVERHEAD)
         return pairs, following[len(self._entries) :]
 
-    def _move_hand(self, txn: Any, start: bytes, end: bytes) -> Cutoff | None:
+    def _move_hand(self, txn: Transaction, start: bytes, end: bytes) -> Cutoff | None:
         state = _State.decode(txn.get(self._state))
         if state.hand != start:
             return None
@@ -195,14 +199,16 @@ class Sweeper:
         txn.put(self._state, state.encode())
         return state.cutoff
 
-    def _sweep(self, db: Any, start: bytes, end: bytes, pairs: list[tuple[bytes, bytes]], cutoff: Cutoff) -> Census:
+    def _sweep(
+        self, db: Database, start: bytes, end: bytes, pairs: list[tuple[bytes, bytes]], cutoff: Cutoff
+    ) -> Census:
         """Evict the old entries of a slice, and count the others."""
         cut = len(self._entries)
         scan = db.scan(self._notes + start, self._notes + end if end else successor(self._notes))
         notes = {self._entries + key[cut:]: stamp for key, stamp in scan}
         victims, sizes = select_victims(pairs, notes, cutoff, ENTRY_OVERHEAD, SEPARATE_BYTES)
 
-        def remove(txn: Any) -> None:
+        def remove(txn: Transaction) -> None:
             for (key, entry), now in zip(victims, txn.get_many([key for key, _ in victims]), strict=True):
                 if now == entry:  # otherwise it has just been written again
                     txn.delete(key)
@@ -213,7 +219,9 @@ class Sweeper:
             db.run(remove)
         return Census(sizes)
 
-    def _update(self, txn: Any, written: int, census: Census, *, last: bool = False, reset: bool = False) -> None:
+    def _update(
+        self, txn: Transaction, written: int, census: Census, *, last: bool = False, reset: bool = False
+    ) -> None:
         state = _State.decode(txn.get(self._state))
         if reset:  # the cache is far from full
             state = _State(state.written)

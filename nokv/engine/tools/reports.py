@@ -87,13 +87,13 @@ class TableReport(TypedDict):
     blocks: int
     smallest: bytes
     largest: bytes
-    codec: int
+    codec: str
     created_ms: int
-    external: int
+    external: bool
     expiring: int
     range_deletes: int
     range_block_bytes: int
-    expiries: list[int]
+    expiries: tuple[int, ...]
     hash_block_bytes: int
     dictionary_bytes: int
     dictionary: str
