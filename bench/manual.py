@@ -51,7 +51,6 @@ EXCERPTS = {
     "real": Excerpt("real", columns=r"(?!both).*"),
     "steady": Excerpt("steady", r"put p99|longest put|scans of|values of"),
     "cold": Excerpt("cold"),
-    "grown": Excerpt("grown", r"load|scan|get, (random|larger)|seek|disk \(", r"(?!nokv, ).*", "40,000,000"),
     "shared": Excerpt("shared", r"(get|put|put, synced|read and write.*) \| 16 ", r"(?!processes).*"),
     "cache": Excerpt("cache", r".* \| 4 ", r"nokv.Cache|diskcache|ratio"),
     "cluster": Excerpt(
@@ -59,11 +58,15 @@ EXCERPTS = {
         r"1 \| (put|get|txn) \| (1 caller|32 tasks)|1 \| put \| 16 processes|8 \| txn2|64 \| put \| 32",
         r"work|callers|per second|nokv / etcd",
     ),
-    "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of .*"),
+    "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of Redis"),
     "redis-settings": Excerpt("redis-settings", r".* \| (GET|SET) \| 1 ", r"command|NoKV, 1000/s|ratio"),
-    "etcd-lists": Excerpt("etcd-lists"),
 }
 CHARTS = {
+    "docs/images/gets-beside-lmdb.svg": Chart(
+        "Random gets per second on real data, as a multiple of LMDB's",
+        "{0}",
+        Excerpt("real", r"(?!geometric)", r"gets / LMDB"),
+    ),
     "docs/images/cluster-beside-etcd.svg": Chart(
         "Operations per second with 32 tasks, as a multiple of etcd's",
         "{1}, regions: {0}",
@@ -137,8 +140,9 @@ def draw(chart: Chart, rows: Rows) -> str:
     for number, (row, ratio) in enumerate(zip(rows, ratios, strict=True)):
         y, (left, right) = 34 + 22 * number, sorted((x(1), x(ratio)))
         colour, at, anchor = ("#1f77b4", right + 5, "start") if ratio >= 1 else ("#d95f02", left - 5, "end")
+        label = chart.label.format(row[0].partition(",")[0], *row[1:])
         parts += [
-            f'<text x="160" y="{y + 13}" text-anchor="end">{html.escape(chart.label.format(*row))}</text>',
+            f'<text x="160" y="{y + 13}" text-anchor="end">{html.escape(label)}</text>',
             f'<rect x="{left}" y="{y}" width="{right - left}" height="16" fill="{colour}"/>',
             f'<text x="{at}" y="{y + 13}" text-anchor="{anchor}">{ratio:.2f}</text>',
         ]

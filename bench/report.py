@@ -122,7 +122,8 @@ def publish_tables(tables: dict[str, Table], machine: str) -> None:
         publish("small", f"{full_table('small', tables['small'])}\n\n{machine}")
     if grown := [full_table(name, table) for name, table in tables.items() if name not in ("small", "other")]:
         draw_chart(tables, ROOT / CHART)
-        publish("grown", "\n\n".join([*grown, machine]))
+        chart = f"![Random gets per second against the size of the data](images/{Path(CHART).name})"
+        publish("grown", "\n\n".join([chart, *grown, machine]))
 
 
 def main() -> int:

@@ -32,6 +32,7 @@ Pairs = list[tuple[bytes, bytes]]
 class NoKV:
     def __init__(self, path: str, sync: bool) -> None:
         self.db = nokv.open(path, shared=True, durability="sync" if sync else "interval")
+        self.db.stats()  # starts the helper, which would otherwise take most of a short measurement
         self.get, self.put, self.put_many, self.close = self.db.get, self.db.put, self.db.put_many, self.db.close
 
     def change(self, key: bytes) -> None:

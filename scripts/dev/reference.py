@@ -30,8 +30,10 @@ API = {
     "embedded": (
         "Embedded database",
         [
-            f"nokv:{name}"
-            for name in ("open", "DB", "Family", "Snapshot", "Transaction", "WriteBatch", "Iterator", "Typed")
+            *(f"nokv:{name}" for name in ("open", "DB", "Family", "Snapshot", "Transaction", "WriteBatch", "Iterator")),
+            "nokv:Typed",
+            "nokv.engine.watch:Watcher",
+            "nokv.engine.watch:Change",
         ],
     ),
     "cluster": (
@@ -40,6 +42,7 @@ API = {
             "nokv:connect",
             "nokv.client:ClusterClient",
             *(f"nokv.client.blocking:Cluster{name}" for name in ("Family", "Snapshot", "Transaction", "Iterator")),
+            "nokv.client.watch:ClusterWatcher",
         ],
     ),
     "asyncio": (
@@ -47,6 +50,7 @@ API = {
         [
             "nokv.aio:open",
             *(f"nokv.aio:{name}" for name in nokv.aio.__all__ if name != "open"),
+            "nokv.aio.watch:AsyncWatcher",
             "nokv.client:connect_async",
             "nokv.client:AsyncClusterClient",
         ],
@@ -69,7 +73,7 @@ API = {
 
 HIDDEN = INTERNALS | {"payload", "keeps_ttl", "known_route", "seen_ts"}
 CONSTRUCTED = ("nokv.Cache", "nokv.local.etcd.EtcdThread")  # the other classes come from a function or a method
-MODELS = ("Iterator", "Transaction", "Snapshot", "Typed", "ClusterClient")
+MODELS = ("Iterator", "Transaction", "Snapshot", "Typed", "Watcher", "ClusterClient")
 """Classes whose examples also stand for the classes that have their name in theirs. All fall back on `DB`."""
 TTL_WARNING = "**A number as `ttl` is milliseconds**, unlike `--ttl` and a cache's `expire`. Prefer a `timedelta`."
 COMMON = """## Common parameters
