@@ -97,7 +97,8 @@ class StoreTasks:
         running = list(self._running)
         for task in running:
             task.cancel()
-        await asyncio.gather(*running, self.cold_reads.close(), return_exceptions=True)
+        await self.cold_reads.close()
+        await asyncio.gather(*running, return_exceptions=True)
 
     async def join_thread(self) -> None:
         """Wait until the worker thread has finished all submitted work."""
