@@ -26,6 +26,7 @@ logger = logging.getLogger("nokv.raftstore")
 SILENT_HEARTBEATS = 3
 """An idle store counts as cut off after this many heartbeat intervals without a timestamp."""
 CHECKS_PER_HEARTBEAT = 4
+RECONNECT_S = 1.5  # A channel pauses for up to 1.2 s between two attempts to connect.
 TRANSFERS_MAX = 256
 """Maximum number of leader transfers that one check starts."""
 
@@ -81,7 +82,7 @@ class CutOffLeaders:
         later_ms = physical_ms(store.timestamps.newest) + self._interval_s * 1000
         connected = {store_id for store_id, timestamp in heard.items() if physical_ms(timestamp) > later_ms}
         # After an outage of the coordinators, one store is the first to reach them. The others get time to follow.
-        now_ns, wait_ns = store.now_ns(), self._interval_s * 1e9
+        now_ns, wait_ns = store.now_ns(), max(self._interval_s, RECONNECT_S) * 1e9
         settled = {one for one in connected if now_ns - self._connected_ns.setdefault(one, now_ns) >= wait_ns}
         if settled and self._gate.unreachable:
             hand_over_all(store, settled, "this store reaches no coordinator")

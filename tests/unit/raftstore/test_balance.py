@@ -64,8 +64,8 @@ def lay_out(workdir: Path, store_id: int) -> None:
 
 
 async def test_leaders_of_one_store_are_balanced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # A store may need a second to connect to the late coordinator, which is ten of this test's heartbeats. It would
-    # count as cut off, and hand its regions over before the coordinator balances them.
+    # On a slow machine, a store may connect to the late coordinator seconds after the others. It would count as cut
+    # off, and hand its regions over before the coordinator balances them.
     monkeypatch.setattr(CutOffLeaders, "_is_cut_off", lambda self: False)
     addresses = dict(zip(STORES, free_addresses(3), strict=True))
     (control,) = free_addresses(1)
