@@ -157,6 +157,7 @@ class CoordinatorNode:
         self._ids_wanted = 0
         self._era = 0  # the era that the allocators belong to
         self._heard_ns = -ROOT_SILENCE_NS
+        self._unanswered_at = 0  # the revision at which the meta-roots stopped answering the steps of the lease
         self._started_ns = clock.monotonic_ns()
         self._changed = asyncio.Event()  # set and replaced when the view, the lease or a window changes
         self._released = asyncio.Event()  # set and replaced when a store releases its write lease
@@ -265,7 +266,7 @@ class CoordinatorNode:
                 progress = await self._append_next(now)
             except PreconditionFailed as error:
                 log.debug("the log has moved on: %s", error)
-                progress = False  # the tail will bring the new state
+                progress, self._unanswered_at = False, 0  # the tail will bring the new state
             except (Unavailable, NotLeader) as error:
                 log.info("meta-root out of reach: %s", error)
                 progress = False
@@ -283,10 +284,7 @@ class CoordinatorNode:
                 log.warning("this coordinator leaves the lease to a standby, because %s", reason)
 
     def _may_compete(self, now: int) -> bool:
-        """Return False if a renewal would only keep the lease from a coordinator that can serve.
-
-        A holder that hears no meta-root may still reach them. Its renewals would succeed, and it would never know.
-        """
+        """Return False while this coordinator rests, or hears no meta-root and would only move their leadership."""
         is_deaf = now - self._heard_ns > ROOT_SILENCE_NS and not self.lease.serving(now)
         return not (is_deaf or self.fitness.rests(now))
 
@@ -321,9 +319,12 @@ class CoordinatorNode:
         return await self._extend_fences(now)
 
     async def _take(self, step: LeaseStep) -> None:
-        sent = self._clock.monotonic_ns()
+        """Append a step. After a lost answer only one retry can succeed, or a holder could renew and never serve."""
+        sent, expected = self._clock.monotonic_ns(), step.expected_revision or self._unanswered_at
         self.lease.sent(step, sent)
-        state = await self._append(step.events, expected_revision=step.expected_revision)
+        self._unanswered_at = self._unanswered_at or self.view.served.revision
+        state = await self._append(step.events, expected_revision=expected)
+        self._unanswered_at = 0
         self.lease.acknowledged(step, sent)
         self.lease.observe(state, self._clock.monotonic_ns())
         if step.kind is not StepKind.RENEW:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from nokv.errors import Indeterminate
+from nokv.errors import Indeterminate, Unavailable
 from nokv.etcd.member import snapshots
 from nokv.pb.admin_pb2 import RemovePeerRequest
 from nokv.rpc.http2.status import RpcError
@@ -176,6 +177,33 @@ def test_no_leader_moves_while_no_store_has_a_coordinator() -> None:
     in_cluster(script)
 
 
+def test_no_leader_moves_while_its_store_reconnects_after_an_outage() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        before = {(peer.region_id, peer.term) for _, peer in sim.operator.leaders()}
+        late = next(store for store, peer in sim.operator.leaders() if peer.region.contains(b"0-a"))
+        gate, others = late.node.store.gate, [store for store in sim.stores if store is not late]
+
+        async def refuse(timeout_s: float) -> None:  # as a channel does between two attempts to connect
+            raise Unavailable("connection refused")
+
+        oracle, gate._oracle = gate._oracle, SimpleNamespace(write_timestamp=refuse)
+        gate.probe()
+        cut(sim, sim.stores, sim.coordinators)
+        await asyncio.sleep(2.5)
+        newest = max(store.node.store.timestamps.newest for store in others)
+        sim.links.blocked -= {pair for pair in sim.links.blocked if late.node_id not in pair}
+        while max(store.node.store.timestamps.newest for store in others) == newest:
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(1.3)
+        assert gate.unreachable
+        sim.links.blocked.clear()
+        gate._oracle = oracle
+        await asyncio.sleep(5)
+        assert {(peer.region_id, peer.term) for _, peer in sim.operator.leaders()} == before
+
+    in_cluster(script)
+
+
 def test_a_coordinator_that_cannot_reach_the_leading_meta_root_gets_the_lease() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         cut(sim, [root for root in sim.roots if root.leads], sim.coordinators)
@@ -198,6 +226,19 @@ def test_a_lease_holder_that_can_only_renew_is_replaced(trouble: str) -> None:
         else:
             cut(sim, [holder], sim.stores)
         await asyncio.sleep(12)
+        assert standby.serving()
+        await transact(db)
+
+    in_cluster(script)
+
+
+def test_a_lease_holder_that_sees_its_renewals_but_gets_no_answer_is_replaced() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
+        leader, mute, other = sorted(sim.roots, key=lambda root: not root.leads)
+        cut(sim, [holder], [other])  # So the holder follows the log at `mute`, which cannot ask for the leadership.
+        sim.links.blocked |= {(leader.node_id, holder.node_id), (mute.node_id, leader.node_id)}
+        await asyncio.sleep(10)
         assert standby.serving()
         await transact(db)
 
@@ -416,6 +457,30 @@ def test_a_disk_that_was_rolled_back_as_a_whole_does_not_outvote_a_write(age: st
     in_etcd(script)
 
 
+@pytest.mark.parametrize("leader_runs", [False, True])
+def test_a_copy_that_is_too_new_to_be_recognised_undoes_no_write_that_another_member_has(leader_runs: bool) -> None:
+    async def script(world: World) -> None:
+        leader = world.leader()
+        restored, third = (world.members[one] for one in world.ids if one != leader)
+        old = restored.files.crash_clone("process", seed=1)
+        if leader_runs:
+            third.kill()
+        await world.call(leader, "Put", key=b"k", value=b"new")
+        await asyncio.sleep(0.2)
+        if not leader_runs:
+            world.members[leader].kill()
+        restored.kill()
+        restored.files = old
+        restored.start()
+        if leader_runs:
+            third.start()
+        await world.until(lambda: restored.running and not restored.server.waits_for())
+        await asyncio.sleep(3)
+        assert (await world.call(restored.node_id, "Range", key=b"k")).kvs[0].value == b"new"
+
+    in_etcd(script)
+
+
 def test_all_disks_are_rolled_back_to_different_times() -> None:
     async def script(world: World) -> None:
         old = {}
@@ -453,6 +518,11 @@ def test_the_core_of_a_cluster_serves(first: int) -> None:
     for seed in range(first, first + 10):
         print(f"replay: python -m tests.sim liveness --seeds {seed}")
         LivenessSim(seed).run()
+
+
+@pytest.mark.parametrize("seed", [180, 229])
+def test_a_seed_that_found_a_fault(seed: int) -> None:
+    LivenessSim(seed).run()
 
 
 @pytest.mark.long(ci=True)
