@@ -105,12 +105,15 @@ class Reads:
         limit: int | None = None,
         keys: bool = True,
         values: bool = True,
+        **options: Any,
     ) -> Any:
         """Iterate over the (key, value) pairs with start <= key < end and this prefix, in key order, as they are at the
         call.
 
         `reverse=True` goes backwards. `values=False` yields only keys, and `keys=False` only values."""
-        found = self._target.scan(start, end, prefix=prefix, reverse=reverse, limit=limit, keys=keys, values=values)
+        found = self._target.scan(
+            start, end, prefix=prefix, reverse=reverse, limit=limit, keys=keys, values=values, **options
+        )
         return AsyncScan(self._host, found.fetch, found.close)
 
     async def count(

@@ -10,7 +10,7 @@ from typing import Any, TypeVar, overload
 from nokv.aio.handles import AsyncFamily
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
-from nokv.api.derived import DONE, MISSING, Done
+from nokv.api.derived import DONE, Done
 from nokv.api.scans import WrappedScan
 from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import BytesLike, FamilyLike, Ttl
@@ -47,6 +47,15 @@ class AsyncTransaction:
     async def contains(self, key: Buffer, *, family: FamilyLike = None) -> bool:
         """Return True if there is a value under `key`."""
         return await self.get(key, family=family) is not None
+
+    # This is not generated, because the released signature has `*default`.
+    @overload
+    async def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
+    @overload
+    async def pop(self, key: Buffer, default: D, /, *, family: FamilyLike = None) -> bytes | D: ...
+    async def pop(self, key: Buffer, *default: Any, family: FamilyLike = None) -> Any:
+        """Delete `key` and return its value. If there is none, return the default, or raise NotFound."""
+        return await self._blocking(lambda txn: txn.pop(key, *default, family=_plain(family)))
 
     typed = async_transaction_typed
 
@@ -178,14 +187,6 @@ class AsyncTransaction:
     def delete(self, key: Buffer, family: FamilyLike = None) -> None:
         """Delete `key` at the commit. It need not exist."""
         self._inner.delete(key, family=_plain(family))
-
-    @overload
-    async def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
-    @overload
-    async def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
-    async def pop(self, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
-        """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
-        return await self._host.call(self._locked, self._inner.pop, key, default, family=_plain(family))
 
     async def popitem(self, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""

@@ -260,6 +260,7 @@ def threaded(declared: Method) -> list[str]:
     method = _implemented("nokv:DB", declared.name)
     function = f"self._target.{method.name}"
     if declared.is_scan:
+        method.whole.args.kwarg = ast.arg("options", ast.Name("Any"))  # the released signature has this
         body = [f"found = {function}({_arguments(method.whole)})"]
         body.append("return AsyncScan(self._host, found.fetch, found.close)")
     else:
