@@ -77,8 +77,10 @@ cdef inline bint filter_may_hold(const uint8_t* filter, uint64_t lines, uint64_t
 
 cdef extern from *:
     """
+    /* The empty statement keeps GCC from removing the calls (sst/records.pxd). */
     static inline void nokv_filter_ask_for(const uint8_t* filter, uint64_t lines, uint64_t hash) {
         if (lines) __builtin_prefetch(filter + ((hash >> 32) * lines >> 32) * 64, 0, 3);
+        __asm__ volatile("");
     }
     """
     void filter_ask_for "nokv_filter_ask_for"(const uint8_t* filter, uint64_t lines, uint64_t hash) noexcept nogil

@@ -14,7 +14,7 @@ cdef extern from *:
     #else
     #define nokv_big_endian(x) __builtin_bswap64(x)
     #endif
-    static inline void nokv_prefetch(const void* p) { __builtin_prefetch(p, 0, 3); }
+    static inline void nokv_prefetch(const void* p) { __builtin_prefetch(p, 0, 3); __asm__ volatile(""); }    /* see sst/records.pxd */
     static inline void nokv_store_release(void** place, void* value) { __atomic_store_n(place, value, __ATOMIC_RELEASE); }
     static inline void* nokv_load_acquire(void* const* place) { return __atomic_load_n(place, __ATOMIC_ACQUIRE); }
     """

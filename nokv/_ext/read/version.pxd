@@ -56,10 +56,10 @@ cdef class Version:
     # The same, with the hint that prefetch_filters has filled for this key.
     cdef int get_hinted(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, uint64_t sequence, Slice* value, int* kind,
                         CachedBlock** pin, const Hint* hint) noexcept nogil
-    # The two steps of prefetching for a get. The first asks for the filters. The second reads them, asks for the key's place in the
-    # first table that may hold the key, and returns that table or NULL.
+    # The two steps of prefetching for a get. The first asks for the filters. The second reads them, finds the key's place in the
+    # first table that may hold the key (`hint.lead`), and returns that table or NULL.
     cdef void prefetch_filters(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil
-    cdef TableData* prefetch_table(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil
+    cdef TableData* find_lead(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil
     cdef int cursor_count(self) noexcept nogil                          # how many cursors add_cursors makes
     # Return the number of cursors made, or a negative CursorStatus and make none. See sst/tablecursor.pxd for `cached`.
     cdef int add_cursors(self, Cursor** out, int max, bint cached) noexcept nogil

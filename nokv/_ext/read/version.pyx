@@ -24,8 +24,9 @@ from nokv._ext.base.cursor cimport (
 )
 from nokv._ext.base.filter cimport filter_ask_for, filter_hash, filter_may_hold
 from nokv._ext.base.merge cimport OwnedCursor, merge_cursors
-from nokv._ext.sst.pointread cimport prefetch_place, table_get
+from nokv._ext.sst.pointread cimport find_place, table_get
 from nokv._ext.base.ranges cimport RangeList, RangeSource, Ranges, ranges_retain
+from nokv._ext.sst.records cimport prefetch_lines
 from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY
 from nokv._ext.sst.table cimport Table
 from nokv._ext.sst.tablecursor cimport table_cursor, table_cursor_keep_packed, table_cursor_reset
@@ -214,6 +215,7 @@ cdef inline void find_tables(Version version, const uint8_t* prefix, size_t size
         filter_ask_for(t.filter, t.filter_lines, hash)
     hint.count = 0
     hint.lead.table = NULL
+    hint.lead.lines = 0
     hint.next_level = 1
     while hint.next_level < version.level_count and hint.count < SORTED_RUNS_MAX:
         t = table_in(&version.data[hint.next_level], prefix, size)
@@ -329,7 +331,8 @@ cdef class Version:
             return 0
         find_tables(self, prefix, prefix_size, hash, &hint)
         if hint.count:                      # most keys are in the deepest level
-            prefetch_place(hint.tables[hint.count - 1], Slice(prefix, prefix_size), hash, &hint.lead)
+            find_place(hint.tables[hint.count - 1], Slice(prefix, prefix_size), hash, &hint.lead)
+            prefetch_lines(hint.lead.next, hint.lead.lines)
         return search(self, prefix, prefix_size, hash, sequence, value, kind, pin, &hint)
 
     cdef int get_hinted(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, uint64_t sequence, Slice* value, int* kind,
@@ -340,11 +343,11 @@ cdef class Version:
     cdef void prefetch_filters(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil:
         find_tables(self, prefix, prefix_size, hash, hint)
 
-    cdef TableData* prefetch_table(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil:
+    cdef TableData* find_lead(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil:
         cdef int i
         for i in range(self.data[0].count + hint.count):
             if not surely_absent(candidate(self, hint, i), hash):
-                prefetch_place(candidate(self, hint, i), Slice(prefix, prefix_size), hash, &hint.lead)
+                find_place(candidate(self, hint, i), Slice(prefix, prefix_size), hash, &hint.lead)
                 return candidate(self, hint, i)
         return NULL
 

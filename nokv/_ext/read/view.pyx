@@ -40,8 +40,9 @@ from nokv._ext.read.rangetombstones cimport range_tombstone_cursor
 from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.base.merge cimport OwnedCursor, merge_cursors
 from nokv._ext.sst.block cimport TableData
-from nokv._ext.sst.pointread cimport missing_extent, prefetch_records
-from nokv._ext.sst.residency cimport EXTENTS_MAX, Extent, is_missing_pages, may_wait, wait_for_all
+from nokv._ext.sst.pointread cimport find_records, missing_extent
+from nokv._ext.sst.records cimport prefetch_lines
+from nokv._ext.sst.residency cimport EXTENTS_MAX, Extent, is_missing_pages, may_wait, read_clock, wait_for_all
 from nokv._ext.base.ranges cimport RangeList, RangeSource, ranges_written
 from nokv._ext.sst.valuefile cimport read_value
 from nokv._ext.read.version cimport Hint, Version
@@ -216,11 +217,25 @@ cdef void _ask_ahead(View view, uint8_t family, list items, Py_ssize_t first, in
         if ask.size:
             if mem.t.nodes:
                 prefetch_node(&mem.t, ask.hash)
-            ask.table = version.prefetch_table(ask.prefix, ask.size, ask.hash, &ask.hint)
+            ask.table = version.find_lead(ask.prefix, ask.size, ask.hash, &ask.hint)
+    _prefetch_leads(asks, count)
+    read_clock()
     for i in range(count):
         ask = &asks[i]
         if ask.size and ask.table != NULL:
-            prefetch_records(ask.table, Slice(&ask.prefix[0], ask.size), ask.hash, &ask.hint.lead)
+            find_records(ask.table, Slice(&ask.prefix[0], ask.size), ask.hash, &ask.hint.lead)
+    _prefetch_leads(asks, count)
+
+
+cdef inline void _prefetch_leads(const Ask* asks, int count) noexcept:
+    """A prefetch that misses the TLB holds up the instructions after it, so such misses overlap only in a short loop."""
+    cdef int i
+    for i in range(count):
+        if asks[i].size and asks[i].hint.lead.lines:
+            prefetch_lines(asks[i].hint.lead.next, 1)
+    for i in range(count):
+        if asks[i].size:
+            prefetch_lines(asks[i].hint.lead.next, asks[i].hint.lead.lines)
 
 
 cdef int _fetch_together(Version version, uint8_t family, list keys) except -1:
@@ -237,7 +252,7 @@ cdef int _fetch_together(Version version, uint8_t family, list keys) except -1:
         for prefix in prefixes:
             hash = filter_hash(prefix, len(prefix))
             version.prefetch_filters(prefix, len(prefix), hash, &hint)
-            table = version.prefetch_table(prefix, len(prefix), hash, &hint)
+            table = version.find_lead(prefix, len(prefix), hash, &hint)
             if table != NULL:
                 extents[count] = missing_extent(table, prefix, len(prefix), hash)
                 count += extents[count].size != 0

@@ -44,6 +44,10 @@ cdef struct IndexEntry:
     uint64_t offset
     uint32_t stored_size                # without the trailer
 
+cdef struct PageRun:                    # 64 consecutive pages of a mapped file (residency.pyx)
+    uint64_t known                      # a bit for each page that is believed to be in memory
+    uint64_t checked_ms                 # when that was last confirmed
+
 cdef struct TableData:                  # the fields that every get reads come first
     const uint8_t* filter               # in `filter_copy` once it has been checked
     uint64_t filter_lines
@@ -51,8 +55,7 @@ cdef struct TableData:                  # the fields that every get reads come f
     int parts                           # the parts that have been checked and may be used (tableparts.pxd)
     bint has_records                    # it has format 3 or 4
     bint has_format_4
-    uint64_t* known                     # a bit for each page that is believed to be in memory (residency.pyx); NULL if not `mapped`
-    uint64_t known_epoch
+    PageRun* runs                       # NULL if it is not `mapped`
     const uint8_t* slots                # the hash index in the file, or NULL
     uint64_t slot_count
     int offset_bits                     # of a slot

@@ -10,7 +10,7 @@ cdef extern from *:
     """
     #include <assert.h>
     #define nokv_assert_gil() assert(PyGILState_Check())
-    static inline void nokv_ask_for(const void* p) { __builtin_prefetch(p, 0, 3); }
+    static inline void nokv_ask_for(const void* p) { __builtin_prefetch(p, 0, 3); __asm__ volatile(""); }    /* see sst/records.pxd */
     """
     void nokv_assert_gil() noexcept nogil
     void nokv_ask_for(const void* p) noexcept nogil

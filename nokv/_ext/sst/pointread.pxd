@@ -11,6 +11,8 @@ cdef struct Lead:                       # where prefetching expects a key in a t
     const TableData* table              # NULL: nothing is known
     uint32_t block
     uint64_t place                      # 1 + the offset of the group, or 0 if the directory has not been read
+    const uint8_t* next                 # in any table: the cache lines that the get's next step will read
+    uint32_t lines
 
 # Find the newest entry of `prefix` (family || user key) with a sequence <= `sequence`. `hash` is filter_hash(prefix).
 # Return 1 if there is one, 0 if there is none, or a negative CursorStatus.
@@ -19,9 +21,9 @@ cdef struct Lead:                       # where prefetching expects a key in a t
 cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence,
                    Slice* value, int* kind, CachedBlock** pin, const Lead* lead) noexcept nogil
 
-# Prefetch what table_get will read: first the slot of the hash index or else the directory of a block, and then the group.
-cdef void prefetch_place(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil
-cdef void prefetch_records(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil
+# Set `lead.next` to what table_get will read: first the slot of the hash index or else the directory of a block, and then the group.
+cdef void find_place(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil
+cdef void find_records(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil
 
 # Return the next bytes for which table_get would wait. The extent is empty if there are none.
 cdef Extent missing_extent(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil

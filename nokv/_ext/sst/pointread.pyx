@@ -21,7 +21,7 @@ from nokv._ext.base.guard cimport is_lost
 from nokv._ext.base.ranges cimport ranges_cover
 from nokv._ext.runtime.lock cimport is_reading, own_buffer
 from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, IndexEntry, TableData, block_entry, cached_block, entry_key, entry_value, find_in_block
-from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, nokv_ask_for, release_block
+from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, release_block
 from nokv._ext.sst.groups cimport (
     DELTA_VALUE_ROOM,
     FIELD_SHARED,
@@ -147,7 +147,7 @@ cdef inline int get_record(TableData* t, Get* get, uint64_t hash, const Lead* le
     if status != CURSOR_OK:
         return status
     if t.has_format_4 and not hashed:
-        status = get_by_directory(t, get, lead[0] if lead != NULL and lead.table == t else Lead(t, first_block(t, get.key), 0))
+        status = get_by_directory(t, get, lead[0] if lead != NULL and lead.table == t else Lead(t, first_block(t, get.key), 0, NULL, 0))
         if status != UNDECIDED:
             return status
     return get_by_seek(t, get, block_for(t, get.key, get.sequence, trailer), trailer)
@@ -159,7 +159,11 @@ cdef inline int get_by_directory(TableData* t, Get* get, Lead lead) noexcept nog
     cdef int status = fetch_block(t, lead.block, 0)
     if status != CURSOR_OK:
         return status
-    return get_from_group(t, get, lead.place - 1 if lead.place else guess_group(t, &t.index[lead.block], get.key))
+    if lead.place:
+        return get_from_group(t, get, lead.place - 1)
+    lead_to_directory(t, &lead)
+    prefetch_lines(lead.next, lead.lines)
+    return get_from_group(t, get, guess_group(t, &t.index[lead.block], get.key))
 
 
 cdef inline CachedBlock* scratch_for(CacheData* cache, size_t size) noexcept nogil:
@@ -194,8 +198,8 @@ cdef inline uint64_t next_candidate(const TableData* t, uint64_t hash, uint32_t*
     return 0
 
 
-cdef inline void prefetch_at(const TableData* t, uint64_t offset) noexcept nogil:
-    prefetch_lines(t.base + offset, max(<uint64_t>GROUP_LINES_MIN, min(t.group_bytes // 64 + 1, <uint64_t>GROUP_LINES_MAX)))
+cdef inline uint32_t group_lines(const TableData* t) noexcept nogil:
+    return <uint32_t>max(<uint64_t>GROUP_LINES_MIN, min(t.group_bytes // 64 + 1, <uint64_t>GROUP_LINES_MAX))
 
 
 cdef inline uint64_t slots_offset(const TableData* t, uint64_t hash) noexcept nogil:
@@ -210,16 +214,16 @@ cdef inline bint uses_hash(const TableData* t, uint64_t hash) noexcept nogil:
                                 or is_known(t, slots_offset(t, hash), 4 * SLOT_WINDOW))
 
 
-cdef inline void prefetch_end(const TableData* t, const IndexEntry* block) noexcept nogil:
-    """Prefetch the lines that most directories take."""
+cdef inline void lead_to_directory(const TableData* t, Lead* lead) noexcept nogil:
+    """Name the lines that most directories take."""
+    cdef const IndexEntry* block = &t.index[lead.block]
     cdef uint32_t lines = min(<uint32_t>DIRECTORY_LINES, block.stored_size // 64)
-    prefetch_lines(t.base + block.offset + block.stored_size + 4 - 64 * lines, lines + 1)
+    lead.next, lead.lines = t.base + block.offset + block.stored_size + 4 - 64 * lines, lines + 1
 
 
 cdef inline uint64_t guess_group(const TableData* t, const IndexEntry* block, Slice key) noexcept nogil:
     """Return the offset of the group that a directory of format 4 names for `key`, or of any other bytes of the data."""
     cdef const uint8_t* end = t.base + block.offset + block.stored_size
-    prefetch_end(t, block)
     cdef size_t size = get_fixed32(end + 1)
     if size == 0 or size > block.stored_size:
         return block.offset
@@ -240,7 +244,7 @@ cdef inline int get_from_group(TableData* t, Get* get, uint64_t offset) noexcept
     cdef Group group
     cdef Record record
     cdef size_t size, decompressed = 0
-    prefetch_at(t, offset)
+    prefetch_lines(t.base + offset, group_lines(t))
     cdef int status = CURSOR_OK if is_known(t, offset, GROUP_HEADER_MAX) else wait_for(t, offset, likely_group_bytes(t, offset), 0)
     if status != CURSOR_OK:
         return status
@@ -390,19 +394,20 @@ cdef int get_from_block(TableData* t, Get* get) noexcept nogil:
 
 
 # -- hints ------------------------------------------------------------------------------------------------------------
-cdef void prefetch_place(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil:
+cdef void find_place(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil:
     if t.slots != NULL:
-        nokv_ask_for(t.slots + 4 * home_slot(hash, t.slot_count))
+        lead.next, lead.lines = t.slots + 4 * home_slot(hash, t.slot_count), 1
     elif t.has_format_4 and nokv_parts(&t.parts) & PART_INDEX:
-        lead[0] = Lead(t, first_block(t, key), 0)
+        lead[0] = Lead(t, first_block(t, key), 0, NULL, 0)
         if lead.block < t.blocks:
-            prefetch_end(t, &t.index[lead.block])
+            lead_to_directory(t, lead)
 
 
-cdef void prefetch_records(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil:
+cdef void find_records(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil:
     cdef uint32_t probes = 0
     cdef uint64_t place = 0
     cdef const IndexEntry* block
+    lead.lines = 0
     if t.slots != NULL:
         if is_known(t, slots_offset(t, hash), 4 * SLOT_WINDOW):
             place = next_candidate(t, hash, &probes)
@@ -411,7 +416,7 @@ cdef void prefetch_records(const TableData* t, Slice key, uint64_t hash, Lead* l
         if is_known(t, block.offset, <uint64_t>block.stored_size + BLOCK_TRAILER_SIZE):
             place = lead.place = 1 + guess_group(t, block, key)
     if place:
-        prefetch_at(t, place - 1)
+        lead.next, lead.lines = t.base + place - 1, group_lines(t)
 
 
 cdef Extent missing_extent(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil:

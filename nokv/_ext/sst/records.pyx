@@ -33,7 +33,7 @@ from nokv._ext.sst.groups cimport (
     record_version,
     small_value,
 )
-from nokv._ext.sst.residency cimport begin_read, fetch_block, is_known
+from nokv._ext.sst.residency cimport begin_read, fetch_block, is_known, read_clock
 
 cdef enum:
     GROUP_LINES = 6                     # cache lines between a walk and what it prefetches
@@ -255,6 +255,17 @@ cdef inline void prefetch_beyond(const Walk* w, uint32_t group, bint backward) n
     prefetch_lines(w.table.base + start, min(size, <size_t>AHEAD_BYTES) // 64 + 1)
 
 
+cdef inline int fetch_group(Walk* w, uint32_t group) noexcept nogil:
+    """The walk may have rested since it entered its block, for so long that the block has been evicted."""
+    if not w.holds_gil:
+        return CURSOR_OK
+    read_clock()
+    if is_known(w.table, w.offsets[group], w.offsets[group + 1] - w.offsets[group]):
+        return CURSOR_OK
+    cdef int status = fetch_block(w.table, w.block, 0)
+    return status if status == CURSOR_OK else stop(w, status)
+
+
 cdef int walk_next(Walk* w) noexcept nogil:
     if <uint8_t*>(w.item + 1) < w.items.data + w.items.size:
         w.item += 1
@@ -263,7 +274,7 @@ cdef int walk_next(Walk* w) noexcept nogil:
         return parse_next(w)
     if w.group_number + 1 < w.groups:
         prefetch_beyond(w, w.group_number + 1, False)
-        return enter_group(w, w.group_number + 1)
+        return fetch_group(w, w.group_number + 1) or enter_group(w, w.group_number + 1)
     if w.block + 1 < w.table.blocks:
         w.run = max(w.run, 0) + 1
         return first_of_block(w, w.block + 1)
@@ -276,7 +287,7 @@ cdef int walk_prev(Walk* w) noexcept nogil:
         return CURSOR_OK
     if w.group_number:
         prefetch_beyond(w, w.group_number - 1, True)
-        return last_of_group(w, w.group_number - 1)
+        return fetch_group(w, w.group_number - 1) or last_of_group(w, w.group_number - 1)
     if w.block:
         w.run = min(w.run, 0) - 1
         return last_of_block(w, w.block - 1)
@@ -309,8 +320,10 @@ cdef void prefetch_group(Walk* w, uint32_t block, Slice key) noexcept nogil:
     cdef const IndexEntry* entry = &w.table.index[block]
     cdef uint32_t low = 0, high = 0
     w.valid = False
-    if w.holds_gil and not is_known(w.table, entry.offset, entry.stored_size + BLOCK_TRAILER_SIZE):
-        return
+    if w.holds_gil:
+        read_clock()
+        if not is_known(w.table, entry.offset, entry.stored_size + BLOCK_TRAILER_SIZE):
+            return
     if read_directory(w, block) == CURSOR_OK:   # otherwise the seek reports the damage
         find_groups(w, key, &low, &high)
         prefetch_lines(w.table.base + w.offsets[low - 1 if low else 0], SEEK_LINES)

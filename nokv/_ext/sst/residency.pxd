@@ -1,9 +1,9 @@
 """Lets a reader that holds the GIL wait for the disk without it. residency.pyx explains how. Every caller holds the GIL."""
 
-from libc.stdint cimport int64_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
 from nokv._ext.base.cursor cimport CURSOR_OK
-from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, TableData
+from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, PageRun, TableData
 
 cdef enum:
     PAGE_BITS = 12                      # a bit stands for 4 KiB, also where pages are larger
@@ -15,12 +15,17 @@ cdef struct Extent:                     # bytes of a table's file
     uint64_t offset
     uint64_t size
 
-cdef int track_pages(TableData* t) except -1            # once, for a mapped table; its owner frees `known` and `pieces`
+cdef uint64_t trusted_ms                                # a run that was checked before this time must be checked again
 
-# Call this before a get and before a cursor enters a block. It forgets what is known if pages have been evicted.
-cdef void begin_read(TableData* t) noexcept nogil
+cdef PageRun* new_runs(uint64_t size) except NULL       # for a mapping of this size; the caller frees them
+cdef int track_pages(TableData* t) except -1            # once, for a mapped table; its owner frees `runs` and `pieces`
 
-cdef uint64_t current_epoch() noexcept nogil            # it rises when an eviction is noticed
+cdef void check_run(PageRun* runs, const uint8_t* base, uint64_t run) noexcept nogil    # clears the bits of evicted pages
+cdef void mark_known(PageRun* runs, const uint8_t* base, uint64_t offset, uint64_t size) noexcept nogil
+
+cdef void read_clock() noexcept nogil                   # Call this before a read that may follow a pause.
+cdef void begin_read(TableData* t) noexcept nogil       # It does that too, before a get and before a cursor enters a block.
+
 # Call these before and after touching pages that were not known, so that their faults do not count as evictions.
 cdef void notice_evictions() noexcept nogil
 cdef void forget_faults() noexcept nogil
@@ -33,16 +38,28 @@ cdef inline bint is_missing_pages(const TableData* t) noexcept nogil:
     """Return True if a recent read of the table's directory had to wait for the disk."""
     return t.cache.residency.cold_reads_left != 0
 
-cdef inline bint is_known(const TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
-    """Return True if these bytes of the file, which are at least one, are believed to be in memory."""
+cdef inline bint are_known(PageRun* runs, const uint8_t* base, uint64_t offset, uint64_t size) noexcept nogil:
+    """Return True if these bytes of a file, which are at least one, are believed to be in memory."""
     cdef uint64_t page = offset >> PAGE_BITS
-    if t.known == NULL:
+    if runs == NULL:
         return True
-    while t.known[page >> 6] >> (page & 63) & 1:
+    while runs[page >> 6].known >> (page & 63) & 1:
+        if runs[page >> 6].checked_ms < trusted_ms:
+            check_run(runs, base, page >> 6)
+            continue
         page += 1
         if page << PAGE_BITS >= offset + size:
             return True
     return False
+
+cdef inline bint is_known(const TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
+    return are_known(t.runs, t.base, offset, size)
+
+cdef inline void forget_pages(TableData* t, uint64_t start, uint64_t end) noexcept nogil:
+    """Call this for pages that are unmapped on purpose, so that they do not count as evicted. It needs no GIL."""
+    cdef uint64_t page
+    for page in range(start >> PAGE_BITS, end >> PAGE_BITS):
+        t.runs[page >> 6].known &= ~(<uint64_t>1 << (page & 63))
 
 # These two release the GIL, and return when the bytes are in memory. A scan also asks for `ahead` bytes after them, or before
 # them if that is negative. Every function here that returns an int returns CURSOR_OK or CURSOR_NOT_IN_MEMORY.

@@ -1,12 +1,18 @@
 """Keeps a read that misses the page cache from holding the GIL, and from reading the device's whole read-ahead window.
 
-Releasing the GIL for every read would cost a fifth of a warm get, and milliseconds beside a busy thread. Asking the kernel with
-mincore costs more, and systemd's system call filters forbid it. So each table has a bit for each page that a read has touched.
-A read whose bits are set just goes on. Any other read releases the GIL, requests exactly its pages, and touches them.
+Releasing the GIL for every read would cost a fifth of a warm get, and milliseconds beside a busy thread. Asking the kernel costs
+more. So each table has a bit for each page that a read has touched. A read whose bits are set just goes on. Any other read
+releases the GIL, requests exactly its pages, and touches them.
 
-The bits become wrong when the kernel evicts a page. The next read of that page then waits with the GIL, as a major fault. Each
-thread compares its count of such faults once per tick of the clock, and a new one makes all tables forget their bits. So after
-an eviction, reads hold the GIL for one wait, or for one tick on a fast disk.
+The bits become wrong when the kernel evicts a page. So before a read trusts a run of 64 bits, it checks them against the
+process's page table (pagemap.h), once per tick of the clock. A check takes as long as several gets, and is paid from a credit:
+
+- The credit grows by about 1 % of the time. That covers every read of a small store, or of a program that reads at a moderate
+  pace. Half of it is reserved for runs that have not been checked for a second, because the kernel evicts those first.
+- A check that finds an evicted page raises the credit so far that all reads are checked for as long as evictions go on.
+
+Without credit, reads trust their bits. One that meets an evicted page then waits with the GIL, as a major fault. Each thread
+compares its count of such faults once per tick, and a new one brings credit. Without the page table, it clears all bits instead.
 
 Two rules handle whole pieces of a table. If many waits in a row did not need the disk, the store is warm, and a wait touches its
 whole piece, so that few reads release the GIL. In a cold store, a piece is requested once its misses have taken about as long as
@@ -22,7 +28,6 @@ ignore which pages were used recently when it evicts some.
 from cpython.pystate cimport PyThreadState
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc
-from libc.string cimport memset
 from posix.uio cimport iovec
 
 from nokv._ext.base.cursor cimport CURSOR_OK
@@ -34,6 +39,14 @@ import mmap
 cdef extern from "Python.h" nogil:
     PyThreadState* PyEval_SaveThread() noexcept
     void PyEval_RestoreThread(PyThreadState* state) noexcept
+
+cdef extern from "<pthread.h>" nogil:
+    int pthread_atfork(void (*prepare)() noexcept nogil, void (*parent)() noexcept nogil, void (*child)() noexcept nogil)
+
+cdef extern from "pagemap.h" nogil:
+    int nokv_pagemap
+    void nokv_pagemap_open(uint64_t page_bytes) noexcept
+    bint nokv_pagemap_read(const uint8_t* start, uint64_t page_bytes, uint64_t* present) noexcept
 
 cdef extern from "pages.h" nogil:
     void nokv_will_need(const iovec* ranges, int count) noexcept
@@ -48,8 +61,8 @@ cdef extern from *:
     static __thread struct { uint64_t tick, faults; } nokv_seen;
     static __thread int nokv_must_not_wait;
 
-    /* Return 1 about every 4 ms on each thread. */
-    static inline int nokv_has_ticked(void) {
+    /* Return the time in ms about every 4 ms on each thread, and otherwise 0. */
+    static inline uint64_t nokv_new_tick(void) {
         struct timespec now;
         uint64_t before = nokv_seen.tick;
     #if defined(CLOCK_MONOTONIC_COARSE)
@@ -57,7 +70,8 @@ cdef extern from *:
     #else
         clock_gettime(CLOCK_MONOTONIC, &now);
     #endif
-        return (nokv_seen.tick = (uint64_t)now.tv_sec << 8 | (uint64_t)now.tv_nsec >> 22) != before;
+        nokv_seen.tick = (uint64_t)now.tv_sec << 8 | (uint64_t)now.tv_nsec >> 22;
+        return nokv_seen.tick == before ? 0 : (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
     }
 
     /* Return the thread's major faults since its last call, and a number that grows whenever it reads from a disk or sleeps. */
@@ -81,7 +95,7 @@ cdef extern from *:
         uint64_t faults
         uint64_t waits
     bint nokv_must_not_wait
-    bint nokv_has_ticked() noexcept nogil
+    uint64_t nokv_new_tick() noexcept nogil
     Usage nokv_look() noexcept nogil
     void nokv_touch(const uint8_t* p) noexcept nogil
 
@@ -96,9 +110,17 @@ cdef enum:
     PIECE_MISSES = 6                    # a piece is read at this miss
     ARRIVAL_MISSES = 64                 # for this many misses of the directory, the piece may still be on its way
     PAUSE_MISSES = 4096                 # after a piece was evicted, none is read for this many misses
+    CHECKS_PER_MS = 2                   # the credit grows at this rate,
+    CHECKS_SAVED_MAX = 256              # up to this
+    CHECKS_RESERVED = 128               # for runs that have not been checked for
+    OLD_MS = 1000
+    CHECKS_AFTER_FAULT = 1024           # a fault may also come from another file, or from swap
+    CHECKS_AFTER_EVICTION = 1 << 16
 
 cdef uint64_t PAGE_BYTES = mmap.PAGESIZE
-cdef uint64_t epoch = 0                 # rises when an eviction is noticed; the GIL guards it
+cdef uint64_t now_ms = OLD_MS           # the last tick of any thread
+cdef uint64_t forgotten_ms = 0          # the bits of a run that was checked before this time are void
+cdef int64_t credit = CHECKS_SAVED_MAX  # in checks; readers that run side by side may lose an update, which does no harm
 
 
 class NotInMemory(Exception):
@@ -125,47 +147,100 @@ cdef bint allow_waits(bint allowed) noexcept nogil:
     return before
 
 
-cdef uint64_t current_epoch() noexcept nogil:
-    if nokv_has_ticked():
-        notice_evictions()
-    return epoch
-
-
-cdef void notice_evictions() noexcept nogil:
-    global epoch
-    epoch += nokv_look().faults != 0
-
-
-cdef void forget_faults() noexcept nogil:
-    nokv_look()
-
-
-cdef inline size_t known_words(const TableData* t) noexcept nogil:
-    return (t.size >> PAGE_BITS >> 6) + 1
+# -- knowing what is in memory ----------------------------------------------------------------------------------------
+cdef PageRun* new_runs(uint64_t size) except NULL:
+    cdef PageRun* runs = <PageRun*>calloc((size >> PAGE_BITS >> 6) + 1, sizeof(PageRun))
+    if runs == NULL:
+        raise MemoryError
+    return runs
 
 
 cdef int track_pages(TableData* t) except -1:
+    t.runs = new_runs(t.size)
     t.pieces = <uint64_t*>calloc(t.size // PIECE_BYTES + 1, sizeof(uint64_t))
-    t.known = <uint64_t*>calloc(known_words(t), sizeof(uint64_t))
-    if t.pieces == NULL or t.known == NULL:
+    if t.pieces == NULL:
         raise MemoryError
-    t.known_epoch = epoch
     return 0
 
 
 cdef void begin_read(TableData* t) noexcept nogil:
     cdef Residency* state = &t.cache.residency
     cdef uint32_t cold_reads = state.cold_reads_left
-    if t.known == NULL:
-        return
     if cold_reads:                      # readers that run side by side must not compete for this cache line
         state.cold_reads_left = cold_reads - 1
-    if t.known_epoch != current_epoch():
-        memset(t.known, 0, known_words(t) * sizeof(uint64_t))
-        t.known_epoch = epoch
-        state.hits_needed = WARM_HITS
+    read_clock()
 
 
+cdef void read_clock() noexcept nogil:
+    global now_ms
+    cdef uint64_t tick_ms = nokv_new_tick(), last_ms = now_ms
+    if tick_ms == 0:
+        return
+    if tick_ms > last_ms:
+        now_ms = tick_ms
+        set_credit(max(credit, min(credit + CHECKS_PER_MS * <int64_t>(tick_ms - last_ms), <int64_t>CHECKS_SAVED_MAX)))
+    notice_evictions()
+
+
+cdef void set_credit(int64_t checks) noexcept nogil:
+    global credit, trusted_ms
+    credit = checks
+    if nokv_pagemap < 0 or checks <= 0:
+        trusted_ms = forgotten_ms
+    else:
+        trusted_ms = now_ms if checks > CHECKS_RESERVED else max(forgotten_ms, now_ms - OLD_MS)
+
+
+cdef void check_run(PageRun* runs, const uint8_t* base, uint64_t run) noexcept nogil:
+    cdef uint64_t present = 0, known = runs[run].known
+    if known and runs[run].checked_ms >= forgotten_ms and nokv_pagemap_read(base + (run << 6 << PAGE_BITS), PAGE_BYTES, &present):
+        set_credit(CHECKS_AFTER_EVICTION if known & ~present else credit - 1)
+    runs[run] = PageRun(known & present, now_ms)
+
+
+cdef void mark_known(PageRun* runs, const uint8_t* base, uint64_t offset, uint64_t size) noexcept nogil:
+    cdef uint64_t page
+    for page in range(offset >> PAGE_BITS, end_page(Extent(NULL, offset, size))):
+        if runs[page >> 6].checked_ms < trusted_ms:
+            check_run(runs, base, page >> 6)
+        runs[page >> 6].known |= <uint64_t>1 << (page & 63)
+
+
+cdef void notice_evictions() noexcept nogil:
+    if nokv_look().faults:
+        count_fault()
+
+
+cdef void forget_faults() noexcept nogil:
+    nokv_look()
+
+
+cdef void count_fault() noexcept nogil:
+    if nokv_pagemap < 0:
+        forget_all()
+    else:
+        set_credit(max(credit, <int64_t>CHECKS_AFTER_FAULT))
+
+
+cdef void forget_all() noexcept nogil:
+    global forgotten_ms, now_ms
+    now_ms += 1
+    forgotten_ms = now_ms
+    set_credit(credit)
+
+
+cdef void begin_process() noexcept nogil:
+    """The child of a fork has a page table of its own, in which no page of a file is mapped yet."""
+    nokv_pagemap_open(PAGE_BYTES)
+    forget_all()
+
+
+begin_process()
+if pthread_atfork(NULL, NULL, begin_process) != 0:
+    raise MemoryError
+
+
+# -- waiting for the disk ---------------------------------------------------------------------------------------------
 cdef inline Extent widened(Extent extent, int64_t more) noexcept nogil:
     """Add bytes after an extent, or before it if `more` is negative, as far as the file has them."""
     cdef uint64_t before = min(<uint64_t>-more, extent.offset) if more < 0 else 0
@@ -196,9 +271,7 @@ cdef void wait_for_all(const Extent* extents, int count) noexcept nogil:
 
 cdef bint bring_in(const Extent* requested, const Extent* needed, int count) noexcept nogil:
     """Without the GIL, request extents from the disk and touch those that are needed. Return True if that took a wait."""
-    global epoch
     cdef Residency* state = &needed[0].table.cache.residency
-    cdef uint64_t page
     cdef int i
     nokv_assert_gil()
     cdef PyThreadState* thread = PyEval_SaveThread()
@@ -206,15 +279,13 @@ cdef bint bring_in(const Extent* requested, const Extent* needed, int count) noe
     read_extents(requested, needed, count)
     cdef bint missed = nokv_look().waits != before.waits
     PyEval_RestoreThread(thread)
-    epoch += before.faults != 0
+    if before.faults:
+        count_fault()
     for i in range(count):
-        for page in range(needed[i].offset >> PAGE_BITS, end_page(needed[i])):
-            needed[i].table.known[page >> 6] |= <uint64_t>1 << (page & 63)
+        mark_known(needed[i].table.runs, needed[i].table.base, needed[i].offset, needed[i].size)
+    state.hits_needed = WARM_HITS if missed else state.hits_needed - (state.hits_needed != 0)
     if missed:
         state.cold_reads_left = COLD_READS
-        state.hits_needed = WARM_HITS
-    else:
-        state.hits_needed -= state.hits_needed != 0
     return missed
 
 

@@ -145,7 +145,7 @@ cdef class Table:
             cache_forget(self.t.cache, self.t.homes, self.t.blocks)
         parts_free(&self.t)
         free(self.t.pieces)
-        free(self.t.known)
+        free(self.t.runs)
         if self.view != NULL:
             PyBuffer_Release(self.view)     # does nothing if the buffer was never acquired
             free(self.view)

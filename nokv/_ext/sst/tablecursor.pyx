@@ -43,7 +43,7 @@ from nokv._ext.sst.records cimport (
     walk_trim,
     walk_value,
 )
-from nokv._ext.sst.residency cimport begin_read, fetch_block
+from nokv._ext.sst.residency cimport begin_read, fetch_block, forget_pages
 from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_INDEX, head_of, need, nokv_parts, preload
 
 cdef extern from "pages.h":
@@ -116,6 +116,7 @@ cdef void let_go_behind(TableCursor* tc, uint64_t offset) noexcept nogil:
         tc.passed = offset & ~<uint64_t>(PAGE_MAX - 1)
     elif offset - tc.passed >= PASSED_BYTES:
         offset &= ~<uint64_t>(PAGE_MAX - 1)
+        forget_pages(tc.table, tc.passed, offset)
         nokv_unmap_pages(<void*>(tc.table.base + tc.passed), offset - tc.passed)
         tc.passed = offset
 

@@ -7,6 +7,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from nokv._ext.base.buffer cimport Buffer
 from nokv._ext.base.cursor cimport Slice
+from nokv._ext.sst.block cimport PageRun
 from nokv._ext.sst.zstd cimport ZstdCompressor
 
 cdef enum:
@@ -47,8 +48,7 @@ cdef class ValueFile:
     cdef readonly uint64_t number
     cdef readonly str path
     cdef uint8_t form                   # of the values in it that are not plain
-    cdef uint8_t* known                 # a byte for each page, like the bits of a table (residency.pyx); NULL if it is not mapped
-    cdef uint64_t known_epoch
+    cdef PageRun* runs                  # NULL if it is not mapped
     cdef object __weakref__
     cdef _damaged(self, uint64_t offset, str reason, expected=*, found=*)
 

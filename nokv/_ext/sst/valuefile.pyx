@@ -17,7 +17,7 @@ from cpython.buffer cimport PyBUF_READ
 from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
-from libc.string cimport memchr, memcmp, memcpy, memset
+from libc.string cimport memcmp, memcpy
 from posix.uio cimport iovec
 
 from nokv._ext.base.batch cimport VALUE_BYTES_MAX
@@ -46,7 +46,7 @@ from nokv._ext.base.guard cimport check_read, is_lost
 from nokv._ext.base.lz4 cimport lz4_compress, lz4_decompress
 from nokv._ext.base.merge cimport OwnedCursor
 from nokv._ext.sst.block cimport LZ4_SIZE_MIN
-from nokv._ext.sst.residency cimport PAGE_BITS, current_epoch, forget_faults, may_wait, notice_evictions
+from nokv._ext.sst.residency cimport are_known, forget_faults, mark_known, may_wait, new_runs, notice_evictions, read_clock
 from nokv._ext.sst.zstd cimport load_zstd, zstd_decompress, zstd_raw_size
 
 import mmap
@@ -159,18 +159,9 @@ cdef inline int decompress(const Reference* ref, const uint8_t* stored, uint8_t*
     return CURSOR_CORRUPT if is_lost(stored, ref.size) else status
 
 
-cdef inline size_t page_count(const Reference* ref) noexcept:
-    return ((ref.offset + ref.size) >> PAGE_BITS) - (ref.offset >> PAGE_BITS) + 1
-
-
 cdef inline bint is_in_memory(ValueFile file, const Reference* ref) noexcept:
-    if file.known == NULL:
-        return True
-    cdef uint64_t epoch = current_epoch()
-    if file.known_epoch != epoch:
-        memset(file.known, 0, (file.size >> PAGE_BITS) + 1)
-        file.known_epoch = epoch
-    return memchr(file.known + (ref.offset >> PAGE_BITS), 0, page_count(ref)) == NULL
+    read_clock()
+    return ref.size == 0 or are_known(file.runs, file.base, ref.offset, ref.size)
 
 
 cdef void request(ValueFile file, const Reference* ref) noexcept:
@@ -233,7 +224,7 @@ cdef bytes read_value(dict values, const Slice* stored):
         raise file._damaged(ref.offset, "the checksum of a value does not match", ref.crc, found)
     if not in_memory:
         forget_faults()
-        memset(file.known + (ref.offset >> PAGE_BITS), 1, page_count(&ref))
+        mark_known(file.runs, file.base, ref.offset, ref.size)
     if ref.form == FORM_PLAIN:
         return value
     value = PyBytes_FromStringAndSize(NULL, size)
@@ -284,6 +275,7 @@ cdef class ValueFile:
 
     def __init__(self, buffer, str path not None, number=None, size=None):
         cdef uint64_t total = len(buffer)
+        cdef uint32_t found
         self.path = path
         if total < FILE_HEADER:
             raise self._damaged(0, "the file is shorter than its header")
@@ -291,10 +283,10 @@ cdef class ValueFile:
         self.base = &self.data[0]
         self.size = total
         if type(getattr(buffer, "obj", None)) is FileMap:
-            self.known = <uint8_t*>calloc((total >> PAGE_BITS) + 1, 1)
-            if self.known == NULL:
-                raise MemoryError
-        if bytes(self.data[:8]) != MAGIC or crc32c(0, self.base, 28) != get_fixed32(self.base + 28):
+            self.runs = new_runs(total)
+        with nogil:                     # the disk may have to read the header
+            found = crc32c(0, self.base, 28)
+        if bytes(self.data[:8]) != MAGIC or found != get_fixed32(self.base + 28):
             raise self._damaged(0, "the header of the value file is damaged")
         version = get_fixed32(self.base + 8)
         if version not in (FORMAT_VERSION_PLAIN, FORMAT_VERSION):
@@ -314,7 +306,7 @@ cdef class ValueFile:
             raise self._damaged(min(total, size), "the value file has another size", size, total)
 
     def __dealloc__(self):
-        free(self.known)
+        free(self.runs)
 
     @property
     def compression(self):

@@ -222,6 +222,69 @@ def test_a_read_that_must_not_wait_leaves_the_disk_alone_and_succeeds_after_anot
         assert any(attempt() and outcome_without_waiting(attempt) is True for _ in range(3))  # a fault resets the bits
 
 
+def faults_of_this_thread() -> int:
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+
+
+def let_the_clock_tick() -> None:
+    time.sleep(0.1)  # a page is checked once per tick, and the credit for checks grows with time
+
+
+@linux
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize("cold", [2, 4], indirect=True)
+def test_the_first_read_of_an_evicted_page_knows_that_it_needs_the_disk(cold, tmp_path, read):
+    evicted, kept = (partial(READS[read], cold, key) for key in (KEYS[1000], KEYS[7500]))
+    assert all(attempt() for attempt in (evicted, kept) * 3)
+    evict(tmp_path, 4 * PIECE_BYTES)
+    let_the_clock_tick()
+    before = faults_of_this_thread()
+    assert outcome_without_waiting(evicted) is NotInMemory
+    assert outcome_without_waiting(kept) is True
+    assert faults_of_this_thread() == before and evicted()
+
+
+@linux
+def test_an_iterator_that_has_rested_knows_that_its_block_was_evicted(cold, tmp_path):
+    with cold.iterator() as iterator:
+        assert iterator.seek(KEYS[0])
+        evict(tmp_path, 4 * PIECE_BYTES)
+        let_the_clock_tick()
+        assert bytes_read_by(outcome_without_waiting(iterator.next) is NotInMemory for _ in range(1)) == 0
+
+
+@linux
+def test_an_evicted_large_value_is_known_to_need_the_disk(tmp_path):
+    value = Random(1).randbytes(300_000)
+    with nokv.open(tmp_path) as db:
+        db.put(b"k", value)
+        db.flush()
+        assert db.get(b"k") == value == outcome_without_waiting(partial(db.get, b"k"))
+        evict(tmp_path, next(tmp_path.glob("*.val")).stat().st_size, "*.val")
+        let_the_clock_tick()
+        assert outcome_without_waiting(partial(db.get, b"k")) is NotInMemory and db.get(b"k") == value
+
+
+DAEMON = """
+import os, sys, time, nokv
+from nokv._ext.sst.residency import without_waiting
+os.closerange(3, 100)
+others = [os.open(os.devnull, os.O_RDONLY) for _ in range(8)]
+if child := os.fork():
+    sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+assert all(os.path.samestat(os.fstat(fd), os.stat(os.devnull)) for fd in others)
+with nokv.open(sys.argv[1], read_only=True) as db:
+    value = db.get(b"07500")
+    time.sleep(0.1)
+    assert without_waiting(db.get, b"07500") == value
+"""
+
+
+@linux
+def test_a_daemon_that_closes_all_descriptors_and_forks_keeps_its_files_and_its_cached_pages(cold, tmp_path):
+    subprocess.run([sys.executable, "-c", DAEMON, tmp_path], check=True)
+
+
 @linux
 def test_get_many_waits_for_its_pages_together(cold):
     """The disk gets the requests for all keys before the read reaches one that is no key."""
