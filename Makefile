@@ -152,23 +152,17 @@ wheel: $(VENV)/.created
 	  PATH="$(abspath $(VENV))/bin:$$PATH" auditwheel repair --wheel-dir dist build/wheel/*.whl; \
 	else mkdir -p dist; cp build/wheel/*.whl dist/; fi
 
+# Each part is a module of bench/. Choose some with, for example, `make bench PARTS="real_data steady"`.
+PARTS ?= report real_data steady cold_reads cluster rpc watch delay fast_paths startup shared cache stopped redis_gateway
+ARGS_report := $(ARTIFACTS)/bench.json
+ARGS_redis_gateway := peers bullmq
 bench: build $(VENV)/.bench
 	mkdir -p $(ARTIFACTS)
+	: > $(ARTIFACTS)/bench.md
+ifneq ($(filter report,$(PARTS)),)
 	$(PY) -m pytest bench -p no:cacheprovider --benchmark-only --benchmark-autosave --benchmark-json $(ARTIFACTS)/bench.json --timeout 900 $(BENCH_ARGS)
-	$(PY) -m bench.report $(ARTIFACTS)/bench.json | tee $(ARTIFACTS)/bench.md
-	$(PY) -m bench.real_data | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.steady | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.cold_reads | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.cluster | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.rpc | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.watch | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.delay | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.fast_paths | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.startup | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.shared | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.cache | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.stopped | tee -a $(ARTIFACTS)/bench.md
-	$(PY) -m bench.redis_gateway peers bullmq | tee -a $(ARTIFACTS)/bench.md
+endif
+	$(foreach part,$(PARTS),$(PY) -m bench.$(part) $(ARGS_$(part)) | tee -a $(ARTIFACTS)/bench.md;)
 
 # Build a copy of the tree with the sanitizers, so that the ordinary build is unchanged. Every process, including the
 # tests' subprocesses, is checked for leaks in the engine when it exits (set ASAN_LEAKS=0 where ptrace is forbidden).
