@@ -113,7 +113,6 @@ NETWORK_FILES = frozenset(
         "nokv/etcd/services/cluster.py",
         "nokv/etcd/services/duplex.py",
         "nokv/etcd/services/gate.py",
-        "nokv/etcd/services/lease.py",
         "nokv/etcd/services/long_reads.py",
         "nokv/etcd/services/maintenance.py",
         "nokv/etcd/services/watch.py",

@@ -403,6 +403,12 @@ class MultiRaftHost(ReadyLoop):
         group.node.campaign()
         self._mark(group)
 
+    def resume(self, group_id: int) -> None:
+        """Apply the entries that the group's node has taken back, unless the group has been removed meanwhile."""
+        if (group := self._groups.get(group_id)) is not None:
+            group.node.resume()
+            self._mark(group)
+
     def tell_commit(self, group_id: int) -> None:
         group = self._find(group_id)
         group.node.tell_commit()

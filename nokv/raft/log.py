@@ -369,13 +369,16 @@ class RaftLog:
         There are none while a snapshot is pending, because it must go first.
         """
         unstable, end = self.unstable, self.committed + 1
-        if unstable.snapshot is not None:
+        if unstable.snapshot is not None or self._applying_paused:
             return []
         source = self.storage.entries if end <= unstable.offset else self.slice
         entries = source(self.applying + 1, end, self._applying_bytes_max)
         if entries:
             self.applying = entries[-1].index
         return entries
+
+    def pause_applying(self, paused: bool, /) -> None:
+        self._applying_paused = paused
 
     def take_stable_committed(self) -> list[Entry]:
         """Like `take_committed` for an apply thread, which gets only stable entries, and a limited amount at a time."""

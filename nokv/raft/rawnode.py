@@ -358,6 +358,16 @@ class RawNode:
             if state.role is _LEADER:
                 core.replication.reduce_uncommitted(applied)
 
+    def put_back(self, index: int) -> None:
+        """Before `advance`: take back the committed entries from `index` on. They come again after `resume`."""
+        assert self._applying, "only the entries of the Ready in flight can be put back"
+        self._applying = [entry for entry in self._applying if entry.index < index]
+        self.state.log.applying = index - 1
+        self.state.log.pause_applying(True)
+
+    def resume(self) -> None:
+        self.state.log.pause_applying(False)
+
     def status(self) -> RaftStatus:
         state = self.state
         progress = {}

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from nokv._ext.base.batch import WriteBatch, decode_batch
@@ -16,6 +17,7 @@ from nokv._ext.cluster.applying import AppliedWrites, apply_plain
 from nokv._ext.cluster.command import is_part
 from nokv._ext.cluster.mvcc import apply_batch, split_versioned_key
 from nokv._ext.cluster.transaction import apply_records, holds_records
+from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.metaroot.events import RegionPublished, RootEvent
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader
 from nokv.mvcc.counting import write_counted
@@ -152,6 +154,7 @@ class Applier:
         self._lock_family: int = db.family(FAMILY_LOCK).id
         self._locked_keys = locked_keys
         self._parts = PartJoiner()
+        self._loaded_index = 0
         self._load_view()
 
     def apply(self, entries: list[Entry]) -> Applied:
@@ -195,6 +198,26 @@ class Applier:
         if done.splits or done.merges:
             self._load_view()
         return done
+
+    def first_load(self, entries: list[Entry]) -> tuple[int, Callable[[], None]] | None:
+        """Find the first entry whose versions are not in memory. Return its position and a read of them."""
+        view, families = self.view, (self._write_family, self._default_family)
+        for at, entry in enumerate(entries):
+            data = entry.data
+            if entry.index > self._loaded_index and entry.kind is EntryKind.NORMAL and data:
+                if (
+                    is_part(data)
+                    or is_admin(data)
+                    or holds_records(data)
+                    or not apply_batch(data, WriteBatch(), *families)
+                ):
+                    continue
+                try:
+                    without_waiting(write_counted, data, view, WriteBatch(), *families)
+                except NotInMemory:
+                    self._loaded_index = entry.index
+                    return at, partial(write_counted, data, view.at(self._db.snapshot()), WriteBatch(), *families)
+        return None
 
     def _load_view(self) -> None:
         """Replace `view` and `reader`, because the region's range or all of its data has changed."""

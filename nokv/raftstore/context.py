@@ -111,7 +111,7 @@ class StoreContext:
     def attach(self, host: MultiRaftHost) -> None:
         self._host = host
         self.propose, self.propose_change = host.propose, host.propose_conf_change
-        self.read_index, self.step = host.read_index, host.step
+        self.read_index, self.step, self.resume = host.read_index, host.step, host.resume
         host.tracers = self.tracers
 
     # -- flushes and deadlines -----------------------------------------------------------------------------------------

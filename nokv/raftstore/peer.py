@@ -80,6 +80,7 @@ class PeerStore(QueueStore, Protocol):
         """Deliver a message that the replica had deferred."""
         ...
 
+    def resume(self, region_id: int, /) -> None: ...
     def flush_soon(self, peer: StorePeer) -> None:
         """Call `peer.flush` at the end of this event-loop iteration."""
         ...
@@ -276,6 +277,14 @@ class StorePeer(GroupCallbacks):
 
     # -- GroupCallbacks -----------------------------------------------------------------------------------------------
     def apply(self, entries: list[Entry]) -> None:
+        """Apply committed entries. One that needs the disk goes back to Raft until a thread has read its keys."""
+        if self.applier.counts_versions and (load := self.applier.first_load(entries)) is not None:
+            self.raw.put_back(entries[load[0]].index)
+            self._store.load_pages(load[1], partial(self._store.resume, self.region_id))
+            entries = entries[: load[0]]
+        self.apply_now(entries)
+
+    def apply_now(self, entries: list[Entry]) -> None:
         """Apply committed entries, answer their requests, and then act on any changes of the region."""
         requests, store = self.requests, self._store
         while entries and not self.removed:

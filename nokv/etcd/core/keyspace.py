@@ -105,7 +105,8 @@ class Keyspace:
         self._swept = _NO_POSITION
         # remaining keys by (key, end, revision) of a list's next page
         self._counts: dict[tuple[bytes, bytes, int], int] = {}
-        if stored := rows.get(b"mcounters"):
+        self._saved = rows.get(b"mcounters")
+        if stored := self._saved:
             self.revision, self.compacted, self._swept, self.key_count, self.size_bytes = _COUNTERS.unpack(stored)
 
     def on(self, source: Source) -> Keyspace:
@@ -114,9 +115,17 @@ class Keyspace:
         other._counts = self._counts
         return other
 
+    def as_saved(self, source: Source) -> Keyspace:
+        """Like `on`, for a snapshot of the rows as of the last `save`. It reads nothing."""
+        rows = Rows(source)
+        rows.pending[b"mcounters"] = self._saved
+        other = Keyspace(rows)
+        other._counts = self._counts
+        return other
+
     def save(self) -> None:
         counters = self.revision, self.compacted, self._swept, self.key_count, self.size_bytes
-        self.rows.pending[b"mcounters"] = _COUNTERS.pack(*counters)
+        self._saved = self.rows.pending[b"mcounters"] = _COUNTERS.pack(*counters)
 
     # -- reading ------------------------------------------------------------------------------------------------------
     def check_revision(self, revision: int) -> None:
@@ -344,6 +353,16 @@ class Keyspace:
                 pending[b"a" + old[28:] + key] = b""
         return len(rows)
 
+    def abandon(self, key_count: int, size_bytes: int) -> Steps[None]:
+        """Roll back the unfinished revision, before which the keyspace had these totals."""
+        while self.changes:
+            newest = self.events[: -min(self.changes, SLICE_KEYS) - 1 : -1]
+            rows = (b"r" + POSITION.pack(self.revision + 1, self.changes - 1 - at) for at in range(len(newest)))
+            self.changes -= self.undo(zip(rows, (record for _, _, record in newest), strict=True))
+            del self.events[-len(newest) :]
+            yield len(newest)
+        self.key_count, self.size_bytes = key_count, size_bytes
+
     # -- compaction ---------------------------------------------------------------------------------------------------
     def compact(self, revision: int) -> None:
         if revision <= self.compacted:
@@ -357,7 +376,9 @@ class Keyspace:
         return self._swept >= POSITION.pack(revision + 1, 0)
 
     def sweep(self, records_max: int, bytes_max: int) -> None:
-        """Process the next batch of compacted records, and delete the rows that no read or watch can reach."""
+        """Process the next batch of compacted records, and delete the rows that no read or watch can reach.
+
+        If a read raises, the call can be repeated."""
         kept, end = POSITION.pack(max(self.compacted, 0), 0), POSITION.pack(self.compacted + 1, 0)
         pending = self.rows.pending
         for count, (position, key, record) in enumerate(self.history(self._swept, records_max + 1)):
@@ -373,9 +394,9 @@ class Keyspace:
                 if before < kept:
                     bytes_max -= self._remove(before)
             if is_deletion(record) and position < kept:
-                self._remove(position)
                 if self.rows.get(b"d" + key) == position:
                     pending[b"d" + key] = None
+                self._remove(position)
         self._swept = end
 
     def _remove(self, position: bytes) -> int:

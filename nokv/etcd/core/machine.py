@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
+from nokv._ext.sst.residency import NotInMemory
 from nokv.etcd import errors
 from nokv.etcd.core.auth import READ, WRITE, Accounts, Tokens
 from nokv.etcd.core.checks import DELETE, PUT, RANGE, walk
@@ -18,7 +19,7 @@ from nokv.etcd.core.kv import KeyValues
 from nokv.etcd.core.leases import Leases
 from nokv.etcd.core.members import CORRUPT, NO_SPACE, Member, Roster
 from nokv.etcd.core.rows import Rows, Source
-from nokv.etcd.core.steps import Steps, complete
+from nokv.etcd.core.steps import NEEDS_DISK, Steps, complete
 from nokv.raft.types import ConfState
 from nokv.rpc.http2.status import RpcError
 
@@ -73,7 +74,9 @@ class Applied:
 class Machine:
     def __init__(self, source: Source, parsers: Parsers) -> None:
         self.rows = rows = Rows(source)
-        self.applied = decode(row, Applied) if (row := rows.get(APPLIED_ROW)) else Applied()
+        self.applied_row = rows.get(APPLIED_ROW) or encode(Applied())
+        """The encoded `applied` as of the last `take_rows`."""
+        self.applied = decode(self.applied_row, Applied)
         self.roster = decode(row, Roster) if (row := rows.get(_ROSTER_ROW)) else Roster()
         self.accounts = decode(row, Accounts) if (row := rows.get(_ACCOUNTS_ROW)) else Accounts()
         self.keyspace = Keyspace(rows)
@@ -82,12 +85,14 @@ class Machine:
         self.tokens = Tokens()
         self.counts: Counter[Op] = Counter()
         """The number of successful commands of each kind since this machine was created."""
+        self.needs_disk = False
+        """True while a paused command has to go on where it may wait for the disk. It pauses again at its end."""
         self._parsers = parsers
 
     def take_rows(self) -> dict[bytes, bytes | None]:
         """Return the changed rows. The caller must write them to the source as one batch before the next call."""
         self.keyspace.save()
-        self.rows.pending[APPLIED_ROW] = encode(self.applied)
+        self.applied_row = self.rows.pending[APPLIED_ROW] = encode(self.applied)
         return self.rows.take()
 
     def save_roster(self) -> None:
@@ -117,7 +122,9 @@ class Machine:
             return None
         applied.sequences[proposal.session] = proposal.sequence
         outcomes: list[Outcome] = []
-        for op, user, data in proposal.commands:
+        while len(outcomes) < len(proposal.commands):
+            op, user, data = proposal.commands[done := len(outcomes)]
+            key_count, size_bytes = keyspace.key_count, keyspace.size_bytes
             try:
                 if op is _PUT:
                     body = self.kv.put(self._checked(op, user, data))
@@ -130,6 +137,10 @@ class Machine:
                     body = self._manage(op, user, data)
             except RpcError as error:
                 outcomes.append(error.with_traceback(None))
+            except NotInMemory:  # The command is rolled back, and runs again.
+                self.needs_disk = True
+                yield NEEDS_DISK
+                yield from keyspace.abandon(key_count, size_bytes)
             else:
                 changes = keyspace.changes
                 keyspace.finish()
@@ -137,6 +148,9 @@ class Machine:
                 outcomes.append((keyspace.revision, body))
                 if changes > 1:  # An entry has a bounded number of commands, so single changes need no pause.
                     yield changes
+            if self.needs_disk and len(outcomes) > done:
+                self.needs_disk = False
+                yield NEEDS_DISK
         return outcomes
 
     # -- keys ---------------------------------------------------------------------------------------------------------

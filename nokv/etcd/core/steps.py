@@ -10,12 +10,14 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import TypeVar
 
-__all__ = ["BYTES_PER_UNIT", "Steps", "advance", "complete"]
+__all__ = ["BYTES_PER_UNIT", "NEEDS_DISK", "Steps", "advance", "complete"]
 
 T = TypeVar("T")
 Steps = Generator[int, None, T]
 
 BYTES_PER_UNIT = 2048
+NEEDS_DISK = 1 << 60
+"""A cost that ends any slice, so that the work can move to a thread that may wait for the disk, or back."""
 
 
 def advance(steps: Steps[T], budget: int) -> T | None:

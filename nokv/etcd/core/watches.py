@@ -11,9 +11,11 @@ from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
+from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.api.arguments import successor
 from nokv.etcd.core.encoding import nested, number
 from nokv.etcd.core.history import HistoryIndex
@@ -178,7 +180,12 @@ class Watches:
                 bodies = encoded.get((watcher.shape, start))
                 if bodies is None:
                     wanted = matching if start == first else [event for event in matching if event[0] >= start]
-                    bodies = encoded[watcher.shape, start] = self._encode_all(wanted, watcher.shape)
+                    try:
+                        bodies = without_waiting(self._encode_all, wanted, watcher.shape)
+                    except NotInMemory:  # for a previous value
+                        stream.fall_behind(watcher, start)
+                        continue
+                    encoded[watcher.shape, start] = bodies
                 for body in bodies:
                     watcher.idle = False
                     stream.send(header + watcher.id_field + body)
@@ -233,6 +240,13 @@ class Watches:
         return len(data)
 
 
+def _load_history(watcher: _Watcher, start: bytes, keyspace: Keyspace) -> None:
+    """Read the next events of a watcher, which brings them into memory. Any thread may do that."""
+    for position in HistoryIndex().find(keyspace, *watcher.span, start)[0][:CATCH_UP_COST]:
+        event = keyspace.event_at(position)
+        keyspace.encode_event(event, with_previous=watcher.shape[2] and event[0] > keyspace.compacted)
+
+
 class WatchStream:
     """The watchers of one Watch call.
 
@@ -244,6 +258,8 @@ class WatchStream:
         self.watchers: dict[int, _Watcher] = {}
         self.behind: dict[int, _Watcher] = {}
         self.full = False  # not a property, because it is read for each event of each watcher
+        self.missed: Callable[[Keyspace], None] | None = None
+        """If the last `catch_up` met NotInMemory, this reads what it needs from a snapshot of the keyspace."""
         self._watches = watches
         self._wake = wake
         self._push = push
@@ -334,11 +350,12 @@ class WatchStream:
 
     def catch_up(self) -> None:
         """Advance the watchers that have been behind the longest, within one budget."""
+        self.missed = None
         if not self.behind:
             return
         self._wake()
         watches, keyspace, budget = self._watches, self._watches.keyspace, CATCH_UP_COST
-        while self.behind and budget > 0 and not self.full:
+        while self.behind and budget > 0 and not self.full and self.missed is None:
             watcher = next(iter(self.behind.values()))
             if watcher.next_revision < keyspace.compacted:
                 self._remove(watcher)
@@ -361,18 +378,22 @@ class WatchStream:
         bodies = watcher.unsent or _Bodies(watcher.shape[3])
         at, end = POSITION.pack(watcher.next_revision, watcher.next_change), POSITION.pack(keyspace.revision + 1, 0)
         cost = 1
-        while at < end and cost <= budget:
-            positions, at, searching = watches.history.find(keyspace, *watcher.span, at)
-            cost += searching
-            encoding = 0
-            for position in positions:
-                if encoding > budget:
-                    at = position
-                    break
-                size = watches.encode(keyspace.event_at(position), watcher.shape, keyspace.compacted, bodies)
-                encoding += 1 + size // BYTES_PER_UNIT
-                watches.events_sent += 1
-            cost += encoding
+        try:
+            while at < end and cost <= budget:
+                positions, following, searching = watches.history.find(keyspace, *watcher.span, at)
+                cost += searching
+                encoding = 0
+                for at in positions:
+                    if encoding > budget:
+                        break
+                    size = watches.encode(keyspace.event_at(at), watcher.shape, keyspace.compacted, bodies)
+                    encoding += 1 + size // BYTES_PER_UNIT
+                    watches.events_sent += 1
+                else:
+                    at = following
+                cost += encoding
+        except NotInMemory:
+            self.missed = partial(_load_history, watcher, at)
         watcher.next_revision, watcher.next_change = POSITION.unpack(at)
         if watcher.next_revision > bodies.revision:
             bodies.close()

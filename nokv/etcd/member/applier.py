@@ -2,7 +2,7 @@
 
 An ordinary batch of entries is applied at once. But a range deletion or a lease expiry can change any number of keys.
 Such an entry is paused after each slice, and later entries wait for it. Until it finishes, readers and watchers see the
-state before it (`Directory.keyspace`).
+state before it (`Directory.keyspace`). An entry that needs the disk is paused too, and that command runs on a thread.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from nokv._ext.sst.residency import without_waiting
 from nokv.etcd.calls import Reply
 from nokv.etcd.core.commands import Proposal, decode
 from nokv.etcd.core.machine import Outcome
@@ -62,11 +63,20 @@ class Applier:
         while self._waiting_bytes > WAITING_BYTES_MAX:
             self._run_slice()
 
+    def run_beside(self) -> None:
+        """Advance the paused entry by a slice, on a thread that may wait for the disk. It never finishes it."""
+        assert self._paused is not None
+        advance(self._paused, self._slice_cost)
+
     def _run_slice(self) -> None:
         directory, rows = self._directory, self._directory.machine.rows
         while self.waiting:
             steps = self._paused or self._apply(*self.waiting[0])
-            if advance(steps, self._slice_cost) is None:
+            if not directory.machine.needs_disk:
+                finished = without_waiting(advance, steps, self._slice_cost)
+            else:  # The loop waits for the disk only if too many entries are waiting.
+                finished = advance(steps, self._slice_cost) if self._waiting_bytes > WAITING_BYTES_MAX else None
+            if finished is None:
                 self._paused = steps
                 directory.write_part()
                 return

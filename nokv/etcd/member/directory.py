@@ -22,7 +22,7 @@ from nokv.env.files import OsFiles
 from nokv.env.ownership import PARTIAL
 from nokv.env.ports import Executor, Files
 from nokv.errors import ModeError, NotFound, PreconditionFailed
-from nokv.etcd.core.commands import FORMAT, Op, Proposal, decode, encode
+from nokv.etcd.core.commands import FORMAT, Op, Proposal, decode
 from nokv.etcd.core.dump import Dump, dump_of, load
 from nokv.etcd.core.keyspace import POSITION, Keyspace
 from nokv.etcd.core.machine import APPLIED_ROW, Applied, Machine, Parsers
@@ -254,8 +254,8 @@ class Directory:
         rows = self.machine.rows.take_except(_WRITTEN_LAST)
         if self._before is None:
             self._before = self.db.snapshot()
-            self.keyspace = self.machine.keyspace.on(self._before)
-            rows[APPLIED_ROW] = _UNFINISHED + (self.db.get(APPLIED_ROW) or encode(Applied()))[1:]
+            self.keyspace = self.machine.keyspace.as_saved(self._before)
+            rows[APPLIED_ROW] = _UNFINISHED + self.machine.applied_row[1:]
         _write_rows(self.db, rows, self._files)
 
     def snapshot(self) -> nokv.Snapshot:

@@ -4,7 +4,7 @@ Any member can `submit` a write. Raft forwards it to the leader, and the member 
 itself. A `read` runs when the member has applied everything that the leader had committed after the read arrived. A
 periodic tick handles timeouts, lease expiry, the sweep after a compaction, and log truncation.
 
-Everything runs on the event loop's thread.
+Everything runs on the event loop's thread, except what has to wait for the disk.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.etcd import errors
 from nokv.etcd.calls import Reply
 from nokv.etcd.config import EtcdConfig
 from nokv.etcd.core.commands import Op, arguments
 from nokv.etcd.core.dump import Dump
 from nokv.etcd.core.encoding import number, varint
+from nokv.etcd.core.keyspace import Keyspace
 from nokv.etcd.core.machine import Outcome
 from nokv.etcd.core.watches import Watches
 from nokv.etcd.member.applier import Applier
@@ -39,6 +41,7 @@ from nokv.raft.errors import LogLost
 from nokv.raft.rawnode import RawNode
 from nokv.raft.types import Entry, EntryKind, Message, NodeRole, RaftSnapshot, ReadState, SoftState
 from nokv.rpc.http2.status import RpcError
+from nokv.server.cold_reads import ColdReads
 
 __all__ = ["EtcdNode", "ignore", "replied"]
 
@@ -87,6 +90,7 @@ class EtcdNode(GroupCallbacks):
         self.stopped = False
         self.leader_changes = 0
         self.ranges = 0
+        self.cold_reads = ColdReads()
         self.streams: dict[Callable[[], None], bool] = {}
         """Maps a callback that wakes each open stream, so that it can end, to whether the stream requires a leader."""
         self._loop = asyncio.get_running_loop()
@@ -145,6 +149,7 @@ class EtcdNode(GroupCallbacks):
             wake()
         if self._tasks:
             await asyncio.wait(self._tasks)
+        await self.cold_reads.close()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run background work on the directory. `stop` waits for it, and its failure ends the process."""
@@ -193,6 +198,11 @@ class EtcdNode(GroupCallbacks):
     def dump(self) -> AbstractContextManager[Dump]:
         return self.directory.dump()
 
+    def load(self, read: Callable[[Keyspace], object], retry: Callable[[], None]) -> None:
+        """Call `read` with a snapshot on a thread that may wait for the disk, and then `retry` on the event loop."""
+        keyspace, snapshot = self.directory.keyspace, self.directory.snapshot()
+        self.cold_reads.load(lambda: read(keyspace.on(snapshot)), partial(self._guarded, retry))
+
     def _flush_soon(self) -> None:
         if not self._flush_scheduled:
             self._flush_scheduled = True
@@ -238,7 +248,7 @@ class EtcdNode(GroupCallbacks):
 
     async def _apply_rest(self) -> None:
         while self.applying:
-            await asyncio.sleep(0)
+            await (asyncio.to_thread(self._applier.run_beside) if self.machine.needs_disk else asyncio.sleep(0))
             self.read_clock()
             self._apply_slice()
 
@@ -377,14 +387,21 @@ class EtcdNode(GroupCallbacks):
             if self.leads and revision > max(keyspace.compacted, 1):
                 self.submit(Op.COMPACT, "", arguments(revision), ignore)
 
-    def _sweep(self) -> None:
+    def _sweep(self, *, loaded: bool = False) -> None:
         """Sweep compacted rows, one batch per event-loop iteration, so that requests continue meanwhile."""
         keyspace = self.machine.keyspace
         self._sweeping = not (
             self.stopped or self.installing or self._applier.paused or keyspace.is_swept(keyspace.compacted)
         )
-        if self._sweeping:
-            keyspace.sweep(SWEEP_RECORDS, SWEEP_BYTES)
+        if not self._sweeping:
+            return
+        try:
+            sweep = partial(keyspace.sweep, SWEEP_RECORDS, SWEEP_BYTES)
+            sweep() if loaded else without_waiting(sweep)
+        except NotInMemory:
+            self.directory.write()
+            self.load(lambda copy: copy.sweep(SWEEP_RECORDS, SWEEP_BYTES), partial(self._sweep, loaded=True))
+        else:
             self.directory.write()
             self._loop.call_soon(self._guarded, self._sweep)
 

@@ -23,7 +23,6 @@ from nokv.etcd.member.node import EtcdNode, replied
 from nokv.rpc.etcd import METHODS
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.roles import Role
-from nokv.server.cold_reads import ColdReads
 
 __all__ = ["Gate", "require", "token_digest"]
 
@@ -56,7 +55,7 @@ class Gate:
         self.node = node
         self.unary: dict[str, Unary] = {}
         self.streams: dict[str, Stream] = {}
-        self.cold_reads = ColdReads()
+        self.cold_reads = node.cold_reads
         self._tasks: set[asyncio.Task[bytes]] = set()
         self._message_bytes_max = node.config.request_bytes_max + GRPC_OVERHEAD_BYTES
 
@@ -118,7 +117,6 @@ class Gate:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
-        await self.cold_reads.close()
 
     # -- checks -------------------------------------------------------------------------------------------------------
     def parse(self, kind: Any, data: bytes) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.etcd.calls import Caller, Reply
@@ -11,6 +12,7 @@ from nokv.etcd.core.checks import DELETE, PUT, RANGE, check_key, check_put, chec
 from nokv.etcd.core.commands import Op
 from nokv.etcd.core.kv import KeyValues
 from nokv.etcd.core.steps import Steps, advance
+from nokv.etcd.member.node import replied
 from nokv.etcd.member.requests import answer
 from nokv.etcd.services.gate import Gate, require
 from nokv.etcd.services.long_reads import SLICE_COST, LongReads
@@ -74,7 +76,17 @@ class KvService:
 
     def put(self, request: pb.PutRequest, data: bytes, caller: Caller, user: str, reply: Reply) -> None:
         check_put(request)
-        self._gate.write(Op.PUT, user, data, reply, grows=True)
+        try:
+            without_waiting(self._node.directory.db.get, b"k" + request.key)
+        except NotInMemory:
+            self._gate.spawn(self._put_after_load(request.key, data, user), reply)
+        else:
+            self._gate.write(Op.PUT, user, data, reply, grows=True)
+
+    async def _put_after_load(self, key: bytes, data: bytes, user: str) -> bytes:
+        """Read the key before the put enters the log, where later entries and reads would wait for it."""
+        await self._gate.cold_reads.on_thread(partial(self._node.directory.db.get, b"k" + key))
+        return await replied(partial(self._gate.write, Op.PUT, user, data, grows=True))
 
     def delete(self, request: pb.DeleteRangeRequest, data: bytes, caller: Caller, user: str, reply: Reply) -> None:
         check_key(request.key, request.range_end)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import closing
@@ -58,17 +57,18 @@ class LeaseService:
             return pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         response = pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=left_s, grantedTTL=lease.ttl_s)
         if request.keys:
-            machine.check_lease(user, READ, request.ID)
-            directory = self._node.directory
-            for keys in directory.keyspace.on(directory.snapshot()).attached(request.ID):
+            directory, is_admin = self._node.directory, machine.accounts.is_admin(user)
+            slices = directory.keyspace.as_saved(directory.snapshot()).attached(request.ID)
+            while keys := await self._gate.cold_reads.on_thread(lambda: next(slices, [])):
+                for key in () if is_admin else keys:
+                    machine.accounts.check(user, READ, key)
                 response.keys.extend(keys)
-                await asyncio.sleep(0)
         return response
 
     async def leases(self, request: pb.LeaseLeasesRequest, caller: Caller) -> pb.LeaseLeasesResponse:
         await self._user(caller)
         await self._node.barrier()
-        live = self._node.machine.leases.live
+        live = self._node.machine.leases.live.copy()  # a revocation may be running on another thread
         soonest_first = sorted(live, key=lambda lease_id: live[lease_id].deadline_s)
         return pb.LeaseLeasesResponse(leases=[pb.LeaseStatus(ID=lease_id) for lease_id in soonest_first])
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 
+from nokv._ext.sst.residency import without_waiting
 from nokv.etcd.calls import Caller
 from nokv.etcd.core.auth import READ
 from nokv.etcd.core.checks import check_key
@@ -40,9 +41,16 @@ class WatchService:
                 await duplex.wait()
                 if stream.behind:
                     await asyncio.sleep(0)  # A long history must not block the loop.
-                    stream.catch_up()
+                    await self._catch_up(stream)
                 while (response := stream.take()) is not None:
                     yield response
+
+    async def _catch_up(self, stream: WatchStream) -> None:
+        without_waiting(stream.catch_up)
+        if stream.missed is not None:
+            loaded = asyncio.Event()
+            self._node.load(stream.missed, loaded.set)
+            await loaded.wait()
 
     @contextmanager
     def _notifying(self, stream: WatchStream) -> Iterator[None]:

@@ -278,7 +278,7 @@ class GarbageCollector:
     def _step(
         self, run: _Sweep, sequence: int, low: bytes, now_ms: int, batch: WriteBatch | None
     ) -> tuple[bytes | None, int, int, int]:
-        """Sweep the current part from `low` on. Without a batch it only searches, which any thread may do."""
+        """Sweep the current part from `low` on. Without a batch it only searches. Any thread may call this."""
         store, (segment, floor) = self._store, run.parts[0]
         return sweep(
             store.db,
@@ -305,7 +305,10 @@ class GarbageCollector:
 
         def work() -> tuple[bytes | None, int, int, int]:
             with snapshot:
-                return self._step(run, snapshot.sequence, low, now_ms, None)
+                found = self._step(run, snapshot.sequence, low, now_ms, None)
+                if found[0] is not None and found[1]:  # read what `_delete` will read, so that it waits for no disk
+                    self._step(run, snapshot.sequence, found[0], now_ms, WriteBatch())
+                return found
 
         def done(found: tuple[bytes | None, int, int, int] | None, error: BaseException | None) -> None:
             if found is None or not peer.hosted or peer.applier.view is not run.view:

@@ -268,7 +268,7 @@ class Merges:
             if log.last_index() < index or log.term(index) != term:
                 return None
             peer.raw.state.log.commit_to(index)
-            peer.apply(log.entries(applied + 1, index + 1, ALL_BYTES))
+            peer.apply_now(log.entries(applied + 1, index + 1, ALL_BYTES))
         return None if peer.removed else peer
 
     def _made_ahead(self) -> dict[int, tuple[int, int, int]]:

@@ -305,6 +305,7 @@ class Connection(Session, asyncio.Protocol):
         self.busy = True
         job = Job(partial(self._run, requests), self.db, writes, keys, partial(self._done, requests), may_refuse=True)
         job.likely_keys = partial(self._likely_keys, requests)
+        job.is_plain = self.tracking is None and not requests[0][0].name.startswith(("eval", "fcall"))
         self.server.database.submit(job)
 
     def _likely_keys(self, requests: Sequence[Request]) -> list[bytes]:

@@ -54,7 +54,9 @@ class Job:
     may_refuse: bool = False
     """The job is a single request. It fails with BUSY rather than wait for a slow script, and may be a long command."""
     loads_left: int = LOADS_MAX
-    """How often a directory may still put the job off to read from the disk. After that, the event loop waits."""
+    """How often a directory may still put the job off to read from the disk. After that, it runs on a thread."""
+    is_plain: bool = False
+    """The job is one command and no script, so it can run beside other jobs while it holds its keys."""
     likely_keys: Callable[[], list[bytes]] = list
     """Returns keys that a directory should load together with the first row that the job misses."""
 
@@ -187,9 +189,12 @@ class DirectoryDatabase(Database):
         if not job.may_refuse:
             call.loop_ns_max = -1
         try:
-            result = without_waiting(job.function, call) if job.loads_left else job.function(call)
+            result = without_waiting(job.function, call)
         except NotInMemory:
-            self._load(job, call)
+            if job.loads_left and (call.step.missed_rows or call.step.missed_scan):
+                self._load(job, call)
+            else:
+                self._leave_loop(job, LongCommand() if job.is_plain else NeedsThread())
         except (KeyHeld, LongCommand, NeedsThread) as reason:
             self._leave_loop(job, reason)
         except ExpiryBacklog as backlog:
@@ -212,8 +217,7 @@ class DirectoryDatabase(Database):
 
     def _load(self, job: Job, call: Call) -> None:
         """Read what the job has missed on another thread, and then submit it again."""
-        # A job that reads the directory without its step leaves no note of what it has missed.
-        job.loads_left = job.loads_left - 1 if call.step.missed_rows or call.step.missed_scan else 0
+        job.loads_left -= 1
         self._loading += 1
         if call.step.missed_scan is not None:
             self._cold_reads.load(partial(self._load_range, *call.step.missed_scan), partial(self._retry, [job]))

@@ -89,7 +89,8 @@ class Sweeper:
         """Remove the parts of large values that were overwritten or deleted."""
 
         def unused(call: Call, page: list[Pair]) -> list[bytes]:
-            values = call.step.source.get_many([owner for _, owner in page])
+            call.step.missed_rows.extend(owners := [owner for _, owner in page])  # in case they are on the disk
+            values = call.step.source.get_many(owners)
             pairs = zip(page, values, strict=True)
             return [row for (row, _), value in pairs if not points_to(value, row.removeprefix(PART_OWNERS))]
 

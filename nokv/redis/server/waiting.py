@@ -83,8 +83,8 @@ class Wait:
         if not self._running and self._last_reply is None:
             self._running = True
             keys = [key for _, key in self.places]
-            # No other client may come first, so this job is not put off for the disk.
-            job = Job(self._run, self._client.db, self._command.writes, keys, self._done, loads_left=0)
+            # No other client may come first, so this job holds its keys while it waits for the disk.
+            job = Job(self._run, self._client.db, self._command.writes, keys, self._done, loads_left=0, is_plain=True)
             self._waiting.database.submit(job)
 
     def end(self, reply: Reply = None) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from random import Random
 from threading import Event
@@ -16,18 +17,24 @@ from types import SimpleNamespace
 import pytest
 
 import nokv
+from nokv._ext.sst.residency import NotInMemory
+from nokv.etcd.core.commands import Op, arguments
+from nokv.etcd.member.applier import Applier
 from nokv.etcd.server import EtcdConfig, EtcdServer
+from nokv.mvcc.counting import present_version
 from nokv.mvcc.requests import StepKind
 from nokv.mvcc.steps import Outcome
 from nokv.pb import etcd_pb2 as pb
 from nokv.raftstore.checked_reads import CheckedReads
 from nokv.redis.core.settings import Settings
+from nokv.redis.server import database
 from nokv.redis.server.database import DirectoryDatabase
 from nokv.redis.server.listener import RedisServer
 from nokv.server import cold_reads
 from tests.etcd_peer import connected
 from tests.redis_gateway.wire import Wire
 from tests.support.waiting import async_until
+from tests.unit.etcd import test_core
 from tests.unit.raftstore import test_node, test_queue
 
 LARGE = Random(1).randbytes(100_000)  # it goes to a value file
@@ -92,6 +99,27 @@ async def test_a_store_serves_and_leads_while_a_read_waits(cluster, disk):
 
     rewrite(first.db)
     assert await disk.stall(client.get(1, [b"small", b"large", b"key-00007"]), meanwhile) == [b"v", LARGE, b"value-7"]
+    assert peer.serves_own_term and peer.raw.state.term == term
+
+
+async def test_a_store_serves_and_leads_while_an_entry_waits(cluster, disk):
+    test_node.seed(cluster.directory / "store-1", test_node.PLAIN)
+    first = await cluster.start(1)
+    await cluster.leads(1)
+    client, peer = cluster.clients[1], first.store.router.hosted(1)
+    peer.applier.counts_versions = True  # each write now reads the version of its key
+    await client.put(1, {b"k": b"1"})
+    rewrite(first.db)
+    term, later = peer.raw.state.term, []
+
+    async def meanwhile():
+        later.append(asyncio.ensure_future(client.put(1, {b"k": b"3"})))
+        await async_until(lambda: peer.raw.state.log.committed == peer.applied.index + 2)
+        assert peer.raw.state.log.applied == peer.applied.index == (await client.status()).applied_index
+
+    assert not (await disk.stall(client.put(1, {b"k": b"2"}), meanwhile)).HasField("error")
+    await later[0]
+    assert await client.get(1, [b"k"]) == [b"3"] and present_version(peer.applier.view, b"k", 0) == 3
     assert peer.serves_own_term and peer.raw.state.term == term
 
 
@@ -187,6 +215,89 @@ async def test_etcd_serves_while_a_read_waits(tmp_path, disk):
         await server.stop()
 
 
+async def test_etcd_serves_while_a_write_a_watcher_or_a_sweep_waits(tmp_path, disk, monkeypatch):
+    run_beside = Applier.run_beside
+    monkeypatch.setattr(Applier, "run_beside", lambda applier: disk.read(partial(run_beside, applier)))
+    server = EtcdServer(EtcdConfig(1, "127.0.0.1:0", str(tmp_path)))
+    await server.start()
+    db, call = server.node.directory.db, asyncio.to_thread
+    keys = [b"k%03d" % number for number in range(300)]
+    try:
+        with connected(server.address) as stub:
+
+            async def meanwhile(*, serializable=False):
+                request = pb.RangeRequest(key=b"hot", serializable=serializable)
+                assert (await call(stub.Range, request)).kvs[0].value == b"new"
+
+            async def stalled(function, *arguments, **options):
+                server.node.watches.history.clear()
+                rows = {row: db.get(row) for row in (b"khot", b"mcounters")}  # only the memtable is sure to be warm
+                rows[row] = db.get(row := b"r" + rows[b"khot"][:12])
+                rewrite(db)
+                db.put_many(rows)
+                return await disk.stall(call(function, *arguments), partial(meanwhile, **options))
+
+            def watch():
+                create = pb.WatchCreateRequest(key=b"k", range_end=b"l", start_revision=1, prev_kv=True)
+                events, responses = [], stub.Watch(iter([pb.WatchRequest(create_request=create)]))
+                while len(events) < 2 * len(keys) + 2:
+                    events += next(responses).events
+                responses.cancel()
+                return events
+
+            for at in range(0, len(keys), 100):
+                puts = [{"request_put": {"key": key, "value": key * 500}} for key in keys[at : at + 100]]
+                await call(stub.Txn, pb.TxnRequest(success=puts))
+            await call(stub.Put, pb.PutRequest(key=b"hot", value=b"new"))
+            await stalled(stub.Put, pb.PutRequest(key=keys[0], value=keys[0] * 500))
+            operations = [
+                {"request_put": {"key": b"k", "value": b"first"}},
+                {"request_delete_range": {"key": keys[0], "range_end": b"l", "prev_kv": True}},
+            ]
+            answer = await stalled(stub.Txn, pb.TxnRequest(success=operations), serializable=True)
+            assert [kv.value for kv in answer.responses[1].response_delete_range.prev_kvs] == [k * 500 for k in keys]
+            assert server.node.directory.keyspace.key_count == 2
+            events = await stalled(watch)
+            assert [event.kv.key for event in events] == [*keys, keys[0], b"k", *keys]
+            assert [event.prev_kv.value for event in events[-len(keys) :]] == [key * 500 for key in keys]
+            await stalled(stub.Compact, pb.CompactionRequest(revision=answer.header.revision, physical=True))
+    finally:
+        await server.stop()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_an_etcd_command_that_is_interrupted_at_any_read_leaves_the_same_rows(tmp_path, seed):
+    random = Random(seed)
+
+    def command():
+        key, lease = b"%d" % random.randrange(150), random.randrange(2)
+        many = [
+            {"request_put": {"key": b"%d" % n, "lease": lease, "prev_kv": True}} for n in range(random.randrange(150))
+        ]
+        delete = {"request_delete_range": {"key": key, "range_end": b"9", "prev_kv": True}}
+        return random.choice(
+            [
+                test_core.put(key, key, lease=lease, prev_kv=True),
+                test_core.txn(*many, {"request_range": test_core.ALL}),
+                test_core.txn({"request_put": {"key": b"!", "lease": lease}}, delete),
+                (random.choice([Op.GRANT, Op.REVOKE]), arguments(1, 100)),
+            ]
+        )
+
+    def get(row):
+        if not cold.machine.needs_disk and random.random() < 0.01:
+            misses.append(row)
+            raise NotInMemory
+        return cold.directory.db.get(row)
+
+    with closing(test_core.Store(tmp_path / "a")) as warm, closing(test_core.Store(tmp_path / "b")) as cold:
+        cold.machine.rows.source, misses = SimpleNamespace(get=get, scan=cold.directory.db.scan), []
+        for _ in range(20):
+            commands = [command() for _ in range(3)]
+            assert cold.apply(*commands) == warm.apply(*commands)
+        assert misses and dict(cold.directory.db.scan()) == dict(warm.directory.db.scan())
+
+
 # -- Redis ------------------------------------------------------------------------------------------------------------
 FILL = [
     ["MSET", *(word for number in range(300) for word in (f"k{number}", str(number) * 100))],
@@ -250,6 +361,31 @@ async def test_a_redis_command_that_has_waited_sees_the_writes_that_overtook_it(
     server, slow, other = redis
     rewrite(server.database.db)
     assert await disk.stall(asyncio.to_thread(slow, "INCR n"), partial(asyncio.to_thread, other, "INCRBY n 10")) == 16
+
+
+async def test_a_woken_client_waits_for_the_disk_beside_others_and_keeps_its_turn(redis, disk, monkeypatch):
+    server, blocked, other = redis
+    run = database._run_into_batch
+    monkeypatch.setattr(database, "_run_into_batch", lambda job, call: disk.read(partial(run, job, call)))
+    await asyncio.to_thread(other, "RPUSH target old")
+    moved = asyncio.ensure_future(asyncio.to_thread(blocked, "BLMOVE queue target LEFT LEFT 0"))
+    await async_until(lambda: server.waiting.queues)
+    db, rival = server.database.db, []
+    others = [(row, value) for row, value in db.scan() if b"target" not in row]
+    rewrite(db)
+    db.put_many(others)  # only the target of the move is left on the disk
+    db.delete(server.database.new_call().space.heads + b"queue")
+
+    async def push():
+        assert await asyncio.to_thread(other, "RPUSH queue job") == 1
+        return await moved
+
+    async def meanwhile():
+        assert await asyncio.to_thread(other, "GET n") == b"5"
+        rival.append(asyncio.ensure_future(asyncio.to_thread(other, "LPOP queue")))
+        await async_until(lambda: server.database._behind_long_write)
+
+    assert await disk.stall(push(), meanwhile) == b"job" and await rival[0] == "$-1"
 
 
 async def test_redis_finishes_a_waiting_write_before_it_stops(redis, disk, tmp_path):
