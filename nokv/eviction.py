@@ -7,20 +7,18 @@ a round, the census gives the cutoff for the next one.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-
 __all__ = ["Census", "Cutoff"]
 
 STAMPS_MAX = 256  # beyond this number, neighbouring stamps are counted together
 
 
-@dataclass(slots=True)
 class Cutoff:
     """Evicts all entries older than `stamp`, and the given share of those that have exactly this stamp."""
 
-    stamp: int = -1
-    share: float = 0.0
-    owed: float = 0.5
+    def __init__(self, stamp: int = -1, share: float = 0.0, owed: float = 0.5) -> None:
+        self.stamp = stamp
+        self.share = share
+        self.owed = owed
 
     def evicts(self, stamp: int) -> bool:
         if stamp != self.stamp:
@@ -29,11 +27,11 @@ class Cutoff:
         return evicted > 0
 
 
-@dataclass(slots=True)
 class Census:
     """The number of bytes with each stamp."""
 
-    sizes: dict[int, int] = field(default_factory=dict)
+    def __init__(self, sizes: dict[int, int] | None = None) -> None:
+        self.sizes = {} if sizes is None else sizes
 
     def add(self, stamp: int, size: int) -> None:
         self.sizes[stamp] = self.sizes.get(stamp, 0) + size

@@ -57,6 +57,15 @@ def test_import_loads_the_errors_and_no_more() -> None:
     assert _run(f"import nokv; print({complete})") == "True"
 
 
+def test_open_loads_no_costly_module_that_it_can_do_without(tmp_path: Path) -> None:
+    """`dataclasses` and the classes that it generated took a third of the time. The engine uses NamedTuple instead."""
+    loaded = _run(
+        f"import sys; before = set(sys.modules); import nokv; nokv.open({str(tmp_path / 'db')!r}).close();"
+        "print(*set(sys.modules) - before)"
+    )
+    assert not set(loaded.split()) & (HEAVY | {"dataclasses", "inspect", "logging"})
+
+
 def test_version_help_and_completion_load_no_engine() -> None:
     complete = "os.environ.update(_NOKV_COMPLETE='zsh_complete', COMP_WORDS='nokv clu', COMP_CWORD='1')"
     for arguments, environment in ((["--version"], ""), (["--help"], ""), ([], complete)):

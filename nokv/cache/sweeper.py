@@ -7,9 +7,7 @@ its write. A later read is noted under a key of its own, so that reading never r
 
 from __future__ import annotations
 
-import json
 import os
-from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -81,16 +79,20 @@ def engine_options(size_limit: int | None) -> dict[str, Any]:
     }
 
 
-@dataclass(slots=True)
 class _State:
-    written: int = 0  # in units of 1 / UNITS_PER_LIMIT of the size limit
-    hand: bytes = b""  # the next slice begins at this key
-    cutoff: Cutoff = field(default_factory=Cutoff)
-    census: Census = field(default_factory=Census)
+    def __init__(
+        self, written: int = 0, hand: bytes = b"", cutoff: Cutoff | None = None, census: Census | None = None
+    ) -> None:
+        self.written = written  # in units of 1 / UNITS_PER_LIMIT of the size limit
+        self.hand = hand  # the next slice begins at this key
+        self.cutoff = cutoff or Cutoff()
+        self.census = census or Census()
 
     @classmethod
     def decode(cls, data: bytes | None) -> _State:
         """Decode the stored state. It is only advisory, so an unreadable one is replaced by a new one."""
+        import json
+
         try:
             written, hand, stamp, share, sizes = json.loads(data or b"")
             census = Census({int(each): int(size) for each, size in sizes})
@@ -99,6 +101,8 @@ class _State:
             return cls()
 
     def encode(self) -> bytes:
+        import json
+
         cutoff, sizes = self.cutoff, list(self.census.sizes.items())
         return json.dumps([self.written, self.hand.hex(), cutoff.stamp, cutoff.share, sizes]).encode()
 

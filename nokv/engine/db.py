@@ -17,7 +17,6 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import asdict
 from functools import partial
 from operator import attrgetter
 from types import TracebackType
@@ -683,7 +682,7 @@ class DB(Core, DirectoryMapping):
         if self._background is not None:
             refuse_copy(self)
         self._check_open()
-        options = asdict(self._versions.options)
+        options = self._versions.options._asdict()
         return partial(nokv.open, self._absolute_path, read_only=True, mode=self._claimed_mode, **options), ()
 
     def _place(self) -> tuple[DB, Family | None]:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NamedTuple, TypedDict
 
 from nokv.engine.sst.options import LsmOptions
 from nokv.errors import UsageError
@@ -26,8 +25,7 @@ DURABILITY_INTERVAL, DURABILITY_SYNC = 1, 2  # indexes into DURABILITIES, which 
 Compression = Literal["auto", "none", "lz4", "zstd"]
 
 
-@dataclass(frozen=True, slots=True)
-class EngineOptions:
+class EngineOptions(NamedTuple):
     write_buffer_bytes: int = 20 << 20  # a memtable that uses this much memory is flushed
     wal_segment_bytes: int = 16 << 20  # the maximum size; a new log starts smaller
     wal_retainers: tuple[str, ...] = ()  # the names of other components that retain WAL segments
@@ -90,12 +88,10 @@ def make_options(given: Mapping[str, Any]) -> tuple[EngineOptions, LsmOptions]:
     given = dict(given)
     if given.keys() & {"l0_files_trigger", "l0_files_slow"}:  # the caller relies on these bounds
         given.setdefault("l0_load_factor", 1)
-    known = {field.name for field in fields(EngineOptions)}
-    below = {field.name for field in fields(LsmOptions)}
-    lsm = LsmOptions(**{name: given.pop(name) for name in below & given.keys()})
-    every = known | below
+    lsm = LsmOptions.take(given)
+    every = EngineOptions._fields + LsmOptions._fields
     for name, value in given.items():
-        if name not in known:
+        if name not in EngineOptions._fields:
             import difflib
 
             close = difflib.get_close_matches(name, every, 1)

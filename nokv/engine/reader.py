@@ -20,7 +20,6 @@ read again.
 from __future__ import annotations
 
 import weakref
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from nokv._ext.db.apply import WritableStore
@@ -62,11 +61,11 @@ class NoLock:
         let_go(self._files)
 
 
-@dataclass(slots=True)
 class _Layer:
-    mem: MemTable
-    first: int = 0
-    gap: bool = False  # sequences are missing between its first and its last
+    def __init__(self, mem: MemTable) -> None:
+        self.mem = mem
+        self.first = 0
+        self.gap = False  # sequences are missing between its first and its last
 
 
 class _SnapshotStore(Store):

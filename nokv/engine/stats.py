@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from nokv._ext.db.apply import WritableStore
 from nokv.engine.tree.versions import VersionSet
@@ -15,8 +14,7 @@ if TYPE_CHECKING:
 __all__ = ["Work", "engine_stats"]
 
 
-@dataclass(frozen=True, slots=True)
-class Work:
+class Work(NamedTuple):
     """Counters of background work and write stalls. The defaults are those of a read-only directory."""
 
     waits: int = 0

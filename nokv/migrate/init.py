@@ -171,7 +171,7 @@ def _promote(
     def write_seeded() -> None:
         check_transition(PREPARING, SEEDED)
         validate(db, workdir, record, files)
-        write_mode(workdir, replace(record, mode=SEEDED), files)
+        write_mode(workdir, record._replace(mode=SEEDED), files)
 
     region = seed_region(record)
     steps: tuple[tuple[str, str, Callable[[], object]], ...] = (

@@ -31,6 +31,7 @@ with Cache(sys.argv[1]) as cache:
     print(cache["runs"], len(os.listdir("/proc/self/task")), *set(sys.modules) - before)
 """
 UNNEEDED = {"socket", "subprocess", "hashlib", "pickle", "logging", "random", "nokv.engine.shared.holder"}
+UNNEEDED |= {"dataclasses", "inspect"}
 UNNEEDED |= {"nokv.engine.background.compactor", "nokv.engine.sst.external", "nokv.engine.tree.verify"}
 
 

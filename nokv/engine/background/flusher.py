@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from nokv._ext.base.merge import OwnedCursor, merge
 from nokv._ext.db.apply import WritableStore
@@ -161,7 +160,7 @@ class Flusher:
         if not helped or encoding is None or not encoding.needs_packing(self._versions.options, entry_bytes):
             return encoding
         self._share(queue := PackQueue(source, encoding.dictionary, encoding.table_format))
-        return replace(encoding, queue=queue)
+        return encoding._replace(queue=queue)
 
     def _begin_training(self) -> None:
         self.training = True

@@ -20,7 +20,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.options import LsmOptions
@@ -52,8 +52,7 @@ DEEP_REWRITE_MAX = 2  # bytes of other levels that a merge past level 1 may rewr
 HIDDEN = "deleted, overwritten or expired"
 
 
-@dataclass(frozen=True, slots=True)
-class Compaction:
+class Compaction(NamedTuple):
     """A merge of `inputs` into level `output_level`.
 
     `bottom` says that nothing below the output overlaps it, so deletes can be dropped. `move` says that the only input
@@ -69,8 +68,7 @@ class Compaction:
     rewrite: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Garbage:
+class Garbage(NamedTuple):
     """Counts a table's deletes, its expired values, and the entries of other tables that its range deletes hide."""
 
     deletes: int = 0
@@ -316,7 +314,7 @@ def pick_range(
     are not rewritten in place."""
     found = touching(levels[level], max(lower, start), upper)
     if level == 0:  # its tables overlap, and none may sink below an older one
-        return replace(_merge(levels, levels[0], 1, "asked for"), compress=True) if found else None
+        return _merge(levels, levels[0], 1, "asked for")._replace(compress=True) if found else None
     in_place = not any(touching(deeper, lower, upper) for deeper in levels[level + 1 :])
     taken: list[FileMeta] = []
     step = None
@@ -329,7 +327,7 @@ def pick_range(
         if in_place:
             step = Compaction(tuple(taken), level, _is_bottom(levels, level, taken), False, True, "asked for")
         else:
-            step = replace(_merge(levels, taken, level + 1, "asked for"), move=False, compress=True)
+            step = _merge(levels, taken, level + 1, "asked for")._replace(move=False, compress=True)
         if sum(f.size for f in step.inputs) >= bytes_max:
             break
     return step

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.fields import FieldReader
@@ -35,8 +35,7 @@ BOTTOM, COMPRESS = 1, 2
 FILE_BYTES_MAX = 16 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class Progress:
+class Progress(NamedTuple):
     """The progress of a compaction. The keys below `lower` have been merged, or none if it is None.
 
     `edit` removes all inputs, and adds the files that have been written and synced so far.
@@ -52,8 +51,7 @@ class Progress:
         return [table_name(m.number) for m in edit.added] + [value_name(m.number) for m in edit.values_added]
 
 
-@dataclass(frozen=True, slots=True)
-class Record:
+class Record(NamedTuple):
     """The decoded contents of the file."""
 
     witness: int

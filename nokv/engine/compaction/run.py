@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Container, Iterable
-from dataclasses import replace
 
 from nokv._ext.base.ranges import Ranges
 from nokv._ext.read.version import Version
@@ -78,7 +77,7 @@ class CompactionRunner:
         the edit."""
         start = self._start(compaction)
         if compaction.move:
-            return replace(start.edit, added=[replace(compaction.inputs[0], level=compaction.output_level)]), None
+            return start.edit.with_added([compaction.inputs[0]._replace(level=compaction.output_level)]), None
         snapshots = list(snapshots)
         wanted = set(start.edit.removed)
         inputs = Version([[t for t in tables if t.meta.number in wanted] for tables in version.levels])
@@ -172,7 +171,7 @@ class CompactionRunner:
 
     def _edit(self, start: Progress, written: list[WrittenTable], sink: ValueSink | None) -> VersionEdit:
         tables = [table.meta(start.compaction.output_level) for table in written]
-        edit = replace(start.edit, added=start.edit.added + tables)
+        edit = start.edit.with_added(tables)
         self._values.describe(sink, edit)
         return edit
 

@@ -12,8 +12,8 @@ import math
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
 from itertools import accumulate
+from typing import NamedTuple
 
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.version import Version
@@ -39,8 +39,7 @@ def stored_bytes(version: Version) -> int:
     return tables + sum(int(value.size) for value in version.values.values())
 
 
-@dataclass(frozen=True, slots=True)
-class _Result:
+class _Result(NamedTuple):
     state: object  # the tables and the oldest snapshot
     until_ms: float  # when the next sampled value expires
     hidden: Counter[tuple[int, bool]]

@@ -10,7 +10,7 @@ import operator
 import re
 import stat
 import struct
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from nokv.engine.directory.mode import MODE_FILE
 from nokv.engine.manifest.leftovers import PROGRESS, PROGRESS_MAGIC
@@ -70,8 +70,7 @@ MARKS = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class OtherStore:
+class OtherStore(NamedTuple):
     """Another program's store. `what` includes the article, as in "a LevelDB directory". `whole` is true if the store
     is the whole directory, and false if it is one file."""
 

@@ -6,7 +6,7 @@ module.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from nokv.env.files import file_mode
 from nokv.env.ownership import in_the_way
@@ -49,8 +49,7 @@ _NEXT_COMMAND = {
 _ACCEPTS = {STANDALONE: (STANDALONE,), PREPARING: (PREPARING,), SEEDED: (SEEDED,), CLUSTER: (SEEDED, CLUSTER)}
 
 
-@dataclass(frozen=True, slots=True)
-class ModeRecord:
+class ModeRecord(NamedTuple):
     mode: str = STANDALONE
     store_id: int = 0
     region_id: int = 0

@@ -7,7 +7,8 @@ field   = varint tag | varint length | that many bytes
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 from nokv._ext.base.fields import FieldReader
 from nokv.errors import Corruption, NotSupported
@@ -24,8 +25,7 @@ LOG_NUMBER, NEXT_FILE_NUMBER, LAST_SEQUENCE, ADD_FILE, REMOVE_FILE, FAMILY = 1, 
 ADD_VALUES, REMOVE_VALUES, DEAD_VALUES, DROP_FAMILY = 7, 8, 9, 10
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FileMeta:
+class FileMeta(NamedTuple):
     """The metadata of one table. `smallest` and `largest` are family || user key. If `global_sequence` is set, it is
     the sequence of every entry."""
 
@@ -41,8 +41,7 @@ class FileMeta:
     global_sequence: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ValueFileMeta:
+class ValueFileMeta(NamedTuple):
     """One value file. `dead_bytes` of its `value_bytes` belong to values that no table refers to."""
 
     number: int
@@ -52,20 +51,43 @@ class ValueFileMeta:
     dead_bytes: int = 0
 
 
-@dataclass(slots=True, kw_only=True)
 class VersionEdit:
     """A change to the set of files. A file number in both `removed` and `added` moves to another level."""
 
-    log_number: int | None = None  # the first WAL segment that the engine still needs
-    next_file_number: int | None = None
-    last_sequence: int | None = None
-    added: list[FileMeta] = field(default_factory=list)
-    removed: list[int] = field(default_factory=list)
-    families_dropped: list[int] = field(default_factory=list)  # before `families`, which may use the ids again
-    families: dict[str, int] = field(default_factory=dict)
-    values_added: list[ValueFileMeta] = field(default_factory=list)
-    values_removed: list[int] = field(default_factory=list)
-    values_dead: dict[int, int] = field(default_factory=dict)  # the new number of dead bytes of each file
+    def __init__(
+        self,
+        *,
+        log_number: int | None = None,
+        next_file_number: int | None = None,
+        last_sequence: int | None = None,
+        added: Iterable[FileMeta] = (),
+        removed: Iterable[int] = (),
+        families_dropped: Iterable[int] = (),
+        families: Mapping[str, int] | None = None,
+        values_added: Iterable[ValueFileMeta] = (),
+        values_removed: Iterable[int] = (),
+        values_dead: Mapping[int, int] | None = None,
+    ) -> None:
+        self.log_number = log_number  # the first WAL segment that the engine still needs
+        self.next_file_number = next_file_number
+        self.last_sequence = last_sequence
+        self.added = list(added)
+        self.removed = list(removed)
+        self.families_dropped = list(families_dropped)  # before `families`, which may use the ids again
+        self.families = dict(families or {})
+        self.values_added = list(values_added)
+        self.values_removed = list(values_removed)
+        self.values_dead = dict(values_dead or {})  # the new number of dead bytes of each file
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, VersionEdit) and vars(self) == vars(other)
+
+    def __repr__(self) -> str:
+        return f"VersionEdit({', '.join(f'{name}={value!r}' for name, value in vars(self).items())})"
+
+    def with_added(self, tables: list[FileMeta]) -> VersionEdit:
+        """Return a copy of this edit that also adds `tables`."""
+        return VersionEdit(**vars(self) | {"added": self.added + tables})
 
 
 def counted(data: bytes) -> bytes:

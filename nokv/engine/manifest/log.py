@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import re
 import struct
-from dataclasses import dataclass
 
 from nokv._ext.base.crc32c import crc32c
 from nokv.engine.manifest.edit import VersionEdit, decode_edit, encode_edit
@@ -94,7 +93,6 @@ class ManifestWriter:
         self.size += len(data)
 
 
-@dataclass(slots=True)
 class DecodedPrefix:
     """The beginning of a manifest file, and the edits in it."""
 

@@ -20,7 +20,6 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -474,7 +473,7 @@ class SharedDB(SharedCore, DB):
     def __reduce__(self) -> Any:
         """Pickle the handle so that the receiver opens the directory again, with the same options."""
         self._check_open()
-        options = asdict(self._setup.options) | asdict(self._setup.lsm_options)
+        options = self._setup.options._asdict() | self._setup.lsm_options._asdict()
         arguments = {"create": False, "shared": True, "durability": self.durability, **options}
         return partial(nokv.open, self._absolute_path, **arguments), ()
 

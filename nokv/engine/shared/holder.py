@@ -9,7 +9,6 @@ postpones the replay of the log.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -344,7 +343,7 @@ def _open_engine(setup: Setup) -> _Engine:
         mode=STANDALONE,
         # Up to `l0_files_slow`, the pace slows the members. Only batches that are too large for pacing reach this
         # limit. The holder does not see the members' reads, so it cannot recognise a bulk load.
-        options=dataclasses.replace(setup.options, l0_files_slow=2 * setup.options.l0_files_slow, l0_load_factor=1),
+        options=setup.options._replace(l0_files_slow=2 * setup.options.l0_files_slow, l0_load_factor=1),
         lsm_options=setup.lsm_options,
         lock=_MembersLock(),
         read_only=False,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import fcntl
 import json
 import math
@@ -81,7 +80,7 @@ def spawn_helper(setup: Setup, slot: int) -> bool:
 
 
 def _run(python: str, setup: Setup, waiting: Callable[[], object] | None, slot: int) -> list[object]:
-    options = dataclasses.asdict(setup.options) | dataclasses.asdict(setup.lsm_options)
+    options = setup.options._asdict() | setup.lsm_options._asdict()
     settings = json.dumps({"path": setup.path, "options": options, "slot": slot})
     paths = [os.path.dirname(nokv.__path__[0]), *(path for path in sys.path if os.path.isabs(path))]
     command, environment = [python, "-I", "-S", *["-B"] * sys.dont_write_bytecode, "-c", PROGRAM], None

@@ -12,8 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.read.version import Version
@@ -43,8 +42,7 @@ ZSTD_DICTIONARY_BYTES = (2 << 10, 110 << 10)  # within these bounds
 ZSTD_BYTES_PER_SAMPLE = 80  # a group is sampled for this many bytes of the dictionary
 
 
-@dataclass(frozen=True, slots=True)
-class Encoding:
+class Encoding(NamedTuple):
     """Selects table format 3 or 4. Without a dictionary, packing only removes repetition within each value."""
 
     table_format: int = 4
@@ -60,7 +58,7 @@ class Encoding:
     def needs_packing(self, options: LsmOptions, entry_bytes: float) -> bool:
         """Return True if a flush of entries with this mean size can use values that another thread has packed."""
         if self.deltas and entry_bytes > SYMBOLS_BYTES_MAX:  # the records are references, and the value file takes them
-            return replace(self, deltas=False).takes_packed_values(options.upper_compression)
+            return self._replace(deltas=False).takes_packed_values(options.upper_compression)
         return self.takes_packed_values(options.upper_compression)
 
     def cursor(self, inputs: Version, options: LsmOptions, compression: str) -> OwnedCursor:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import MutableMapping
-from dataclasses import dataclass, fields
-from typing import Any
+from typing import Any, NamedTuple
 
 from nokv.errors import UsageError
 
@@ -32,8 +31,7 @@ BOUNDS = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LsmOptions:
+class LsmOptions(NamedTuple):
     """The options of tables and compactions.
 
     `compression` applies to level 2 and below, to `compact()` and to exported tables and value files.
@@ -60,21 +58,23 @@ class LsmOptions:
     value_file_bytes: int = 256 << 20  # the approximate size of a value file
     value_garbage_percent: int = 50  # a value file with more garbage than this is rewritten
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
+        """Raise UsageError if an option has a bad value."""
         for name in ("compression", "upper_compression"):
             if getattr(self, name) not in COMPRESSIONS:
                 raise UsageError(f"unknown {name} {getattr(self, name)!r}", hint="use 'auto', 'none', 'lz4' or 'zstd'")
-        for field in fields(self):
-            value, (low, high) = getattr(self, field.name), BOUNDS.get(field.name, (0, 0))
-            if not field.name.endswith("compression") and (type(value) is not int or not low <= value <= high):
-                raise UsageError(f"option {field.name}={value!r} must be an int from {low} to {high}")
+        for name, (low, high) in BOUNDS.items():
+            if type(value := getattr(self, name)) is not int or not low <= value <= high:
+                raise UsageError(f"option {name}={value!r} must be an int from {low} to {high}")
         if self.table_format == 1:
             raise UsageError("option table_format must be 2, 3 or 4, or 0 for the default")
 
     @classmethod
     def take(cls, options: MutableMapping[str, Any]) -> LsmOptions:
-        """Remove the options of this class from `options`, and return them."""
-        return cls(**{f.name: options.pop(f.name) for f in fields(cls) if f.name in options})
+        """Remove the options of this class from `options`, check them, and return them."""
+        taken = cls(**{name: options.pop(name) for name in cls._fields if name in options})
+        taken.check()
+        return taken
 
 
 def codec_for(compression: str, table_format: int) -> str:

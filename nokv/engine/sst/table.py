@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from typing import Any
 
 from nokv._ext.base.merge import OwnedCursor
@@ -56,13 +55,13 @@ def table_number(name: str) -> int | None:
     return int(stem) if stem != name and len(stem) >= 6 and stem.isascii() and stem.isdigit() else None
 
 
-@dataclass(slots=True)
 class WrittenTable:
     """A finished, synced file that nothing refers to yet."""
 
-    number: int
-    path: str
-    properties: dict[str, Any]
+    def __init__(self, number: int, path: str, properties: dict[str, Any]) -> None:
+        self.number = number
+        self.path = path
+        self.properties = properties
 
     def meta(self, level: int) -> FileMeta:
         p = self.properties

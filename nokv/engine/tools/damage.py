@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -218,7 +217,7 @@ def _place_settled(files: Files, found: Findings) -> None:
         return  # that table is not from a flush, so another compaction came later
     for at, (meta, table) in enumerate(found.healthy):
         if meta in settled and meta.max_sequence == end.max_sequence:
-            meta = dataclasses.replace(meta, min_sequence=meta.max_sequence, global_sequence=meta.max_sequence)
+            meta = meta._replace(min_sequence=meta.max_sequence, global_sequence=meta.max_sequence)
             found.healthy[at] = meta, open_table(files, table.path, BlockCache(0), meta)
 
 

@@ -19,7 +19,6 @@ are those of VersionSet.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 
 from nokv._ext.read.version import Version
 from nokv._ext.sst.table import Table
@@ -85,10 +84,7 @@ class ValueFiles:
                 raise Corruption(
                     f"the manifest counts garbage of value file {number}, which is not there", path=manifest
                 )
-            old = metas[number]  # `dataclasses.replace` is much slower, and shared readers replay every edit often
-            metas[number] = ValueFileMeta(
-                number=number, size=old.size, records=old.records, value_bytes=old.value_bytes, dead_bytes=dead
-            )
+            metas[number] = metas[number]._replace(dead_bytes=dead)
         for number in edit.values_removed:
             if metas.pop(number, None) is None:
                 raise Corruption(f"the manifest removes value file {number}, which is not there", path=manifest)
@@ -214,7 +210,7 @@ class ValueFiles:
         metas = self.metas
         worst = max(metas, key=lambda number: metas[number].dead_bytes / max(metas[number].value_bytes, 1))
         step = self.pick(version, [worst])
-        return step and replace(step, rewrite=(worst,))
+        return step and step._replace(rewrite=(worst,))
 
     # -- inspection ---------------------------------------------------------------------------------------------------
     def verify(self, version: Version) -> tuple[int, int, list[Corruption]]:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from nokv._ext.wal.segment import DATA_START, HEADER_SIZE, TYPE_LINK, TYPE_SEGMENT, SegmentReader
 from nokv.env.ownership import SECTOR_BYTES, read_part
@@ -80,32 +80,32 @@ def encode_link(previous: int, previous_end: int) -> bytes:
     return _LINK.pack(previous, previous_end)
 
 
-@dataclass(slots=True)
 class SegmentInfo:
     """One segment of the log. Its records are in [DATA_START, end)."""
 
-    number: int
-    path: str
-    capacity: int
-    previous: int
-    end: int = DATA_START
+    def __init__(self, number: int, path: str, capacity: int, previous: int) -> None:
+        self.number = number
+        self.path = path
+        self.capacity = capacity
+        self.previous = previous
+        self.end: int = DATA_START
 
 
 Walk = Callable[[SegmentReader, int, str], object]
 """Moves a reader over the valid records before an offset; the path is for error messages."""
 
 
-@dataclass(slots=True)
 class RecoveredLog:
-    segments: list[SegmentInfo] = field(default_factory=list)  # the log, oldest first
-    leftovers: list[tuple[int, str]] = field(default_factory=list)  # files outside the log, by number
-    highest_number: int = 0
-    free: list[str] = field(default_factory=list)  # files kept for recycling
-    unsynced: list[SegmentInfo] = field(default_factory=list)  # segments that no sync mark covers completely
-    # Whether appends may resume in the last segment: only zeros follow its end, neither a later segment nor the
-    # manifest has moved past it, and it has no other hard link, which would be a backup.
-    may_go_on: bool = False
-    witness: bytes = b""  # the last witness record; see `Wal.witness`
+    def __init__(self) -> None:
+        self.segments: list[SegmentInfo] = []  # the log, oldest first
+        self.leftovers: list[tuple[int, str]] = []  # files outside the log, by number
+        self.highest_number = 0
+        self.free: list[str] = []  # files kept for recycling
+        self.unsynced: list[SegmentInfo] = []  # segments that no sync mark covers completely
+        # Whether appends may resume in the last segment: only zeros follow its end, neither a later segment nor the
+        # manifest has moved past it, and it has no other hard link, which would be a backup.
+        self.may_go_on = False
+        self.witness = b""  # the last witness record; see `Wal.witness`
 
 
 def decode_segment_header(path: str, payload: bytes) -> tuple[int, int]:
@@ -197,8 +197,7 @@ def recover(
     return log
 
 
-@dataclass(slots=True)
-class _FoundFiles:
+class _FoundFiles(NamedTuple):
     """The segments in a directory, before it is known which of them form the log."""
 
     data: dict[int, Buffer]

@@ -8,7 +8,6 @@ import os
 import re
 import subprocess
 import sys
-from dataclasses import asdict
 from pathlib import Path
 
 import nokv
@@ -43,5 +42,5 @@ def test_every_option_is_listed_with_its_default() -> None:
     parameters = inspect.signature(nokv.open).parameters.values()
     expected = {each.name: each.default for each in parameters if each.default is not each.empty}
     for options in DEFAULTS:
-        expected |= asdict(options)
+        expected |= options._asdict()
     assert listed == expected

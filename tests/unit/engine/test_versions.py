@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import errno
 import gc
 import itertools
@@ -431,7 +430,7 @@ def test_no_space_in_a_flush_or_compaction_leaves_nothing_behind() -> None:
 
 def test_readers_while_tables_come_and_go() -> None:
     """Threads read versions while flushes and compactions replace them, and blocks compete for a small cache."""
-    versions = fresh(options=dataclasses.replace(SMALL, block_cache_bytes=4000))
+    versions = fresh(options=SMALL._replace(block_cache_bytes=4000))
     flush(versions, [(key(i), i + 1, b"%d" % i * 9) for i in range(400)])
     versions.compact_all()
     done = threading.Event()
