@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import pytest
@@ -46,7 +47,8 @@ def run(operation: str, kind: str, first: int, last: int, step: int, extra: dict
 
 @pytest.mark.parametrize("operation", sampled(OPERATIONS, 4))
 def test_our_own_allocations(shim: Path, operation: str) -> None:
-    out = run(operation, "native", 1, 5000, 1, {"LD_PRELOAD": str(shim), "PYTHONMALLOC": "malloc"})
+    allocator = "default" if sysconfig.get_config_var("Py_GIL_DISABLED") else "malloc"  # that build needs mimalloc
+    out = run(operation, "native", 1, 5000, 1, {"LD_PRELOAD": str(shim), "PYTHONMALLOC": allocator})
     assert "worked" in out, f"not all allocations of {operation} had their turn: {out}"
     if operation in ("put_many", "scan", "iterator", "compact", "open"):
         assert "MemoryError" in out
