@@ -11,22 +11,25 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from functools import partial
+from itertools import chain
 from operator import attrgetter
 from typing import cast
 
 from nokv._ext.cluster.mvcc import decode_key, encode_key
+from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import Busy, EpochNotMatch, KeyLocked, NoKVError, NotLeader, PreconditionFailed
 from nokv.keyspace import intersection
 from nokv.mvcc import FAMILY_LOCK
 from nokv.mvcc.changes import ChangePage, RawChange, encode_page
-from nokv.mvcc.locks import decode_lock
+from nokv.mvcc.locks import decode_lock, is_lock
+from nokv.mvcc.view import RegionView
 from nokv.raftstore.context import StoreContext
 from nokv.raftstore.kv.calls import KvRequest
-from nokv.raftstore.kv.changes import BYTES_MAX, Changes, changes, range_deletes, value_of
+from nokv.raftstore.kv.changes import BYTES_MAX, changes, range_deletes, value_of
 from nokv.raftstore.kv.cleanup import CommitCleanup
-from nokv.raftstore.kv.recent import LOOK_BACK_ENTRIES, RecentCommits
+from nokv.raftstore.kv.recent import LOOK_BACK_ENTRIES, Commit, RecentCommits
 from nokv.raftstore.kv.scans import Scan
 from nokv.raftstore.peer import StorePeer
 
@@ -40,7 +43,12 @@ UNWATCHED_NS = 30_000_000_000
 """A region stops indexing its commits this long after its last request."""
 WAITING_MAX = 4096
 SEARCHES_MAX = 4
-"""At most this many requests wait in one region, and search the stored versions of one store. Others get Busy."""
+"""At most this many requests wait in one region, and are served by other threads of one store. Others get Busy."""
+STORE_LOCKS_MAX, RANGE_LOCKS_MAX = 4096, 256
+"""With more locked keys than this in the store or in its range, a request is left to another thread."""
+
+_Locks = Iterable[tuple[bytes, bytes | None]]
+"""Encoded keys with their records in the family `lock`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -128,20 +136,21 @@ class Watchers:
         try:
             self._check(peer, waiter)
             recent = peer.applier.recent or _start_index(peer)
-            resolved_ts, lock = self._resolved(peer, waiter)
-            if waiter.after_ts < recent.floor:
-                self._search(peer, waiter, resolved_ts, lock)
+            commits = (
+                recent.since(waiter.after_ts, waiter.low, waiter.high) if waiter.after_ts >= recent.floor else None
+            )
+            if commits is None or (page := self._page_at_once(peer, waiter, commits)) is None:
+                self._search(peer, waiter, commits)
                 return True
-            page = _recent_page(peer, recent, waiter, resolved_ts, lock)
         except NoKVError as error:
             request.reply(request, error, b"", 0)
             return True
         if not request.read_ts:
             is_ready = bool(page.changes)
-        elif lock is not None:
+        elif page.lock is not None:
             is_ready = self._store.now_ns() - waiter.since_ns >= LOCK_WAIT_NS
         else:
-            is_ready = resolved_ts >= request.read_ts
+            is_ready = page.resolved_ts >= request.read_ts
         if is_ready or hurried:
             request.reply(request, None, encode_page(page), 0)
         elif self._cleanup.commits:
@@ -159,49 +168,55 @@ class Watchers:
         if request.outlet is not None and request.outlet.full:
             raise Busy("the client has not taken its earlier answers")
 
-    def _resolved(self, peer: StorePeer, waiter: _Waiter) -> tuple[int, KeyLocked | None]:
-        """Return the timestamp up to which the range is resolved, and a lock that keeps it below `read_ts`."""
-        request, view, low, high = waiter.request, peer.applier.view, waiter.low, waiter.high
-        locks = [
-            (common[0], record.as_lock())
-            for record in view.ranges.locks.values()
-            if (common := intersection(low, high, record.low, record.high))
-        ]
-        if self._store.locked_keys:
-            keys = list(self._store.locked_keys.between(encode_key(low), encode_key(high) if high else None))
-            records = zip(keys, view.family(FAMILY_LOCK).get_many(keys), strict=True)
-            locks += [(decode_key(key), record) for key, record in records if record is not None]
-        resolved_ts, blocking = peer.applied.max_ts, None
-        for key, record in locks:
-            lock = decode_lock(record)
-            below_ts = lock.min_commit_ts - 1
-            if lock.start_ts in request.passing:  # the client knows that it commits after `read_ts`
-                below_ts = max(below_ts, request.read_ts)
-            if below_ts < request.read_ts and blocking is None:
-                blocking = KeyLocked("the key is locked by a transaction", lock=(key, record))
-            resolved_ts = min(resolved_ts, below_ts)
-        return resolved_ts, blocking
+    def _page_at_once(self, peer: StorePeer, waiter: _Waiter, commits: list[Commit]) -> ChangePage | None:
+        """Return the page of these commits, or None if that needs the disk or a look at many locks."""
+        view, locked, high = peer.applier.view, self._store.locked_keys, waiter.high
+        if len(locked) > STORE_LOCKS_MAX:
+            return None
+        keys = list(locked.between(encode_key(waiter.low), encode_key(high) if high else None)) if locked else []
+        if len(keys) > RANGE_LOCKS_MAX:
+            return None
+        locks = ((key, view.family(FAMILY_LOCK).get(key)) for key in keys)
+        try:
+            return without_waiting(_page, view, waiter, commits, locks, peer.applied.max_ts)
+        except NotInMemory:
+            return None
 
-    def _search(self, peer: StorePeer, waiter: _Waiter, resolved_ts: int, lock: KeyLocked | None) -> None:
-        """Answer from the stored versions, on another thread, because the changes are older than the index."""
+    def _search(self, peer: StorePeer, waiter: _Waiter, commits: list[Commit] | None) -> None:
+        """Answer from a snapshot, on another thread. Without `commits` from the index, it reads the stored versions."""
         if self._searches >= SEARCHES_MAX:
             raise Busy(f"{SEARCHES_MAX} watchers are catching up on this store")
-        request, region = waiter.request, peer.region
+        request, low, high, max_ts, db = waiter.request, waiter.low, waiter.high, peer.applied.max_ts, self._store.db
+        snapshot, bounds = db.snapshot(), (peer.region.start_key, peer.region.end_key)
+        view = peer.applier.view.at(snapshot)
+        outcome: bytes | NoKVError = Busy("the search for changes has failed")
 
-        def done(found: Changes, failure: BaseException | None) -> None:
+        def search() -> None:
+            nonlocal outcome
+            try:
+                with snapshot:
+                    locks = view.family(FAMILY_LOCK).scan(encode_key(low), encode_key(high) if high else None)
+                    page = _page(view, waiter, commits or [], locks, max_ts)
+                if commits is None:
+                    found = changes(db, bounds, low, high, waiter.after_ts, max_ts)
+                    page = page._replace(changes=found.found, end=found.next_key)
+                outcome = encode_page(page)
+            except NoKVError as error:
+                outcome = error
+
+        def done() -> None:
             self._searches -= 1
             try:
                 self._check(peer, waiter)  # the versions were not removed during the search
-                if failure is not None:
-                    raise failure if isinstance(failure, NoKVError) else Busy(f"the search has failed: {failure!r}")
+                if isinstance(outcome, NoKVError):
+                    raise outcome
             except NoKVError as error:
                 request.reply(request, error, b"", 0)
             else:
-                request.reply(request, None, encode_page(ChangePage(found.found, found.next_key, resolved_ts, lock)), 0)
+                request.reply(request, None, outcome, 0)
 
         self._searches += 1
-        bounds, timestamps = (region.start_key, region.end_key), (waiter.after_ts, peer.applied.max_ts)
-        self._store.background(partial(changes, self._store.db, bounds, waiter.low, waiter.high, *timestamps), done)
+        self._store.load_pages(search, done)
 
 
 def _start_index(peer: StorePeer) -> RecentCommits:
@@ -212,13 +227,32 @@ def _start_index(peer: StorePeer) -> RecentCommits:
     return applier.recent
 
 
-def _recent_page(
-    peer: StorePeer, recent: RecentCommits, waiter: _Waiter, resolved_ts: int, lock: KeyLocked | None
-) -> ChangePage:
-    """Return the changes from the index. A page of more than BYTES_MAX ends before a key, or within its first key."""
-    view, end, size = peer.applier.view, waiter.high, 0
+def _resolved(view: RegionView, waiter: _Waiter, stored: _Locks, max_ts: int) -> tuple[int, KeyLocked | None]:
+    """Return the timestamp up to which the range is resolved, and a lock that keeps it below `read_ts`."""
+    request, resolved_ts, blocking = waiter.request, max_ts, None
+    range_locks = [
+        (common[0], record.as_lock())
+        for record in view.ranges.locks.values()
+        if (common := intersection(waiter.low, waiter.high, record.low, record.high))
+    ]
+    key_locks = ((decode_key(key), record) for key, record in stored if record and is_lock(record))
+    for key, record in chain(range_locks, key_locks):
+        lock = decode_lock(record)
+        below_ts = lock.min_commit_ts - 1
+        if lock.start_ts in request.passing:  # the client knows that it commits after `read_ts`
+            below_ts = max(below_ts, request.read_ts)
+        if below_ts < request.read_ts and blocking is None:
+            blocking = KeyLocked("the key is locked by a transaction", lock=(key, record))
+        resolved_ts = min(resolved_ts, below_ts)
+    return resolved_ts, blocking
+
+
+def _page(view: RegionView, waiter: _Waiter, commits: list[Commit], locks: _Locks, max_ts: int) -> ChangePage:
+    """Return the changes of these commits. A page of more than BYTES_MAX ends before a key, or within its first key."""
+    resolved_ts, lock = _resolved(view, waiter, locks, max_ts)
+    end, size = waiter.high, 0
     found: list[RawChange] = []
-    for commit_ts, key, record in sorted(recent.since(waiter.after_ts, waiter.low, end), key=attrgetter("key")):
+    for commit_ts, key, record in sorted(commits, key=attrgetter("key")):
         if size >= BYTES_MAX and (commit_ts, key) != found[-1][:2]:
             end = key
             if key == found[0].key:
@@ -226,7 +260,7 @@ def _recent_page(
             break
         found.append(RawChange(commit_ts, key, value_of(view, key, record), None))
         size += len(key) + len(found[-1].value or b"")
-    found += range_deletes(view.ranges, waiter.low, end, waiter.after_ts, peer.applied.max_ts)
+    found += range_deletes(view.ranges, waiter.low, end, waiter.after_ts, max_ts)
     return ChangePage(found, end, resolved_ts, lock)
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from nokv.coordinator.write_leases import WriteLeases
+from nokv.raftstore import watchers
 from nokv.raftstore.kv import recent
-from nokv.raftstore.watchers import Watchers
 from tests.sim.cluster.watching import WatchSim
 from tests.sim.values import Violation
 
@@ -14,6 +14,8 @@ SEEDS = 200
 def play(seed, monkeypatch):
     if seed % 2:  # so that watchers fall behind the index
         monkeypatch.setattr(recent, "COMMITS_MAX", 4)
+    if seed % 3 == 0:  # so that other threads look at the locks
+        monkeypatch.setattr(watchers, "RANGE_LOCKS_MAX", 1)
     sim = WatchSim(seed)
     sim.run()
     assert len(sim.changes) > len(sim.resumed) > 1
@@ -34,7 +36,7 @@ def test_more_seeds(seed, monkeypatch):
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
     [
-        (Watchers, "_resolved", lambda self, peer, waiter: (peer.applied.max_ts, None)),
+        (watchers, "_resolved", lambda view, waiter, stored, max_ts: (max_ts, None)),
         (WriteLeases, "suspend", lambda self, until_ns: None),
     ],
     ids=["locks_ignored", "leases_go_on"],
