@@ -24,7 +24,7 @@ from nokv.keyspace import UNESCAPED, Catalog, KeyRange, Keyspace
 if TYPE_CHECKING:
     from nokv.mvcc.changes import ChangePage
 
-__all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "Scan", "warn_not_atomic"]
+__all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "Scan", "conflict_on", "warn_not_atomic"]
 
 RUN_AGAIN = "run it again: db.run(function) does"
 DELETED_AT_ONCE = 4096
@@ -271,6 +271,11 @@ class Backend(ABC):
                 yield pair
             if left == 0:
                 return
+
+
+def conflict_on(key: bytes, message: str) -> Conflict:
+    """Return the error of a transaction that has lost on one raw key. `message` has {} in place of the key."""
+    return Conflict(message.format(repr(key[:64])), first=key, end=key + b"\0", hint=RUN_AGAIN)
 
 
 def warn_not_atomic(reason: str) -> None:

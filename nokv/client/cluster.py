@@ -47,6 +47,7 @@ from nokv.keyspace import (
     in_area,
     own_ranges,
 )
+from nokv.pb import kv_pb2
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.tls import Tls, load_tls
 
@@ -263,16 +264,14 @@ class ClusterBackend(Backend):
             or sum(len(key) + len(value) + PAIR_BYTES for key, value in pairs) > PLAIN_BYTES_MAX
         ):
             return False
-        first, last, written = min(pairs)[0], max(pairs)[0], False
+        last = max(pairs)[0]
 
-        async def write(route: Route, _: list[int]) -> None:
-            nonlocal written
-            if route.region.contains(last):
+        async def write(route: Route) -> bool:
+            if has_all := route.region.contains(last):
                 await self.sender.write_group(route, pairs, deadline)
-                written = True
+            return has_all
 
-        await self.sender.everywhere([0], lambda _: first, lambda _: 0, write, deadline)
-        return written
+        return await self.sender.at(min(pairs)[0], write, deadline)
 
     async def write(self, writes: Sequence[Write], deadline: float) -> None:
         check_sizes(writes)
@@ -315,9 +314,10 @@ class ClusterBackend(Backend):
             addresses.update(filter(None, (route.addresses.get(peer.store_id) for peer in route.region.peers)))
 
         await in_each_region(self.sender, disjoint([(low, high)]), note, self.deadlines.deadline(timeout_s))
-        calls = [self.sender.pool.compact(one, low, high, timeout_s or COMPACT_TIMEOUT_S) for one in sorted(addresses)]
+        request, timeout_s = kv_pb2.CompactRequest(start_key=low, end_key=high), timeout_s or COMPACT_TIMEOUT_S
+        calls = [self.sender.pool.call(one, "Compact", request, timeout_s) for one in sorted(addresses)]
         for error in await asyncio.gather(*calls, return_exceptions=True):
-            if error is not None:
+            if isinstance(error, BaseException):
                 raise error
 
     async def catalog(self, read_ts: int, deadline: float) -> Catalog:
@@ -345,25 +345,23 @@ class ClusterBackend(Backend):
 
     async def put_expiring(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
         """Write pairs with a time to live. A single small pair commits by value, which needs no new timestamp."""
-        if len(pairs) == 1 and len(pairs[0][0]) + len(pairs[0][1]) <= SMALL_BYTES_MAX:
-            ttl_ms = 0 if ttl is None else expiry_after(0, ttl)
-            hold, began_s = await self.oracle.commit_id(deadline)
-            try:
-                return await self.commit(Commit(pairs, {}, hold, began_s, False, values={}, ttl_ms=ttl_ms), deadline)
-            except Conflict:
-                self.stats["retries"] += 1
-        await super().put_expiring(pairs, ttl, deadline)
+        is_single = len(pairs) == 1 and len(pairs[0][0]) + len(pairs[0][1]) <= SMALL_BYTES_MAX
+        if not (is_single and await self._put_by_value(pairs, 0 if ttl is None else expiry_after(0, ttl), deadline)):
+            await super().put_expiring(pairs, ttl, deadline)
 
     async def put_in_transaction(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
         """Write pairs in a transaction. A small write without a time to live commits by value."""
-        if ttl is None and is_small(pairs):
-            try:
-                hold, began_s = await self.oracle.commit_id(deadline)
-                commit = Commit(sorted(dict(pairs).items()), {}, hold, began_s, False, values={})
-                return await self.commit(commit, deadline)
-            except Conflict:
-                self.stats["retries"] += 1
-        await super().put_in_transaction(pairs, ttl, deadline)
+        if not (ttl is None and is_small(pairs) and await self._put_by_value(sorted(dict(pairs).items()), 0, deadline)):
+            await super().put_in_transaction(pairs, ttl, deadline)
+
+    async def _put_by_value(self, pairs: Sequence[Pair], ttl_ms: int, deadline: float) -> bool:
+        hold, began_s = await self.oracle.commit_id(deadline)
+        try:
+            await self.commit(Commit(pairs, {}, hold, began_s, False, values={}, ttl_ms=ttl_ms), deadline)
+        except Conflict:
+            self.stats["retries"] += 1
+            return False
+        return True
 
     async def read_newest(self, keys: list[bytes], deadline: float) -> list[bytes | None] | None:
         call = self._read_call(keys, deadline, CallKind.READ)

@@ -18,12 +18,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2
 
 from nokv._ext.cluster.protowire import RegionCommands, RegionReply, decode_response, encode_request
 from nokv.client.routing.routes import Route
 from nokv.errors import Busy, DeadlineExceeded, NoKVError, NotTrusted, Unavailable, WrongCluster
-from nokv.pb import coordinator_pb2, kv_pb2
+from nokv.pb import coordinator_pb2
 from nokv.rpc.client import ClusterDialer, error_from_rpc, trailers
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.http2.status import Connectivity, RpcError, StatusCode
@@ -457,27 +458,12 @@ class StorePool:
             await channel.close(None)
         return True
 
-    async def clear_lock(self, address: str, key: bytes, start_ts: int, read_ts: int, timeout_s: float) -> int:
-        """Call `Kv.ClearLock` of kv.proto, and return its `min_commit_ts`."""
-        call = method(self._channels.get(address), kv_pb2.DESCRIPTOR, "Kv", "ClearLock")
-        try:
-            answer = await call(kv_pb2.ClearLockRequest(key=key, start_ts=start_ts, read_ts=read_ts), timeout=timeout_s)
-        except RpcError as error:
-            raise error_from_rpc(error, address) from None
-        return int(answer.min_commit_ts)
-
-    async def call(self, address: str, file: Any, service: str, name: str, request: Any, timeout_s: float) -> Any:
-        """Call a unary method of a store. `file` is the descriptor of the .proto file that has the service."""
+    async def call(self, address: str, name: str, request: Message, timeout_s: float) -> Any:
+        """Call a unary method of a store. Its service, Kv or Admin, is the one in the .proto file of `request`."""
+        file = request.DESCRIPTOR.file
+        (service,) = file.services_by_name
         try:
             return await method(self._channels.get(address), file, service, name)(request, timeout=timeout_s)
-        except RpcError as error:
-            raise error_from_rpc(error, address) from None
-
-    async def compact(self, address: str, start: bytes, end: bytes, timeout_s: float) -> None:
-        """Call `Kv.Compact` of kv.proto."""
-        call = method(self._channels.get(address), kv_pb2.DESCRIPTOR, "Kv", "Compact")
-        try:
-            await call(kv_pb2.CompactRequest(start_key=start, end_key=end), timeout=timeout_s)
         except RpcError as error:
             raise error_from_rpc(error, address) from None
 

@@ -136,9 +136,8 @@ class Watchers:
         try:
             self._check(peer, waiter)
             recent = peer.applier.recent or _start_index(peer)
-            commits = (
-                recent.since(waiter.after_ts, waiter.low, waiter.high) if waiter.after_ts >= recent.floor else None
-            )
+            is_indexed = waiter.after_ts >= recent.floor
+            commits = recent.since(waiter.after_ts, waiter.low, waiter.high) if is_indexed else None
             if commits is None or (page := self._page_at_once(peer, waiter, commits)) is None:
                 self._search(peer, waiter, commits)
                 return True

@@ -26,8 +26,6 @@ class Again(Exception):
         super().__init__(str(cause))
         self.cause = cause
         self.at_once = at_once
-        self.unsure = False
-        """True if the attempt may have taken effect. Only idempotent requests are repeated then."""
 
 
 def unanswered(reason: str) -> Indeterminate:
@@ -45,10 +43,6 @@ class Doubt:
 
     def __init__(self) -> None:
         self.unsure = False
-
-    def note(self, again: Again) -> None:
-        """Record a failed attempt at the deciding step."""
-        self.unsure = self.unsure or again.unsure
 
     def __enter__(self) -> Doubt:
         return self

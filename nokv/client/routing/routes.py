@@ -135,12 +135,3 @@ class RouteCache:
     def _drop(self, route: Route) -> None:
         at = bisect_left(self._starts, route.region.start_key)
         del self._starts[at], self._routes[at]
-
-    def check(self) -> None:
-        """Assert the invariants. Tests call this."""
-        assert self._starts == [route.region.start_key for route in self._routes]
-        assert self._starts == sorted(set(self._starts))
-        for route, following in zip(self._routes, self._routes[1:], strict=False):
-            assert route.region.end_key
-            assert route.region.end_key <= following.region.start_key
-        assert len({route.region.region_id for route in self._routes}) == len(self._routes)

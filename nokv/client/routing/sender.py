@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from nokv._ext.cluster.command import pack_writes
 from nokv._ext.cluster.protowire import RegionCommands
@@ -43,6 +43,9 @@ SILENCE_S = 1.0
 ANSWER_BYTES = 2 << 20
 """Maximum size of one answer. The client asks again for the rest."""
 READ_MISSES_BEFORE_ROUTE = 2
+
+_T = TypeVar("_T")
+_Act = Callable[[Route], Awaitable[_T]]
 
 
 class LockResolver(Protocol):
@@ -123,6 +126,18 @@ class Sender:
                 if locks := [cause.cause for cause in step.causes if isinstance(cause.cause, KeyLocked)]:
                     at_once = await self.resolver.clear(locks, deadline, read_ts)
                 await self.deadlines.pause(backoff, deadline, step.causes[0].cause, at_once=at_once)
+
+    async def at(
+        self, key: bytes, act: _Act[_T], deadline: float, *, before: bytes | None = None, read_ts: int = 0
+    ) -> _T:
+        """Like `everywhere` for the region of one key. Return the result of `act(route)`."""
+        results: list[_T] = []
+
+        async def once(route: Route, _: list[int]) -> None:
+            results.append(await act(route))
+
+        await self.everywhere([0], lambda _: key, lambda _: 0, once, deadline, before=before, read_ts=read_ts)
+        return results[0]
 
     async def read(
         self, replica: Replica | None, route: Route, commands: bytes, *, read_ts: int, deadline: float

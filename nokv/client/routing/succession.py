@@ -93,7 +93,7 @@ class Succession:
         reaches = self._pool.reaches
         if await reaches(other_address, 2 * ASK_S) and not await reaches(address, REACH_S + 3 * (now() - began)):
             with contextlib.suppress(NoKVError):  # The store is down, or the cluster or our role does not allow it.
-                await self._pool.call(other_address, kv_pb2.DESCRIPTOR, "Kv", "HandOver", request, ASK_S)
+                await self._pool.call(other_address, "HandOver", request, ASK_S)
         await asyncio.sleep(REACH_S)
 
     async def _round(self, route: Route, store_id: int) -> bool:

@@ -50,13 +50,8 @@ class Attempts:
         """Run `function` on the blocking transactions that `begun` makes from those of asyncio."""
 
         def attempt(txn: Any) -> _T:
-            try:
-                result = function(txn)
-            except Exception:
-                self._check()
-                raise
-            self._before_commit()
-            return result
+            with self:
+                return function(txn)
 
         try:
             while True:
@@ -65,18 +60,12 @@ class Attempts:
                 except Conflict as error:
                     self._give_up_laziness(error)
         finally:
-            if self._place is not None:
-                self._leave()
+            self._leave()
 
     async def run_async(self, function: Callable[[Any], Awaitable[_T]]) -> _T:
         async def attempt(txn: Any) -> _T:
-            try:
-                result = await function(txn)
-            except Exception:
-                self._check()
-                raise
-            self._before_commit()
-            return result
+            with self:
+                return await function(txn)
 
         try:
             while True:
@@ -85,8 +74,7 @@ class Attempts:
                 except Conflict as error:
                     self._give_up_laziness(error)
         finally:
-            if self._place is not None:
-                self._leave()
+            self._leave()
 
     def _next(self) -> AsyncClusterTransaction:
         self._left -= 1
@@ -94,16 +82,16 @@ class Attempts:
         self._last = AsyncClusterTransaction(self._backend, self._timeout_s, self._isolation, lazy=lazy)
         return self._last
 
-    def _check(self) -> None:
-        if self._last is not None and self._last.outdated is not None:
-            raise self._last.outdated
+    def __enter__(self) -> None:
+        """Begin the caller's function."""
 
-    def _before_commit(self) -> None:
-        """Keep the attempt from overtaking the calls that queue for one of its keys, unless it is the last one."""
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        """End the caller's function. Neither its result nor its exception counts if the attempt is outdated."""
         last = self._last
         assert last is not None
-        if last.outdated is not None:
+        if last.outdated is not None and isinstance(error, Exception | None):
             raise last.outdated
+        # The attempt must not overtake the calls that queue for one of its keys, unless it is the last one.
         if self._queues.queues and self._place is None and self._left and not self._stalled:
             last.gives_way_on = self._queues.queues
 
@@ -162,6 +150,6 @@ class Attempts:
             self._leave()
 
     def _leave(self) -> None:
-        assert self._place is not None
         place, self._place = self._place, None
-        self._queues.leave(*place)
+        if place is not None:
+            self._queues.leave(*place)

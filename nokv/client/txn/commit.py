@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from nokv.client.arguments import is_small
-from nokv.client.backend import RUN_AGAIN, Commit, Scan
+from nokv.client.backend import RUN_AGAIN, Commit, Scan, conflict_on
 from nokv.client.routing.attempt import Again, Doubt, Overtaking
 from nokv.client.routing.calls import UNSURE
 from nokv.client.routing.routes import Route
@@ -118,11 +118,7 @@ class Committer:
 
     async def _decide(self, route: Route, step: Step, deadline: float) -> Answer:
         """Send a step that may commit the transaction, and track whether its outcome is in doubt."""
-        try:
-            answer = await self._steps.ask(route, step, deadline)
-        except Again as again:
-            self._doubt.note(again)
-            raise
+        answer = await self._steps.ask(route, step, deadline, self._doubt)
         self._decided(answer)
         return answer
 
@@ -233,7 +229,7 @@ class Committer:
                 locked.update(positions)
         if locked and 0 not in locked and not self._has_read and self._steps.contended and not self._doubt.unsure:
             key = self._writes[0][0]  # its owner may be waiting for the locks that this transaction has
-            raise Conflict(f"another transaction writes {key[:64]!r}", first=key, end=key + b"\0", hint=RUN_AGAIN)
+            raise conflict_on(key, "another transaction writes {}")
         return earliest, locked
 
     async def _recover(self, deadline: float) -> None:
@@ -312,15 +308,13 @@ class Committer:
 
     async def _prewrite(self, deadline: float, locked: set[int]) -> int:
         """Lock every key whose position is not in `locked`, and return the earliest possible commit timestamp."""
-        earliest = 0
+        earliest, doubt = 0, self._doubt if self._parallel else None  # each lock may be the one that commits
 
         async def act(route: Route, positions: list[int]) -> None:
             nonlocal earliest
             try:
-                answer = await self._steps.ask(route, self._prewrite_step(positions), deadline)
+                answer = await self._steps.ask(route, self._prewrite_step(positions), deadline, doubt)
             except Again as again:
-                if self._parallel:  # each lock may be the one that commits
-                    self._doubt.note(again)
                 self._give_way(again.cause)
                 self._stop_if_overtaken(again.cause)
                 raise
@@ -353,18 +347,12 @@ class Committer:
         if self._doubt.unsure and not self._parallel:
             return  # it may have committed in one step already, so Conflict could be wrong
         if isinstance(error, KeyLocked) and self._steps.is_alive(error, older_than=self._start_ts):
-            key = error.lock[0]  # type: ignore[index]
-            raise Conflict(
-                f"an earlier transaction writes {key[:64]!r}", first=key, end=key + b"\0", hint=RUN_AGAIN
-            ) from None
+            raise conflict_on(error.lock[0], "an earlier transaction writes {}") from None  # type: ignore[index]
 
     def _stop_if_overtaken(self, error: NoKVError) -> None:
         """Raise Conflict if the transaction has read, and one transaction after another locks a key that it needs."""
         if self._has_read and not self._doubt.unsure and self._overtaking.shows_in(error):
-            key = error.lock[0]  # type: ignore[attr-defined]
-            raise Conflict(
-                f"other transactions keep writing {key[:64]!r}", first=key, end=key + b"\0", hint=RUN_AGAIN
-            ) from None
+            raise conflict_on(error.lock[0], "other transactions keep writing {}") from None  # type: ignore[attr-defined]
 
     async def _commit_primary(self, earliest: int, deadline: float) -> set[int]:
         """Commit the primary key and the keys that are sent in the same request. Return their positions."""
@@ -407,14 +395,12 @@ class Committer:
         keys = list(reads.values)
         for key, value in zip(keys, await self._reader.read_keys(keys, timestamp, deadline, False), strict=True):
             if value != reads.values[key]:
-                raise Conflict(
-                    f"{key[:64]!r} has changed since it was read", first=key, end=key + b"\0", hint=RUN_AGAIN
-                )
+                raise conflict_on(key, "{} has changed since it was read")
         for key, expiry in reads.expiries.items():
             from nokv.client.txn.listings import read_expiries
 
             if (await read_expiries(self._sender, key, key + b"\0", timestamp, deadline)).get(key) != expiry:
-                raise Conflict(f"{key[:64]!r} has another time to live now", first=key, end=key + b"\0", hint=RUN_AGAIN)
+                raise conflict_on(key, "{} has another time to live now")
         for read in reads.ranges:
             again, limit = RangeRead(read.low, read.high, reverse=read.reverse), None if read.complete else read.count
             if limit != 0:

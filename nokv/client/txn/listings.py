@@ -48,14 +48,13 @@ class ChangeLister:
 
         The wait may end early. If the range spans regions, return at once an empty page that ends with the first one.
         """
-        sender, pages = self._sender, []
+        sender = self._sender
         deadline = sender.deadlines.deadline(None) + WAITS_S
 
-        async def ask(route: Route, _: list[int]) -> None:
+        async def ask(route: Route) -> ChangePage | None:
             end = route.region.end_key
             if end and (not high or end < high):
-                pages.append(ChangePage([], end, 0))
-                return
+                return ChangePage([], end, 0)
             commands = pack_reads([(low, high, after_ts, SCAN_CHANGES)])
             try:
                 answer = await sender.attempt(
@@ -64,15 +63,15 @@ class ChangeLister:
             except Closed:
                 raise
             except UsageError:  # our request is well formed, so the store is of an earlier release
-                return
+                return None
             if (page := decode_page(answer[1])).lock is not None:
                 raise Again(page.lock)
-            pages.append(page)
+            return page
 
-        await sender.everywhere([0], lambda _: low, lambda _: 0, ask, deadline, read_ts=until_ts)
-        page = pages[0] if pages else await self._poll(low, high, after_ts, deadline)
-        if not (pages or page.changes or until_ts):
-            await asyncio.sleep(POLL_PAUSE_S)
+        if (page := await sender.at(low, ask, deadline, read_ts=until_ts)) is None:
+            page = await self._poll(low, high, after_ts, deadline)
+            if not (page.changes or until_ts):
+                await asyncio.sleep(POLL_PAUSE_S)
         sender.seen_ts = max((change.commit_ts for change in page.changes), default=0)
         return page
 
@@ -108,37 +107,28 @@ class ChangeLister:
 
 async def _answers(sender: Sender, name: str, request: Any, oldest_ts: int, deadline: float) -> AsyncIterator[Any]:
     """Call a method of Admin on consecutive parts of the request's range, each at the leader of its region."""
-    answers: list[Any] = []
 
-    async def ask(route: Route, _: list[int]) -> None:
-        request.region_id = route.region.region_id
-        answer: Any = Unavailable("the region has no known store")
-        for _store_id, address in route.candidates()[:1]:
-            try:
-                answer = await sender.pool.call(
-                    address,
-                    admin_pb2.DESCRIPTOR,
-                    "Admin",
-                    name,
-                    request,
-                    min(sender.deadlines.left(deadline), silence_s),
-                )
-            except NoKVError as error:
-                answer = error
+    async def ask(route: Route) -> Any:
+        request.region_id, failure = route.region.region_id, None
+        try:
+            if not (stores := route.candidates()):
+                raise Unavailable("the region has no known store")
+            timeout_s = min(sender.deadlines.left(deadline), silence_s)
+            answer = await sender.pool.call(stores[0][1], name, request, timeout_s)
+        except NoKVError as error:
+            failure = Again(error) if isinstance(error, (RetryError, Unavailable)) else error
         # The request has no epoch. An ordinary read proves that the region is unchanged, or else updates the route. It
         # also proves that the versions at `oldest_ts` had not been collected.
         commands = pack_scan(request.start_key, request.start_key + b"\0", 1, keys_only=True)
         results_of((await sender.attempt(route, commands, write=False, read_ts=oldest_ts, deadline=deadline))[1], 1)
-        if isinstance(answer, (RetryError, Unavailable)):
-            raise Again(answer)
-        if isinstance(answer, NoKVError):
-            raise answer
-        answers.append(answer)
+        if failure is not None:
+            raise failure
+        return answer
 
     silence_s = sender.deadlines.left(deadline) / 2  # leaves time to find another leader
     while True:
-        await sender.everywhere([0], lambda _: request.start_key, lambda _: 0, ask, deadline, read_ts=oldest_ts)
-        request.start_key = answers[0].next_key
-        yield answers.pop()
+        answer = await sender.at(request.start_key, ask, deadline, read_ts=oldest_ts)
+        request.start_key = answer.next_key
+        yield answer
         if not request.start_key or (request.end_key and request.start_key >= request.end_key):
             return

@@ -17,8 +17,7 @@ async def scan_locks(sender: Sender, limit: int) -> list[tuple[bytes, Lock]]:
     found: list[tuple[bytes, Lock]] = []
     low = b""
 
-    async def read(route: Route, _: list[int]) -> None:
-        nonlocal low
+    async def read(route: Route) -> bytes:
         commands = pack_scan(low, b"", limit - len(found), locks=True)
         answer = await sender.attempt(route, commands, write=False, read_ts=0, deadline=deadline)
         (result,) = results_of(answer[1], 1)
@@ -26,10 +25,10 @@ async def scan_locks(sender: Sender, limit: int) -> list[tuple[bytes, Lock]]:
             raise Corruption("a scan of locks was answered with something else")
         pairs, more = result
         found.extend((key, decode_lock(record)) for key, record in pairs)
-        low = pairs[-1][0] + b"\0" if more else route.region.end_key
+        return pairs[-1][0] + b"\0" if more else route.region.end_key
 
     while True:
         deadline = sender.deadlines.deadline(None)
-        await sender.everywhere([0], [low].__getitem__, lambda _: 0, read, deadline)
+        low = await sender.at(low, read, deadline)
         if not low or len(found) >= limit:
             return found

@@ -95,12 +95,12 @@ async def _visit(sender: Sender, parts: list[KeyRange], act: RegionAction, deadl
 async def _divided(sender: Sender, ranges: list[KeyRange], deadline: float) -> list[KeyRange]:
     """Cut the ranges at the region boundaries that the client knows. Unknown routes are fetched in bulk."""
 
-    async def nothing(route: Route, positions: list[int]) -> None:
+    async def nothing(route: Route) -> None:
         """Routing a request to the end of a range looks up all routes on the way."""
 
     parts: list[KeyRange] = []
     for low, high in ranges:
-        await sender.everywhere([0], [low].__getitem__, lambda _: 0, nothing, deadline, before=high)
+        await sender.at(low, nothing, deadline, before=high)
         while (route := sender.cache.find(low)) is not None:
             end = route.region.end_key
             if not end or (high and high <= end):

@@ -71,9 +71,8 @@ class Reader:
                 needs_ts = True
                 return
             ts, done = read_ts, 0
-            replica = (
-                self._sender.followers.choose(route, ts) if follower else None
-            )  # use one replica for all requests, because only it keeps the versions that we read
+            # All requests use one replica, because only it keeps the versions that the first one has read.
+            replica = self._sender.followers.choose(route, ts) if follower else None
             while done < len(positions):  # large values arrive in several answers, all at one timestamp
                 wanted = positions[done:]
                 commands = pack_gets([keys[at] for at in wanted])
@@ -162,9 +161,8 @@ class Reader:
         """Read one page from one region."""
         low, high, reverse, left, values, follower = scan
         limit = min(left or 0, sys.maxsize)
-        found: list[tuple[list[Pair], bool, Route]] = []
 
-        async def read(route: Route, _: list[int]) -> None:
+        async def read(route: Route) -> tuple[list[Pair], bool, Route]:
             nonlocal follower
             region = route.region
             first = max(low, region.start_key)
@@ -176,11 +174,10 @@ class Reader:
             (result,) = results_of(answer[1], 1)
             if not isinstance(result, tuple):
                 raise Corruption(f"a scan was answered with {type(result).__name__}")
-            found.append((result[0], result[1], route))
+            return result[0], result[1], route
 
         before = high if reverse else None
-        await self._sender.everywhere([0], lambda _: low, lambda _: 0, read, deadline, before=before, read_ts=read_ts)
-        pairs, more, route = found[0]
+        pairs, more, route = await self._sender.at(low, read, deadline, before=before, read_ts=read_ts)
         if more and not pairs:
             raise Corruption("a scan stopped early without a pair")
         if reverse:

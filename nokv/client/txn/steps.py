@@ -14,7 +14,7 @@ from typing import Any
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts, pack_step
 from nokv.client.arguments import is_small
-from nokv.client.backend import RUN_AGAIN, Commit
+from nokv.client.backend import Commit, conflict_on
 from nokv.client.routing.attempt import Again, Doubt, unanswered
 from nokv.client.routing.calls import ALONE, UNSURE, Call, CallKind
 from nokv.client.routing.routes import Route
@@ -23,7 +23,6 @@ from nokv.client.routing.waves import Waves
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.timestamps import UNREAD_MS
 from nokv.errors import (
-    Conflict,
     Corruption,
     Indeterminate,
     KeyLocked,
@@ -35,6 +34,7 @@ from nokv.errors import (
 from nokv.mvcc.locks import Lock, decode_lock, decode_pending
 from nokv.mvcc.requests import Step, StepKind, decode_answer, digest_of, encode_step
 from nokv.mvcc.steps import Answer, Mutation, Outcome
+from nokv.pb import kv_pb2
 from nokv.timestamps import physical_ms
 
 __all__ = ["Steps", "commit_ts_of", "forgotten"]
@@ -84,19 +84,19 @@ class Steps:
         return answer.outcome is Outcome.LOCKED
 
     # -- sending ------------------------------------------------------------------------------------------------------
-    async def ask(self, route: Route, step: Step, deadline: float) -> Answer:
+    async def ask(self, route: Route, step: Step, deadline: float, doubt: Doubt | None = None) -> Answer:
         """Send a step once, and return its answer.
 
-        Raises Again if the step must be repeated. `Again.unsure` is True if it may have taken effect.
+        Raises Again if the step must be repeated. If it may have taken effect, `doubt` notes that.
         """
         try:
             _, packed = await self._sender.attempt(
                 route, encode_step(step), write=True, read_ts=self._sender.seen_ts, deadline=deadline
             )
         except Indeterminate as error:
-            again = Again(error)
-            again.unsure = True
-            raise again from None
+            if doubt is not None:
+                doubt.unsure = True
+            raise Again(error) from None
         answer = _decoded(step, packed)
         if self._is_locked(step, answer):
             raise Again(KeyLocked("the key is locked by a transaction", lock=(answer.key, answer.lock)))
@@ -181,13 +181,7 @@ class Steps:
 
     async def one(self, key: bytes, step: Step, deadline: float) -> Answer:
         """Send a step to the region of `key`, and repeat it until it is answered."""
-        answers: list[Answer] = []
-
-        async def act(route: Route, _: list[int]) -> None:
-            answers.append(await self.ask(route, step, deadline))
-
-        await self.everywhere([(key, None)], act, deadline)
-        return answers[0]
+        return await self._sender.at(key, lambda route: self.ask(route, step, deadline), deadline)
 
     async def send(self, step: Step, deadline: float) -> Answer:
         """Like `one` for a step with one key, whose first attempt shares a request with other steps."""
@@ -277,7 +271,7 @@ class Steps:
             earliest = await self._finish_by_store(key, lock, deadline, read_ts)
         if earliest and read_ts in self.pushed and lock.start_ts < self.checking[read_ts]:
             # Two transactions that have each read what the other writes would push each other forever.
-            raise Conflict(f"an earlier transaction writes {key[:64]!r}", first=key, end=key + b"\0", hint=RUN_AGAIN)
+            raise conflict_on(key, "an earlier transaction writes {}")
         if earliest:
             self._later[lock.start_ts] = earliest
             return read_ts != 0 and earliest > read_ts
@@ -290,9 +284,9 @@ class Steps:
         route = self._sender.cache.find(key)
         if route is not None and (stores := route.candidates()):
             with contextlib.suppress(RetryError, Unavailable):  # the read is repeated, and meets the lock again
-                return await self._sender.pool.clear_lock(
-                    stores[0][1], key, lock.start_ts, read_ts, self._sender.deadlines.left(deadline)
-                )
+                left_s = self._sender.deadlines.left(deadline)
+                request = kv_pb2.ClearLockRequest(key=key, start_ts=lock.start_ts, read_ts=read_ts)
+                return int((await self._sender.pool.call(stores[0][1], "ClearLock", request, left_s)).min_commit_ts)
         return lock.start_ts + 1
 
     async def finish(self, key: bytes, lock: Lock, deadline: float, read_ts: int) -> int:
@@ -351,10 +345,7 @@ def _decoded(step: Step, packed: bytes) -> Answer:
     except UsageError as error:
         raise Corruption(f"a store's answer is malformed: {error}") from error
     if answer.outcome is Outcome.CONFLICT and step.kind is not StepKind.PUT_IF_VERSION:
-        key = answer.key
-        raise Conflict(
-            f"{key[:64]!r} was written since this transaction began", first=key, end=key + b"\0", hint=RUN_AGAIN
-        )
+        raise conflict_on(answer.key, "{} was written since this transaction began")
     return answer
 
 

@@ -19,7 +19,7 @@ from nokv.api.derived import DONE, AsyncTransactionMethods, Done
 from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.arguments import check_step_sizes, is_small
-from nokv.client.backend import RUN_AGAIN, Backend, Commit, Pair, Scan
+from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
 from nokv.client.txn.holds import Hold
 from nokv.client.txn.oracle import IDS_S
@@ -127,9 +127,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     def _compare(self, known: dict[bytes, bytes | None], values: list[bytes | None]) -> None:
         for (key, old), new in zip(known.items(), values, strict=False):
             if old != new:
-                error = Conflict(
-                    f"{key[:64]!r} has changed since it was read", first=key, end=key + b"\0", hint=RUN_AGAIN
-                )
+                error = conflict_on(key, "{} has changed since it was read")
                 unwrap_conflict(self.backend, error)
                 self.outdated = error
                 raise error
@@ -433,9 +431,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     def _give_way(self, writes: Iterable[bytes], reads: ReadSet | None) -> None:
         for key in writes:
             if key in self.gives_way_on and (reads is None or key in reads.values):
-                error = Conflict(
-                    f"earlier calls wait to write {key[:64]!r}", first=key, end=key + b"\0", hint=RUN_AGAIN
-                )
+                error = conflict_on(key, "earlier calls wait to write {}")
                 self.lost_on = key
                 unwrap_conflict(self.backend, error)
                 raise error

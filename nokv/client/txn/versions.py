@@ -46,10 +46,9 @@ async def get_versioned(
     sender: Sender, oracle: Oracle, key: bytes, deadline: float, *, unique: bool
 ) -> tuple[bytes | None, int]:
     """Return the value and its version, or (None, 0) for a missing key. A `unique` version is the bare stamp."""
-    found: list[tuple[bytes | None, int]] = []
     overtaking = Overtaking()
 
-    async def read(read_ts: int, route: Route, _: list[int]) -> None:
+    async def read(read_ts: int, route: Route) -> tuple[bytes | None, int] | None:
         commands = pack_scan(key, key + b"\0", 1, versions=True)
         answer = await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
         try:
@@ -57,29 +56,26 @@ async def get_versioned(
         except Again as again:
             if read_ts or not overtaking.shows_in(again.cause):
                 raise
-            return  # a read at a timestamp passes the locks of later transactions
+            return None  # a read at a timestamp passes the locks of later transactions
         values = [value for _, value in result[0]] if isinstance(result, tuple) else [b""]
         if any(len(value) < VERSION_BYTES for value in values):
             raise Corruption("a read of a version was answered with something else")
-        value = values[0] if values else None
-        if value is None:
-            found.append((None, 0))
-        else:
-            number = int.from_bytes(value[:VERSION_BYTES], "big")
-            found.append((value[VERSION_BYTES:], _version(number, answer[0].commit_ts, unique=unique)))
+        if not values:
+            return None, 0
+        number = int.from_bytes(values[0][:VERSION_BYTES], "big")
+        return values[0][VERSION_BYTES:], _version(number, answer[0].commit_ts, unique=unique)
 
-    await sender.everywhere([0], lambda _: key, lambda _: 0, partial(read, 0), deadline)
+    found = await sender.at(key, partial(read, 0), deadline)
     backoff = sender.deadlines.backoff()
-    while not found:
+    while found is None:
         hold = await oracle.hold(deadline)
-        ts = hold.timestamp
         try:
-            await sender.everywhere([0], lambda _: key, lambda _: 0, partial(read, ts), deadline, read_ts=ts)
+            found = await sender.at(key, partial(read, hold.timestamp), deadline, read_ts=hold.timestamp)
         except AmbiguousTimestamp as error:
             await sender.deadlines.pause(backoff, deadline, error)
         finally:
             hold.released = True
-    return found[0]
+    return found
 
 
 async def write_expecting(
@@ -124,7 +120,7 @@ async def write_expecting(
         if answer.outcome is Outcome.CONFLICT:
             raise wrong_version(key, _version(answer.version, answer.ts, unique=unique), expected)
         if answer.outcome is not Outcome.TOO_EARLY:
-            sender.seen_ts = max(sender.seen_ts, answer.ts)
+            sender.seen_ts = answer.ts
             return 0 if value is None else _version(answer.version, answer.ts, unique=unique)
         if from_stock:
             steps.ids_were_too_old()
@@ -136,30 +132,18 @@ def _version(number: int, stamp: int, *, unique: bool) -> int:
 
 
 async def _attempt(sender: Sender, oracle: Oracle, steps: Steps, step: Step, hold: Hold, deadline: float) -> Answer:
-    answers: list[Answer] = []
-    doubt = Doubt()
-
-    async def act(route: Route, _: list[int]) -> None:
-        try:
-            answers.append(await steps.ask(route, step, deadline))
-        except Again as again:
-            doubt.note(again)
-            raise
-
+    ((key, value),), doubt = step.mutations, Doubt()
     with doubt:
         parts = steps.divide(step.mutations)
-        if parts and (first := await steps.once(parts[0][0], step, deadline, doubt)) is not None:
-            answers.append(first)
-        else:
+        answer = await steps.once(parts[0][0], step, deadline, doubt) if parts else None
+        if answer is None:
             await sender.deadlines.on_loop()
             oracle.keep(hold)
-            await steps.everywhere(step.mutations, act, deadline)
-        answer = answers[0]
-        if answer.outcome is Outcome.CONFLICT and doubt.unsure:
-            # The unanswered attempt may still arrive, and would succeed if the value that is in its way has expired.
-            ((key, value),) = step.mutations
-            if commit_ts := commit_ts_of(await steps.roll_back(key, step.start_ts, deadline)):
-                return Answer(Outcome.COMMITTED, commit_ts, version=0 if value is None else step.ts + 1)
+            answer = await sender.at(key, lambda route: steps.ask(route, step, deadline, doubt), deadline)
+        # An unanswered attempt may still arrive, and would succeed if the value that is in its way has expired.
+        may_succeed = answer.outcome is Outcome.CONFLICT and doubt.unsure
+        if may_succeed and (commit_ts := commit_ts_of(await steps.roll_back(key, step.start_ts, deadline))):
+            return Answer(Outcome.COMMITTED, commit_ts, version=0 if value is None else step.ts + 1)
     if answer.outcome is Outcome.TOO_OLD:
         if doubt.unsure:
             raise forgotten()

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import itertools
 import random
 
 from hypothesis import given
@@ -11,6 +12,13 @@ from nokv.errors import Indeterminate, NotSupported
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
 
 KEYS = st.binary(max_size=2)
+
+
+def check(cache):
+    regions = [route.region for route in cache._routes]
+    assert cache._starts == [region.start_key for region in regions] == sorted(set(cache._starts))
+    assert all(b"" < left.end_key <= right.start_key for left, right in itertools.pairwise(regions))
+    assert len({region.region_id for region in regions}) == len(regions)
 
 
 def test_only_reads_repeat_what_is_indeterminate() -> None:
@@ -39,7 +47,7 @@ def test_the_cache_never_overlaps(steps: list[tuple[bytes, bytes, int, int, bool
             if cache.insert(route):
                 assert cache.find(start) is route
                 assert cache.by_id(region_id) is route
-        cache.check()
+        check(cache)
     found = cache.find(probe)
     assert found is None or found.region.contains(probe)
     before = cache.find_before(probe)
@@ -72,7 +80,7 @@ def test_update_regions_keeps_addresses_across_a_split() -> None:
     cache.update_regions(
         [Region(1, b"", b"m", RegionEpoch(1, 2), peers), Region(2, b"m", b"", RegionEpoch(1, 2), peers)]
     )
-    cache.check()
+    check(cache)
     for key in (b"a", b"z"):
         route = cache.find(key)
         assert route is not None
