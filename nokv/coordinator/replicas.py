@@ -7,7 +7,7 @@ faster or less frequent, so a planner that has forgotten everything reaches the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from nokv.coordinator.placement import ADD_LEARNER, Candidate, ReplicaStep, balance_step, gathering_step, replica_step
@@ -85,22 +85,16 @@ class ReplicaPlanner:
         """Record that the region's current membership is the result of one of this planner's steps."""
         self._ours[region.region_id] = region.epoch.conf_version
 
-    def plan(
-        self, view: ClusterView, under_way: Mapping[int, ReplicaStep], avoided: Iterable[int], now_ns: int
-    ) -> list[PlannedStep]:
-        """Return the new steps to start.
-
-        `under_way` maps regions to their unfinished steps. `avoided` lists the stores that cannot carry out such steps,
-        because they run an earlier release.
-        """
-        candidates, avoided = self._candidates(view, now_ns), set(avoided)
+    def plan(self, view: ClusterView, under_way: Mapping[int, ReplicaStep], now_ns: int) -> list[PlannedStep]:
+        """Return the new steps to start. `under_way` maps regions to their unfinished steps."""
+        candidates = self._candidates(view, now_ns)
         odd, regular, weights = self._classify(view, candidates)
         self._forget_all_but(odd, under_way, view)
         moves = self._project(odd, weights, under_way, candidates, view)
         planned: list[PlannedStep] = []
         for region in odd:
             ready = self._leader_of(region, view, candidates, now_ns)
-            if not ready or ready in avoided or region.region_id in under_way:
+            if not ready or region.region_id in under_way:
                 continue
             key = (region.epoch.conf_version, len(region.peers))
             idle_ns = now_ns - self._since(region.region_id, key, now_ns)
@@ -122,10 +116,10 @@ class ReplicaPlanner:
         runs = self._dormant_runs(view, now_ns)
         if self._knows_all(view, candidates, now_ns):
             movable = {region.region_id for region in regular} - under_way.keys()
-            planned += self._gather(runs, movable, candidates, moves, view, avoided, now_ns)
+            planned += self._gather(runs, movable, candidates, moves, view, now_ns)
             gathered = {region.region_id for run in runs for region in run}
             regular = [region for region in regular if region.region_id not in gathered]
-            planned += self._balance(regular, weights, candidates, moves, view, under_way, avoided, now_ns)
+            planned += self._balance(regular, weights, candidates, moves, view, under_way, now_ns)
         return planned
 
     # -- the current state --------------------------------------------------------------------------------------------
@@ -256,7 +250,6 @@ class ReplicaPlanner:
         candidates: Mapping[int, Candidate],
         moves: _Moves,
         view: ClusterView,
-        avoided: set[int],
         now_ns: int,
     ) -> list[PlannedStep]:
         """Move the regions of each run to the stores of its first one. `movable` have no other change to make."""
@@ -269,7 +262,7 @@ class ReplicaPlanner:
                 if found is None or not self._has_room(moves, found[0].store_id):
                     continue
                 leader_store = self._leader_of(region, view, candidates, now_ns)
-                if leader_store and leader_store not in avoided:
+                if leader_store:
                     step, self._sources[region.region_id] = found
                     moves.add(step.store_id)
                     planned.append(PlannedStep(region, leader_store, step))
@@ -284,7 +277,6 @@ class ReplicaPlanner:
         moves: _Moves,
         view: ClusterView,
         under_way: Mapping[int, ReplicaStep],
-        avoided: set[int],
         now_ns: int,
     ) -> list[PlannedStep]:
         staying = [candidate for candidate in candidates.values() if candidate.takes]
@@ -306,7 +298,7 @@ class ReplicaPlanner:
             }
             found = balance_step(region, weight, open_places, slack)
             leader_store = self._leader_of(region, view, candidates, now_ns) if found is not None else 0
-            if found is None or not leader_store or leader_store in avoided:
+            if found is None or not leader_store:
                 continue
             step, giver = found
             self._sources[region.region_id] = giver

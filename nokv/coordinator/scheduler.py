@@ -49,8 +49,6 @@ LOAD_REST_NS = 15_000_000_000
 """The pause in load balancing after a leader transfer. The new leader needs some seconds to report its load."""
 SETTLED_NS = 60_000_000_000
 """A leader is gathered only after it has led for this long, so that an operator's transfer is not undone at once."""
-AVOIDED_NS = 600_000_000_000
-"""A store that did not know a kind of operation is tried again after this time, as it may have been upgraded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +81,6 @@ class Scheduler:
     """
 
     __slots__ = (
-        "_avoided",
         "_by_store",
         "_cooling",
         "_era",
@@ -132,7 +129,6 @@ class Scheduler:
         self._by_store: dict[int, dict[int, Operation]] = {}  # by source store, then by region
         self._cooling: dict[int, int] = {}  # region -> until when its leader must not move
         self._resting: dict[int, int] = {}  # region -> end of the pause after a refused membership change
-        self._avoided: dict[int, int] = {}  # store -> until when it gets no membership changes
 
     @property
     def replicas(self) -> int:
@@ -176,8 +172,6 @@ class Scheduler:
             self._end(operation, reported.outcome, now_ns)
             if operation.step is not None:
                 self._resting[operation.region_id] = now_ns + REFUSED_REST_NS
-                if reported.outcome == "unknown":
-                    self._avoided[operation.source_store] = now_ns + AVOIDED_NS
 
     def _end(self, operation: Operation, outcome: str, now_ns: int) -> None:
         del self._pending[operation.region_id]
@@ -229,8 +223,7 @@ class Scheduler:
 
     def _plan_replicas(self, planner: ReplicaPlanner, view: ClusterView, now_ns: int, now_ms: int) -> None:
         under_way = {region_id: one.step for region_id, one in self._pending.items() if one.step is not None}
-        avoided = [store_id for store_id, until in self._avoided.items() if until > now_ns]
-        for planned in planner.plan(view, under_way, avoided, now_ns):
+        for planned in planner.plan(view, under_way, now_ns):
             region, step = planned.region, planned.step
             if region.region_id in self._pending or self._resting.get(region.region_id, 0) > now_ns:
                 continue

@@ -25,10 +25,9 @@ from nokv.errors import NoKVError, NotFound, UsageError
 from nokv.metaroot.events import RootPeer, TransitionPhase
 from nokv.metaroot.service import abort_with
 from nokv.metaroot.wire import (
-    EVENTS_PER_BATCH_MAX,
     FORMAT_VERSION,
     assessment_to_pb,
-    event_from_pb,
+    events_from_pb,
     lease_to_pb,
     root_peer_to_pb,
     token_from_pb,
@@ -42,6 +41,7 @@ from nokv.rpc.http2.status import RpcError
 from nokv.rpc.methods import method
 from nokv.rpc.regions import peer_from_pb, region_from_pb, store_from_pb, store_to_pb
 from nokv.rpc.release import formats_on, own_release
+from nokv.rpc.service import reports_errors
 from nokv.rpc.transport import Channels
 
 __all__ = ["CoordinatorService"]
@@ -60,6 +60,7 @@ _FRESHNESS: dict[int, Freshness] = {
     pb.FRESHNESS_STRONG: Freshness.STRONG,
 }
 Context = grpc.aio.ServicerContext[Any, Any]
+_RouteRequest = pb.GetRegionByKeyRequest | pb.GetRegionByIdRequest | pb.ScanRegionsRequest
 
 
 async def _abort(context: Context, error: NoKVError) -> NoReturn:
@@ -79,6 +80,7 @@ def _freshness(value: int) -> Freshness:
     return found
 
 
+@reports_errors(_abort)
 class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     def __init__(self, node: CoordinatorNode, clock: Clock, roots: Mapping[int, str], channels: Channels) -> None:
         """`roots` maps ids to the meta-root addresses to report while the truth names none, as after an upgrade.
@@ -104,34 +106,23 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             source=source,
         )
 
+    async def _ensure(self, request: _RouteRequest) -> None:
+        freshness, at_least = _freshness(request.freshness), token_from_pb(request.at_least)
+        await self._node.ensure(freshness, at_least=at_least, max_lag=request.max_lag)
+
     # -- routes -------------------------------------------------------------------------------------------------------
     async def GetRegionByKey(self, request: pb.GetRegionByKeyRequest, context: Context) -> pb.RouteResponse:
-        try:
-            await self._node.ensure(
-                _freshness(request.freshness), at_least=token_from_pb(request.at_least), max_lag=request.max_lag
-            )
-            route = self._node.route_by_key(request.key)
-        except NoKVError as error:
-            await _abort(context, error)
+        await self._ensure(request)
+        route = self._node.route_by_key(request.key)
         return pb.RouteResponse(route=route_to_pb(route), view=self._info(freshness=request.freshness))
 
     async def GetRegionById(self, request: pb.GetRegionByIdRequest, context: Context) -> pb.RouteResponse:
-        try:
-            await self._node.ensure(
-                _freshness(request.freshness), at_least=token_from_pb(request.at_least), max_lag=request.max_lag
-            )
-            route = self._node.route_by_id(request.region_id)
-        except NoKVError as error:
-            await _abort(context, error)
+        await self._ensure(request)
+        route = self._node.route_by_id(request.region_id)
         return pb.RouteResponse(route=route_to_pb(route), view=self._info(freshness=request.freshness))
 
     async def ScanRegions(self, request: pb.ScanRegionsRequest, context: Context) -> pb.ScanRegionsResponse:
-        try:
-            await self._node.ensure(
-                _freshness(request.freshness), at_least=token_from_pb(request.at_least), max_lag=request.max_lag
-            )
-        except NoKVError as error:
-            await _abort(context, error)
+        await self._ensure(request)
         limit = min(request.limit or SCAN_ROUTES_MAX, SCAN_ROUTES_MAX)
         routes = self._node.view.scan(request.start_key, request.end_key, limit)
         return pb.ScanRegionsResponse(
@@ -141,10 +132,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     async def StoreHeartbeat(self, request: pb.StoreHeartbeatRequest, context: Context) -> pb.StoreHeartbeatResponse:
         self._node.fitness.heard_store(standbys=request.standbys, missed_holder=request.missed_holder)
-        try:
-            timestamp, operations = self._node.store_heartbeat(report_from_pb(request))
-        except NoKVError as error:
-            await _abort(context, error)
+        timestamp, operations = self._node.store_heartbeat(report_from_pb(request))
         truth = self._node.view.truth
         moved = truth.membership_epoch > request.membership_epoch
         return pb.StoreHeartbeatResponse(
@@ -159,29 +147,23 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         )
 
     async def RegionHeartbeat(self, request: pb.RegionHeartbeatRequest, context: Context) -> pb.RegionHeartbeatResponse:
-        try:
-            if len(request.regions) > REPORTS_MAX:
-                raise UsageError(f"a heartbeat reports at most {REPORTS_MAX:,} regions, not {len(request.regions):,}")
-            for report in request.regions:
-                self._node.region_heartbeat(
-                    region_from_pb(report.region),
-                    peer_from_pb(report.leader),
-                    term=report.term,
-                    applied_index=report.applied_index,
-                    size=(report.used_bytes, report.keys),
-                    load=(report.reads_per_s, report.writes_per_s),
-                )
-        except NoKVError as error:
-            await _abort(context, error)
+        if len(request.regions) > REPORTS_MAX:
+            raise UsageError(f"a heartbeat reports at most {REPORTS_MAX:,} regions, not {len(request.regions):,}")
+        for report in request.regions:
+            self._node.region_heartbeat(
+                region_from_pb(report.region),
+                peer_from_pb(report.leader),
+                term=report.term,
+                applied_index=report.applied_index,
+                size=(report.used_bytes, report.keys),
+                load=(report.reads_per_s, report.writes_per_s),
+            )
         return pb.RegionHeartbeatResponse()
 
     # -- ids and timestamps -------------------------------------------------------------------------------------------
     async def AllocId(self, request: pb.AllocIdRequest, context: Context) -> pb.AllocIdResponse:
         count = request.count or 1
-        try:
-            first, era = await self._node.alloc_id(count, timeout_s=_timeout_s(context))
-        except NoKVError as error:
-            await _abort(context, error)
+        first, era = await self._node.alloc_id(count, timeout_s=_timeout_s(context))
         return pb.AllocIdResponse(first=first, count=count, era=era)
 
     async def GetTimestamp(self, request: pb.TsoRequest, context: Context) -> pb.TsoResponse:
@@ -198,9 +180,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         except NotLeaseHolder as error:
             if request.relay and error.address and (answer := await self._relay(request, error.address, context)):
                 return answer
-            await _abort(context, error)
-        except NoKVError as error:
-            await _abort(context, error)
+            raise
         return pb.TsoResponse(first=first, count=count, era=era)
 
     async def _relay(self, request: pb.TsoRequest, holder: str, context: Context) -> pb.TsoResponse | None:
@@ -270,43 +250,26 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
 
     # -- truth --------------------------------------------------------------------------------------------------------
     async def PutStore(self, request: pb.PutStoreRequest, context: Context) -> pb.PutStoreResponse:
-        try:
-            store = store_from_pb(request.store)
-            published = await self._node.put_store(store)
-        except NoKVError as error:
-            await _abort(context, error)
+        store = store_from_pb(request.store)
+        published = await self._node.put_store(store)
         return pb.PutStoreResponse(store=store_to_pb(store), token=token_to_pb(published.token))
 
     async def PublishRootEvent(
         self, request: pb.PublishRootEventRequest, context: Context
     ) -> pb.PublishRootEventResponse:
-        try:
-            if not 0 < len(request.events) <= EVENTS_PER_BATCH_MAX:
-                raise UsageError(f"a publication has 1 to {EVENTS_PER_BATCH_MAX} events, not {len(request.events)}")
-            published = await self._node.publish([event_from_pb(e) for e in request.events])
-        except NoKVError as error:
-            await _abort(context, error)
+        published = await self._node.publish(events_from_pb(request.events))
         return pb.PublishRootEventResponse(token=token_to_pb(published.token), already=published.already)
 
     async def AssessRootEvent(
         self, request: pb.AssessRootEventRequest, context: Context
     ) -> root_pb2.RootAssessResponse:
-        try:
-            if not 0 < len(request.events) <= EVENTS_PER_BATCH_MAX:
-                raise UsageError(f"between 1 and {EVENTS_PER_BATCH_MAX} events, not {len(request.events)}")
-            events = [event_from_pb(e) for e in request.events]
-            found = await self._node.assess(events, expected_revision=request.expected_revision)
-        except NoKVError as error:
-            await _abort(context, error)
+        found = await self._node.assess(events_from_pb(request.events), expected_revision=request.expected_revision)
         return assessment_to_pb(found)
 
     async def ListTransitions(self, request: pb.ListTransitionsRequest, context: Context) -> pb.ListTransitionsResponse:
-        try:
-            await self._node.ensure(_freshness(request.freshness))
-            if request.phase and request.phase not in _PHASES:
-                raise UsageError(f"unknown phase {request.phase[:64]!r}", hint=f"one of {', '.join(_PHASES)}")
-        except NoKVError as error:
-            await _abort(context, error)
+        await self._node.ensure(_freshness(request.freshness))
+        if request.phase and request.phase not in _PHASES:
+            raise UsageError(f"unknown phase {request.phase[:64]!r}", hint=f"one of {', '.join(_PHASES)}")
         found = [
             transition_to_pb(change, source)
             for change, source in self._node.view.transitions()
@@ -315,27 +278,18 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         return pb.ListTransitionsResponse(transitions=found, view=self._info(freshness=request.freshness))
 
     async def RemoveRegion(self, request: pb.RemoveRegionRequest, context: Context) -> pb.RemoveRegionResponse:
-        try:
-            await self._node.remove_region(request.region_id)
-        except NoKVError as error:
-            await _abort(context, error)
+        await self._node.remove_region(request.region_id)
         return pb.RemoveRegionResponse()
 
     async def GetStore(self, request: pb.GetStoreRequest, context: Context) -> pb.GetStoreResponse:
-        try:
-            await self._node.ensure(Freshness.BEST_EFFORT)
-            store = self._node.view.truth.stores.get(request.store_id)
-            if store is None:
-                raise NotFound(f"no store {request.store_id}")
-        except NoKVError as error:
-            await _abort(context, error)
+        await self._node.ensure(Freshness.BEST_EFFORT)
+        store = self._node.view.truth.stores.get(request.store_id)
+        if store is None:
+            raise NotFound(f"no store {request.store_id}")
         return pb.GetStoreResponse(store=store_to_pb(store), view=self._info())
 
     async def StoreIdentity(self, request: pb.StoreIdentityRequest, context: Context) -> pb.StoreIdentityResponse:
-        try:
-            cluster_id, started, address, heard_ms = await self._node.store_identity(request.store_id)
-        except NoKVError as error:
-            await _abort(context, error)
+        cluster_id, started, address, heard_ms = await self._node.store_identity(request.store_id)
         return pb.StoreIdentityResponse(
             cluster_id=cluster_id,
             incarnation=started.number,
@@ -347,10 +301,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         )
 
     async def ListStores(self, request: pb.ListStoresRequest, context: Context) -> pb.ListStoresResponse:
-        try:
-            await self._node.ensure(Freshness.BEST_EFFORT)
-        except NoKVError as error:
-            await _abort(context, error)
+        await self._node.ensure(Freshness.BEST_EFFORT)
         view, now = self._node.view, self._clock.monotonic_ns()
         stores = [
             store_view_to_pb(

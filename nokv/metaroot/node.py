@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 
 from nokv.env.ports import Clock
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, Unavailable
-from nokv.metaroot.events import KINDS_OF_VERSION_1, RootEvent, RootRecord
+from nokv.metaroot.events import RootEvent, RootRecord
 from nokv.metaroot.machine import REFUSALS, AppliedBatch, RootMachine
 from nokv.metaroot.ports import Appended, TailUpdate
 from nokv.metaroot.state import RootState
@@ -230,14 +230,11 @@ class RootNode(GroupCallbacks):
             for context in contexts:
                 self._reads.pop(context, None)
 
-    async def follow(
-        self, revision: int, *, heartbeat_s: float, batch: int = 500, older: bool = False
-    ) -> AsyncIterator[TailUpdate]:
+    async def follow(self, revision: int, *, heartbeat_s: float, batch: int = 500) -> AsyncIterator[TailUpdate]:
         """Yield the updates after `revision` forever.
 
         Revisions never go back: a replica that is behind waits until it has caught up. An idle log yields an empty
-        update every `heartbeat_s` seconds. A yielded state is a copy that the caller may keep. If `older` is true, the
-        subscriber runs release 0.1.0, and gets the whole state in place of any event that it cannot read.
+        update every `heartbeat_s` seconds. A yielded state is a copy that the caller may keep.
         """
         machine = self.machine
         orphaned = 0
@@ -246,7 +243,7 @@ class RootNode(GroupCallbacks):
             changed = self.changed
             if machine.last.revision > revision or fresh:
                 records = [] if fresh or revision + 1 < machine.first_revision else machine.read(revision + 1, batch)
-                if not records or (older and any(r.kind not in KINDS_OF_VERSION_1 for r in records)):
+                if not records:
                     state = machine.state.copy()
                     revision = state.last.revision
                     yield TailUpdate("bootstrap" if fresh else "reload", [], state, state.last)

@@ -9,15 +9,14 @@ from typing import Any, NoReturn
 
 import grpc
 
-from nokv.errors import EpochNotMatch, NoKVError, NotLeader, UsageError
+from nokv.errors import EpochNotMatch, NoKVError, NotLeader
 from nokv.metaroot.membership.node import MemberNode
 from nokv.metaroot.node import RootNode
 from nokv.metaroot.retention import without_newer
 from nokv.metaroot.wire import (
-    EVENTS_PER_BATCH_MAX,
     FORMAT_VERSION,
     assessment_to_pb,
-    event_from_pb,
+    events_from_pb,
     record_to_pb,
     root_peer_from_pb,
     root_peer_to_pb,
@@ -30,6 +29,7 @@ from nokv.rpc.access import caller_of
 from nokv.rpc.errors import ErrorForm, control_error_form
 from nokv.rpc.regions import region_to_pb
 from nokv.rpc.roles import Role
+from nokv.rpc.service import reports_errors
 
 __all__ = ["RootService", "abort_with"]
 
@@ -55,31 +55,26 @@ async def abort_with(context: Context, error: NoKVError, form: ErrorForm | None 
     raise AssertionError("abort raises")
 
 
+@reports_errors(abort_with)
 class RootService(root_pb2_grpc.RootServicer):
     """Serves one RootNode. An idle Tail stream sends the newest token every `tail_heartbeat_s` seconds."""
 
-    def __init__(
-        self, node: RootNode, member: MemberNode, *, tail_heartbeat_s: float = 0.5, tail_batch: int = 500
-    ) -> None:
+    def __init__(self, node: RootNode, member: MemberNode, *, tail_heartbeat_s: float = 0.5) -> None:
         self._node = node
         self._member = member
         self._tail_heartbeat_s = tail_heartbeat_s
-        self._tail_batch = tail_batch
         self.tails = 0
 
     async def Append(self, request: root_pb2.RootAppendRequest, context: Context) -> root_pb2.RootAppendResponse:
+        events, first = events_from_pb(request.events), request.events[0]
         try:
-            if not 0 < len(request.events) <= EVENTS_PER_BATCH_MAX:
-                raise UsageError(f"an append has 1 to {EVENTS_PER_BATCH_MAX} events, not {len(request.events)}")
-            events = [event_from_pb(event) for event in request.events]
-            first = request.events[0]
             result = await self._node.append(
                 events, expected_revision=request.expected_revision, author=first.author, time_ms=first.time_ms
             )
-        except NoKVError as error:
-            if isinstance(error, NotLeader) and error.address and first.author:
+        except NotLeader as error:
+            if error.address and first.author:
                 self._member.redirected(first.author)
-            await abort_with(context, error)
+            raise
         return root_pb2.RootAppendResponse(
             events=[record_to_pb(r) for r in result.records],
             state=state_to_pb(self._node.machine.state, catalog=False),
@@ -87,26 +82,17 @@ class RootService(root_pb2_grpc.RootServicer):
         )
 
     async def Assess(self, request: root_pb2.RootAssessRequest, context: Context) -> root_pb2.RootAssessResponse:
-        try:
-            if not 0 < len(request.events) <= EVENTS_PER_BATCH_MAX:
-                raise UsageError(f"between 1 and {EVENTS_PER_BATCH_MAX} events, not {len(request.events)}")
-            events = [event_from_pb(event) for event in request.events]
-            found = await self._node.assess(events, expected_revision=request.expected_revision)
-        except NoKVError as error:
-            await abort_with(context, error)
+        found = await self._node.assess(events_from_pb(request.events), expected_revision=request.expected_revision)
         return assessment_to_pb(found)
 
     async def Read(self, request: root_pb2.RootReadRequest, context: Context) -> root_pb2.RootReadResponse:
         machine = self._node.machine
         limit = min(request.limit or READ_EVENTS_MAX, READ_EVENTS_MAX)
         start = request.from_revision or machine.first_revision
-        try:
-            if request.format < FORMAT_VERSION:  # The limit counts only the events that this older reader receives.
-                records = list(islice(without_newer(machine.read(start, len(machine.records))), limit))
-            else:
-                records = machine.read(start, limit)
-        except NoKVError as error:
-            await abort_with(context, error)
+        if request.format < FORMAT_VERSION:  # The limit counts only the events that this older reader receives.
+            records = list(islice(without_newer(machine.read(start, len(machine.records))), limit))
+        else:
+            records = machine.read(start, limit)
         return root_pb2.RootReadResponse(
             events=[record_to_pb(r) for r in records],
             last=token_to_pb(machine.last),
@@ -114,11 +100,8 @@ class RootService(root_pb2_grpc.RootServicer):
         )
 
     async def Snapshot(self, request: root_pb2.RootSnapshotRequest, context: Context) -> root_pb2.RootSnapshotResponse:
-        try:
-            if request.linearizable:
-                await self._node.barrier()
-        except NoKVError as error:
-            await abort_with(context, error)
+        if request.linearizable:
+            await self._node.barrier()
         state = state_to_pb(self._node.machine.state, catalog=not request.without_catalog)
         return root_pb2.RootSnapshotResponse(state=state)
 
@@ -128,25 +111,19 @@ class RootService(root_pb2_grpc.RootServicer):
         """Stream the updates after `from_revision`. A replica that is behind waits until it has caught up."""
         self.tails += 1
         try:
-            async for response in self._tail(request.from_revision, older=request.format < FORMAT_VERSION):
-                yield response
+            async for update in self._node.follow(request.from_revision, heartbeat_s=self._tail_heartbeat_s):
+                last = token_to_pb(update.last)
+                if update.state is None:
+                    events = [record_to_pb(r) for r in update.records]
+                    yield root_pb2.RootTailResponse(outcome=update.outcome, events=events, last=last)
+                    continue
+                for chunk, more in state_chunks(update.state):  # Yield between chunks so that Raft can tick.
+                    yield root_pb2.RootTailResponse(outcome=update.outcome, state=chunk, last=last, more=more)
+                    await asyncio.sleep(0)
         except NoKVError as error:
             await abort_with(context, error)
         finally:
             self.tails -= 1
-
-    async def _tail(self, revision: int, *, older: bool = False) -> AsyncIterator[root_pb2.RootTailResponse]:
-        async for update in self._node.follow(
-            revision, heartbeat_s=self._tail_heartbeat_s, batch=self._tail_batch, older=older
-        ):
-            last = token_to_pb(update.last)
-            if update.state is None:
-                events = [record_to_pb(r) for r in update.records]
-                yield root_pb2.RootTailResponse(outcome=update.outcome, events=events, last=last)
-                continue
-            for chunk, more in state_chunks(update.state):  # Yield between chunks so that Raft can tick.
-                yield root_pb2.RootTailResponse(outcome=update.outcome, state=chunk, last=last, more=more)
-                await asyncio.sleep(0)
 
     async def Status(self, request: root_pb2.RootStatusRequest, context: Context) -> root_pb2.RootStatusResponse:
         if request.node_id and request.address and caller_of(context).may(Role.NODE):
@@ -154,24 +131,15 @@ class RootService(root_pb2_grpc.RootServicer):
         return self._member.status()
 
     async def Join(self, request: root_pb2.RootJoinRequest, context: Context) -> root_pb2.RootJoinResponse:
-        try:
-            granted = await self._member.join(root_peer_from_pb(request.root), empty=request.empty)
-        except NoKVError as error:
-            await abort_with(context, error)
+        granted = await self._member.join(root_peer_from_pb(request.root), empty=request.empty)
         return root_pb2.RootJoinResponse(root=root_peer_to_pb(granted))
 
     async def EnableFormat(self, request: root_pb2.RootEnableRequest, context: Context) -> root_pb2.RootEnableResponse:
-        try:
-            await self._member.enable_format(request.name)
-        except NoKVError as error:
-            await abort_with(context, error)
+        await self._member.enable_format(request.name)
         return root_pb2.RootEnableResponse()
 
     async def ChangeMember(self, request: root_pb2.RootChangeRequest, context: Context) -> root_pb2.RootChangeResponse:
-        try:
-            text = await self._member.change_member(
-                request.action, request.node_id, request.address, dry_run=request.dry_run
-            )
-        except NoKVError as error:
-            await abort_with(context, error)
+        text = await self._member.change_member(
+            request.action, request.node_id, request.address, dry_run=request.dry_run
+        )
         return root_pb2.RootChangeResponse(text=text)

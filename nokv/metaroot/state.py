@@ -20,7 +20,7 @@ The lease passes through numbered eras (docs/control_plane.md):
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import MISSING, dataclass, field, fields, replace
 from itertools import pairwise
 from typing import TypeVar
 
@@ -105,7 +105,6 @@ class Incarnation:
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")
-_Scalars = tuple[RootToken, int, int, int, int, int, "Lease | None", "SealedEra | None", str, bool]
 
 
 @dataclass(slots=True)
@@ -156,7 +155,7 @@ class RootState:
         If any event is rejected, its error is raised and the state is unchanged. If `expected_revision` is not 0, a
         batch that changes something is accepted only at that revision.
         """
-        before = self._scalars()
+        before = self.summary()
         records: list[RootRecord] = []
         revision = self.last.revision
         try:
@@ -164,9 +163,9 @@ class RootState:
                 if self._apply(event, revision + 1) is NEW:
                     revision += 1
                     records.append(RootRecord(RootToken(revision, term, index), event, time_ms, author))
-            if records and expected_revision and expected_revision != before[0].revision:
+            if records and expected_revision and expected_revision != before.last.revision:
                 raise PreconditionFailed(
-                    f"the log is at revision {before[0].revision}, not at the expected {expected_revision}",
+                    f"the log is at revision {before.last.revision}, not at the expected {expected_revision}",
                     hint="read the state again and decide again",
                 )
         except BaseException:
@@ -186,7 +185,7 @@ class RootState:
         """Return True if `apply` would change the state and False if not, or raise its error. The state is
         unchanged.
         """
-        before = self._scalars()
+        before = self.summary()
         try:
             changed = [self._apply(event, self.last.revision + 1) for event in events]
         finally:
@@ -237,43 +236,16 @@ class RootState:
         return largest
 
     def copy(self) -> RootState:
-        copied = RootState(
-            self.last,
-            self.cluster_epoch,
-            self.membership_epoch,
-            self.id_fence,
-            self.tso_fence,
-            self.era,
-            self.lease,
-            self.sealed,
-            dict(self.stores),
-            {},
-            dict(self.pending),
-            dict(self.finished),
-            dict(self.pending_ranges),
-            self.cluster_id,
-            dict(self.incarnations),
-            dict(self.roots),
-            self.format_v3,
-        )
-        copied.regions = dict(self.regions)
+        copied = self.summary()
+        copied.stores, copied.regions, copied.roots = dict(self.stores), dict(self.regions), dict(self.roots)
+        copied.pending, copied.pending_ranges = dict(self.pending), dict(self.pending_ranges)
+        copied.finished, copied.incarnations = dict(self.finished), dict(self.incarnations)
         copied.ranges = self.ranges.copy(copied.regions)
         return copied
 
     def summary(self) -> RootState:
         """Return a copy with only the token, epochs, fences, lease, seal and cluster id."""
-        return RootState(
-            self.last,
-            self.cluster_epoch,
-            self.membership_epoch,
-            self.id_fence,
-            self.tso_fence,
-            self.era,
-            self.lease,
-            self.sealed,
-            cluster_id=self.cluster_id,
-            format_v3=self.format_v3,
-        )
+        return RootState(**{name: getattr(self, name) for name in _SCALARS})
 
     def check(self) -> None:
         """Assert the state's invariants. Tests call this after every step."""
@@ -619,37 +591,17 @@ class RootState:
                 del self.pending_ranges[one]
         self.put(self.finished, transition_id, FinishedTransition(transition_id, region_id, phase, revision))
 
-    def _scalars(self) -> _Scalars:
-        return (
-            self.last,
-            self.cluster_epoch,
-            self.membership_epoch,
-            self.id_fence,
-            self.tso_fence,
-            self.era,
-            self.lease,
-            self.sealed,
-            self.cluster_id,
-            self.format_v3,
-        )
-
-    def _rollback(self, before: _Scalars) -> None:
+    def _rollback(self, before: RootState) -> None:
         undo, self._undo = self._undo, []
         for step in reversed(undo):
             step()
         self._undo = []
-        (
-            self.last,
-            self.cluster_epoch,
-            self.membership_epoch,
-            self.id_fence,
-            self.tso_fence,
-            self.era,
-            self.lease,
-            self.sealed,
-            self.cluster_id,
-            self.format_v3,
-        ) = before
+        for name in _SCALARS:
+            setattr(self, name, getattr(before, name))
+
+
+_SCALARS = [one.name for one in fields(RootState) if one.default is not MISSING]
+"""The fields of a state that are not collections."""
 
 
 def fold(records: Iterable[RootRecord], state: RootState | None = None) -> RootState:

@@ -11,7 +11,7 @@ from a caller.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
@@ -24,42 +24,12 @@ from nokv.metaroot.events import (
     EVENT_KINDS,
     KINDS_OF_VERSION_1,
     Allocator,
-    AllocatorFenced,
-    ClusterNamed,
     EventKind,
-    HandoffClosed,
-    HandoffConfirmed,
-    HandoffReattached,
-    LeaseGranted,
-    LeaseReleased,
-    LeaseRenewed,
-    LeaseSealed,
-    PeerAdded,
-    PeerAdditionCancelled,
-    PeerAdditionPlanned,
-    PeerRemovalCancelled,
-    PeerRemovalPlanned,
-    PeerRemoved,
-    RegionBootstrapped,
-    RegionMergeCancelled,
-    RegionMergeCommitted,
-    RegionMergePlanned,
-    RegionPublished,
-    RegionSplitCancelled,
-    RegionSplitCommitted,
-    RegionSplitPlanned,
-    RegionTombstoned,
     RootEvent,
-    RootJoined,
-    RootLeft,
     RootPeer,
     RootRecord,
     RootToken,
-    StoreJoined,
-    StoreLeft,
-    StoreStarted,
     TransitionPhase,
-    TruthRecovered,
     event_kind,
 )
 from nokv.metaroot.retention import check_chain
@@ -95,6 +65,7 @@ __all__ = [
     "encode_checkpoint",
     "event_from_pb",
     "event_to_pb",
+    "events_from_pb",
     "lease_from_pb",
     "lease_to_pb",
     "record_from_pb",
@@ -191,11 +162,9 @@ def decode_batch(data: bytes, where: str = "root entry") -> RootBatch:
     body = _unframe(CONTENT_BATCH, data, BATCH_BYTES_MAX, where)
     try:
         message = root_pb2.RootBatch.FromString(body)
-        events = [event_from_pb(event) for event in message.events]
+        events = events_from_pb(message.events)
     except (DecodeError, UsageError) as error:
         raise Corruption(f"not a batch: {error}", path=where, offset=HEADER_BYTES) from error
-    if not 0 < len(events) <= EVENTS_PER_BATCH_MAX:
-        raise Corruption("wrong number of events", path=where, offset=HEADER_BYTES, found=len(events))
     first = message.events[0]
     return RootBatch(
         message.proposer, message.request_id, events, message.expected_revision, first.time_ms, first.author
@@ -274,37 +243,37 @@ def root_peer_from_pb(message: root_pb2.RootPeer) -> RootPeer:
 
 
 # -- events -----------------------------------------------------------------------------------------------------------
-_PB_FIELDS: dict[type, str] = {
-    StoreJoined: "store",
-    StoreLeft: "store.store_id",
-    StoreStarted: "store.store_id start incarnation store.address",
-    ClusterNamed: "cluster_id format_v3",
-    RootJoined: "root",
-    RootLeft: "root.node_id",
-    TruthRecovered: "id_frontier tso_frontier",
-    AllocatorFenced: "allocator fence era",
-    RegionBootstrapped: "region",
-    RegionPublished: "region",
-    RegionTombstoned: "region",
-    PeerAdditionPlanned: "transition_id peer region",
-    PeerAdded: "transition_id peer region",
-    PeerAdditionCancelled: "transition_id region.region_id",
-    PeerRemovalPlanned: "transition_id peer region",
-    PeerRemoved: "transition_id peer region",
-    PeerRemovalCancelled: "transition_id region.region_id",
-    RegionSplitPlanned: "transition_id region other",
-    RegionSplitCommitted: "transition_id region other",
-    RegionSplitCancelled: "transition_id region.region_id",
-    RegionMergePlanned: "transition_id region other",
-    RegionMergeCommitted: "transition_id region other",
-    RegionMergeCancelled: "transition_id region.region_id",
-    LeaseGranted: "holder address era lease_ttl_ms lease_until_ms incarnation",
-    LeaseRenewed: "holder era lease_ttl_ms lease_until_ms",
-    LeaseReleased: "holder era",
-    LeaseSealed: "era id_frontier tso_frontier",
-    HandoffConfirmed: "holder era id_frontier tso_frontier",
-    HandoffClosed: "holder era",
-    HandoffReattached: "holder era",
+_PB_FIELDS = {
+    EventKind.STORE_JOINED: "store",
+    EventKind.STORE_LEFT: "store.store_id",
+    EventKind.STORE_STARTED: "store.store_id start incarnation store.address",
+    EventKind.CLUSTER_NAMED: "cluster_id format_v3",
+    EventKind.ROOT_JOINED: "root",
+    EventKind.ROOT_LEFT: "root.node_id",
+    EventKind.TRUTH_RECOVERED: "id_frontier tso_frontier",
+    EventKind.ALLOCATOR_FENCED: "allocator fence era",
+    EventKind.REGION_BOOTSTRAPPED: "region",
+    EventKind.REGION_PUBLISHED: "region",
+    EventKind.REGION_TOMBSTONED: "region",
+    EventKind.PEER_ADDITION_PLANNED: "transition_id peer region",
+    EventKind.PEER_ADDED: "transition_id peer region",
+    EventKind.PEER_ADDITION_CANCELLED: "transition_id region.region_id",
+    EventKind.PEER_REMOVAL_PLANNED: "transition_id peer region",
+    EventKind.PEER_REMOVED: "transition_id peer region",
+    EventKind.PEER_REMOVAL_CANCELLED: "transition_id region.region_id",
+    EventKind.SPLIT_PLANNED: "transition_id region other",
+    EventKind.SPLIT_COMMITTED: "transition_id region other",
+    EventKind.SPLIT_CANCELLED: "transition_id region.region_id",
+    EventKind.MERGE_PLANNED: "transition_id region other",
+    EventKind.MERGE_COMMITTED: "transition_id region other",
+    EventKind.MERGE_CANCELLED: "transition_id region.region_id",
+    EventKind.LEASE_GRANTED: "holder address era lease_ttl_ms lease_until_ms incarnation",
+    EventKind.LEASE_RENEWED: "holder era lease_ttl_ms lease_until_ms",
+    EventKind.LEASE_RELEASED: "holder era",
+    EventKind.LEASE_SEALED: "era id_frontier tso_frontier",
+    EventKind.HANDOFF_CONFIRMED: "holder era id_frontier tso_frontier",
+    EventKind.HANDOFF_CLOSED: "holder era",
+    EventKind.HANDOFF_REATTACHED: "holder era",
 }
 """The protobuf field for each field of an event class, in the order of the class's fields."""
 
@@ -359,7 +328,7 @@ class _Field:
 
 def _fields_of(event: type) -> tuple[_Field, ...]:
     found = []
-    for field, path in zip(fields(event), _PB_FIELDS[event].split(), strict=True):
+    for field, path in zip(fields(event), _PB_FIELDS[EVENT_KINDS[event]].split(), strict=True):
         owner, _, pb_name = path.rpartition(".")
         found.append(_Field(field.name, owner, pb_name, *_CONVERSIONS.get(path, (None, None))))
     return tuple(found)
@@ -386,6 +355,13 @@ def event_from_pb(message: root_pb2.RootEvent) -> RootEvent:
         checked_text(getattr(message, name), name)
     found: RootEvent = event(*(field.read(message) for field in _FIELDS[event]))
     return found
+
+
+def events_from_pb(messages: Sequence[root_pb2.RootEvent]) -> list[RootEvent]:
+    """Decode the events of one batch. Raises UsageError."""
+    if not 0 < len(messages) <= EVENTS_PER_BATCH_MAX:
+        raise UsageError(f"a batch has 1 to {EVENTS_PER_BATCH_MAX} events, not {len(messages)}")
+    return [event_from_pb(message) for message in messages]
 
 
 def record_to_pb(record: RootRecord) -> root_pb2.RootEvent:

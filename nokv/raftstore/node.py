@@ -168,7 +168,7 @@ class StoreNode:
         self._on_fatal = on_fatal
         self._failpoint = failpoint
         self._stopped = False
-        self._mode = ""
+        self.mode = ""
         self._tasks = ports.tasks(f"nokv-store-{config.store_id}", self._fail)
         self._scale = timeout_scale(config.tick_interval_s, config.election_ticks)
         self._peers = ports.peers(timeout_s=PEER_CALL_S * self._scale, tls=config.tls)

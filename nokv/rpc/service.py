@@ -1,15 +1,44 @@
-"""The gRPC health and reflection services, which every NoKV server offers."""
+"""What the gRPC services of all NoKV servers have in common: health, reflection, and the reporting of errors."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, NoReturn, TypeVar
 
 from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2, reflection_pb2_grpc
 
-__all__ = ["add_common_services"]
+from nokv.errors import NoKVError
+
+__all__ = ["add_common_services", "reports_errors"]
+
+_S = TypeVar("_S", bound=type)
+_Unary = Callable[[Any, Any, Any], Awaitable[object]]
+
+
+def reports_errors(abort: Callable[[Any, NoKVError], Awaitable[NoReturn]]) -> Callable[[_S], _S]:
+    """Decorate a servicer, so that a NoKVError of a unary method ends its call with `abort(context, error)`."""
+
+    def guarded(handler: _Unary) -> _Unary:
+        @functools.wraps(handler)
+        async def call(servicer: object, request: object, context: object) -> object:
+            try:
+                return await handler(servicer, request, context)
+            except NoKVError as error:
+                await abort(context, error)
+
+        return call
+
+    def decorate(servicer: _S) -> _S:
+        for name, handler in list(vars(servicer).items()):
+            if name[0].isupper() and inspect.iscoroutinefunction(handler):
+                setattr(servicer, name, guarded(handler))
+        return servicer
+
+    return decorate
 
 
 async def add_common_services(server: Any, *names: str, files: Sequence[bytes] = ()) -> None:

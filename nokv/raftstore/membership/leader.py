@@ -53,7 +53,7 @@ class MemberChanges:
         self._publishing = publishing
         self._region_locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by region
 
-    def turn(self, region_id: int) -> asyncio.Lock:
+    def lock(self, region_id: int) -> asyncio.Lock:
         """Return the lock to hold during a change of the region, so that the next change is planned on its result."""
         return self._region_locks.setdefault(region_id, asyncio.Lock())
 
@@ -92,7 +92,7 @@ class MemberChanges:
         operator made the change first.
         """
         region_id, store_id, peer_id = operation.region_id, operation.target_store, operation.target_peer_id
-        async with self.turn(region_id):
+        async with self.lock(region_id):
             peer = self._store.router.hosted(region_id).region.peer_on(store_id)
             match operation.kind:
                 case "add-learner" if peer is None:

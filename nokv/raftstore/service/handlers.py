@@ -13,7 +13,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
@@ -52,6 +52,7 @@ from nokv.rpc.latencies import REQUESTS
 from nokv.rpc.regions import peer_from_pb, region_from_pb, region_to_pb
 from nokv.rpc.release import formats_on, own_release
 from nokv.rpc.roles import Role
+from nokv.rpc.service import reports_errors
 
 if TYPE_CHECKING:
     from nokv.engine.handles import Snapshot
@@ -72,7 +73,6 @@ UPLOAD_BYTES_MAX = 80 << 20
 LAST_READ = "nokv-last-read"
 """The trailer that holds the id of a stream's last request. Requests with a greater id never reached the store."""
 PIECES = (("nokv-pieces", "1"),)  # clients of 0.2.0 and 0.3.0 send a large group in pieces only if they see this
-"""Tells a client that it may send a large group in pieces."""
 CHUNK_BYTES = 1 << 20
 logger = logging.getLogger("nokv.raftstore")
 MEASURE_S_MAX = 60.0
@@ -86,6 +86,18 @@ _SLOW = tuple(f"the request {path}" for path in _PATHS)
 _Submit = Callable[[RegionCommands, Outbox], None]
 
 
+async def abort(context: Any, error: NoKVError) -> NoReturn:
+    """End the call with the error's status code. The error's name and the leader's address are sent as trailers."""
+    name, status = store_error_form(error)
+    trailers = [("nokv-error", name)]
+    if isinstance(error, NotLeader) and error.address:
+        trailers.append(("nokv-leader", error.address))
+    details = str(error) + (f" ({error.hint})" if error.hint else "")
+    await context.abort(grpc.StatusCode[status], details, tuple(trailers))
+    raise AssertionError("abort returned")
+
+
+@reports_errors(abort)
 class KvService(kv_pb2_grpc.KvServicer):
     """The Kv service. `stores` is used to pass a request on to another store."""
 
@@ -133,39 +145,30 @@ class KvService(kv_pb2_grpc.KvServicer):
 
         This trusts only the stored lock, not the caller's account of it.
         """
-        try:
-            if self._finish_lock is None:
-                raise NotSupported("this store cannot finish transactions for a reader")
-            self._store.timestamps.check_read(request.read_ts, 0)
-            views = (peer.applier.view for peer in self._store.hosted() if peer.region.contains(request.key))
-            record = next(views, self._store.db).family(FAMILY_LOCK).get(lock_key(request.key))
-            if record is None or (lock := decode_lock(record)).start_ts != request.start_ts:
-                return kv_pb2.ClearLockResponse()
-            return kv_pb2.ClearLockResponse(min_commit_ts=await self._finish_lock(request.key, lock, request.read_ts))
-        except NoKVError as error:
-            await abort(context, error)
+        if self._finish_lock is None:
+            raise NotSupported("this store cannot finish transactions for a reader")
+        self._store.timestamps.check_read(request.read_ts, 0)
+        views = (peer.applier.view for peer in self._store.hosted() if peer.region.contains(request.key))
+        record = next(views, self._store.db).family(FAMILY_LOCK).get(lock_key(request.key))
+        if record is None or (lock := decode_lock(record)).start_ts != request.start_ts:
+            return kv_pb2.ClearLockResponse()
+        return kv_pb2.ClearLockResponse(min_commit_ts=await self._finish_lock(request.key, lock, request.read_ts))
 
     async def Compact(self, request: kv_pb2.CompactRequest, context: Any) -> kv_pb2.CompactResponse:
-        try:
-            if request.end_key and request.start_key >= request.end_key:
-                raise UsageError("the range to compact is empty")
-            await compact(self._store, request.start_key, request.end_key)
-        except NoKVError as error:
-            await abort(context, error)
+        if request.end_key and request.start_key >= request.end_key:
+            raise UsageError("the range to compact is empty")
+        await compact(self._store, request.start_key, request.end_key)
         return kv_pb2.CompactResponse()
 
     async def HandOver(self, request: kv_pb2.HandOverRequest, context: Any) -> kv_pb2.HandOverResponse:
         store = self._store
-        try:
-            if request.from_store_id == store.store_id:
-                hand_over_all(store, {request.to_store_id}, "a client cannot reach this store")
-            elif request.to_store_id == store.store_id and (address := store.address_of(request.from_store_id)):
-                if self._stores is not None:
-                    await self._stores.hand_over(address, request)
-            else:
-                raise PreconditionFailed(f"store {store.store_id} cannot pass this on to store {request.from_store_id}")
-        except NoKVError as error:
-            await abort(context, error)
+        if request.from_store_id == store.store_id:
+            hand_over_all(store, {request.to_store_id}, "a client cannot reach this store")
+        elif request.to_store_id == store.store_id and (address := store.address_of(request.from_store_id)):
+            if self._stores is not None:
+                await self._stores.hand_over(address, request)
+        else:
+            raise PreconditionFailed(f"store {store.store_id} cannot pass this on to store {request.from_store_id}")
         return kv_pb2.HandOverResponse()
 
     async def Batch(self, request_iterator: AsyncIterator[_Batch], context: Any) -> AsyncIterator[bytes]:
@@ -293,97 +296,78 @@ class _Uploads:
             self._bytes -= sum(map(len, self.begun.pop(number, ())))
 
 
-async def abort(context: Any, error: NoKVError) -> NoReturn:
-    """End the call with the error's status code. The error's name and the leader's address are sent as trailers."""
-    name, status = store_error_form(error)
-    trailers = [("nokv-error", name)]
-    if isinstance(error, NotLeader) and error.address:
-        trailers.append(("nokv-leader", error.address))
-    details = str(error) + (f" ({error.hint})" if error.hint else "")
-    await context.abort(grpc.StatusCode[status], details, tuple(trailers))
-    raise AssertionError("abort returned")
-
-
 def _timeout_s(context: Any) -> float:
     """Return the timeout in seconds for a change of a region, limited by the call's deadline."""
     remaining: float | None = context.time_remaining()
     return CHANGE_TIMEOUT_S if remaining is None else min(remaining, CHANGE_TIMEOUT_S)
 
 
+def _timeout_ms(context: Any) -> int:
+    """Return the time for the proposal of such a change, which leaves some for the answer."""
+    return max(int(_timeout_s(context) * 900), 1)
+
+
+def _membership(region: Region) -> admin_pb2.MembershipResponse:
+    return admin_pb2.MembershipResponse(region=region_to_pb(region))
+
+
 class AdminNode(Protocol):
     """The parts of a store's process that the Admin service uses."""
 
-    @property
-    def store(self) -> RegionStore: ...
-    @property
-    def link(self) -> ControlLink: ...
-    @property
-    def changes(self) -> MemberChanges: ...
-    @property
-    def splitter(self) -> Splitter: ...
-    @property
-    def merger(self) -> Merger: ...
-    @property
-    def files(self) -> Files: ...
-    @property
-    def tls(self) -> Tls | None: ...
-    @property
-    def mode(self) -> str: ...
+    store: RegionStore
+    link: ControlLink
+    changes: MemberChanges
+    splitter: Splitter
+    merger: Merger
+    files: Files
+    tls: Tls | None
+    mode: str
+
     async def in_thread(self, work: Callable[[], T]) -> T: ...
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float, otherwise: str) -> None: ...
 
 
+@reports_errors(abort)
 class AdminService(admin_pb2_grpc.AdminServicer):
     def __init__(self, node: AdminNode) -> None:
         self._node = node
+        self._store = node.store
         self._stages = StageClock(node.store)
         self._measures: asyncio.TimerHandle | None = None
 
-    @property
-    def _store(self) -> RegionStore:
-        return self._node.store
-
     # -- membership ---------------------------------------------------------------------------------------------------
+    # A change holds the region's lock, so that a concurrent one is planned on its result.
     async def AddPeer(self, request: admin_pb2.AddPeerRequest, context: Any) -> admin_pb2.MembershipResponse:
-        async def work() -> Region:
-            peer = peer_from_pb(request.peer)
-            if peer.role is not PeerRole.LEARNER:
-                raise PreconditionFailed(
-                    "a peer joins as a learner, and is promoted when it has the data (a new voter without data would "
-                    "count for the quorum)",
-                    hint="add it as a learner, then promote it",
-                )
-            return await self._node.changes.add(request.region_id, peer, request.store_address, _timeout_s(context))
-
-        return await self._serialized(work, request.region_id, context)
+        changes, peer = self._node.changes, peer_from_pb(request.peer)
+        if peer.role is not PeerRole.LEARNER:
+            raise PreconditionFailed(
+                "a peer joins as a learner, and is promoted when it has the data (a new voter without data would "
+                "count for the quorum)",
+                hint="add it as a learner, then promote it",
+            )
+        async with changes.lock(request.region_id):
+            return _membership(await changes.add(request.region_id, peer, request.store_address, _timeout_s(context)))
 
     async def PromotePeer(self, request: admin_pb2.PromotePeerRequest, context: Any) -> admin_pb2.MembershipResponse:
-        async def work() -> Region:
-            return await self._node.changes.promote(request.region_id, request.peer_id, _timeout_s(context))
-
-        return await self._serialized(work, request.region_id, context)
+        async with (changes := self._node.changes).lock(request.region_id):
+            return _membership(await changes.promote(request.region_id, request.peer_id, _timeout_s(context)))
 
     async def RemovePeer(self, request: admin_pb2.RemovePeerRequest, context: Any) -> admin_pb2.MembershipResponse:
-        async def work() -> Region:
-            return await self._node.changes.remove(request.region_id, request.peer_id, _timeout_s(context))
-
-        return await self._serialized(work, request.region_id, context)
+        async with (changes := self._node.changes).lock(request.region_id):
+            return _membership(await changes.remove(request.region_id, request.peer_id, _timeout_s(context)))
 
     async def TransferLeader(
         self, request: admin_pb2.TransferLeaderRequest, context: Any
     ) -> admin_pb2.MembershipResponse:
-        async def work() -> Region:
-            timeout_s, transfer = _timeout_s(context), self._store.topology.transfer_leader
-            await self._node.changes.heard(lambda: transfer(request.region_id, request.peer_id), timeout_s)
-            peer = self._store.router.hosted(request.region_id)
-            await self._node.wait_until(
-                lambda: peer.leader is not None and peer.leader.peer_id == request.peer_id,
-                timeout_s * 0.9,
-                f"peer {request.peer_id} did not become the leader of region {request.region_id}",
-            )
-            return peer.region
-
-        return await self._membership(work, context)
+        timeout_s, transfer = _timeout_s(context), self._store.topology.transfer_leader
+        await self._node.changes.heard(lambda: transfer(request.region_id, request.peer_id), timeout_s)
+        peer = self._store.router.hosted(request.region_id)
+        await self._node.wait_until(
+            lambda: peer.leader is not None and peer.leader.peer_id == request.peer_id,
+            timeout_s * 0.9,
+            f"peer {request.peer_id} did not become the leader of region {request.region_id}",
+        )
+        return _membership(peer.region)
 
     async def DrainStore(self, request: admin_pb2.DrainStoreRequest, context: Any) -> admin_pb2.DrainStoreResponse:
         store = self._store
@@ -395,48 +379,20 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         )
 
     async def SplitRegion(self, request: admin_pb2.SplitRegionRequest, context: Any) -> admin_pb2.SplitRegionResponse:
-        children: list[Region] = []
-
-        async def work() -> Region:
-            timeout_ms = max(int(_timeout_s(context) * 900), 1)
-            region, child = await self._node.splitter.split(request.region_id, request.key, timeout_ms)
-            children.append(child)
-            return region
-
-        done = await self._serialized(work, request.region_id, context)
-        return admin_pb2.SplitRegionResponse(region=done.region, child=region_to_pb(children[0]))
+        async with self._node.changes.lock(request.region_id):
+            region, child = await self._node.splitter.split(request.region_id, request.key, _timeout_ms(context))
+        return admin_pb2.SplitRegionResponse(region=region_to_pb(region), child=region_to_pb(child))
 
     async def MergeRegions(self, request: admin_pb2.MergeRegionsRequest, context: Any) -> admin_pb2.MembershipResponse:
-        def work() -> Awaitable[Region]:
-            timeout_ms = max(int(_timeout_s(context) * 900), 1)
-            return self._node.merger.merge(request.target_id, request.source_id, timeout_ms)
-
-        return await self._serialized(work, request.target_id, context)
-
-    async def _serialized(
-        self, work: Callable[[], Awaitable[Region]], region_id: int, context: Any
-    ) -> admin_pb2.MembershipResponse:
-        """Run a change under the region's lock, so that a concurrent change is planned on the result of this one."""
-        async with self._node.changes.turn(region_id):
-            return await self._membership(work, context)
-
-    async def _membership(self, work: Callable[[], Awaitable[Region]], context: Any) -> admin_pb2.MembershipResponse:
-        try:
-            region = await work()
-        except (NoKVError, ValueError) as error:
-            await abort(context, error if isinstance(error, NoKVError) else UsageError(str(error)))
-        return admin_pb2.MembershipResponse(region=region_to_pb(region))
+        async with self._node.changes.lock(request.target_id):
+            region = await self._node.merger.merge(request.target_id, request.source_id, _timeout_ms(context))
+        return _membership(region)
 
     async def PrepareTarget(
         self, request: admin_pb2.PrepareTargetRequest, context: Any
     ) -> admin_pb2.PrepareTargetResponse:
-        try:
-            addresses = {store.store_id: store.address for store in request.stores}
-            self._store.uninitialized.prepare_target(
-                region_from_pb(request.region), peer_from_pb(request.peer), addresses
-            )
-        except (NoKVError, ValueError) as error:
-            await abort(context, error if isinstance(error, NoKVError) else UsageError(str(error)))
+        addresses = {store.store_id: store.address for store in request.stores}
+        self._store.uninitialized.prepare_target(region_from_pb(request.region), peer_from_pb(request.peer), addresses)
         return admin_pb2.PrepareTargetResponse()
 
     # -- inspection ---------------------------------------------------------------------------------------------------
@@ -483,24 +439,21 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def RegionDigest(
         self, request: admin_pb2.RegionDigestRequest, context: Any
     ) -> admin_pb2.RegionDigestResponse:
+        peer = self._store.router.hosted(request.region_id)
+        timeout_s = (request.timeout_ms or 10_000) / 1000
+        if request.at_index:
+            region, applied, view = await self._view_at_index(peer, request.at_index, timeout_s)
+        else:
+            await self._node.wait_until(
+                lambda: peer.applied.index >= request.at_least_applied_index,
+                timeout_s,
+                f"region {request.region_id} has not applied index {request.at_least_applied_index}",
+            )
+            region, applied, view = peer.region, peer.applied, self._store.db.snapshot()
         try:
-            peer = self._store.router.hosted(request.region_id)
-            timeout_s = (request.timeout_ms or 10_000) / 1000
-            if request.at_index:
-                region, applied, view = await self._view_at_index(peer, request.at_index, timeout_s)
-            else:
-                await self._node.wait_until(
-                    lambda: peer.applied.index >= request.at_least_applied_index,
-                    timeout_s,
-                    f"region {request.region_id} has not applied index {request.at_least_applied_index}",
-                )
-                region, applied, view = peer.region, peer.applied, self._store.db.snapshot()
-            try:
-                digest = await self._node.in_thread(lambda: region_digest(view, region, applied.max_ts))
-            finally:
-                view.close()
-        except NoKVError as error:
-            await abort(context, error)
+            digest = await self._node.in_thread(lambda: region_digest(view, region, applied.max_ts))
+        finally:
+            view.close()
         return admin_pb2.RegionDigestResponse(
             digest=digest.digest, keys=digest.keys, bytes=digest.bytes, applied_index=applied.index
         )
@@ -523,32 +476,20 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             raise DeadlineExceeded(f"region {peer.region_id} has not come to entry {index}") from None
 
     async def Expiries(self, request: admin_pb2.ExpiriesRequest, context: Any) -> admin_pb2.ExpiriesResponse:
-        try:
-            region = self._store.router.hosted(request.region_id).region
-            low = max(request.start_key, region.start_key)
-            high = min(filter(None, (request.end_key, region.end_key)), default=b"")
-            await self._read_at(region, low, request.read_ts)
-            found, next_key = await self._node.in_thread(
-                lambda: expiries(self._store.db, low, high, request.read_ts or TS_MAX)
-            )
-        except NoKVError as error:
-            await abort(context, error)
+        _, low, high = await self._readable(request)
+        found, next_key = await self._node.in_thread(
+            lambda: expiries(self._store.db, low, high, request.read_ts or TS_MAX)
+        )
         return admin_pb2.ExpiriesResponse(
-            found=[admin_pb2.Expiry(key=key, expires_at_ms=moment) for key, moment in found], next_key=next_key
+            found=[admin_pb2.Expiry(key=key, expires_at_ms=at_ms) for key, at_ms in found], next_key=next_key
         )
 
     async def Changes(self, request: admin_pb2.ChangesRequest, context: Any) -> admin_pb2.ChangesResponse:
-        try:
-            region = self._store.router.hosted(request.region_id).region
-            low = max(request.start_key, region.start_key)
-            high = min(filter(None, (request.end_key, region.end_key)), default=b"")
-            await self._read_at(region, low, request.read_ts)
-            bounds = region.start_key, region.end_key
-            found = await self._node.in_thread(
-                lambda: changes(self._store.db, bounds, low, high, request.after_ts, request.read_ts)
-            )
-        except NoKVError as error:
-            await abort(context, error)
+        region, low, high = await self._readable(request)
+        bounds = region.start_key, region.end_key
+        found = await self._node.in_thread(
+            lambda: changes(self._store.db, bounds, low, high, request.after_ts, request.read_ts)
+        )
         listed = [
             admin_pb2.KeyChange(commit_ts=ts, key=key, value=value, range_end=end)
             for ts, key, value, end in found.found
@@ -556,17 +497,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return admin_pb2.ChangesResponse(found=listed, next_key=found.next_key, locked=found.locked)
 
     async def ExplainGet(self, request: admin_pb2.ExplainGetRequest, context: Any) -> admin_pb2.ExplainGetResponse:
-        try:
-            return await explain_get(self._store, request.region_id, request.key)
-        except NoKVError as error:
-            await abort(context, error)
+        return await explain_get(self._store, request.region_id, request.key)
 
     async def Measure(self, request: admin_pb2.MeasureRequest, context: Any) -> admin_pb2.MeasureResponse:
         if request.for_ms:
-            try:
-                self._stages.start()
-            except NoKVError as error:
-                await abort(context, error)
+            self._stages.start()
             for_s = min(request.for_ms / 1000, MEASURE_S_MAX)
             self._measures = asyncio.get_running_loop().call_later(for_s, self._stages.stop)
             return admin_pb2.MeasureResponse()
@@ -583,8 +518,12 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             )
         return found
 
-    async def _read_at(self, region: Region, key: bytes, read_ts: int) -> None:
-        """Wait until this leader has applied all that a reader at `read_ts` sees, and nothing else can commit there."""
+    async def _readable(
+        self, request: admin_pb2.ExpiriesRequest | admin_pb2.ChangesRequest
+    ) -> tuple[Region, bytes, bytes]:
+        """Return the region and its part of the range, once nothing more can commit there at or below `read_ts`."""
+        region = self._store.router.hosted(request.region_id).region
+        low = max(request.start_key, region.start_key)
         read: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def reply(_request: KvRequest, error: NoKVError | None, _results: bytes, _commit_ts: int) -> None:
@@ -595,10 +534,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             else:
                 read.set_result(None)
 
-        group = commands_for(region, self._store.store_id, pack_gets([key]))
-        group.read_ts, group.answer_bytes_max = read_ts, 1
+        group = commands_for(region, self._store.store_id, pack_gets([low]))
+        group.read_ts, group.answer_bytes_max = request.read_ts, 1
         self._store.submit(group, reply)
         await read
+        return region, low, min(filter(None, (request.end_key, region.end_key)), default=b"")
 
     async def ExecutionStatus(
         self, request: admin_pb2.ExecutionStatusRequest, context: Any

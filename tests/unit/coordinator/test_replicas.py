@@ -356,23 +356,6 @@ def test_a_store_that_has_left_in_the_truth_is_emptied_too() -> None:
     assert all(region.peer_on(1) is None for region in world.regions())
 
 
-def test_a_store_of_an_earlier_release_keeps_its_regions_as_they_are() -> None:
-    world = World(random.Random(3))
-    for _ in range(4):
-        world.join()
-    world.bootstrap(10, 60 * MB)
-    asked: list[Operation] = []
-    while not asked:
-        world.second()
-        assert world.now < 20
-        asked = [one for one in world.scheduler.pending if one.kind == "add-learner" and one.source_store == 1]
-    now_ns = world.now * 1_000_000_000
-    world.scheduler.outcomes_reported([OperationOutcome(one.operation_id, "unknown") for one in asked], now_ns)
-    for second in range(1, 60):
-        later = world.scheduler.operations_for(1, world.view, now_ns + second * 1_000_000_000, 0)
-        assert all(one.kind == "transfer-leader" for one in later)
-
-
 @pytest.mark.parametrize(
     ("members", "stores", "step"),
     [
