@@ -186,11 +186,6 @@ class StoreContext:
     def hosted(self) -> list[StorePeer]:
         return [peer for peer in self.router if peer.hosted]
 
-    def unknown_stores(self) -> set[int]:
-        """Return the stores that share a region with this one and whose address is not known."""
-        stores = {member.store_id for peer in self.hosted() for member in peer.region.peers}
-        return {store_id for store_id in stores if not self.address_of(store_id)}
-
     def node_of(self, region_id: int, peer_id: int) -> int | None:
         """Return the id of the store that hosts this member of a region, or None if it is not a known member."""
         peer = self.router.find(region_id)

@@ -49,7 +49,7 @@ from nokv.raftstore.membership.stale_peers import StalePeerChecker
 from nokv.raftstore.merge.leader import Merger
 from nokv.raftstore.merge.small import Replica, SmallRegions
 from nokv.raftstore.peer_stores import PeerStores
-from nokv.raftstore.ports import ControlPort, IdentityPort, IdsPort
+from nokv.raftstore.ports import ControlPort
 from nokv.raftstore.service.handlers import AdminService, KvService
 from nokv.raftstore.split.leader import Splitter
 from nokv.raftstore.split.sizes import region_size
@@ -138,12 +138,22 @@ class StorePorts:
 
 
 class StoreNode:
-    """Runs one store. `control` is the coordinator port, or None to run without a control plane, as tests do."""
+    """Runs one store. `start` creates the parts that are declared here."""
+
+    db: DB
+    store: RegionStore
+    transport: RaftTransport
+    host: MultiRaftHost
+    stale_peers: StalePeerChecker
+    link: ControlLink
+    changes: MemberChanges
+    splitter: Splitter
+    merger: Merger
 
     def __init__(
         self,
         config: StoreConfig,
-        control: ControlPort | None = None,
+        control: ControlPort,
         *,
         files: Files | None = None,
         clock: Clock | None = None,
@@ -172,68 +182,8 @@ class StoreNode:
         self._tasks = ports.tasks(f"nokv-store-{config.store_id}", self._fail)
         self._scale = timeout_scale(config.tick_interval_s, config.election_ticks)
         self._peers = ports.peers(timeout_s=PEER_CALL_S * self._scale, tls=config.tls)
-        # `start` creates these, in this order.
-        self._db: DB | None = None
-        self._server: Server | None = None
-        self._store: RegionStore | None = None
-        self._transport: RaftTransport | None = None
-        self._host: MultiRaftHost | None = None
-        self._stale_peers: StalePeerChecker | None = None
-        self._changes: MemberChanges | None = None
-        self._link: ControlLink | None = None
         self._upkeep: Upkeep | None = None
-        self._splitter: Splitter | None = None
-        self._merger: Merger | None = None
-
-    # -- accessors ----------------------------------------------------------------------------------------------------
-    @property
-    def store(self) -> RegionStore:
-        assert self._store is not None
-        return self._store
-
-    @property
-    def host(self) -> MultiRaftHost:
-        assert self._host is not None
-        return self._host
-
-    @property
-    def db(self) -> DB:
-        assert self._db is not None
-        return self._db
-
-    @property
-    def transport(self) -> RaftTransport:
-        assert self._transport is not None
-        return self._transport
-
-    @property
-    def stale_peers(self) -> StalePeerChecker:
-        assert self._stale_peers is not None
-        return self._stale_peers
-
-    @property
-    def link(self) -> ControlLink:
-        assert self._link is not None
-        return self._link
-
-    @property
-    def merger(self) -> Merger:
-        assert self._merger is not None
-        return self._merger
-
-    @property
-    def changes(self) -> MemberChanges:
-        assert self._changes is not None
-        return self._changes
-
-    @property
-    def splitter(self) -> Splitter:
-        assert self._splitter is not None
-        return self._splitter
-
-    @property
-    def mode(self) -> str:
-        return self._mode
+        self._closing = contextlib.AsyncExitStack()  # what `stop` undoes, the latest first
 
     def regions(self) -> list[Region]:
         """Return the descriptors of the regions that this store hosts."""
@@ -266,7 +216,7 @@ class StoreNode:
                 "snapshots_exported": store.snapshots.exports,
                 "snapshots_installed": store.snapshots.installs,
                 "rejected_entries": sum(peer.applier.rejected_entries for peer in store.router),
-                "control_failures": self.link.failures,
+                "control_failures": self.link.heartbeats.failures,
                 "incarnation": self.link.incarnation,
                 "replicas_lost": len(store.lost),
             },
@@ -292,26 +242,16 @@ class StoreNode:
             raise
 
     async def _start(self) -> None:
+        self._closing.push_async_callback(self.control.close)
         record = self._mode_gate()
         raftlog = self._open_directory()
-        await self._listen()
+        server = self._ports.server(MESSAGE_BYTES_MAX, self.cluster)
+        self._closing.push_async_callback(server.stop, STOP_GRACE_S)
+        self.address = bind(server, self.config.address, self.config.tls, self.config.advertise_address)
         self._make_store(raftlog)
-        if self.control is not None:
-            self.link.connect(
-                self.control,
-                self._peers,
-                self.stale_peers,
-                interval_s=self.config.heartbeat_interval_s,
-                lease_clock=self._ports.lease_clock,
-                new_token=lambda: f"{self._rng.getrandbits(64):016x}",
-                refused=self._refused,
-            )
-        self._merger = Merger(self.store, self._peers, self.link.publishing)
-        ids = self.control if isinstance(self.control, IdsPort) else None
-        self._changes = MemberChanges(self.store, self._peers, ids, self.link.publishing)
-        self._splitter = Splitter(self.store, self._tasks, ids, self.link.publishing)
-        await self.link.register()
-        await self._serve()
+        self._connect()
+        await self.link.registrar.begin()
+        await self._serve(server)
         self._start_loops()
         self._become_cluster(record)
         self.store.topology.publish_bootstrap()
@@ -344,12 +284,12 @@ class StoreNode:
                 f"{config.workdir} belongs to store {record.store_id}, not to store {config.store_id}",
                 hint=f"use --store-id {record.store_id}, or another directory",
             )
-        self._mode = record.mode
+        self.mode = record.mode
         return record
 
     def _open_directory(self) -> RaftLog:
         config = self.config
-        db = self._db = nokv.open(
+        db = self.db = nokv.open(
             config.workdir,
             mode=CLUSTER,
             files=self.files,
@@ -357,11 +297,10 @@ class StoreNode:
             wal_retainers=("raft",),
             **config.engine_options,
         )
+        self._closing.callback(db.close)
+        self._closing.callback(self._stopped_cleanly)
+        self._closing.push_async_callback(self._tasks.join_thread)
         return RaftLog.open(db._wal)
-
-    async def _listen(self) -> None:
-        server = self._server = self._ports.server(MESSAGE_BYTES_MAX, self.cluster)
-        self.address = bind(server, self.config.address, self.config.tls, self.config.advertise_address)
 
     def _make_store(self, raftlog: RaftLog) -> None:
         """Create the store with its transport and Raft host, and start the replicas that need no control plane."""
@@ -369,7 +308,7 @@ class StoreNode:
         options = config.options or StoreOptions(
             election_ticks=config.election_ticks, heartbeat_ticks=config.heartbeat_ticks
         )
-        store = self._store = RegionStore(
+        store = self.store = RegionStore(
             config.store_id,
             self.address,
             self.db,
@@ -388,18 +327,15 @@ class StoreNode:
             if config.read_lease
             else 0,
         )
-        link = self._link = ControlLink(
-            store, self.cluster, self.operations, config.labels, lambda: self._mode, self._ports.cpu_clock
-        )
-        transport = self._transport = self._ports.transport(
+        transport = self.transport = self._ports.transport(
             config.store_id,
             lambda number: store.address_of(number) or None,
             options=TransportOptions(snapshot_bytes_per_s=config.snapshot_bytes_per_s).scaled(self._scale),
             tls=config.tls,
-            identity=lambda: (self.cluster.value, link.incarnation),
+            identity=lambda: (self.cluster.value, self.link.incarnation),
             accepts=self._accepts,
         )
-        host = self._host = MultiRaftHost(
+        host = self.host = MultiRaftHost(
             raftlog,
             transport,
             loop,
@@ -412,18 +348,41 @@ class StoreNode:
             lease_clock=self._ports.lease_clock,
             shared_checks=True,
         )
+        self._closing.push_async_callback(transport.close)
         transport.attach(host, store.snapshots)
         store.attach(host)
-        store.open(trusted=not isinstance(self.control, IdentityPort))
-        self._stale_peers = StalePeerChecker(store, self._peers, self._tasks)
+        self._closing.callback(store.close)
+        self._closing.callback(host.stop)
+        store.open(trusted=False)
+        self.stale_peers = StalePeerChecker(store, self._peers, self._tasks)
+        store.uninitialized.on_unknown_peer = self.stale_peers.on_unknown_peer
         store.other_stores.on_address = lambda number: transport.set_peer(number, None)
         store.other_stores.learn_addresses(config.store_addresses)
-        self._upkeep = Upkeep(store, self._stale_peers, self._tasks, config.tick_interval_s)
+        self._upkeep = Upkeep(store, self.stale_peers, self._tasks, config.tick_interval_s)
 
-    async def _serve(self) -> None:
+    def _connect(self) -> None:
+        """Create the parts that talk to the coordinators."""
+        store, control = self.store, self.control
+        link = self.link = ControlLink(
+            store,
+            control,
+            self._peers,
+            self.cluster,
+            self.operations,
+            labels=self.config.labels,
+            interval_s=self.config.heartbeat_interval_s,
+            mode=lambda: self.mode,
+            cpu_clock=self._ports.cpu_clock,
+            lease_clock=self._ports.lease_clock,
+            new_token=lambda: f"{self._rng.getrandbits(64):016x}",
+            refused=self._refused,
+        )
+        self.merger = Merger(store, self._peers, link.publishing)
+        self.changes = MemberChanges(store, self._peers, control, link.publishing)
+        self.splitter = Splitter(store, self._tasks, control, link.publishing)
+
+    async def _serve(self, server: Server) -> None:
         """Register the services, start answering on the listening port, and start the Raft host."""
-        server = self._server
-        assert server is not None
         self.transport.register(server)
         KvService(self.store, self._peers, self._ports.finish_lock).register(server)
         admin_pb2_grpc.add_AdminServicer_to_server(AdminService(self), server)
@@ -436,15 +395,13 @@ class StoreNode:
     def _start_loops(self) -> None:
         assert self._upkeep is not None
         self._tasks.loop(self._upkeep.run())
-        if self.store.gate is not None:
-            self._tasks.loop(self.store.gate.run())
         self.link.start(self._tasks, self.transport)
         if self._ports.finish_lock is not None:
             self._tasks.loop(self._reap_locks(self._ports.finish_lock))
         self.store.cleanup.forward = self._forward
-        if self.store.options.merge_after_s and self.link.publishing is not None:
+        if self.store.options.merge_after_s:
             self._tasks.loop(self._merge_small())
-        if self.store.options.split_above_bytes and self.link.publishing is not None:
+        if self.store.options.split_above_bytes:
             self._tasks.loop(self.splitter.split_large(self.store.options.split_above_bytes))
         if self.store.options.split_above_ops:
             self._tasks.loop(self.splitter.split_busy(self.store.options.split_above_ops))
@@ -483,7 +440,7 @@ class StoreNode:
             check_transition(record.mode, CLUSTER)
             cluster = ModeRecord(CLUSTER, record.store_id, record.region_id, record.peer_id)
             write_mode(self.config.workdir, cluster, self.files)
-        self._mode = CLUSTER
+        self.mode = CLUSTER
 
     # -- stop ---------------------------------------------------------------------------------------------------------
     async def stop(self) -> None:
@@ -498,29 +455,15 @@ class StoreNode:
             self._upkeep.stop()
         self.ready.clear()
         await self._tasks.stop()
-        if self._host is not None:
-            self._host.stop()
-        if self._store is not None and self._host is not None:
-            self._store.close()
-        if self._transport is not None:
-            await self._transport.close()
-        if self._server is not None:
-            await self._server.stop(STOP_GRACE_S)
-        if self.control is not None:
-            with contextlib.suppress(NoKVError):
-                await self.control.close()
-        await self._tasks.join_thread()
-        if self._db is not None:
-            self._close_directory(self._db)
+        await self._closing.aclose()
 
-    def _close_directory(self, db: DB) -> None:
-        if self._link is not None and self.failure is None:
+    def _stopped_cleanly(self) -> None:
+        """Record a clean stop. This is the last write to the directory."""
+        if self.failure is None and hasattr(self, "link"):
             with contextlib.suppress(NoKVError):
-                self._link.stopped()
-        if self.failure is None and (self._host is None or self._host.failure is None):
-            with contextlib.suppress(NoKVError):
-                db.flush()  # the next start then has little to replay
-        db.close()
+                self.link.claim.stopped()
+                if self.host.failure is None:
+                    self.db.flush()  # the next start then has little to replay
 
     async def _hand_over(self) -> None:
         """Transfer all leaderships to other stores before stopping, so that clients do not wait for an election."""
@@ -570,8 +513,7 @@ class StoreNode:
             return False
         self.failure = error
         self.ready.clear()
-        if self._host is not None:
-            self._host.stop()
+        self.host.stop()
         return True
 
     # -- while it serves ----------------------------------------------------------------------------------------------

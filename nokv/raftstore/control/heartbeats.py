@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from nokv.control import StoreReport
 from nokv.errors import MemberRefused, NoKVError
 from nokv.raftstore.control.reporting import LeaderReports
-from nokv.raftstore.ports import CONTROL_TIMEOUT_S, ControlPort, FencePort, IdentityPort, ViewsPort
+from nokv.raftstore.ports import CONTROL_TIMEOUT_S, ControlPort
 from nokv.region import Store
 from nokv.timestamps import compose
 
@@ -58,7 +58,6 @@ class Heartbeats:
         self.last_error = ""
         self._store = store
         self._control = control
-        self._truth = control if isinstance(control, IdentityPort) else None
         self._operations = operations
         self._interval_s = interval_s
         self._allowed = allowed
@@ -67,7 +66,6 @@ class Heartbeats:
         self._leader_reports = LeaderReports(store.sizes.of, load_of=store.loads.of)
         self._views: frozenset[str] = frozenset()  # the view ids of the coordinators that have received every report
         self._known_addresses: object = None
-        self._members_seen = -1  # `leaders.changes` when the addresses of all members were last known
         self._missed = 0  # consecutive failed heartbeats
         self._soon = asyncio.Event()
 
@@ -119,38 +117,21 @@ class Heartbeats:
         if not self.registered.is_set():
             await control.put_store(Store(store.store_id, store.address))
             self.registered.set()
-        if store.leaders.changes != self._members_seen:
-            await self._learn_addresses()
         led, report, asked_ns = store.leaders.led(), self._report(), store.now_ns()
         state = (store.leaders.changes, store.sizes.changes, store.loads.changes)
         timestamp, operations = await control.store_heartbeat(report)
         if timestamp > CLOCK_LAG_TS:
             store.timestamps.heard(timestamp - CLOCK_LAG_TS, asked_ns)
-            if isinstance(control, FencePort):
-                store.timestamps.heard_fence(timestamp - CLOCK_LAG_TS, control.timestamp_fence)
+            store.timestamps.heard_fence(timestamp - CLOCK_LAG_TS, control.timestamp_fence)
         store.timestamps.safe_point = max(store.timestamps.safe_point, control.safe_point)
-        if self._truth is not None and self._truth.addresses is not self._known_addresses:
-            self._known_addresses = self._truth.addresses
-            store.other_stores.learn_addresses(dict(self._truth.addresses))
+        if control.addresses is not self._known_addresses:
+            self._known_addresses = control.addresses
+            store.other_stores.learn_addresses(dict(control.addresses))
         self._operations.reported(len(report.outcomes))
         self._operations.run(operations)
-        views = frozenset(control.views.values()) if isinstance(control, ViewsPort) else frozenset(("",))
-        if "" in views or not views <= self._views:
+        if not self._views.issuperset(control.views.values()):
             self._leader_reports.repeat()
         for reports in self._leader_reports.due(led, state):
             await control.region_heartbeat(reports)
             self._leader_reports.told(reports)
-        if isinstance(control, ViewsPort):
-            self._views = frozenset(control.views.values())
-
-    async def _learn_addresses(self) -> None:
-        """Ask the coordinator for the missing addresses of stores that share regions with this one."""
-        store, seen = self._store, self._store.leaders.changes
-        unknown = store.unknown_stores()
-        for number in unknown:
-            found = await self._control.get_store(number)
-            if found is not None:
-                store.other_stores.learn_addresses({number: found.address})
-                unknown = unknown - {number}
-        if not unknown:
-            self._members_seen = seen
+        self._views = frozenset(control.views.values())

@@ -1,7 +1,6 @@
 """Connects one store to the control plane: its identity, its heartbeats and its events.
 
-The data path does not depend on this module. A store without a control plane has a link that is never connected.
-Everything runs on one event loop.
+The data path does not depend on this module. Everything runs on one event loop.
 """
 
 from __future__ import annotations
@@ -11,22 +10,19 @@ import logging
 from collections.abc import Callable
 
 from nokv.control import ReplicaProblem, StoreReport
-from nokv.errors import (
-    NoKVError,
-)
+from nokv.errors import NoKVError
 from nokv.multiraft.transport import RaftTransport
 from nokv.raftstore.control.cut_off import CutOffLeaders
 from nokv.raftstore.control.heartbeats import Heartbeats
 from nokv.raftstore.control.loads import ProcessorUse
 from nokv.raftstore.control.operations import OperationRunner
 from nokv.raftstore.control.publisher import EventPublishing
-from nokv.raftstore.kv.dating import OraclePort, TimestampGate
+from nokv.raftstore.kv.dating import TimestampGate
 from nokv.raftstore.lifecycle.ownership import StoreIdClaim
 from nokv.raftstore.lifecycle.registration import Registrar
 from nokv.raftstore.membership.rebuild import ReplicaRebuilder
-from nokv.raftstore.membership.stale_peers import StalePeerChecker
 from nokv.raftstore.peer_stores import PeerStores
-from nokv.raftstore.ports import ControlPort, IdentityPort
+from nokv.raftstore.ports import ControlPort
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks
 from nokv.region import Store
@@ -40,16 +36,26 @@ REBUILD_PAUSE_S = 0.5
 
 
 class ControlLink:
-    """A store's connection to the control plane. `mode()` returns the mode of the store's directory."""
+    """A store's connection to the control plane.
+
+    `mode()` returns the mode of the store's directory. `refused` is called if another process owns the store id.
+    """
 
     def __init__(
         self,
         store: RegionStore,
+        control: ControlPort,
+        peers: PeerStores,
         cluster: ClusterId,
         operations: OperationRunner,
+        *,
         labels: dict[str, str],
+        interval_s: float,
         mode: Callable[[], str],
         cpu_clock: Callable[[], int],
+        lease_clock: Callable[[], int],
+        new_token: Callable[[], str],
+        refused: Callable[[NoKVError], None],
     ) -> None:
         self._store = store
         self._cluster = cluster
@@ -58,94 +64,40 @@ class ControlLink:
         self._mode = mode
         self._processor = ProcessorUse(store.now_ns, cpu_clock)
         self._counted = (-1, 0)  # a value of `leaders.changes`, and the number of hosted regions at that time
-        # `connect` creates these. The last three need a control plane that knows the identities of stores.
-        self._heartbeats: Heartbeats | None = None
-        self._cut_off: CutOffLeaders | None = None
-        self.publishing: EventPublishing | None = None
-        self._claim: StoreIdClaim | None = None
-        self._registrar: Registrar | None = None
-        self._rebuilder: ReplicaRebuilder | None = None
-
-    def connect(
-        self,
-        control: ControlPort,
-        peers: PeerStores,
-        stale_peers: StalePeerChecker,
-        *,
-        interval_s: float,
-        lease_clock: Callable[[], int],
-        new_token: Callable[[], str],
-        refused: Callable[[NoKVError], None],
-    ) -> None:
-        """Create the parts that talk to the coordinators. `refused` is called if another process owns the store id."""
-        store = self._store
-        heartbeats = self._heartbeats = Heartbeats(
+        claim = self.claim = StoreIdClaim(store, control, peers, new_token)
+        heartbeats = self.heartbeats = Heartbeats(
             store,
             control,
-            self._operations,
+            operations,
             interval_s=interval_s,
-            allowed=lambda: self._claim is None or self._claim.allowed,
+            allowed=lambda: claim.allowed,
             report=self._report,
             refused=refused,
         )
-        store.timestamps.ask = self._operations.on_end = heartbeats.soon
-        if isinstance(control, OraclePort):
-            store.gate = TimestampGate(control, store.timestamps, store.now_ns, lease_clock)
-            self._cut_off = CutOffLeaders(store, store.gate, peers, interval_s)
+        store.timestamps.ask = operations.on_end = heartbeats.soon
         store.on_leadership = lambda peer: heartbeats.soon()
-        self.publishing = EventPublishing(store, control, heartbeats.registered)
-        if isinstance(control, IdentityPort):
-            self._claim = StoreIdClaim(store, control, control, peers, new_token)
-            self._registrar = Registrar(store, self._claim, heartbeats, self._cluster, refused)
-            self.publishing.on_born = self._registrar.check_born
-            self._rebuilder = ReplicaRebuilder(store, control, peers)
-            store.uninitialized.on_unknown_peer = stale_peers.on_unknown_peer
-
-    async def register(self) -> None:
-        """Establish the store's identity before it serves."""
-        if self._registrar is not None:
-            await self._registrar.begin()
+        self._gate = store.gate = TimestampGate(control, store.timestamps, store.now_ns, lease_clock)
+        self._cut_off = CutOffLeaders(store, self._gate, peers, interval_s)
+        self._rebuilder = ReplicaRebuilder(store, control, peers)
+        self.registrar = Registrar(store, claim, heartbeats, cluster, refused)
+        self.publishing = EventPublishing(store, control, heartbeats.registered, self.registrar.check_born)
 
     def start(self, tasks: StoreTasks, transport: RaftTransport) -> None:
-        if self._registrar is not None:
-            tasks.loop(self._registrar.run(transport))
-        if self._rebuilder is not None:
-            tasks.loop(self._rebuild_loop(self._rebuilder))
-        if self._heartbeats is not None:
-            tasks.loop(self._heartbeats.run())
-        if self._cut_off is not None:
-            tasks.loop(self._cut_off.run())
-        if self.publishing is not None:
-            tasks.loop(self.publishing.run())
-
-    def stopped(self) -> None:
-        """Record that the store has stopped cleanly."""
-        if self._claim is not None:
-            self._claim.stopped()
-
-    @property
-    def failures(self) -> int:
-        """The number of heartbeats that failed."""
-        return self._heartbeats.failures if self._heartbeats is not None else 0
+        tasks.loop(self._gate.run())
+        tasks.loop(self.registrar.run(transport))
+        tasks.loop(self._rebuild_loop(self._rebuilder))
+        tasks.loop(self.heartbeats.run())
+        tasks.loop(self._cut_off.run())
+        tasks.loop(self.publishing.run())
 
     @property
     def incarnation(self) -> int:
-        return self._claim.identity.incarnation if self._claim is not None else 0
+        return self.claim.identity.incarnation
 
     @property
     def cluster_id(self) -> str:
         """The cluster's id. Until a coordinator has answered, it comes from the store's directory."""
-        return self._cluster.value or (self._claim.identity.cluster_id if self._claim is not None else "")
-
-    @property
-    def token(self) -> str:
-        """The token under which the meta-root has recorded this start of the store."""
-        return self._claim.identity.token if self._claim is not None else ""
-
-    @property
-    def control_problem(self) -> str:
-        """A message if no coordinator accepts the heartbeats, otherwise "". Clients are served in either case."""
-        return self._heartbeats.problem if self._heartbeats is not None else ""
+        return self._cluster.value or self.claim.identity.cluster_id
 
     def _report(self) -> StoreReport:
         """Build the store report for the next heartbeat."""
@@ -169,9 +121,8 @@ class ControlLink:
     def replica_problems(self) -> list[ReplicaProblem]:
         """Return a description of each lost replica. Such replicas neither vote nor serve."""
         found = []
-        obstacles = self._rebuilder.obstacles if self._rebuilder is not None else {}
         for lost in self._store.lost:
-            obstacle = obstacles.get(lost.region_id, "")
+            obstacle = self._rebuilder.obstacles.get(lost.region_id, "")
             detail = f"{lost.text} (now: {obstacle})" if obstacle else lost.text
             found.append(ReplicaProblem(lost.region_id, lost.peer_id, detail))
         return found
@@ -179,14 +130,13 @@ class ControlLink:
     def problems(self) -> list[str]:
         """Return the problems of this store, the worst first. The list is empty if there are none."""
         found = []
-        if self._claim is not None and not self._claim.allowed:
-            found.append(f"no replica votes yet: {self._claim.waits_for}")
+        if not self.claim.allowed:
+            found.append(f"no replica votes yet: {self.claim.waits_for}")
         found += [problem.detail for problem in self.replica_problems()]
         return found
 
     async def _rebuild_loop(self, rebuilder: ReplicaRebuilder) -> None:
-        assert self._heartbeats is not None
-        await self._heartbeats.registered.wait()
+        await self.heartbeats.registered.wait()
         while True:
             await asyncio.sleep(REBUILD_PAUSE_S)
             if rebuilder.has_work:

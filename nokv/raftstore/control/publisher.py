@@ -23,7 +23,7 @@ from nokv.metaroot.events import (
 )
 from nokv.raftstore.diagnostics import PublishState
 from nokv.raftstore.merge.plan import MergePlan
-from nokv.raftstore.ports import CONTROL_TIMEOUT_S, ControlPort, PlansPort
+from nokv.raftstore.ports import CONTROL_TIMEOUT_S, ControlPort
 from nokv.raftstore.tasks import wait_until
 from nokv.region import Region
 
@@ -39,6 +39,7 @@ logger = logging.getLogger("nokv.raftstore")
 PLANNED_PUBLISH_TIMEOUT_S = 2.0
 RETRY_MIN_S = 0.1
 RETRY_MAX_S = 5.0
+_Callback = Callable[[], Awaitable[None]]
 _Cancelled = PeerAdditionCancelled | PeerRemovalCancelled | RegionSplitCancelled | RegionMergeCancelled
 _CANCELLED: dict[str, type[_Cancelled]] = {
     "add-peer": PeerAdditionCancelled,
@@ -49,11 +50,13 @@ _CANCELLED: dict[str, type[_Cancelled]] = {
 
 
 class EventPublishing:
-    """Publishes the events of one store. `registered` is set once the meta-root accepts events from the store."""
+    """Publishes the events of one store. `registered` is set once the meta-root accepts events from the store.
 
-    def __init__(self, store: RegionStore, control: ControlPort, registered: asyncio.Event) -> None:
-        self.on_born: Callable[[], Awaitable[None]] | None = None
-        """Called after the meta-root has recorded a region that was promoted on this store."""
+    `on_born()` is awaited after the meta-root has recorded a region that was promoted on this store.
+    """
+
+    def __init__(self, store: RegionStore, control: ControlPort, registered: asyncio.Event, on_born: _Callback) -> None:
+        self._on_born = on_born
         self._store = store
         self._control = control
         self._registered = registered
@@ -93,8 +96,8 @@ class EventPublishing:
             else:
                 publisher.succeeded(pending)
                 delay_s = RETRY_MIN_S
-                if isinstance(pending.event, RegionBootstrapped) and self.on_born is not None:
-                    await self.on_born()
+                if isinstance(pending.event, RegionBootstrapped):
+                    await self._on_born()
                 continue
             await asyncio.sleep(delay_s)
             delay_s = min(delay_s * 2, RETRY_MAX_S)
@@ -149,7 +152,7 @@ class EventPublishing:
         A plan is abandoned when its leader died or lost the leadership before proposing it. The meta-root accepts no
         other plan for the region while it is pending.
         """
-        if not isinstance(self._control, PlansPort) or not self._store.router.hosted(region_id).changes_nothing:
+        if not self._store.router.hosted(region_id).changes_nothing:
             return False
         plans = [plan for plan in await self._control.planned_changes(region_id) if plan.kind in _CANCELLED]
         if not plans:  # the region may be the source of a planned merge

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 from nokv.errors import Busy, NoKVError
 from nokv.raftstore.kv.timestamps import HeardTimestamps
@@ -25,7 +25,6 @@ WAITING_MAX = 65_536
 """Maximum number of waiting reads. The next one is refused with Busy."""
 
 
-@runtime_checkable
 class OraclePort(Protocol):
     """The source of the timestamps with which a store dates its writes."""
 

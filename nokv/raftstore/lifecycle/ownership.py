@@ -25,7 +25,7 @@ from nokv.region import PeerRole, Region, StoreState
 
 if TYPE_CHECKING:
     from nokv.raftstore.peer_stores import PeerStores
-    from nokv.raftstore.ports import ControlPort, IdentityPort
+    from nokv.raftstore.ports import ControlPort
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["StoreIdClaim"]
@@ -41,16 +41,10 @@ class StoreIdClaim:
     """
 
     def __init__(
-        self,
-        store: RegionStore,
-        control: ControlPort,
-        truth: IdentityPort,
-        peers: PeerStores,
-        make_token: Callable[[], str],
+        self, store: RegionStore, control: ControlPort, peers: PeerStores, make_token: Callable[[], str]
     ) -> None:
         self._store = store
         self._control = control
-        self._truth = truth
         self._peers = peers
         self._make_token = make_token
         self.identity = store.meta.identity()
@@ -65,7 +59,7 @@ class StoreIdClaim:
         """Try once. WrongCluster and MemberRefused are final; after Unavailable or RetryError, try again."""
         store = self._store
         try:
-            record = await self._truth.store_identity(store.store_id)
+            record = await self._control.store_identity(store.store_id)
         except NotSupported:
             record = StoreRecord("", switches_formats=False)
         if not record.v3 and not (record.cluster_id and self.identity.cluster_id and store.meta.format_v3()):
@@ -128,7 +122,7 @@ class StoreIdClaim:
         cluster's, because clients would then see different data at different times.
         """
         store = self._store
-        known = await self._truth.all_regions()
+        known = await self._control.all_regions()
         for mine in store.meta.regions():
             other = in_the_way(mine, known) if len(mine.peers) == 1 else None
             if other is not None:

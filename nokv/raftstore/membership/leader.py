@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from nokv.control import StoreOperation
     from nokv.raftstore.control.publisher import EventPublishing
     from nokv.raftstore.peer_stores import PeerStores
-    from nokv.raftstore.ports import IdsPort
+    from nokv.raftstore.ports import ControlPort
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["CHANGE_TIMEOUT_S", "MemberChanges"]
@@ -38,15 +38,9 @@ def _now() -> float:
 
 
 class MemberChanges:
-    """Adds, promotes and removes the members of the regions that this store leads.
+    """Adds, promotes and removes the members of the regions that this store leads."""
 
-    `ids` and `publishing` are None if there is no control plane. The region's log alone decides then, and no operations
-    come from a coordinator.
-    """
-
-    def __init__(
-        self, store: RegionStore, peers: PeerStores, ids: IdsPort | None, publishing: EventPublishing | None
-    ) -> None:
+    def __init__(self, store: RegionStore, peers: PeerStores, ids: ControlPort, publishing: EventPublishing) -> None:
         self._store = store
         self._peers = peers
         self._ids = ids
@@ -96,8 +90,6 @@ class MemberChanges:
             peer = self._store.router.hosted(region_id).region.peer_on(store_id)
             match operation.kind:
                 case "add-learner" if peer is None:
-                    if self._ids is None:
-                        raise PreconditionFailed("a store without a coordinator has no ids for new peers")
                     if not self._store.address_of(store_id):
                         raise Unavailable(f"the address of store {store_id} has not come yet")
                     await self.add(region_id, Peer(await self._ids.alloc_id(), store_id, PeerRole.LEARNER))
@@ -131,8 +123,7 @@ class MemberChanges:
         Raises if the meta-root refuses the plan. If no coordinator answers, the change goes ahead, because the region's
         own log decides.
         """
-        if self._publishing is not None:
-            await self._publishing.publish_planned(change, self._store.router.hosted(region_id).region)
+        await self._publishing.publish_planned(change, self._store.router.hosted(region_id).region)
         ended: asyncio.Future[Region] = asyncio.get_running_loop().create_future()
 
         def done(error: NoKVError | None, region: Region | None) -> None:

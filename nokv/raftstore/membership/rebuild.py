@@ -18,7 +18,7 @@ from nokv.region import Peer, PeerRole, Region
 
 if TYPE_CHECKING:
     from nokv.raftstore.peer_stores import PeerStores
-    from nokv.raftstore.ports import IdentityPort
+    from nokv.raftstore.ports import ControlPort
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["ReplicaRebuilder"]
@@ -27,7 +27,7 @@ logger = logging.getLogger("nokv.raftstore")
 
 
 class ReplicaRebuilder:
-    def __init__(self, store: RegionStore, truth: IdentityPort, peers: PeerStores) -> None:
+    def __init__(self, store: RegionStore, truth: ControlPort, peers: PeerStores) -> None:
         self._store = store
         self._truth = truth
         self._peers = peers

@@ -37,13 +37,9 @@ AGAIN_S = 0.02
 
 
 class Merger:
-    """Merges regions into a target that this store leads.
+    """Merges regions into a target that this store leads."""
 
-    `publishing` is None if there is no control plane. Merges are refused then, because clients could not find the keys
-    afterwards.
-    """
-
-    def __init__(self, store: RegionStore, peers: PeerStores, publishing: EventPublishing | None) -> None:
+    def __init__(self, store: RegionStore, peers: PeerStores, publishing: EventPublishing) -> None:
         self._store = store
         self._peers = peers
         self._publishing = publishing
@@ -57,10 +53,6 @@ class Merger:
         target = store.router.hosted(target_id)
         if not target.is_leader:
             raise target.not_leader()
-        if self._publishing is None:
-            raise PreconditionFailed(
-                "a store without a coordinator cannot merge regions: clients could not learn the new range"
-            )
         source = store.router.find(source_id)
         if source is None or not source.hosted:
             raise PreconditionFailed(
@@ -124,7 +116,6 @@ class Merger:
         The source's leader thaws the source. If the cancellation fails, the meta-root drops the plan when it learns of
         the thaw.
         """
-        assert self._publishing is not None
         merge, store = plan.merge, self._store
         logger.info("region %d does not become a part of region %d: %s", merge.source_id, merge.target_id, cause)
         try:

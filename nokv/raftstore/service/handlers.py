@@ -548,7 +548,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         response.cluster_id = self._node.link.cluster_id
         response.release.CopyFrom(own_release(formats_on(self._node.link.cluster_id, v3=self._store.meta.format_v3())))
         response.leader_region_ids.extend(peer.region_id for peer in store.leaders.led())
-        response.problems.extend(filter(None, [*self._node.link.problems(), self._node.link.control_problem]))
+        response.problems.extend(filter(None, [*self._node.link.problems(), self._node.link.heartbeats.problem]))
         if (tls := self._node.tls) is not None:
             response.problems.extend(tls.problems(time.time()))
         if request.brief:
@@ -589,7 +589,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         response.leaderless_region_ids.extend(peer.region_id for peer in store.leaders.leaderless())
         response.incarnation = self._node.link.incarnation
         response.waiting.extend(map(region_to_pb, store.waiting))
-        response.token = self._node.link.token
+        response.token = self._node.link.claim.identity.token
         response.newest_timestamp = max((peer.applied.max_ts for peer in store.hosted()), default=0)
         response.starts_known.update(store.other_stores.starts_known)
         return response

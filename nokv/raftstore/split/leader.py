@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from nokv.errors import Busy, Indeterminate, NoKVError, NotSupported, PreconditionFailed
 from nokv.metaroot.events import RegionSplitCancelled
-from nokv.raftstore.ports import IdsPort
+from nokv.raftstore.ports import ControlPort
 from nokv.raftstore.split.hotkeys import NOTED_MIN, KeyNotes, load_middle
 from nokv.raftstore.split.sizes import middle_key, region_size
 from nokv.region import PeerRole, Region
@@ -44,18 +44,9 @@ HOT_REST_NS = 300_000_000_000
 
 
 class Splitter:
-    """Splits the regions that this store leads, on request or automatically.
+    """Splits the regions that this store leads, on request or automatically."""
 
-    `ids` and `publishing` are None if there is no control plane. Splits are refused then, because they need new ids.
-    """
-
-    def __init__(
-        self,
-        store: RegionStore,
-        tasks: StoreTasks,
-        ids: IdsPort | None,
-        publishing: EventPublishing | None,
-    ) -> None:
+    def __init__(self, store: RegionStore, tasks: StoreTasks, ids: ControlPort, publishing: EventPublishing) -> None:
         self._store = store
         self._tasks = tasks
         self._ids = ids
@@ -71,8 +62,6 @@ class Splitter:
         is unchanged.
         """
         topology = self._store.topology
-        if self._ids is None or self._publishing is None:
-            raise PreconditionFailed("a store without a coordinator cannot split regions: it has no ids for new ones")
         region = topology.check_split(region_id, lambda region: region)
         if not key:
             key = await self._tasks.in_thread(lambda: middle_key(self._store.db, region))
@@ -192,7 +181,6 @@ class Splitter:
 
     async def _take_back(self, split: RegionSplit, cause: NoKVError) -> None:
         """Cancel the plan of a failed split. If that fails too, the region's next change cancels it."""
-        assert self._publishing is not None
         try:
             await self._publishing.cancel(RegionSplitCancelled(split.transition_id, split.region_id))
         except NoKVError as error:

@@ -263,8 +263,8 @@ class StoreProcess(Process):
         for life in self.past:
             unwind(life)
         for node in self.dead_nodes:
-            if node._db is not None:
-                node._db.__del__()  # Free the memory without another disk operation.
-                _open_databases.discard(node._db)
+            if hasattr(node, "db"):
+                node.db.__del__()  # Free the memory without another disk operation.
+                _open_databases.discard(node.db)
         self.dead_nodes.clear()
         super().end()

@@ -20,17 +20,19 @@ import pytest
 import nokv
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster import command
-from nokv.control import LeaderReport, StoreOperation, StoreReport
+from nokv.control import LeaderReport, StoreOperation, StoreRecord, StoreReport
 from nokv.engine.directory.mode import ModeRecord, read_mode, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import InvariantError, ModeError, PreconditionFailed, Unavailable
 from nokv.metaroot.changes import Transition, transitions
 from nokv.metaroot.events import (
+    ClusterNamed,
     PeerAdded,
     PeerAdditionPlanned,
     PeerRemoved,
     RegionBootstrapped,
     RootEvent,
+    StoreStarted,
     TransitionPhase,
 )
 from nokv.metaroot.state import RootState
@@ -57,14 +59,20 @@ class MemoryControl:
         self.operations: list[StoreOperation] = []
         self.down = False
         self.timestamp = 1_000_000 << 18
-        self.safe_point = 0
+        self.safe_point = self.timestamp_fence = 0
+        self.views = {"": "1"}
+        self.addresses: dict[int, str] = {}
+        self.hidden = False  # the regions are not known yet
+        self.formats = {"v3": True}
+        self.ids = 1000
+        self.state.apply([ClusterNamed("c1")], term=1, index=1)
 
     def _check(self) -> None:
         if self.down:
             raise Unavailable("the coordinator is down")
 
     def _append(self, event: RootEvent) -> None:
-        if self.state.apply([event], term=1, index=len(self.events) + 1):
+        if self.state.apply([event], term=1, index=self.state.last.index + 1) and type(event) is not StoreStarted:
             self.events.append(event)
 
     async def put_store(self, store: Store) -> None:
@@ -78,6 +86,7 @@ class MemoryControl:
     async def store_heartbeat(self, report: StoreReport) -> tuple[int, list[StoreOperation]]:
         self._check()
         self.timestamp += 1 << 18
+        self.addresses = {number: store.address for number, store in self.state.stores.items()}
         mine, self.operations = self.operations, []
         return self.timestamp, mine
 
@@ -94,6 +103,32 @@ class MemoryControl:
         return [
             t for t in transitions(self.state) if t.phase is TransitionPhase.PLANNED and region_id in (0, t.region_id)
         ]
+
+    async def store_identity(self, store_id: int) -> StoreRecord:
+        self._check()
+        started, store = self.state.incarnations.get(store_id), self.state.stores.get(store_id)
+        if started is None or store is None:
+            return StoreRecord("c1", **self.formats)
+        return StoreRecord("c1", started.number, started.token, store.address, 60_000, **self.formats)
+
+    async def all_regions(self) -> list[Region]:
+        self._check()
+        return [] if self.hidden else list(self.state.regions.values())
+
+    async def region_known(self, region_id: int) -> Region | None:
+        return self.state.regions.get(region_id)
+
+    async def alloc_id(self, count: int = 1) -> int:
+        self.ids += count
+        return self.ids
+
+    async def write_timestamp(self, timeout_s: float) -> tuple[int, int]:
+        self._check()
+        self.timestamp += 1 << 18
+        return self.timestamp, 0
+
+    def on_recall(self, end_lease) -> None:
+        return
 
     async def close(self) -> None:
         return
@@ -120,7 +155,7 @@ def node(workdir: Path, store_id: int, control: ControlPort | None, address: str
         tick_interval_s=0.02,
         heartbeat_interval_s=0.05,
     )
-    return StoreNode(config, control, on_fatal=fatal)
+    return StoreNode(config, control or MemoryControl(), on_fatal=fatal)
 
 
 class Client:
@@ -366,6 +401,7 @@ async def test_a_peer_removed_while_it_was_away_finds_out(cluster: Cluster) -> N
 
 
 async def test_targets_that_cannot_take_the_peer(cluster: Cluster) -> None:
+    cluster.control.hidden = True  # otherwise the second promoted directory would not even start
     seed(cluster.directory / "store-1", {b"k": b"v"})
     seed(cluster.directory / "store-2", {b"other": b"data"}, store_id=2, peer_id=201)
     await cluster.start(1)
@@ -539,16 +575,16 @@ async def test_no_answer_of_the_control_plane_costs_the_data_path(
 
     monkeypatch.setattr(first.control, "store_heartbeat", garbled)
     monkeypatch.setattr(first.control, "publish", garbled)
-    before = first.link._heartbeats.failures
-    await first.wait_until(lambda: first.link._heartbeats.failures > before + 1, 10, "no heartbeat was tried again")
+    before = first.link.heartbeats.failures
+    await first.wait_until(lambda: first.link.heartbeats.failures > before + 1, 10, "no heartbeat was tried again")
     assert first.failure is None and first.ready.is_set()
-    assert "a bug in what reads" in first.link._heartbeats.last_error
+    assert "a bug in what reads" in first.link.heartbeats.last_error
 
     async def problems() -> list[str]:
         return list((await cluster.clients[1].admin.ExecutionStatus(admin_pb2.ExecutionStatusRequest())).problems)
 
-    await first.wait_until(lambda: bool(first.link.control_problem), 10, "it says nothing of that")
+    await first.wait_until(lambda: bool(first.link.heartbeats.problem), 10, "it says nothing of that")
     assert "no coordinator takes the heartbeats of this store: a bug" in (await problems())[0]
     monkeypatch.undo()
-    await first.wait_until(lambda: not first.link.control_problem, 10, "it does not see that they are back")
+    await first.wait_until(lambda: not first.link.heartbeats.problem, 10, "it does not see that they are back")
     assert await problems() == [] and "takes the heartbeats of this store again" in caplog.text

@@ -26,7 +26,9 @@ async def test_a_descriptor_that_the_truth_has_passed_is_dropped():
     registered.set()
     for event in (stale, fresh):
         publisher.add(PendingEvent(event, terminal=True))
-    publishing = EventPublishing(SimpleNamespace(publisher=publisher), SimpleNamespace(publish=publish), registered)
+    publishing = EventPublishing(
+        SimpleNamespace(publisher=publisher), SimpleNamespace(publish=publish), registered, None
+    )
     task = asyncio.create_task(publishing.run())
     try:
         assert [await sent.get(), await sent.get()] == [stale, fresh]

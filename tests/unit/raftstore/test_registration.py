@@ -4,56 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from nokv.control import StoreRecord
 from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import MemberRefused
-from nokv.metaroot.events import ClusterNamed
 from nokv.pb import admin_pb2
 from nokv.raftstore.localmeta import LocalMeta
-from nokv.region import Region
 from tests.unit.raftstore.test_node import Cluster, MemoryControl, node, seed
-
-
-class Truth(MemoryControl):
-    """A `MemoryControl` that is also an `IdentityPort`. While `hidden` is set, the regions are not known yet."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._append(ClusterNamed("c1"))
-        self.addresses: Mapping[int, str] = {}
-        self.hidden = False
-        self.formats = {"v3": True}
-        self.ids = 1000
-
-    async def store_identity(self, store_id: int) -> StoreRecord:
-        self._check()
-        started, store = self.state.incarnations.get(store_id), self.state.stores.get(store_id)
-        if started is None or store is None:
-            return StoreRecord("c1", **self.formats)
-        return StoreRecord("c1", started.number, started.token, store.address, 60_000, **self.formats)
-
-    async def all_regions(self) -> list[Region]:
-        self._check()
-        return [] if self.hidden else list(self.state.regions.values())
-
-    async def region_known(self, region_id: int) -> Region | None:
-        return self.state.regions.get(region_id)
-
-    async def alloc_id(self, count: int = 1) -> int:
-        self.ids += count
-        return self.ids
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     cluster = Cluster(tmp_path)
-    cluster.control = Truth()
+    cluster.control = MemoryControl()
     seed(tmp_path / "store-1", {b"k": b"from 1"})
     await cluster.start(1)
     await cluster.leads(1)
@@ -126,7 +93,7 @@ async def test_without_any_coordinator_a_store_tells_what_its_directory_holds(cl
 
 async def test_a_directory_without_the_format_serves_nothing_until_it_is_on(tmp_path: Path, monkeypatch) -> None:
     cluster, workdir = Cluster(tmp_path), tmp_path / "store-1"
-    cluster.control = truth = Truth()
+    cluster.control = truth = MemoryControl()
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(LocalMeta, "save_format_v3", lambda self: None)
         seed(workdir, {b"k": b"old"})
