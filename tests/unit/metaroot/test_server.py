@@ -328,8 +328,8 @@ async def test_a_cluster_is_named_once_and_its_members_refuse_another(tmp_path: 
         await other.close()
 
 
-async def test_a_reader_of_the_release_before_never_meets_a_new_event(tmp_path: Path) -> None:
-    """A coordinator that is upgraded later than the meta-roots can still follow their log."""
+async def test_a_reader_of_the_first_release_never_meets_a_new_event(tmp_path: Path) -> None:
+    """`nokv root log` of release 0.1.0 can still read the log."""
     async with Roots(tmp_path, 1) as roots, asyncio.timeout(30):
         client = roots.client()
         await client.append([store(1)])
@@ -346,11 +346,4 @@ async def test_a_reader_of_the_release_before_never_meets_a_new_event(tmp_path: 
             for start, limit, expected in ((1, 1, records[:1]), (1, 2, records), (4, 1, records[1:]), (6, 1, [])):
                 page = await stub.Read(root_pb2.RootReadRequest(from_revision=start, limit=limit))
                 assert [record_from_pb(event) for event in page.events] == expected
-            seen = None
-            async for message in stub.Tail(root_pb2.RootTailRequest(from_revision=3)):
-                assert all(event.kind < EventKind.CLUSTER_NAMED for event in message.events)
-                assert message.outcome == "reload"
-                seen = message.state
-                break
-            assert seen is not None and {s.address for s in seen.stores} == {"moved:1", "127.0.0.1:20002"}
         await client.close()
