@@ -17,7 +17,7 @@ import logging
 import random
 import shlex
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -183,7 +183,7 @@ class StoreNode:
         self._scale = timeout_scale(config.tick_interval_s, config.election_ticks)
         self._peers = ports.peers(timeout_s=PEER_CALL_S * self._scale, tls=config.tls)
         self._upkeep: Upkeep | None = None
-        self._closing = contextlib.AsyncExitStack()  # what `stop` undoes, the latest first
+        self._closing: list[Callable[[], Awaitable[None] | None]] = []  # `stop` calls these, the latest first
 
     def regions(self) -> list[Region]:
         """Return the descriptors of the regions that this store hosts."""
@@ -242,11 +242,11 @@ class StoreNode:
             raise
 
     async def _start(self) -> None:
-        self._closing.push_async_callback(self.control.close)
+        self._closing.append(self.control.close)
         record = self._mode_gate()
         raftlog = self._open_directory()
         server = self._ports.server(MESSAGE_BYTES_MAX, self.cluster)
-        self._closing.push_async_callback(server.stop, STOP_GRACE_S)
+        self._closing.append(lambda: server.stop(STOP_GRACE_S))
         self.address = bind(server, self.config.address, self.config.tls, self.config.advertise_address)
         self._make_store(raftlog)
         self._connect()
@@ -297,9 +297,7 @@ class StoreNode:
             wal_retainers=("raft",),
             **config.engine_options,
         )
-        self._closing.callback(db.close)
-        self._closing.callback(self._stopped_cleanly)
-        self._closing.push_async_callback(self._tasks.join_thread)
+        self._closing += [db.close, self._stopped_cleanly, self._tasks.join_thread]
         return RaftLog.open(db._wal)
 
     def _make_store(self, raftlog: RaftLog) -> None:
@@ -348,11 +346,10 @@ class StoreNode:
             lease_clock=self._ports.lease_clock,
             shared_checks=True,
         )
-        self._closing.push_async_callback(transport.close)
+        self._closing.append(transport.close)
         transport.attach(host, store.snapshots)
         store.attach(host)
-        self._closing.callback(store.close)
-        self._closing.callback(host.stop)
+        self._closing += [store.close, host.stop]
         store.open(trusted=False)
         self.stale_peers = StalePeerChecker(store, self._peers, self._tasks)
         store.uninitialized.on_unknown_peer = self.stale_peers.on_unknown_peer
@@ -455,7 +452,9 @@ class StoreNode:
             self._upkeep.stop()
         self.ready.clear()
         await self._tasks.stop()
-        await self._closing.aclose()
+        for close in reversed(self._closing):
+            if (closing := close()) is not None:
+                await closing
 
     def _stopped_cleanly(self) -> None:
         """Record a clean stop. This is the last write to the directory."""

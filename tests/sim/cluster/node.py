@@ -54,6 +54,7 @@ class SimTasks(StoreTasks):
     def __init__(self, loop: VirtualLoop, name: str, on_failure: Callable[[BaseException], None]) -> None:
         super().__init__(name, on_failure)
         self._loop = loop
+        self.cold_reads.load = lambda read, retry: self.background(read, lambda _result, _error: retry())
 
 
 class StorePeers(PeerStores):
