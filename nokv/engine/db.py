@@ -834,8 +834,10 @@ class DB(Core, DirectoryMapping):
         self.close()
 
 
-def _alias(name: str) -> property:
-    """Return a property that stands for the attribute `name`."""
+def _alias(name: str) -> object:
+    """Return a method or a property that stands for the attribute `name`, also where a subclass overrides that."""
+    if callable(getattr(DB, name, None)):
+        return lambda db, /, *arguments, **options: getattr(db, name)(*arguments, **options)
     return property(attrgetter(name), lambda db, value: setattr(db, name, value))
 
 

@@ -55,6 +55,7 @@ def test_the_released_names_of_internals_work(tmp_path):
     with nokv.open(tmp_path) as db:
         db.put(b"a", b"1")
         assert (db.state, db.puts, len(db.view.mem), db.flushed_get(0, b"a")) == (0, 1, 1, None)
+        assert nokv.DB.flushed_get(db, 0, b"a") is None
         db.room_bytes += 1
         assert db.room_bytes == db._room_bytes
 
