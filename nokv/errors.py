@@ -255,7 +255,7 @@ class Busy(RetryError):
 
 # -- no server can answer now ----------------------------------------------------------------------
 class Unavailable(NoKVError):
-    """There is no quorum, no route or no coordinator. Nothing was done."""
+    """There is no quorum, no route or no coordinator. Nothing was done, unless the error is `Indeterminate`."""
 
     exit_code = 5
 

@@ -246,6 +246,8 @@ class AsyncFamily(Reads, Writes):
 
 
 class AsyncSnapshotFamily(Reads):
+    """One family as a snapshot sees it."""
+
     def __init__(self, host: Host, inner: SnapshotFamily) -> None:
         self._host = host
         self._target = inner
@@ -263,6 +265,7 @@ class AsyncSnapshot(Reads):
         return AsyncSnapshotFamily(self._host, self._target.family(name))
 
     async def close(self) -> None:
+        """Release the snapshot. Its reads raise Closed from now on."""
         self._target.close()
 
     @property

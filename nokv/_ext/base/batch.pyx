@@ -273,6 +273,7 @@ cdef class WriteBatch:
         self.add(KIND_EXPIRING_PUT, number, as_bytes(key, "key"), with_expiry(expiry, as_bytes(value, "value")))
 
     def delete(self, key, family=None):
+        """Add a delete. The key need not exist."""
         self.add(KIND_DELETE, 0 if family is None else self.family_id(family), as_bytes(key, "key"), None)
 
     def delete_range(self, start=None, end=None, family=None, *, prefix=None):
@@ -320,6 +321,7 @@ cdef class WriteBatch:
             raise
 
     def clear(self):
+        """Remove all operations from the batch. The database is not changed."""
         if self.frozen:
             raise UsageError("the batch is being written")
         self.size = BATCH_HEADER_SIZE

@@ -108,6 +108,7 @@ cdef class Snapshot:
         return number
 
     def close(self):
+        """Release the snapshot. Its reads raise Closed from now on."""
         self._release()
 
     @property

@@ -419,11 +419,13 @@ cdef class Iterator:
 
     @property
     def key(self):
+        """The key of the current entry."""
         self.check_on()
         return PyBytes_FromStringAndSize(<const char*>self.current.data + 1, <Py_ssize_t>self.current.size - 1)
 
     @property
     def value(self):
+        """The value of the current entry."""
         self.check_on()
         return self.core.user_value(self.view, self.kind, &self.value_slice)
 
