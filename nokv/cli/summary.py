@@ -53,8 +53,8 @@ def summary_text(summary: Summary) -> str:
     for name in ("digest_before", "client_digest"):
         if name in summary.facts:
             lines.append(f"{name.replace('_', ' ')}: {summary.facts[name]}")
-    for name in ("membership_before", "membership_after"):
-        if name in summary.facts:
-            members = ", ".join(f"{m['store_id']}:{m['peer_id']} {m['role']}" for m in summary.facts[name])
-            lines.append(f"{name.replace('_', ' ')}: {members}")
+    for fact in ("membership_before", "membership_after"):
+        if fact in summary.facts:
+            members = ", ".join(f"{m['store_id']}:{m['peer_id']} {m['role']}" for m in summary.facts[fact])
+            lines.append(f"{fact.replace('_', ' ')}: {members}")
     return "\n".join(lines)

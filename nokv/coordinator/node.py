@@ -16,6 +16,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from typing import TypedDict
 
 from nokv.control import StoreReport
 from nokv.coordinator.fitness import CHECK_NS, Fitness
@@ -56,7 +57,7 @@ from nokv.region import Peer, Region, Store, StoreState
 from nokv.rpc.cluster import ClusterId
 from nokv.timestamps import logical
 
-__all__ = ["CatchUp", "CoordinatorNode", "Degraded", "Freshness", "NotLeaseHolder", "Published"]
+__all__ = ["CatchUp", "CoordinatorNode", "CoordinatorStats", "Degraded", "Freshness", "NotLeaseHolder", "Published"]
 
 log = logging.getLogger("nokv.coordinator")
 
@@ -112,6 +113,27 @@ class NotLeaseHolder(NotLeader):
 class Published:
     token: RootToken
     already: bool
+
+
+class CoordinatorStats(TypedDict):
+    coordinator_id: str
+    address: str
+    lease_holder: bool
+    era: int
+    holder: str
+    degraded: str
+    catch_up: str
+    served_revision: int
+    root_lag: int
+    regions: int
+    stores: int
+    stores_down: int
+    reads_served: int
+    id_next: int
+    tso_last: int
+    operations_pending: int
+    operations_issued: int
+    operations_ended: dict[str, int]
 
 
 class CoordinatorNode:
@@ -738,7 +760,7 @@ class CoordinatorNode:
         return route
 
     # -- statistics for operators -------------------------------------------------------------------------------------
-    def stats(self) -> dict[str, object]:
+    def stats(self) -> CoordinatorStats:
         lease, now_ns = self.view.truth.lease, self._clock.monotonic_ns()
         states = [self.view.store_state(store, now_ns) for store in self.view.truth.stores.values()]
         return {

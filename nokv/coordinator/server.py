@@ -11,7 +11,7 @@ from __future__ import annotations
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from nokv.coordinator.lease import LeaseTerms
 from nokv.coordinator.node import CoordinatorNode
@@ -25,6 +25,9 @@ from nokv.metaroot.server import ROOT_SERVICE, RootConfig, RootServer, ServerPor
 from nokv.pb import coordinator_pb2, coordinator_pb2_grpc, root_pb2_grpc
 from nokv.rpc.service import add_common_services
 from nokv.rpc.transport import Channels, bind
+
+if TYPE_CHECKING:
+    from nokv.server.stats import ServerStats
 
 __all__ = ["CoordinatorConfig", "CoordinatorServer"]
 
@@ -160,10 +163,10 @@ class CoordinatorServer:
             await self.node.abandon()
         await self.stop()
 
-    def stats(self) -> dict[str, object]:
+    def stats(self) -> ServerStats:
         if self.node is None:
             return {}
-        stats = self.node.stats()
+        stats = cast("ServerStats", self.node.stats())
         if self.root_server is not None:
             stats["root"] = self.root_server.stats()
         return stats

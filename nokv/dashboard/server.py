@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import uvicorn
 
@@ -23,6 +24,9 @@ from nokv.dashboard.tokens import Token
 from nokv.errors import NoKVError, Unavailable, UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.rpc.tls import CERTIFICATE_FILE, KEY_FILE, Tls, split_address
+
+if TYPE_CHECKING:
+    from nokv.server.stats import ServerStats
 
 __all__ = ["DashboardConfig", "DashboardServer"]
 
@@ -101,7 +105,7 @@ class DashboardServer:
             if isinstance(outcome, Exception):
                 raise outcome
 
-    def stats(self) -> dict[str, object]:
+    def stats(self) -> ServerStats:
         return {"dashboard": {"processes": len(self.model.responses.processes), "events": len(self.model.events)}}
 
     async def _update(self) -> None:

@@ -8,7 +8,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from prometheus_client import PROCESS_COLLECTOR, Metric
 
@@ -34,6 +34,9 @@ from nokv.rpc.limits import Limits
 from nokv.rpc.tls import Tls, split_address
 from nokv.rpc.transport import bind
 from nokv.server.descriptors import room_for_monitors
+
+if TYPE_CHECKING:
+    from nokv.server.stats import ServerStats
 
 __all__ = ["EtcdConfig", "EtcdServer"]
 
@@ -227,7 +230,7 @@ class EtcdServer:
         """Yield etcd's metrics without those of the process, which the caller's registry already has."""
         return self.pages.metrics.of_member()
 
-    def stats(self) -> dict[str, object]:
+    def stats(self) -> ServerStats:
         return {"node_id": self.config.node_id, **self.node.stats(), "raft": self.node.host.stats()}
 
 

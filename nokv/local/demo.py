@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import nokv
 from nokv.env.files import OsFiles
@@ -170,7 +170,7 @@ def verify_entries(ledger: Ledger, entries: Iterable[tuple[bytes, bytes]]) -> tu
     return len(seen), size
 
 
-def load(source: Path, workdir: Path, ledger: Ledger) -> dict[str, Any]:
+def load(source: Path, workdir: Path, ledger: Ledger) -> dict[str, object]:
     """Fill a standalone directory in batches, as an application would, and return a description of its contents."""
     counts = Counts()
     with nokv.open(str(workdir)) as db:
@@ -200,7 +200,7 @@ def demo(source: Path, job: MigrationRun) -> None:
     ledger, summary = Ledger(), job.summary
     with summary.stage("load", f"fill a standalone directory from {source}") as details:
         details.update(load(source, job.workdir, ledger))
-        summary.facts["source"] = details.pop("source")
+        summary.facts["source"] = cast(str, details.pop("source"))
         for name, value in details.items():
             summary.detail(f"{name.replace('_', ' '):<18} {value}")
     promoted = sorted(ledger.expected)
@@ -238,7 +238,7 @@ def demo(source: Path, job: MigrationRun) -> None:
             writer.halt()
 
 
-def _kill_and_restart(job: MigrationRun, supervisor: Supervisor, writer: Writer, details: dict[str, Any]) -> None:
+def _kill_and_restart(job: MigrationRun, supervisor: Supervisor, writer: Writer, details: dict[str, object]) -> None:
     def leading_store() -> str:
         status = leader_soon(job.running.get("store-1").address, 1, job.waiter)
         return f"store-{status.leader_store_id}"
@@ -252,7 +252,7 @@ def _kill_and_restart(job: MigrationRun, supervisor: Supervisor, writer: Writer,
     writer.wait_for(20, 60.0)
 
 
-def _verify_client(job: MigrationRun, ledger: Ledger, details: dict[str, Any]) -> None:
+def _verify_client(job: MigrationRun, ledger: Ledger, details: dict[str, object]) -> None:
     """Check each entry that the client reads against the ledger, and their digest against the replicas' digests."""
     seen = ContentDigest()
     client = nokv.connect(job.running.coordinator_addresses, timeout_s=30.0)
@@ -264,7 +264,7 @@ def _verify_client(job: MigrationRun, ledger: Ledger, details: dict[str, Any]) -
     details.update(keys=keys, bytes=size, unresolved=len(ledger.unknown))
 
 
-def _split_and_change(job: MigrationRun, ledger: Ledger, details: dict[str, Any]) -> None:
+def _split_and_change(job: MigrationRun, ledger: Ledger, details: dict[str, object]) -> None:
     """Split the region, and swap the values of the first and last key, which are now in different regions."""
     coordinators = job.running.coordinator_addresses
     split = job.retrying(lambda: split_region(coordinators, b"", 0, job.waiter))

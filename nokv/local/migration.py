@@ -71,7 +71,7 @@ class MigrationRun:
         self.seed_digest: ContentDigest | None = None
         self.command = shlex.join(["nokv", "migrate", "run", "--db", str(workdir), "--dir", str(directory)])
         """The command that resumes this run."""
-        summary.facts.update(workdir=str(workdir), cluster_dir=str(directory))
+        summary.facts.update({"workdir": str(workdir), "cluster_dir": str(directory)})
 
     @property
     def running(self) -> LocalCluster:

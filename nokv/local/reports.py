@@ -1,8 +1,13 @@
 """The records that describe a local cluster. They are plain dicts, whose keys are the fields of `--json`. Pure."""
 
-from typing import TypedDict, cast
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypedDict, cast
 
 from nokv.operator.reports import NamedRegionRow, OperationRow, Overview, RootRow, StoreRow, Verdict
+
+if TYPE_CHECKING:
+    from nokv.migrate.reports import Member
 
 
 class ProcessRow(TypedDict):
@@ -75,3 +80,31 @@ class StageRow(TypedDict):
     ok: bool
     duration_s: float
     details: dict[str, object]  # Each stage names its own.
+
+
+class RestartRow(TypedDict):
+    name: str
+    stage: str
+
+
+class RunFacts(TypedDict, total=False):
+    """What a demo or migration run has found so far."""
+
+    workdir: str
+    cluster_dir: str
+    source: str
+    restarted: list[RestartRow]
+    digest_before: str
+    client_digest: str
+    digests: dict[str, ReplicaDigest]  # by the name of the store
+    membership_before: list[Member]
+    membership_after: list[Member]
+
+
+class RunReport(RunFacts):
+    title: str
+    ok: bool
+    error: str
+    started_at: str
+    duration_s: float
+    stages: list[StageRow]

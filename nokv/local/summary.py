@@ -5,9 +5,8 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
 
-from nokv.local.reports import StageRow
+from nokv.local.reports import RunFacts, RunReport, StageRow
 
 __all__ = ["Summary"]
 
@@ -21,13 +20,13 @@ class Summary:
         self.started = time.time()
         self._clock = time.monotonic()
         self.stages: list[StageRow] = []
-        self.facts: dict[str, Any] = {}
+        self.facts: RunFacts = {}
         self.error = ""
 
     @contextlib.contextmanager
-    def stage(self, name: str, title: str) -> Iterator[dict[str, Any]]:
+    def stage(self, name: str, title: str) -> Iterator[dict[str, object]]:
         """Announce a stage, and record its duration and outcome. The body adds details to the yielded dict."""
-        details: dict[str, Any] = {}
+        details: dict[str, object] = {}
         record: StageRow = {"name": name, "title": title, "ok": False, "duration_s": 0.0, "details": details}
         self.stages.append(record)
         begin = time.monotonic()
@@ -59,7 +58,7 @@ class Summary:
     def ok(self) -> bool:
         return not self.error and all(stage["ok"] for stage in self.stages)
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> RunReport:
         return {
             "title": self.title,
             "ok": self.ok,

@@ -13,7 +13,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
@@ -48,6 +48,9 @@ from nokv.rpc.server import open_server
 from nokv.rpc.service import add_common_services
 from nokv.rpc.tls import Tls
 from nokv.rpc.transport import bind
+
+if TYPE_CHECKING:
+    from nokv.server.stats import ServerStats
 
 __all__ = ["ROOT_GROUP_ID", "ROOT_SERVICE", "RootConfig", "RootServer", "ServerPorts"]
 
@@ -501,7 +504,7 @@ class RootServer:
         return "it is starting" if self.member is None else self.member.waits_for()
 
     # -- statistics ----------------------------------------------------------------------------------------------------
-    def stats(self) -> dict[str, object]:
+    def stats(self) -> ServerStats:
         if self.node is None:
             return {}
         machine = self.node.machine

@@ -19,7 +19,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import grpc
 import grpc.aio
@@ -34,6 +34,9 @@ from nokv.multiraft.wire import GroupMessage, decode_messages
 from nokv.pb import raft_pb2, raft_pb2_grpc
 from nokv.raft.types import Message, MessageType
 from nokv.rpc.tls import Tls
+
+if TYPE_CHECKING:
+    from nokv.server.stats import ServerStats
 
 __all__ = ["RaftTransport"]
 
@@ -231,7 +234,7 @@ class RaftTransport:
         return True
 
     # -- statistics and shutdown ---------------------------------------------------------------------------------------
-    def stats(self) -> dict[str, object]:
+    def stats(self) -> ServerStats:
         """Return the connection and message counters, the last failure and the watchdog's state."""
         endpoint = self.endpoint
         worst = max(self._streams.values(), key=lambda stream: stream.consecutive_failures, default=None)

@@ -66,6 +66,7 @@ from nokv.rpc.transport import bind
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
+    from nokv.server.stats import ServerStats
 
 __all__ = ["StoreConfig", "StoreNode", "StorePorts"]
 
@@ -203,7 +204,7 @@ class StoreNode:
         names = ", ".join(map(str, behind[:PROBLEMS_SHOWN_MAX]))
         return f"it is catching up in {len(behind)} of its regions: {names}" if behind else ""
 
-    def stats(self) -> dict[str, object]:
+    def stats(self) -> ServerStats:
         store = self.store
         return {
             "store": {

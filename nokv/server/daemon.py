@@ -9,7 +9,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
@@ -25,6 +25,9 @@ from nokv.server.partition import LOCAL_VARIABLE, PartitionInjector
 from nokv.server.systemd import notify, watchdog_interval_s
 from nokv.server.vitals import vitals
 
+if TYPE_CHECKING:
+    from nokv.server.stats import ServerStats
+
 __all__ = ["Daemon", "run_daemon", "run_loop"]
 
 CERTIFICATE_CHECK_S = 10.0
@@ -39,7 +42,7 @@ class Daemon(Protocol):
 
     async def start(self) -> None: ...
     async def stop(self) -> None: ...
-    def stats(self) -> dict[str, object]: ...
+    def stats(self) -> ServerStats: ...
 
 
 def run_loop(main: Coroutine[Any, Any, T]) -> T:
@@ -182,7 +185,7 @@ async def _feed_watchdog() -> None:
         await asyncio.sleep(interval_s)
 
 
-def _allow_partitions(loop: asyncio.AbstractEventLoop) -> Callable[[], dict[str, bool]]:
+def _allow_partitions(loop: asyncio.AbstractEventLoop) -> Callable[[], ServerStats]:
     """In a local cluster, let drills partition this process. Return a function that gives the related metrics."""
     if not os.environ.get(LOCAL_VARIABLE):
         return dict

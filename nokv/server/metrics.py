@@ -28,7 +28,7 @@ from nokv.server.catalog import COUNTER, GAUGE, counter_name, describe
 
 __all__ = ["MetricsServer", "Page", "flatten"]
 
-Collect = Callable[[], dict[str, object]]
+Collect = Callable[[], Mapping[str, object]]
 Page = tuple[int, str, bytes]
 """Status, content type and body."""
 CONNECTIONS_MAX = 64
@@ -37,7 +37,7 @@ _NAME = re.compile(r"[^a-zA-Z0-9_]")
 LABELLED = {"regions": "region", "groups": "group", "peers": "peer", "families": "family", "levels": "level"}
 
 
-def flatten(stats: dict[str, object], prefix: str = "nokv") -> Iterator[tuple[str, dict[str, str], float]]:
+def flatten(stats: Mapping[str, object], prefix: str = "nokv") -> Iterator[tuple[str, dict[str, str], float]]:
     """Yield (metric name, labels, value) for every number. The keys under a name in `LABELLED` become labels."""
 
     def walk(

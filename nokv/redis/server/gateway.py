@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections import Counter, deque
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nokv._ext.redis.dispatch import FastPath
 from nokv._ext.redis.keyspace import Stats
@@ -30,6 +30,9 @@ from nokv.redis.server.quota import ClusterQuota
 from nokv.redis.server.space import DiskSpace
 from nokv.redis.server.waiting import Waiting
 from nokv.rpc.roles import Role, role_of_units
+
+if TYPE_CHECKING:
+    from nokv.server.stats import ServerStats
 
 logger = logging.getLogger("nokv.redis")
 
@@ -267,7 +270,7 @@ class Gateway:
         counts = ((command.name, self.state.stats.of_command(command.index)) for command in every_command())
         return {name: each for name, each in counts if each[0] or each[2]}
 
-    def stats(self) -> dict[str, object]:
+    def stats(self) -> ServerStats:
         calls = {name: counts[0] for name, counts in self.command_stats().items()}
         metrics = {name: count for name, count in self.totals.items() if not name.endswith("_bytes")} | {
             "commands_total": sum(calls.values()),
