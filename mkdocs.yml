@@ -19,7 +19,7 @@ markdown_extensions:
   - tables
   - sane_lists
   - toc: {permalink: true, toc_depth: 3}
-  - pymdownx.highlight
+  - pymdownx.highlight: {pygments_lang_class: true}
   - pymdownx.superfences
 nav:
   - Home:
