@@ -7,6 +7,7 @@ consumed on the caller's thread, because they may call the client themselves.
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, overload
 
@@ -80,6 +81,7 @@ def _scanning(method: Callable[Concatenate[Any, _P], Any]) -> Callable[Concatena
     def call(self: BlockingReads | ClusterTransaction, /, *args: Any, **options: Any) -> WrappedScan[Any]:
         return self._scan(lambda: method(self._inner, *args, **options), options)
 
+    call.__signature__ = inspect.signature(method).replace(return_annotation="Scan")  # type: ignore[attr-defined]
     return call
 
 

@@ -106,7 +106,7 @@ RELATED = [
     )
 ]
 """Members of one class that link to each other."""
-UNDOCUMENTED = {"sequence": "The number of the newest write that this handle sees. Every write has a higher one."}
+UNDOCUMENTED = {"DB.sequence": "The number of the newest write that this handle sees. Every write has a higher one."}
 """Compiled attributes, which cannot have a docstring."""
 SETUP = """import asyncio
 from datetime import timedelta
@@ -185,9 +185,7 @@ def example_for(entry: Entry) -> Entry | None:
 
 
 def description(entry: Entry) -> str:
-    if entry.member in UNDOCUMENTED:
-        return UNDOCUMENTED[entry.member]
-    texts = (inspect.getdoc(each.value) or "" for each in _counterparts(entry))
+    texts = (UNDOCUMENTED.get(each.name) or inspect.getdoc(each.value) or "" for each in _counterparts(entry))
     return next((text for text in texts if text and not text.startswith("D.")), "")  # "D." begins those of `Mapping`
 
 
@@ -326,7 +324,9 @@ def _signature(entry: Entry) -> str:
         signature = _with_stub_types(inspect.signature(entry.value), entry)
     except ValueError:  # compiled without a signature
         return f"```python\n{name}(...)\n```"
-    parameters = [each for p in signature.parameters.values() if p.name != "self" for each in _unpacked(p)]
+    parameters = [
+        each for p in signature.parameters.values() if p.name not in ("self", "_self") for each in _unpacked(p)
+    ]
     text = f"{'async ' * inspect.iscoroutinefunction(entry.value)}{name}{signature.replace(parameters=parameters)}"
     if len(text) > SIGNATURE_WIDTH:  # one parameter per line; a comma before "name:", "name=" or "*" ends one
         text = re.sub(r", (?=\*|\w+[:=])", ",\n    ", text).replace("(", "(\n    ", 1)
