@@ -6,6 +6,7 @@ import pytest
 
 from tests.counts import sampled
 from tests.sim.__main__ import main
+from tests.sim.cluster import mutants as cluster_mutants
 from tests.sim.control.mutants import CONTROL_MUTANTS, planted
 from tests.sim.control.world import ControlSim
 from tests.sim.values import Violation
@@ -94,3 +95,10 @@ def test_command_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["control", "--seeds", "0:1", "--mutant", "take_beyond_fence"]) == 1
     out = capsys.readouterr().out
     assert "replay: python -m tests.sim control --seeds 0:1 --mutant take_beyond_fence" in out
+
+
+def test_every_planted_bug_replaces_something_that_exists() -> None:
+    """Most of them run only in the long tests, where a renamed method would show late."""
+    tables = [table for name, table in vars(cluster_mutants).items() if name.isupper() and isinstance(table, dict)]
+    patches = [patch for table in (CONTROL_MUTANTS, *tables) for bug in table.values() for patch in bug]
+    assert len(tables) > 1 and [name for owner, name, _ in patches if name not in vars(owner)] == []

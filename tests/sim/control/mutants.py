@@ -135,9 +135,9 @@ def _forgetful_tail(original: Any) -> Any:
 def _tail_skips_after_state(original: Any) -> Any:
     """The first event after a state is left out."""
 
-    async def tail(self: RootService, revision: int, **options: bool) -> AsyncIterator[Any]:
+    async def tail(self: RootService, request: Any, context: Any) -> AsyncIterator[Any]:
         after_state = False
-        async for response in original(self, revision, **options):
+        async for response in original(self, request, context):
             if after_state and response.events:
                 del response.events[0]
                 after_state = False
@@ -242,7 +242,7 @@ CONTROL_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "expiry_by_wall_clock": ((LeaseCompetitor, "decide", _expiry_by_wall_clock),),
     "take_over_early": ((lease_module, "takeover_ns", _take_over_early),),
     "token_goes_back": ((RootClient, "tail", _forgetful_tail),),
-    "tail_skips_after_state": ((RootService, "_tail", _tail_skips_after_state),),
+    "tail_skips_after_state": ((RootService, "Tail", _tail_skips_after_state),),
     "stale_view": ((CoordinatorNode, "ensure", _stale_view),),
     "acknowledge_when_proposed": ((RootNode, "append", _acknowledge_when_proposed),),
     "log_not_synced": ((RaftLog, "save", _log_not_synced),),
