@@ -17,7 +17,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from functools import partial, wraps
 from operator import attrgetter
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -836,8 +836,8 @@ class DB(Core, DirectoryMapping):
 
 def _alias(name: str) -> object:
     """Return a method or a property that stands for the attribute `name`, also where a subclass overrides that."""
-    if callable(getattr(DB, name, None)):
-        return lambda db, /, *arguments, **options: getattr(db, name)(*arguments, **options)
+    if callable(method := getattr(DB, name, None)):
+        return wraps(method)(lambda db, /, *arguments, **options: getattr(db, name)(*arguments, **options))
     return property(attrgetter(name), lambda db, value: setattr(db, name, value))
 
 
