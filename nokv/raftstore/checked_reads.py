@@ -38,11 +38,10 @@ class CheckedRead(Protocol):
 
 
 class CheckedReads:
-    """The reads of one store that have arrived in this iteration. `schedule` runs a callback at its end."""
+    """The reads of one store that have arrived in this iteration."""
 
-    def __init__(self, store: StoreContext, schedule: Callable[[Callable[[], None]], object]) -> None:
+    def __init__(self, store: StoreContext) -> None:
         self.store = store
-        self._schedule = schedule
         self._waiting: list[CheckedRead] = []
         self._unsettled: dict[StorePeer, set[bytes] | None] = {}  # valid during one flush
 
@@ -57,7 +56,7 @@ class CheckedReads:
 
     def add(self, read: CheckedRead) -> None:
         if not self._waiting:
-            self._schedule(self._flush)
+            self.store.schedule(self._flush)
         self._waiting.append(read)
 
     def _flush(self) -> None:

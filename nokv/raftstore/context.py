@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nokv.env import Clock
@@ -40,40 +42,29 @@ __all__ = ["Background", "LoadPages", "StoreContext"]
 Background = Callable[[Callable[[], Any], Callable[[Any, BaseException | None], None]], None]
 """`background(work, done)`: run `work()` on another thread, then `done(result, error)` on the store's thread."""
 LoadPages = Callable[[Callable[[], object], Callable[[], None]], None]
-"""See `QueueStore.load_pages`. Without one, a store uses its background thread."""
+"""See `QueueStore.load_pages`."""
 
 
+@dataclass(eq=False, repr=False)
 class StoreContext:
-    """The resources that the parts of one store share.
+    """The resources that the parts of one store share."""
 
-    `schedule(callback)` must run the callback at the end of the current event-loop iteration.
-    """
+    store_id: int
+    address: str
+    db: DB
+    raftlog: RaftLog
+    _: KW_ONLY
+    clock: Clock
+    randrange: Randrange
+    schedule: Callable[[Callable[[], None]], object]
+    """Runs a callback at the end of the current event-loop iteration."""
+    background: Background
+    load_pages: LoadPages
+    options: StoreOptions
+    failpoint: Callable[[str], None]
 
-    def __init__(
-        self,
-        store_id: int,
-        address: str,
-        db: DB,
-        raftlog: RaftLog,
-        *,
-        clock: Clock,
-        randrange: Randrange,
-        schedule: Callable[[Callable[[], None]], object],
-        background: Background,
-        load_pages: LoadPages | None,
-        options: StoreOptions,
-        failpoint: Callable[[str], None],
-        successor_of: Callable[[int], int],
-    ) -> None:
-        self.store_id = store_id
-        self.address = address
-        self.db = db
-        self.raftlog = raftlog
-        self.clock = clock
-        self.options = options
-        self.background = background
-        self.load_pages = load_pages or (lambda read, retry: background(read, lambda _result, _error: retry()))
-        self.failpoint = failpoint
+    def __post_init__(self) -> None:
+        db, clock, store_id = self.db, self.clock, self.store_id
         self.tracers: list[Tracer] = []
         self.gate: TimestampGate | None = None
         """The gate that gets timestamps for writes, or None if there is no control plane."""
@@ -84,32 +75,25 @@ class StoreContext:
         self.locked_keys = LockedKeys()
         self.locked_keys.load(db)
         self.meta = LocalMeta(db, create=True)
-        self.router = Router(store_id, successor_of)
+        self.router = Router(store_id)
         self.diagnostics = Diagnostics(clock)
         self.publisher = Publisher(self.diagnostics)
         self.timestamps = HeardTimestamps(clock)
         self.leaders = Leaders(clock)
-        self.other_stores = StoreDirectory(store_id, address, self.meta)
+        self.other_stores = StoreDirectory(store_id, self.address, self.meta)
         self.address_of = self.other_stores.address_of
         self.lost = LostReplicas(self.meta)
         self.removed = RemovedReplicas(store_id, db, self.meta)
-        self._schedule = schedule
-        self._host: MultiRaftHost | None = None
         self._waited_for: dict[StorePeer, None] = {}  # peers that have a request or a change with a deadline
         self._dirty: dict[StorePeer, None] = {}
         self._scheduled = False
         self._long_work: deque[Callable[[], bool]] = deque()
         # Ids of proposals and reads start at a random value, so an entry from before a restart is never mistaken for a
         # new one.
-        self._id = randrange(1 << 31) << 32
-
-    @property
-    def host(self) -> MultiRaftHost:
-        assert self._host is not None
-        return self._host
+        self._id = self.randrange(1 << 31) << 32
 
     def attach(self, host: MultiRaftHost) -> None:
-        self._host = host
+        self.host = host
         self.propose, self.propose_change = host.propose, host.propose_conf_change
         self.read_index, self.step, self.resume = host.read_index, host.step, host.resume
         host.tracers = self.tracers
@@ -119,11 +103,7 @@ class StoreContext:
         self._dirty[peer] = None
         if not self._scheduled:
             self._scheduled = True
-            self._schedule(self._flush)
-
-    def _flush(self) -> None:
-        assert self._host is not None
-        self._host.run_with_cycle(self._flush_dirty)
+            self.schedule(partial(self.host.run_with_cycle, self._flush_dirty))
 
     def _flush_dirty(self) -> None:
         self._scheduled = False
@@ -137,7 +117,7 @@ class StoreContext:
         """Call `step` until it returns False. All such work together gets one call per event-loop iteration."""
         self._long_work.append(step)
         if len(self._long_work) == 1:
-            self._schedule(self._step_long_work)
+            self.schedule(self._step_long_work)
 
     def _step_long_work(self) -> None:
         goes_on = False
@@ -148,7 +128,7 @@ class StoreContext:
             if goes_on:
                 self._long_work.append(step)
             if self._long_work:
-                self._schedule(self._step_long_work)
+                self.schedule(self._step_long_work)
 
     def watch_deadlines(self, peer: StorePeer) -> None:
         """Make `expire_requests` check this peer, which now has a request or a change with a deadline."""

@@ -12,6 +12,7 @@ from enum import Enum
 from nokv.env import Clock
 from nokv.errors import (
     Busy,
+    DeadlineExceeded,
     EpochNotMatch,
     KeyNotInRegion,
     NoKVError,
@@ -167,6 +168,7 @@ _OUTCOMES: tuple[tuple[type[NoKVError], AdmissionOutcome], ...] = (
     (KeyNotInRegion, AdmissionOutcome.KEY_NOT_IN_REGION),
     (NotLeader, AdmissionOutcome.NOT_LEADER),
     (Busy, AdmissionOutcome.QUEUE_SATURATED),
+    (DeadlineExceeded, AdmissionOutcome.TIMED_OUT),
 )
 
 

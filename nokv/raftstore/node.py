@@ -78,7 +78,6 @@ PROBLEMS_SHOWN_MAX = 5
 HAND_OVER_S = 1.5
 FINISH_WRITES_S = 1.5
 CLEANUP_S = 0.2
-MERGE_TIMEOUT_MS = 10_000
 
 T = TypeVar("T")
 
@@ -425,12 +424,8 @@ class StoreNode:
             busy = store.loads.busy(options.split_above_ops / 4) if options.split_above_ops else ()
             return [peer for peer in store.hosted() if peer.region_id not in busy]
 
-        await SmallRegions(
-            calm,
-            size_of,
-            lambda target_id, source_id: self.merger.merge(target_id, source_id, MERGE_TIMEOUT_MS),
-            min(SMALL_REGION_BYTES, options.split_above_bytes // 4 or SMALL_REGION_BYTES),
-        ).run(options.merge_after_s)
+        below_bytes = min(SMALL_REGION_BYTES, options.split_above_bytes // 4 or SMALL_REGION_BYTES)
+        await SmallRegions(calm, size_of, self.merger.merge, below_bytes).run(options.merge_after_s)
 
     def _become_cluster(self, record: ModeRecord) -> None:
         """Change the mode of a seeded directory to cluster, now that the store serves."""

@@ -35,7 +35,7 @@ from nokv.raftstore.localmeta import ApplyState, LocalMeta
 from nokv.raftstore.membership.plan import MembershipChange, encode_change
 from nokv.raftstore.merge.plan import MergeEntry, MergeStep, encode_merge_entry
 from nokv.raftstore.split.plan import RegionSplit, encode_split, is_admin
-from nokv.region import Peer, PeerRole, Region
+from nokv.region import Peer, Region
 
 if TYPE_CHECKING:
     from nokv.multiraft.raftlog import GroupLog
@@ -85,6 +85,10 @@ class PeerStore(QueueStore, Protocol):
         """Call `peer.flush` at the end of this event-loop iteration."""
         ...
 
+    def watch_deadlines(self, peer: StorePeer) -> None:
+        """Call `peer.expire` from time to time while it is `waited_for`."""
+        ...
+
     # -- snapshots ----------------------------------------------------------------------------------------------------
     def snapshot_payload(self, region_id: int, message: Message, /) -> SnapshotPayload:
         """Return the files to send with this snapshot message."""
@@ -112,12 +116,10 @@ class PeerStore(QueueStore, Protocol):
         """Called after Raft has stopped the replica, because its log does not match what it had acknowledged."""
         ...
 
-    def change_proposed(self, region_id: int, change: MembershipChange) -> None: ...
     def change_applied(self, peer: StorePeer, applied: AppliedChange) -> None:
         """Called after a membership change was applied. If it removed this replica, the store stops the replica."""
         ...
 
-    def change_failed(self, change: MembershipChange | RegionSplit | MergeEntry, error: NoKVError) -> None: ...
     def split_applied(self, peer: StorePeer, applied: AppliedSplit) -> None:
         """Called after a split was applied. The store has to start its replica of the new region."""
         ...
@@ -431,16 +433,14 @@ class StorePeer(GroupCallbacks):
         except ProposalDropped as error:
             self._change = None
             raise Busy(f"region {self.region_id}: {error}") from error
-        self._store.change_proposed(self.region_id, change)
+        self._store.watch_deadlines(self)
 
     def propose_split(self, split: RegionSplit, deadline_ns: int, done: ChangeDone) -> None:
         """Propose a validated split. Writes are kept out of the log until it has been applied."""
         self._check_changes_nothing()
         if split.epoch != self.region.epoch:
             raise EpochNotMatch("the region has changed meanwhile", regions=(self.region,))
-        self._change = PendingChange(split, done, deadline_ns)
-        self.requests.writes.hold()
-        self._store.propose(self.region_id, encode_split(split, self._store.new_id()))
+        self._propose_admin(PendingChange(split, done, deadline_ns), encode_split(split, self._store.new_id()))
 
     def propose_merge_step(self, step: MergeEntry, deadline_ns: int, done: ChangeDone) -> None:
         """Propose a step of a merge. As for a split, writes are held back until it has been applied.
@@ -453,9 +453,13 @@ class StorePeer(GroupCallbacks):
             raise Busy(f"region {self.region_id}: the leader is new, or does this already")
         if not step.fits(self.region, self.applier.frozen):
             raise EpochNotMatch("the region has changed meanwhile", regions=(self.region,))
-        self._change = PendingChange(step, done, deadline_ns)
+        self._propose_admin(PendingChange(step, done, deadline_ns), encode_merge_entry(step, self._store.new_id()))
+
+    def _propose_admin(self, change: PendingChange, payload: bytes) -> None:
+        self._change = change
         self.requests.writes.hold()
-        self._store.propose(self.region_id, encode_merge_entry(step, self._store.new_id()))
+        self._store.propose(self.region_id, payload)
+        self._store.watch_deadlines(self)
 
     def _check_changes_nothing(self) -> None:
         if not self.is_leader:
@@ -511,17 +515,4 @@ class StorePeer(GroupCallbacks):
     def _finish_change(self, error: NoKVError | None, region: Region | None) -> None:
         pending, self._change = self._change, None
         assert pending is not None
-        if error is not None:
-            self._store.change_failed(pending.change, error)
         pending.done(error, region)
-
-    # -- invariants ---------------------------------------------------------------------------------------------------
-    def check(self) -> None:
-        """Assert the replica's invariants. Tests call this after every step."""
-        region, applied = self.applier.region, self.applier.state
-        assert self.requests.outstanding >= 0
-        assert applied.index <= self.raw.state.log.committed
-        if region is not None and not self.removed:
-            members = {peer.peer_id for peer in region.peers if peer.role is PeerRole.VOTER}
-            assert set(applied.conf_state.voters) == members
-        assert applied.max_ts <= self.requests.writes.newest_ts

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
 from nokv.admin.store import StoreCalls
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.pb import admin_pb2_grpc, kv_pb2, kv_pb2_grpc
-from nokv.region import Peer, Region
+from nokv.region import Region
 from nokv.rpc.callers import Endpoint
 from nokv.rpc.errors import error_of_status
 from nokv.rpc.http2.status import RpcError
@@ -25,74 +25,39 @@ class PeerStores:
     """Calls other stores by address. These calls are rare, so each opens its own channel."""
 
     def __init__(
-        self,
-        *,
-        timeout_s: float = 3.0,
-        tls: Tls | None = None,
-        dial: Callable[[str, Tls | None], Any] = open_channel,
+        self, *, timeout_s: float = 3.0, tls: Tls | None = None, dial: Callable[[str, Tls | None], Any] = open_channel
     ) -> None:
         self._timeout_s = timeout_s
         self._tls = tls
         self._dial = dial
 
-    async def prepare_target(self, address: str, region: Region, peer: Peer, addresses: Mapping[int, str]) -> None:
-        """Tell a store to expect `peer`. Raises PreconditionFailed if it refuses, Unavailable if it is unreachable."""
-        async with self._store(address) as store:
-            await store.prepare_target(region, peer, addresses)
-
-    async def region(self, address: str, region_id: int) -> Region | None:
-        """Return that store's descriptor of the region, or None if it does not host it."""
-        async with self._store(address) as store:
-            answer = await store.region_status_message(region_id)
-        return region_from_pb(answer.region) if answer.hosted else None
-
     async def end_of(self, address: str, region_id: int) -> tuple[Region, int] | None:
         """If that store saw the region being merged, return its last descriptor and the id of the merge target."""
-        async with self._store(address) as store:
+        async with self.at(address) as store:
             answer = await store.region_status_message(region_id)
         return (region_from_pb(answer.region), answer.merged_into) if answer.merged_into else None
 
-    async def transfer_leader(self, address: str, region_id: int, peer_id: int) -> None:
-        async with self._store(address) as store:
-            await store.transfer_leader(region_id, peer_id)
-
     async def leader_of(self, address: str, region_id: int) -> tuple[Region | None, int]:
         """Return that store's descriptor of the region, or None, and the id of the store that leads it, or 0."""
-        async with self._store(address) as store:
+        async with self.at(address) as store:
             answer = await store.region_status_message(region_id)
         return (region_from_pb(answer.region), answer.leader_store_id) if answer.hosted else (None, 0)
 
-    async def remove_peer(self, address: str, region_id: int, peer_id: int) -> None:
-        async with self._store(address) as store:
-            await store.remove_peer(region_id, peer_id)
-
-    async def add_peer(self, address: str, region_id: int, peer: Peer, store_address: str) -> None:
-        async with self._store(address) as store:
-            await store.add_peer(region_id, peer, store_address)
-
-    async def promote_peer(self, address: str, region_id: int, peer_id: int) -> None:
-        async with self._store(address) as store:
-            await store.promote(region_id, peer_id)
-
     async def start_known(self, address: str, store_id: int) -> int:
         """Return the newest incarnation of `store_id` that the store at `address` knows of, or 0."""
-        async with self._store(address) as store:
+        async with self.at(address) as store:
             answer = await store.execution_status()
         return int(answer.starts_known.get(store_id, 0))
 
     async def heard_timestamp(self, address: str) -> int:
         """Return the newest timestamp that the store has from a coordinator. Release 0.3.0 reports 0."""
-        async with self._dial(address, self._tls) as channel:
-            try:
-                about = await kv_pb2_grpc.KvStub(channel).About(kv_pb2.AboutRequest(), timeout=self._timeout_s)
-            except RpcError as error:
-                raise _translate(error, address) from error
-        return int(about.heard_timestamp)
+        return int((await self.call_kv(address, "About", kv_pb2.AboutRequest())).heard_timestamp)
 
-    async def hand_over(self, address: str, request: kv_pb2.HandOverRequest) -> None:
+    async def call_kv(self, address: str, name: str, request: Any) -> Any:
+        """Call a unary method of that store's Kv service."""
         async with self._dial(address, self._tls) as channel:
             try:
-                await kv_pb2_grpc.KvStub(channel).HandOver(request, timeout=self._timeout_s)
+                return await getattr(kv_pb2_grpc.KvStub(channel), name)(request, timeout=self._timeout_s)
             except RpcError as error:
                 raise _translate(error, address) from error
 
@@ -108,14 +73,15 @@ class PeerStores:
         except (OSError, TimeoutError):
             return None
         try:
-            async with self._store(address) as store:
+            async with self.at(address) as store:
                 answer = await store.execution_status()
         except NoKVError:
             return None
         return bool(answer.store_id == store_id)
 
     @asynccontextmanager
-    async def _store(self, address: str) -> AsyncIterator[StoreCalls]:
+    async def at(self, address: str) -> AsyncIterator[StoreCalls]:
+        """Connect to the Admin service of a store."""
         async with self._dial(address, self._tls) as channel:
             stub = admin_pb2_grpc.AdminStub(channel)
             yield StoreCalls(Endpoint(address, stub, self._timeout_s, lambda error: _translate(error, address)))

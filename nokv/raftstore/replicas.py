@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
-from nokv.env.ports import Randrange
 from nokv.errors import (
     Corruption,
 )
@@ -19,9 +18,6 @@ from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica
 from nokv.raftstore.peer import PeerStore, StorePeer
 from nokv.raftstore.promises import VotePromises
 from nokv.region import Region
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = ["ReplicaOwner", "Replicas"]
 
@@ -40,13 +36,12 @@ class ReplicaOwner(PeerStore, Protocol):
 
 
 class Replicas:
-    def __init__(self, store: StoreContext, owner: ReplicaOwner, promises: VotePromises, randrange: Randrange) -> None:
+    def __init__(self, store: StoreContext, owner: ReplicaOwner, promises: VotePromises) -> None:
         self.trusted = True
         """False until the directory is known to be the store's newest. No replica may be created before that."""
         self._store = store
         self._owner = owner
         self._promises = promises
-        self._randrange = randrange
 
     # -- starting peers -----------------------------------------------------------------------------------------------
     def open_peer(self, region: Region) -> None:
@@ -107,7 +102,7 @@ class Replicas:
             quiet_after_ticks=options.quiet_after_ticks,
         )
         self._promises.configure(config)
-        raw, waiting_max = RawNode(config, log, self._randrange), options.outstanding_requests_max
+        raw, waiting_max = RawNode(config, log, self._store.randrange), options.outstanding_requests_max
         peer = StorePeer(self._owner, region_id, peer_id, raw, log, region, applied, requests_max=waiting_max)
         self._store.router.add(peer)
         self._store.leaders.follow(peer)

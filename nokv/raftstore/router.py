@@ -27,10 +27,10 @@ class Epoch(Protocol):
 
 
 class Router:
-    def __init__(self, store_id: int, successor_of: Callable[[int], int] = lambda region_id: 0) -> None:
-        """`successor_of(region_id)` returns the id of the region into which that region was merged, or 0."""
+    def __init__(self, store_id: int) -> None:
+        self.successor_of: Callable[[int], int] = lambda region_id: 0
+        """Returns the id of the region into which a region was merged, or 0."""
         self._store_id = store_id
-        self._successor_of = successor_of
         self._peers: dict[int, StorePeer] = {}
         self._children: dict[int, list[int]] = {}  # region id -> regions split from it since the store started
 
@@ -79,7 +79,7 @@ class Router:
         return RegionNotFound(f"store {self._store_id} does not host region {region_id}", region_id=region_id)
 
     def _merged_or_not_hosted(self, region_id: int) -> EpochNotMatch | RegionNotFound:
-        successor = self._peers.get(self._successor_of(region_id))
+        successor = self._peers.get(self.successor_of(region_id))
         if successor is None or not successor.hosted:
             return self._not_hosted(region_id)
         regions = (successor.region, *self.out_of(successor.region_id))

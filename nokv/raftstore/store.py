@@ -12,19 +12,17 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from nokv.env import Clock, Files
-from nokv.env.ports import Randrange
+from nokv.env import Files
 from nokv.errors import (
     PreconditionFailed,
     ReadOnly,
 )
-from nokv.multiraft.raftlog import RaftLog
 from nokv.raftstore.admission import Admission
 from nokv.raftstore.checked_reads import CheckedReads
-from nokv.raftstore.context import Background, LoadPages, StoreContext
+from nokv.raftstore.context import StoreContext
 from nokv.raftstore.control.loads import RegionLoads
 from nokv.raftstore.control.topology import RegionTopology
 from nokv.raftstore.kv.cleanup import CommitCleanup
@@ -47,61 +45,35 @@ from nokv.raftstore.watchers import Watchers
 from nokv.region import Region, RegionState
 
 if TYPE_CHECKING:
-    from nokv.engine.db import DB
+    pass
 
-__all__ = ["Background", "RegionStore", "StoreOptions"]
+__all__ = ["RegionStore", "StoreOptions"]
 
 logger = logging.getLogger("nokv.raftstore")
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class RegionStore(StoreContext):
-    """One store. It is also the `PeerStore` of its replicas."""
+    """One store. It is also the `PeerStore` of its replicas. After creating it, call `attach(host)` and `open()`."""
 
-    def __init__(
-        self,
-        store_id: int,
-        address: str,
-        db: DB,
-        raftlog: RaftLog,
-        *,
-        files: Files,
-        clock: Clock,
-        randrange: Randrange,
-        schedule: Callable[[Callable[[], None]], object],
-        background: Background,
-        load_pages: LoadPages | None = None,
-        options: StoreOptions | None = None,
-        failpoint: Callable[[str], None] = lambda name: None,
-        lease_clock: Callable[[], int] = lambda: 0,
-        vote_promise_ns: int = 0,
-    ) -> None:
-        """Create the parts of the store. Afterwards, call `attach(host)` and then `open()`.
+    files: Files
+    lease_clock: Callable[[], int]
+    """The host must use the same one."""
+    vote_promise_ns: int
+    """Enables read leases unless it is 0."""
 
-        `schedule(callback)` must run the callback at the end of the current event-loop iteration. `vote_promise_ns`
-        enables read leases unless it is 0. The host must use the same `lease_clock`.
-        """
-        super().__init__(
-            store_id,
-            address,
-            db,
-            raftlog,
-            clock=clock,
-            randrange=randrange,
-            schedule=schedule,
-            background=background,
-            load_pages=load_pages,
-            options=options or StoreOptions(),
-            failpoint=failpoint,
-            successor_of=lambda region_id: self.merges.successor_of(region_id),
-        )
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self.on_close: Callable[[], None] = lambda: None
         self.on_leadership: Callable[[StorePeer], None] = lambda peer: None
-        self._held: list[Region] = []
-        self._drains = self.meta.drains()
-        self._promises = VotePromises(self.meta, lease_clock, vote_promise_ns)
-        self.replicas = Replicas(self, self, self._promises, randrange)
-        self.cleanup = CommitCleanup(lambda *group: self.admission.submit_group(*group), schedule)
-        self.checked_reads = CheckedReads(self, schedule)
+        self.waiting: list[Region] = []
+        """The regions whose replicas wait for `trust`."""
+        self.drains = self.meta.drains()
+        """True if the store was told to give all its replicas away. Every heartbeat reports this."""
+        self._promises = VotePromises(self.meta, self.lease_clock, self.vote_promise_ns)
+        self.replicas = Replicas(self, self, self._promises)
+        self.cleanup = CommitCleanup(lambda *group: self.admission.submit_group(*group), self.schedule)
+        self.checked_reads = CheckedReads(self)
         self.watchers = Watchers(self, self.cleanup)
         self.admission: Admission = Admission(self, self.cleanup, self.checked_reads, self.watchers)
         self.garbage = GarbageCollector(self)
@@ -117,7 +89,7 @@ class RegionStore(StoreContext):
         self.topology: RegionTopology = RegionTopology(
             self, self.replicas, self.children, self.merges, self.region_changed
         )
-        self.snapshots = RegionSnapshots(self, self.children, self.merges, self.garbage, files)
+        self.snapshots = RegionSnapshots(self, self.children, self.merges, self.garbage, self.files)
         self.sizes = RegionSizes(self)
         self.loads = RegionLoads(self)
         self.meter = Meter(self.clock)
@@ -127,9 +99,9 @@ class RegionStore(StoreContext):
         self.replica_lost, self.source_lost = self.replicas.replica_lost, self.replicas.source_lost
         self.snapshot_payload, self.install_snapshot = self.snapshots.payload, self.snapshots.publish
         self.written, self.keep_versions = self.garbage.written, self.garbage.promise
-        self.change_proposed, self.change_applied = self.topology.change_proposed, self.topology.change_applied
-        self.change_failed, self.split_applied = self.topology.change_failed, self.topology.split_applied
+        self.change_applied, self.split_applied = self.topology.change_applied, self.topology.split_applied
         self.merge_applied, self.source_of = self.topology.merge_applied, self.merges.source_of
+        self.router.successor_of = self.merges.successor_of
 
     # -- start and stop -----------------------------------------------------------------------------------------------
     def open(self, *, trusted: bool = True) -> None:
@@ -156,7 +128,7 @@ class RegionStore(StoreContext):
             if trusted or (len(region.peers) == 1 and self.meta.format_v3()):
                 self.replicas.open_peer(region)
             else:
-                self._held.append(region)
+                self.waiting.append(region)
         self.catching_up.add(self.hosted())
         if trusted:
             self.children.clear_gaps()
@@ -172,7 +144,7 @@ class RegionStore(StoreContext):
             if peer is not None and peer.peer_id == lost.peer_id:  # it did not wait, being the only voter in this copy
                 self.host.remove_group(lost.region_id)
                 self.replicas.stop_peer(peer, "its directory is an older copy")
-        held, self._held = self._held, []
+        held, self.waiting = self.waiting, []
         gone = {region.region_id: region for region in removed}
         for region in held:
             own = region.peer_on(self.store_id)
@@ -184,11 +156,6 @@ class RegionStore(StoreContext):
                 self.replicas.open_peer(region)
         self.catching_up.add(self.hosted())
         self.children.clear_gaps()
-
-    @property
-    def waiting(self) -> list[Region]:
-        """The regions whose replicas wait for `trust`."""
-        return list(self._held)
 
     def close(self) -> None:
         """Answer all pending requests and refuse new ones. The host must have stopped already."""
@@ -291,12 +258,7 @@ class RegionStore(StoreContext):
     def logs_need_flush(self) -> bool:
         return logs_need_flush(self.hosted(), self.options)
 
-    @property
-    def drains(self) -> bool:
-        """True if the store was told to give all its replicas away. Every heartbeat reports this."""
-        return self._drains
-
     def drain(self, wanted: bool) -> None:
         """Record durably whether the store is to give all its replicas away."""
         self.meta.save_drains(wanted)
-        self._drains = wanted
+        self.drains = wanted

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from nokv.env import Clock
 from nokv.errors import DeadlineExceeded, InvariantError
 from nokv.server.cold_reads import ColdReads
 
-__all__ = ["StoreTasks", "wait_until"]
+__all__ = ["StoreTasks", "outcome_of", "wait_until"]
 
 POLL_S = 0.005
 
@@ -32,6 +32,22 @@ async def wait_until(clock: Clock, condition: Callable[[], bool], timeout_s: flo
         if clock.monotonic_ns() >= deadline:
             raise DeadlineExceeded(f"{otherwise} within {timeout_s:g} s")
         await asyncio.sleep(POLL_S)
+
+
+async def outcome_of(start: Callable[[Callable[[BaseException | None, T | None], None]], None]) -> T:
+    """Call `start(done)`, and wait for it to call `done(error, result)`."""
+    ended = asyncio.get_running_loop().create_future()
+
+    def done(error: BaseException | None, result: T | None) -> None:
+        if ended.done():
+            return  # The caller has given up.
+        if error is None:
+            ended.set_result(result)
+        else:
+            ended.set_exception(error)
+
+    start(done)
+    return cast("T", await ended)
 
 
 class StoreTasks:

@@ -66,8 +66,6 @@ class Publisher:
         if pending.transition_id:
             state = PublishState.TERMINAL_PUBLISHED if pending.terminal else PublishState.PLANNED_PUBLISHED
             self._diagnostics.transition(pending.transition_id, publish=state, attempts=1)
-        if pending.published is not None:
-            pending.published()
 
     def failed(self, pending: PendingEvent, error: str, *, for_good: bool) -> None:
         """Record a failed attempt to publish an event.
@@ -78,15 +76,14 @@ class Publisher:
         pending.attempts += 1
         pending.last_error = error
         if pending.transition_id:
-            state = PublishState.TERMINAL_FAILED if pending.terminal else PublishState.BLOCKED
-            if not for_good:
-                state = PublishState.TERMINAL_PENDING if pending.terminal else PublishState.BLOCKED
+            terminal = PublishState.TERMINAL_FAILED if for_good else PublishState.TERMINAL_PENDING
+            state = terminal if pending.terminal else PublishState.BLOCKED
             self._diagnostics.transition(pending.transition_id, publish=state, detail=error, attempts=1)
         if for_good:
             self._remove(pending)
-            if pending.published is not None:
-                pending.published()
 
     def _remove(self, pending: PendingEvent) -> None:
         if pending in self._queue:
             self._queue.remove(pending)
+        if pending.published is not None:
+            pending.published()

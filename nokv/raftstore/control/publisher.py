@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
-from nokv.errors import EpochNotMatch, NoKVError, PreconditionFailed, RetryError, Unavailable
+from nokv.errors import EpochNotMatch, Indeterminate, NoKVError, PreconditionFailed, RetryError, Unavailable
 from nokv.metaroot.changes import source_of_merge
 from nokv.metaroot.events import (
     PeerAdditionCancelled,
@@ -21,15 +22,15 @@ from nokv.metaroot.events import (
     RegionSplitCancelled,
     RegionSplitCommitted,
 )
-from nokv.raftstore.diagnostics import PublishState
+from nokv.raftstore.diagnostics import PublishState, TopologyOutcome
+from nokv.raftstore.membership.plan import MembershipChange
 from nokv.raftstore.merge.plan import MergePlan
 from nokv.raftstore.ports import CONTROL_TIMEOUT_S, ControlPort
-from nokv.raftstore.tasks import wait_until
+from nokv.raftstore.tasks import outcome_of, wait_until
 from nokv.region import Region
 
 if TYPE_CHECKING:
-    from nokv.raftstore.membership.plan import MembershipChange
-    from nokv.raftstore.split.plan import RegionSplit
+    from nokv.raftstore.control.topology import Change
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["EventPublishing"]
@@ -37,6 +38,7 @@ __all__ = ["EventPublishing"]
 logger = logging.getLogger("nokv.raftstore")
 
 PLANNED_PUBLISH_TIMEOUT_S = 2.0
+PROPOSAL_SHARE = 0.9  # The rest of a timeout is left for the answer to the caller.
 RETRY_MIN_S = 0.1
 RETRY_MAX_S = 5.0
 _Callback = Callable[[], Awaitable[None]]
@@ -102,9 +104,25 @@ class EventPublishing:
             await asyncio.sleep(delay_s)
             delay_s = min(delay_s * 2, RETRY_MAX_S)
 
-    async def publish_planned(
-        self, change: MembershipChange | RegionSplit | MergePlan, region: Region, *, needed: bool = False
-    ) -> None:
+    async def carry_out(self, change: Change, region: Region, timeout_s: float) -> Region:
+        """Publish the plan of a change of `region`, propose the change, and return the region's new descriptor.
+
+        A change of the members goes ahead even if no coordinator answers, because the region's own log decides. A split
+        or merge needs its plan, which is cancelled if it fails. Any error except Indeterminate means no change.
+        """
+        store, changes_range = self._store, not isinstance(change, MembershipChange)
+        deadline_ns = store.now_ns() + int(timeout_s * PROPOSAL_SHARE * 1e9)
+        try:
+            await self.publish_planned(change, region, needed=changes_range)
+            timeout_ms = max((deadline_ns - store.now_ns()) // 1_000_000, 1)
+            return await outcome_of(partial(store.topology.propose, change, region.region_id, timeout_ms))
+        except NoKVError as error:
+            if changes_range and not isinstance(error, Indeterminate):
+                logger.info("region %d: %s has failed: %s", region.region_id, change.transition_id, error)
+                await self._cancel(change, region.region_id)
+            raise
+
+    async def publish_planned(self, change: Change, region: Region, *, needed: bool) -> None:
         """Publish the plan of a change before the change is proposed.
 
         A refusal is raised and stops the change. If no coordinator answers, this raises Unavailable only if the plan is
@@ -113,12 +131,8 @@ class EventPublishing:
         """
         diagnostics, publisher = self._store.diagnostics, self._store.publisher
         try:
-            await wait_until(
-                self._store.clock,
-                lambda: not len(publisher),
-                PLANNED_PUBLISH_TIMEOUT_S,
-                "earlier events were not published",
-            )
+            late = "earlier events were not published"
+            await wait_until(self._store.clock, lambda: not len(publisher), PLANNED_PUBLISH_TIMEOUT_S, late)
             async with asyncio.timeout(PLANNED_PUBLISH_TIMEOUT_S):
                 try:
                     await self._control.publish(change.planned(region))
@@ -133,18 +147,21 @@ class EventPublishing:
             if needed:
                 raise Unavailable(detail, hint="try again when a coordinator answers") from error
         except NoKVError as error:
-            self._store.topology.plan_refused(change, error)
+            diagnostics.transition(
+                change.transition_id, outcome=TopologyOutcome.REJECTED, publish=PublishState.BLOCKED, detail=str(error)
+            )
             raise
         else:
             diagnostics.transition(change.transition_id, publish=PublishState.PLANNED_PUBLISHED, attempts=1)
 
-    async def cancel(self, event: RegionSplitCancelled | RegionMergeCancelled) -> None:
-        """Publish the cancellation of a planned split or merge. Raises Unavailable if no coordinator answers."""
+    async def _cancel(self, change: Change, region_id: int) -> None:
+        """Cancel the plan of a failed split or merge. If that fails too, the region's next change cancels it."""
+        cancelled = RegionMergeCancelled if isinstance(change, MergePlan) else RegionSplitCancelled
         try:
             async with asyncio.timeout(PLANNED_PUBLISH_TIMEOUT_S):
-                await self._control.publish(event)
-        except TimeoutError:
-            raise Unavailable("no coordinator answers") from None
+                await self._control.publish(cancelled(change.transition_id, region_id))
+        except (NoKVError, TimeoutError) as error:
+            logger.info("region %d: the plan %s stays for now: %r", region_id, change.transition_id, error)
 
     async def _take_back_plans(self, region_id: int) -> bool:
         """Cancel the abandoned plans of a region, and return True if there were any.

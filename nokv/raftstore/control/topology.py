@@ -6,9 +6,10 @@ membership/plan.py computes the new descriptor, and applier.py applies it. Every
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
-from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING
 
 from nokv._ext.base.batch import WriteBatch
 from nokv.errors import Busy, NoKVError, PreconditionFailed, ReadOnly
@@ -37,7 +38,7 @@ from nokv.raftstore.membership.plan import (
     plan_removal,
     successor,
 )
-from nokv.raftstore.merge.plan import MergeEntry, MergePlan
+from nokv.raftstore.merge.plan import MergePlan
 from nokv.raftstore.split.plan import RegionSplit
 from nokv.region import Peer, Region, RegionEpoch, RegionState
 
@@ -49,9 +50,9 @@ if TYPE_CHECKING:
     from nokv.raftstore.replicas import Replicas
     from nokv.raftstore.split.apply import Children
 
-__all__ = ["RegionTopology"]
+__all__ = ["Change", "RegionTopology"]
 
-_T = TypeVar("_T")
+Change = MembershipChange | RegionSplit | MergePlan
 
 
 class RegionTopology:
@@ -98,60 +99,30 @@ class RegionTopology:
         return self._plan(region_id, decide)
 
     def _plan(self, region_id: int, decide: Callable[[StorePeer], MembershipChange]) -> MembershipChange:
-        diagnostics = self._store.diagnostics
-        try:
+        with self._admitting(region_id):
             mine = self._leading(region_id)
             change = decide(mine)
             if mine.pending_change is not None or not mine.serves_own_term:
                 raise Busy(f"region {region_id}: another membership change is in flight, or the leader is new")
-        except NoKVError as error:
-            diagnostics.admit(AdmissionKind.TOPOLOGY, admission_outcome(error), region_id, str(error))
-            raise
-        diagnostics.admit(AdmissionKind.TOPOLOGY, AdmissionOutcome.ACCEPTED, region_id)
-        diagnostics.transition(change.transition_id, kind=change.kind.value, region_id=region_id)
+        self._store.diagnostics.transition(change.transition_id, kind=change.kind.value, region_id=region_id)
         return change
 
     # -- splits -------------------------------------------------------------------------------------------------------
+
     def plan_split(self, region_id: int, key: bytes, first_id: int) -> RegionSplit:
         """Plan a split at `key`. The unused ids from `first_id` on go to the new region and to each of its peers."""
-        split = self.check_split(region_id, lambda region: RegionSplit.of(region, key, first_id))
+        with self._admitting(region_id):
+            split = RegionSplit.of(self._unchanging(region_id).region, key, first_id)
         self._store.diagnostics.transition(split.transition_id, kind="split", region_id=region_id)
         return split
 
-    def check_split(self, region_id: int, decide: Callable[[Region], _T]) -> _T:
-        """Return `decide(region)`, or raise a NoKVError if this store cannot split the region now."""
-        diagnostics = self._store.diagnostics
-        try:
-            mine = self._leading(region_id)
-            if not mine.changes_nothing:
-                raise Busy(f"region {region_id}: another change is in flight, or the leader is new")
-            found = decide(mine.region)
-        except NoKVError as error:
-            diagnostics.admit(AdmissionKind.TOPOLOGY, admission_outcome(error), region_id, str(error))
-            raise
-        diagnostics.admit(AdmissionKind.TOPOLOGY, AdmissionOutcome.ACCEPTED, region_id)
-        return found
-
-    def propose_split(self, split: RegionSplit, timeout_ms: int, done: ChangeDone) -> None:
-        """Propose a planned split, as `propose` does. `done` receives the region that keeps its id."""
-        try:
-            mine = self._leading(split.region_id)
-            mine.propose_split(split, self._store.clock.monotonic_ns() + timeout_ms * 1_000_000, done)
-            self._store.watch_deadlines(mine)
-        except NoKVError as error:
-            self._store.diagnostics.transition(split.transition_id, outcome=TopologyOutcome.REJECTED, detail=str(error))
-            raise
-        self._store.diagnostics.transition(split.transition_id, outcome=TopologyOutcome.PROPOSED)
+    def check_split(self, region_id: int) -> Region:
+        """Return the region, or raise a NoKVError if this store cannot split it now."""
+        with self._admitting(region_id):
+            return self._unchanging(region_id).region
 
     def split_applied(self, peer: StorePeer, applied: AppliedSplit) -> None:
-        store = self._store
-        store.diagnostics.transition(
-            applied.split.transition_id,
-            kind="split",
-            region_id=peer.region_id,
-            outcome=TopologyOutcome.APPLIED,
-            publish=PublishState.TERMINAL_PENDING if peer.is_leader else PublishState.NOT_REQUIRED,
-        )
+        self._note_applied(peer, applied.split.transition_id, "split")
         self._region_changed(peer)
         self._children.begin(peer, applied.child)
         if peer.is_leader:
@@ -160,21 +131,12 @@ class RegionTopology:
     # -- merges -------------------------------------------------------------------------------------------------------
     def plan_merge(self, target_id: int, source_id: int) -> MergePlan:
         """Plan a merge of the source into its neighbour, the target. Raises NotLeader unless this store leads both."""
-        diagnostics = self._store.diagnostics
-        try:
-            for region_id in (source_id, target_id):
-                mine = self._leading(region_id)
-                if not mine.changes_nothing:
-                    raise Busy(f"region {region_id}: another change is in flight, or the leader is new")
-            target, source = (self._store.router.hosted(region_id) for region_id in (target_id, source_id))
+        with self._admitting(source_id):
+            source, target = self._unchanging(source_id), self._unchanging(target_id)
             plan = MergePlan(target.region, source.region)
             self._check_all_follow(target)
             self._check_all_follow(source)
-        except NoKVError as error:
-            diagnostics.admit(AdmissionKind.TOPOLOGY, admission_outcome(error), source_id, str(error))
-            raise
-        diagnostics.admit(AdmissionKind.TOPOLOGY, AdmissionOutcome.ACCEPTED, source_id)
-        diagnostics.transition(plan.transition_id, kind="merge", region_id=target_id)
+        self._store.diagnostics.transition(plan.transition_id, kind="merge", region_id=target_id)
         return plan
 
     def _check_all_follow(self, mine: StorePeer) -> None:
@@ -189,60 +151,67 @@ class RegionTopology:
                 hint="start these stores, or remove their replicas",
             )
 
-    def propose_merge(self, plan: MergePlan, timeout_ms: int, done: ChangeDone) -> None:
-        """Propose a planned merge, as `propose` does. `done` receives the merged region."""
-        transition_id = plan.transition_id
+    def merge_applied(self, peer: StorePeer, applied: AppliedMerge) -> None:
+        self._merges.applied(peer, applied)
+        if isinstance(applied.event, RegionMergeCommitted):
+            self._note_applied(peer, applied.event.transition_id, "merge")
+        self._region_changed(peer)
+        if peer.is_leader and applied.event is not None:
+            self._publish(peer.region_id, applied.region.epoch, applied.event)
+
+    # -- every kind of change -----------------------------------------------------------------------------------------
+
+    def propose(self, change: Change, region_id: int, timeout_ms: int, done: ChangeDone) -> None:
+        """Propose a planned change, and call `done(error, region)` when it ends. Raises if it cannot be proposed.
+
+        `region_id` is the region that keeps its id, and `done` receives its new descriptor.
+        """
+        note = partial(self._store.diagnostics.transition, change.transition_id)
+        deadline_ns = self._store.now_ns() + timeout_ms * 1_000_000
 
         def ended(error: NoKVError | None, region: Region | None) -> None:
             if error is not None:
-                self._store.diagnostics.transition(transition_id, outcome=TopologyOutcome.FAILED, detail=str(error))
+                note(outcome=TopologyOutcome.FAILED, detail=str(error))
             done(error, region)
 
         try:
-            self._merges.begin(plan, timeout_ms, ended)
+            if isinstance(change, MergePlan):
+                self._merges.begin(change, deadline_ns, ended)
+            elif isinstance(change, RegionSplit):
+                self._leading(region_id).propose_split(change, deadline_ns, ended)
+            else:
+                self._leading(region_id).propose_change(change, deadline_ns, ended)
         except NoKVError as error:
-            self._store.diagnostics.transition(transition_id, outcome=TopologyOutcome.REJECTED, detail=str(error))
+            note(outcome=TopologyOutcome.REJECTED, detail=str(error))
             raise
-        self._store.diagnostics.transition(transition_id, outcome=TopologyOutcome.PROPOSED)
+        note(outcome=TopologyOutcome.PROPOSED)
 
-    def merge_applied(self, peer: StorePeer, applied: AppliedMerge) -> None:
-        store, event = self._store, applied.event
-        self._merges.applied(peer, applied)
-        if isinstance(event, RegionMergeCommitted):
-            store.diagnostics.transition(
-                event.transition_id,
-                kind="merge",
-                region_id=peer.region_id,
-                outcome=TopologyOutcome.APPLIED,
-                publish=PublishState.TERMINAL_PENDING if peer.is_leader else PublishState.NOT_REQUIRED,
-            )
-        self._region_changed(peer)
-        if peer.is_leader and event is not None:
-            self._publish(peer.region_id, applied.region.epoch, event)
-
-    def plan_refused(self, change: MembershipChange | RegionSplit | MergePlan, error: NoKVError) -> None:
-        """Record that the rooted log has refused the plan, so that the change is not proposed."""
-        self._store.diagnostics.transition(
-            change.transition_id, outcome=TopologyOutcome.REJECTED, publish=PublishState.BLOCKED, detail=str(error)
-        )
-
-    def propose(self, change: MembershipChange, region_id: int, timeout_ms: int, done: ChangeDone) -> None:
-        """Propose a planned change, and call `done(error, region)` when it ends. Raises if it cannot be proposed."""
+    @contextmanager
+    def _admitting(self, region_id: int) -> Iterator[None]:
+        """Record whether the checks in the block allow a change of the region."""
         try:
-            mine = self._leading(region_id)
-            deadline_ns = self._store.clock.monotonic_ns() + timeout_ms * 1_000_000
-            mine.propose_change(change, deadline_ns, done)
-            self._store.watch_deadlines(mine)
+            yield
         except NoKVError as error:
-            self._store.diagnostics.transition(
-                change.transition_id, outcome=TopologyOutcome.REJECTED, detail=str(error)
-            )
+            self._store.diagnostics.admit(AdmissionKind.TOPOLOGY, admission_outcome(error), region_id, str(error))
             raise
+        self._store.diagnostics.admit(AdmissionKind.TOPOLOGY, AdmissionOutcome.ACCEPTED, region_id)
+
+    def _note_applied(self, peer: StorePeer, transition_id: str, kind: str) -> None:
+        publish = PublishState.TERMINAL_PENDING if peer.is_leader else PublishState.NOT_REQUIRED
+        self._store.diagnostics.transition(
+            transition_id, kind=kind, region_id=peer.region_id, outcome=TopologyOutcome.APPLIED, publish=publish
+        )
 
     def _leading(self, region_id: int) -> StorePeer:
         mine = self._store.router.hosted(region_id)
         if not mine.is_leader:
             raise mine.not_leader()
+        return mine
+
+    def _unchanging(self, region_id: int) -> StorePeer:
+        mine = self._leading(region_id)
+        if not mine.changes_nothing:
+            raise Busy(f"region {region_id}: another change is in flight, or the leader is new")
         return mine
 
     def _check_caught_up(self, mine: StorePeer, peer_id: int) -> None:
@@ -305,25 +274,12 @@ class RegionTopology:
         self._store.host.transfer_leader(region_id, peer_id)
 
     # -- callbacks from replicas (PeerStore in peer.py) ---------------------------------------------------------------
-    def change_proposed(self, region_id: int, change: MembershipChange) -> None:
-        self._store.diagnostics.transition(
-            change.transition_id, kind=change.kind.value, region_id=region_id, outcome=TopologyOutcome.PROPOSED
-        )
-
-    def change_failed(self, change: MembershipChange | RegionSplit | MergeEntry, error: NoKVError) -> None:
-        self._store.diagnostics.transition(change.transition_id, outcome=TopologyOutcome.FAILED, detail=str(error))
 
     def change_applied(self, peer: StorePeer, applied: AppliedChange) -> None:
-        store, change, region = self._store, applied.change, applied.region
+        change, region = applied.change, applied.region
         if change.address:
-            store.other_stores.learn_address(change.peer.store_id, change.address)
-        store.diagnostics.transition(
-            change.transition_id,
-            kind=change.kind.value,
-            region_id=peer.region_id,
-            outcome=TopologyOutcome.APPLIED,
-            publish=PublishState.TERMINAL_PENDING if peer.is_leader else PublishState.NOT_REQUIRED,
-        )
+            self._store.other_stores.learn_address(change.peer.store_id, change.address)
+        self._note_applied(peer, change.transition_id, change.kind.value)
         if region.state is RegionState.TOMBSTONE:
             self._replicas.remove_peer(peer, region)
             return

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from nokv.raftstore.kv.views import region_ranges
+from nokv.raftstore.tasks import outcome_of
 from nokv.region import Region
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
+    from nokv.raftstore.peer import StorePeer
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["compact"]
@@ -19,33 +20,22 @@ __all__ = ["compact"]
 
 async def compact(store: RegionStore, start: bytes, end: bytes) -> None:
     """Sweep the replicas that overlap the raw range [start, end) up to the safe point, then compact its tables."""
-    loop, span = asyncio.get_running_loop(), Region(0, start, end)
+    span = Region(0, start, end)
     for peer in store.hosted():
         if peer.hosted and peer.region.overlaps(span):
-            swept = loop.create_future()
-            store.garbage.sweep_now(peer, partial(_finish, swept, None, None))
-            await swept
-    compacted = loop.create_future()
-    store.background(_compaction(store.db, span), partial(_finish, compacted))
-    await compacted
+            await outcome_of(partial(_sweep, store, peer))
+    work = partial(_compact, store.db, span)
+    await outcome_of(lambda done: store.background(work, lambda result, error: done(error, result)))
     store.cut_logs()
 
 
-def _compaction(db: DB, span: Region) -> Callable[[], None]:
+def _sweep(store: RegionStore, peer: StorePeer, done: Callable[[None, None], None]) -> None:
+    store.garbage.sweep_now(peer, partial(done, None, None))
+
+
+def _compact(db: DB, span: Region) -> None:
     if not span.start_key and not span.end_key:
-        return db.compact
-
-    def compact_ranges() -> None:
-        for name, low, high in region_ranges(db, span):
-            db.family(name).compact(low, high)
-
-    return compact_ranges
-
-
-def _finish(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
-    if future.done():  # the caller has given up
+        db.compact()
         return
-    if error is None:
-        future.set_result(result)
-    else:
-        future.set_exception(error)
+    for name, low, high in region_ranges(db, span):
+        db.family(name).compact(low, high)

@@ -52,19 +52,13 @@ class StartVerdict(Enum):
     WRONG_CLUSTER = "wrong cluster"
 
 
-def judge(identity: StoreIdentity, record: StoreRecord, *, copied: bool = False) -> StartVerdict:
-    """Compare a directory's identity with the truth.
-
-    `copied` says that the directory is a copy of the one that the store ran in. A copy is complete only if the store
-    had stopped.
-    """
+def judge(identity: StoreIdentity, record: StoreRecord) -> StartVerdict:
+    """Compare a directory's identity with the truth."""
     if identity.cluster_id and identity.cluster_id != record.cluster_id:
         return StartVerdict.WRONG_CLUSTER
-    if record.incarnation == 0:
-        return StartVerdict.GO
-    if record.token not in (identity.token, identity.next_token):
+    if record.incarnation and record.token not in (identity.token, identity.next_token):
         return StartVerdict.FORGOT
-    return StartVerdict.FORGOT if copied and not identity.stopped else StartVerdict.GO
+    return StartVerdict.GO
 
 
 def in_the_way(mine: Region, known: Iterable[Region]) -> Region | None:

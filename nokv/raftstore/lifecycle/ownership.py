@@ -210,6 +210,6 @@ class StoreIdClaim:
         return lost
 
     def stopped(self) -> None:
-        """Record a clean stop. This is the store's last write."""
+        """Record a clean stop, which release 0.3.0 looks for after a downgrade. This is the store's last write."""
         if self.done:
             self._store.meta.save_identity(replace(self.identity, stopped=True))

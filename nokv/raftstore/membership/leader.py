@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakValueDictionary
 
-from nokv.errors import NoKVError, PreconditionFailed, Unavailable
+from nokv.errors import PreconditionFailed, Unavailable
 from nokv.raftstore.membership.plan import HEARD_WITHIN_S, MembershipChange, MembersMissing
 from nokv.region import Peer, PeerRole, Region
 
@@ -114,26 +114,9 @@ class MemberChanges:
         addresses = {member.store_id: store.address_of(member.store_id) for member in region.peers}
         addresses = {number: where for number, where in addresses.items() if where}
         addresses[store.store_id] = store.address
-        await self._peers.prepare_target(address, region, peer, addresses)
+        async with self._peers.at(address) as target:
+            await target.prepare_target(region, peer, addresses)
         store.other_stores.learn_address(peer.store_id, address)
 
     async def _carry_out(self, change: MembershipChange, region_id: int, deadline: float) -> Region:
-        """Publish the plan, propose the change, and return the new descriptor.
-
-        Raises if the meta-root refuses the plan. If no coordinator answers, the change goes ahead, because the region's
-        own log decides.
-        """
-        await self._publishing.publish_planned(change, self._store.router.hosted(region_id).region)
-        ended: asyncio.Future[Region] = asyncio.get_running_loop().create_future()
-
-        def done(error: NoKVError | None, region: Region | None) -> None:
-            if ended.done():
-                return  # the caller has given up
-            if error is not None:
-                ended.set_exception(error)
-            else:
-                assert region is not None
-                ended.set_result(region)
-
-        self._store.topology.propose(change, region_id, max(int((deadline - _now()) * 900), 1), done)
-        return await ended
+        return await self._publishing.carry_out(change, self._store.router.hosted(region_id).region, deadline - _now())

@@ -70,14 +70,17 @@ class ReplicaRebuilder:
         step = next_step(region, store.store_id, lost, hosted_peer=hosted)
         match step:
             case RebuildStep.REMOVE:
-                await self._peers.remove_peer(leader, region_id, lost.peer_id)
+                async with self._peers.at(leader) as other:
+                    await other.remove_peer(region_id, lost.peer_id)
                 logger.info("region %d: peer %d, which forgot its log, has left", region_id, lost.peer_id)
             case RebuildStep.JOIN:
                 learner = Peer(await self._truth.alloc_id(), store.store_id, PeerRole.LEARNER)
-                await self._peers.add_peer(leader, region_id, learner, store.address)
+                async with self._peers.at(leader) as other:
+                    await other.add_peer(region_id, learner, store.address)
                 logger.info("region %d: peer %d joins and gets the data", region_id, learner.peer_id)
             case RebuildStep.PROMOTE:
-                await self._peers.promote_peer(leader, region_id, hosted)
+                async with self._peers.at(leader) as other:
+                    await other.promote(region_id, hosted)
                 logger.info("region %d: peer %d has the data and is a voter", region_id, hosted)
             case RebuildStep.DONE:
                 store.lost.settled(region_id)
@@ -112,13 +115,9 @@ class ReplicaRebuilder:
                 if region is None:
                     continue
                 if leader_store not in (0, store_id):
-                    address = store.address_of(leader_store)
-                    region, again = await self._peers.leader_of(address, region_id)
-                    if again != leader_store:
-                        region = None
-                elif leader_store == 0:
-                    region = None
-                if region is not None:
+                    address, store_id = store.address_of(leader_store), leader_store
+                    region, leader_store = await self._peers.leader_of(address, region_id)
+                if region is not None and leader_store == store_id:
                     return region, address
                 last = Unavailable(f"region {region_id} has no leader")
             except NoKVError as error:

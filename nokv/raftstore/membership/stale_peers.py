@@ -77,7 +77,7 @@ class StalePeerChecker:
 
     async def _ask_store(self, address: str, peer: StorePeer) -> None:
         try:
-            found = await self._peers.region(address, peer.region_id)
+            found, _leader = await self._peers.leader_of(address, peer.region_id)
             end = await self._peers.end_of(address, peer.region_id) if found is None else None
         except (NoKVError, ValueError):
             return  # another store may know, and the next round asks again

@@ -17,6 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, Unavailable
@@ -92,13 +93,12 @@ class Merges:
         self._running: dict[int, _Run] = {}  # by source
 
     # -- one merge, step by step --------------------------------------------------------------------------------------
-    def begin(self, plan: MergePlan, timeout_ms: int, done: ChangeDone) -> None:
+    def begin(self, plan: MergePlan, deadline_ns: int, done: ChangeDone) -> None:
         """Start a merge of two regions that this store leads. Raises if nothing was proposed.
 
         `done(error, region)` is called once. Any error except Indeterminate means that the regions were not merged.
         """
-        merge, now_ns = plan.merge, self._store.now_ns()
-        run = _Run(merge, done, now_ns + timeout_ms * 1_000_000)
+        run = _Run(merge := plan.merge, done, deadline_ns)
 
         def frozen(error: NoKVError | None, _region: Region | None) -> None:
             if error is not None:
@@ -109,7 +109,6 @@ class Merges:
 
         source = self._store.router.hosted(merge.source_id)
         source.propose_merge_step(MergeEntry(MergeStep.FREEZE, merge), run.deadline_ns, frozen)
-        self._store.watch_deadlines(source)
         self._running[merge.source_id] = run
 
     def _gather(self, run: _Run) -> None:
@@ -138,12 +137,9 @@ class Merges:
                 self._end(run, DeadlineExceeded(f"the replicas of region {merge.source_id} on {names} do not follow"))
             return
 
-        def merged(error: NoKVError | None, region: Region | None) -> None:
-            self._end(run, error, region)
-
         step = MergeEntry(MergeStep.MERGE, merge, frozen.index, frozen.term)
         try:
-            target.propose_merge_step(step, run.deadline_ns, merged)
+            target.propose_merge_step(step, run.deadline_ns, partial(self._end, run))
         except Busy as error:
             if store.now_ns() >= run.gather_until_ns:
                 self._end(run, error)
@@ -151,7 +147,6 @@ class Merges:
             self._end(run, error)
         else:
             run.proposed = True
-            store.watch_deadlines(target)
 
     def _end(self, run: _Run, error: NoKVError | None, region: Region | None = None) -> None:
         if self._running.pop(run.merge.source_id, None) is None:
@@ -198,11 +193,9 @@ class Merges:
         match what_to_do(merge, epoch, hosted=hosted, leads=leads, leader_known=leader is not None):
             case LeftBehind.THAW:
                 source.propose_merge_step(MergeEntry(MergeStep.THAW, merge), deadline_ns, _ignore_result)
-                store.watch_deadlines(source)
             case LeftBehind.DECLINE:
                 assert target is not None
                 target.propose_merge_step(MergeEntry(MergeStep.DECLINE, merge), deadline_ns, _ignore_result)
-                store.watch_deadlines(target)
             case LeftBehind.FOLLOW_TARGET:
                 assert leader is not None
                 beside = source.region.peer_on(leader.store_id)

@@ -11,11 +11,11 @@ runs on one event loop.
 from __future__ import annotations
 
 import asyncio
-import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, PreconditionFailed, Unavailable
-from nokv.metaroot.events import RegionMergeCancelled
+from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, PreconditionFailed
+from nokv.raftstore.membership.leader import CHANGE_TIMEOUT_S
 from nokv.raftstore.membership.plan import HEARD_WITHIN_S, MembersMissing
 from nokv.raftstore.tasks import wait_until
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Merger"]
 
-logger = logging.getLogger("nokv.raftstore")
 
 LEAD_S = 3.0
 """The time limit for moving the source's leadership to this store."""
@@ -44,7 +43,7 @@ class Merger:
         self._peers = peers
         self._publishing = publishing
 
-    async def merge(self, target_id: int, source_id: int, timeout_ms: int) -> Region:
+    async def merge(self, target_id: int, source_id: int, timeout_s: float = CHANGE_TIMEOUT_S) -> Region:
         """Merge the source into the target, and return the merged region.
 
         Any error except Indeterminate means that the regions were not merged.
@@ -61,11 +60,11 @@ class Merger:
             )
         plan = await self._plan(target_id, source_id)
         try:
-            await self._publishing.publish_planned(plan, plan.target, needed=True)
-            return await self._propose(plan, timeout_ms)
+            return await self._publishing.carry_out(plan, plan.target, timeout_s)
         except NoKVError as error:
             if not isinstance(error, Indeterminate):
-                await self._take_back(plan, error)
+                with suppress(DeadlineExceeded):  # The source's leader thaws it, now or later.
+                    await wait_until(store.clock, lambda: not store.merges.is_frozen(source_id), THAW_S, "no thaw")
             raise
 
     async def _plan(self, target_id: int, source_id: int) -> MergePlan:
@@ -90,37 +89,8 @@ class Merger:
         if not address:
             raise Busy(f"region {source_id} has no leader now")
         try:
-            await self._peers.transfer_leader(address, source_id, source.peer_id)
+            async with self._peers.at(address) as other:
+                await other.transfer_leader(source_id, source.peer_id)
             await wait_until(store.clock, lambda: source.is_leader, LEAD_S, f"region {source_id} is not led from here")
         except (DeadlineExceeded, NotLeader) as error:
             raise Busy(str(error)) from error
-
-    async def _propose(self, plan: MergePlan, timeout_ms: int) -> Region:
-        ended: asyncio.Future[Region] = asyncio.get_running_loop().create_future()
-
-        def done(error: NoKVError | None, region: Region | None) -> None:
-            if ended.done():
-                return  # the caller has given up
-            if error is not None:
-                ended.set_exception(error)
-            else:
-                assert region is not None
-                ended.set_result(region)
-
-        self._store.topology.propose_merge(plan, timeout_ms, done)
-        return await ended
-
-    async def _take_back(self, plan: MergePlan, cause: NoKVError) -> None:
-        """Cancel the plan of a failed merge, and wait briefly for the source to serve again.
-
-        The source's leader thaws the source. If the cancellation fails, the meta-root drops the plan when it learns of
-        the thaw.
-        """
-        merge, store = plan.merge, self._store
-        logger.info("region %d does not become a part of region %d: %s", merge.source_id, merge.target_id, cause)
-        try:
-            await self._publishing.cancel(RegionMergeCancelled(plan.transition_id, merge.target_id))
-            frozen = store.merges.is_frozen
-            await wait_until(store.clock, lambda: not frozen(merge.source_id), THAW_S, "the source waits")
-        except (DeadlineExceeded, Unavailable, PreconditionFailed) as error:
-            logger.info("region %d: the plan to merge it stays for now: %s", merge.source_id, error)

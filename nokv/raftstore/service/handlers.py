@@ -45,6 +45,7 @@ from nokv.raftstore.service.stages import StageClock
 from nokv.raftstore.service.stats import store_metrics
 from nokv.raftstore.snapshot import encode_manifest, export_region
 from nokv.raftstore.split.sizes import region_size
+from nokv.raftstore.tasks import outcome_of
 from nokv.region import PeerRole, Region
 from nokv.rpc.access import Caller, caller_of
 from nokv.rpc.errors import store_error_form
@@ -166,7 +167,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             hand_over_all(store, {request.to_store_id}, "a client cannot reach this store")
         elif request.to_store_id == store.store_id and (address := store.address_of(request.from_store_id)):
             if self._stores is not None:
-                await self._stores.hand_over(address, request)
+                await self._stores.call_kv(address, "HandOver", request)
         else:
             raise PreconditionFailed(f"store {store.store_id} cannot pass this on to store {request.from_store_id}")
         return kv_pb2.HandOverResponse()
@@ -302,11 +303,6 @@ def _timeout_s(context: Any) -> float:
     return CHANGE_TIMEOUT_S if remaining is None else min(remaining, CHANGE_TIMEOUT_S)
 
 
-def _timeout_ms(context: Any) -> int:
-    """Return the time for the proposal of such a change, which leaves some for the answer."""
-    return max(int(_timeout_s(context) * 900), 1)
-
-
 def _membership(region: Region) -> admin_pb2.MembershipResponse:
     return admin_pb2.MembershipResponse(region=region_to_pb(region))
 
@@ -380,12 +376,12 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
     async def SplitRegion(self, request: admin_pb2.SplitRegionRequest, context: Any) -> admin_pb2.SplitRegionResponse:
         async with self._node.changes.lock(request.region_id):
-            region, child = await self._node.splitter.split(request.region_id, request.key, _timeout_ms(context))
+            region, child = await self._node.splitter.split(request.region_id, request.key, _timeout_s(context))
         return admin_pb2.SplitRegionResponse(region=region_to_pb(region), child=region_to_pb(child))
 
     async def MergeRegions(self, request: admin_pb2.MergeRegionsRequest, context: Any) -> admin_pb2.MembershipResponse:
         async with self._node.changes.lock(request.target_id):
-            region = await self._node.merger.merge(request.target_id, request.source_id, _timeout_ms(context))
+            region = await self._node.merger.merge(request.target_id, request.source_id, _timeout_s(context))
         return _membership(region)
 
     async def PrepareTarget(
@@ -524,20 +520,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         """Return the region and its part of the range, once nothing more can commit there at or below `read_ts`."""
         region = self._store.router.hosted(request.region_id).region
         low = max(request.start_key, region.start_key)
-        read: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-        def reply(_request: KvRequest, error: NoKVError | None, _results: bytes, _commit_ts: int) -> None:
-            if read.done():
-                return  # the caller has given up
-            if error is not None:
-                read.set_exception(error)
-            else:
-                read.set_result(None)
-
         group = commands_for(region, self._store.store_id, pack_gets([low]))
         group.read_ts, group.answer_bytes_max = request.read_ts, 1
-        self._store.submit(group, reply)
-        await read
+        await outcome_of(lambda done: self._store.submit(group, lambda _request, error, *_: done(error, None)))
         return region, low, min(filter(None, (request.end_key, region.end_key)), default=b"")
 
     async def ExecutionStatus(

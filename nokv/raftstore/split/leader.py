@@ -15,7 +15,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from nokv.errors import Busy, Indeterminate, NoKVError, NotSupported, PreconditionFailed
-from nokv.metaroot.events import RegionSplitCancelled
+from nokv.raftstore.membership.leader import CHANGE_TIMEOUT_S
 from nokv.raftstore.ports import ControlPort
 from nokv.raftstore.split.hotkeys import NOTED_MIN, KeyNotes, load_middle
 from nokv.raftstore.split.sizes import middle_key, region_size
@@ -24,7 +24,6 @@ from nokv.region import PeerRole, Region
 if TYPE_CHECKING:
     from nokv.raftstore.control.publisher import EventPublishing
     from nokv.raftstore.peer import StorePeer
-    from nokv.raftstore.split.plan import RegionSplit
     from nokv.raftstore.store import RegionStore
     from nokv.raftstore.tasks import StoreTasks
 
@@ -33,7 +32,6 @@ __all__ = ["Splitter"]
 logger = logging.getLogger("nokv.raftstore")
 
 CHECK_S = 1.0
-TIMEOUT_MS = 10_000
 REST_NS = 60_000_000_000
 """A region that could not be split is tried again after this time."""
 BUSY_CHECKS = 5
@@ -55,27 +53,21 @@ class Splitter:
         self._hot_until_ns: dict[int, int] = {}  # regions whose load cannot be divided
         self._one = asyncio.Lock()  # a region may be both large and busy, so automatic splits run one at a time
 
-    async def split(self, region_id: int, key: bytes, timeout_ms: int) -> tuple[Region, Region]:
+    async def split(self, region_id: int, key: bytes, timeout_s: float = CHANGE_TIMEOUT_S) -> tuple[Region, Region]:
         """Split a region at `key`, and return its new descriptor and that of the child.
 
         An empty key splits the region into halves of equal size. Any error except Indeterminate means that the region
         is unchanged.
         """
         topology = self._store.topology
-        region = topology.check_split(region_id, lambda region: region)
+        region = topology.check_split(region_id)
         if not key:
             key = await self._tasks.in_thread(lambda: middle_key(self._store.db, region))
         first_id = await self._ids.alloc_id(1 + len(region.peers))
         split = topology.plan_split(region_id, key, first_id)
         if split.epoch != region.epoch:
             raise Busy(f"region {region_id} has changed meanwhile")
-        try:
-            await self._publishing.publish_planned(split, region, needed=True)
-            await self._propose(split, timeout_ms)
-        except NoKVError as error:
-            if not isinstance(error, Indeterminate):
-                await self._take_back(split, error)
-            raise
+        await self._publishing.carry_out(split, region, timeout_s)
         children = [region for region in self._store.router.out_of(region_id) if region.region_id == split.child_id]
         if not children:
             raise Indeterminate(f"region {region_id} was split, and its other part is not here any more")
@@ -96,7 +88,7 @@ class Splitter:
         while region_size(store.db, store.router.hosted(region_id).region).used_bytes > above_bytes:
             try:
                 async with self._one:
-                    await self.split(region_id, b"", TIMEOUT_MS)
+                    await self.split(region_id, b"")
             except (PreconditionFailed, NotSupported) as error:
                 logger.warning("region %d is replicated in one piece: %s", region_id, error)
                 return
@@ -156,34 +148,10 @@ class Splitter:
             if not self._may_grow_apart(peer) or peer.region.epoch != region.epoch:
                 return
             try:
-                _, child = await self.split(region.region_id, key, TIMEOUT_MS)
+                _, child = await self.split(region.region_id, key)
             except NoKVError as error:
                 self._rests_until_ns[region.region_id] = self._store.now_ns() + REST_NS
                 logger.warning("region %d has %s and cannot be split now: %s", region.region_id, what, error)
             else:
                 self._rests_until_ns.pop(region.region_id, None)
                 logger.info("region %d had %s: region %d has half of it now", region.region_id, what, child.region_id)
-
-    # -- the steps ----------------------------------------------------------------------------------------------------
-    async def _propose(self, split: RegionSplit, timeout_ms: int) -> None:
-        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-        def done(error: NoKVError | None, _region: Region | None) -> None:
-            if ended.done():
-                return  # the caller has given up
-            if error is not None:
-                ended.set_exception(error)
-            else:
-                ended.set_result(None)
-
-        self._store.topology.propose_split(split, timeout_ms, done)
-        await ended
-
-    async def _take_back(self, split: RegionSplit, cause: NoKVError) -> None:
-        """Cancel the plan of a failed split. If that fails too, the region's next change cancels it."""
-        try:
-            await self._publishing.cancel(RegionSplitCancelled(split.transition_id, split.region_id))
-        except NoKVError as error:
-            logger.info("region %d: the plan to split it stays for now: %s", split.region_id, error)
-        else:
-            logger.info("region %d is not split: %s", split.region_id, cause)

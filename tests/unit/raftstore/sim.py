@@ -69,6 +69,7 @@ class SimStore:
             randrange=sim.rng.randrange,
             schedule=sim.loop.call_soon,
             background=self._background,
+            load_pages=lambda read, retry: self._background(read, lambda _result, _error: retry()),
             options=self.options,
             failpoint=self._failpoint,
             lease_clock=sim.loop.clock.monotonic_ns,
@@ -279,7 +280,7 @@ class Sim:
         self.loop.run_until(lambda: at.peer(region_id).changes_nothing)
         split = at.store.topology.plan_split(region_id, key, self.next_id)
         self.next_id += 10
-        at.store.topology.propose_split(split, 10_000, lambda error, region: ended.append(error))
+        at.store.topology.propose(split, split.region_id, 10_000, lambda error, region: ended.append(error))
         return split, ended
 
     def split(self, key: bytes, region_id: int = 1) -> tuple[Region, Region]:
@@ -313,7 +314,7 @@ class Sim:
         """Propose a merge without applying it. Return it with a list to which its outcome will be appended."""
         at, ended = self.lead_both(target_id, source_id), []
         plan = self.plan_merge(at, target_id, source_id)
-        at.store.topology.propose_merge(plan, 10_000, lambda error, region: ended.append(error))
+        at.store.topology.propose(plan, plan.target.region_id, 10_000, lambda error, region: ended.append(error))
         return plan, ended
 
     def plan_merge(self, at: SimStore, target_id: int, source_id: int) -> MergePlan:
@@ -360,9 +361,19 @@ class Sim:
             if store.alive:
                 assert store.fatal is None, store.fatal
                 for peer in store.store.router:
-                    peer.check()
+                    check_peer(peer)
 
     def close(self) -> None:
         for store in self.stores.values():
             if store.alive:
                 store.crash()
+
+
+def check_peer(peer):
+    """Assert the invariants of a replica."""
+    region, applied = peer.applier.region, peer.applier.state
+    assert peer.requests.outstanding >= 0
+    assert applied.index <= peer.raw.state.log.committed
+    if region is not None and not peer.removed:
+        assert set(applied.conf_state.voters) == {one.peer_id for one in region.peers if one.role is PeerRole.VOTER}
+    assert applied.max_ts <= peer.requests.writes.newest_ts

@@ -20,22 +20,20 @@ NEWEST = StoreIdentity("c1", 3, "t3")
 
 
 @pytest.mark.parametrize(
-    ("identity", "record", "copied", "expected"),
+    ("identity", "record", "expected"),
     [
-        (EMPTY, StoreRecord("c1"), False, GO),  # a new store, or the first start with an identity
-        (NEWEST, StoreRecord("c1", 3, "t3"), False, GO),
+        (EMPTY, StoreRecord("c1"), GO),  # a new store, or the first start with an identity
+        (NEWEST, StoreRecord("c1", 3, "t3"), GO),
         # granted, but the response was lost.
-        (replace(NEWEST, next_token="t4"), StoreRecord("c1", 4, "t4"), False, GO),
-        (EMPTY, StoreRecord("c1", 3, "t3"), False, FORGOT),  # an empty disk
-        (StoreIdentity("c1", 2, "t2"), StoreRecord("c1", 3, "t3"), False, FORGOT),  # an old backup
-        (NEWEST, StoreRecord("c1", 3, "t3"), True, FORGOT),  # copied while it ran
-        (replace(NEWEST, stopped=True), StoreRecord("c1", 3, "t3"), True, GO),  # moved after a clean shutdown
-        (NEWEST, StoreRecord("c2", 3, "t3"), False, WRONG),
-        (NEWEST, StoreRecord("c2"), False, WRONG),
+        (replace(NEWEST, next_token="t4"), StoreRecord("c1", 4, "t4"), GO),
+        (EMPTY, StoreRecord("c1", 3, "t3"), FORGOT),  # an empty disk
+        (StoreIdentity("c1", 2, "t2"), StoreRecord("c1", 3, "t3"), FORGOT),  # an old backup
+        (NEWEST, StoreRecord("c2", 3, "t3"), WRONG),
+        (NEWEST, StoreRecord("c2"), WRONG),
     ],
 )
-def test_verdicts(identity: StoreIdentity, record: StoreRecord, copied: bool, expected: StartVerdict) -> None:
-    assert judge(identity, record, copied=copied) is expected
+def test_verdicts(identity: StoreIdentity, record: StoreRecord, expected: StartVerdict) -> None:
+    assert judge(identity, record) is expected
 
 
 def test_a_crash_at_any_step_of_a_start_leaves_the_owner_the_owner() -> None:

@@ -81,7 +81,7 @@ def test_a_replica_that_does_not_follow_calls_the_merge_off(sim: Sim) -> None:
     plan, ended = sim.plan_merge(at, 1, child.region_id), []
     away = next(store_id for store_id in sim.stores if store_id != at.store_id)
     sim.network.partition([away], [store_id for store_id in sim.stores if store_id != away])
-    at.store.topology.propose_merge(plan, 10_000, lambda error, region: ended.append(error))
+    at.store.topology.propose(plan, plan.target.region_id, 10_000, lambda error, region: ended.append(error))
     sim.loop.run_until(lambda: at.peer(child.region_id).applier.frozen is not None)
     with pytest.raises(Busy, match="become a part"):
         sim.call(at, write=True, commands=command.pack_puts([(b"key-0150", b"x")]), region_id=child.region_id)
@@ -205,7 +205,7 @@ def test_a_replica_that_is_behind_gets_a_snapshot_of_both_parts(sim: Sim, left: 
     at = sim.lead_both(target, source)
     away = next(store for store in sim.stores.values() if store is not at)
     plan, ended = sim.plan_merge(at, target, source), []
-    at.store.topology.propose_merge(plan, 10_000, lambda error, region: ended.append(error))
+    at.store.topology.propose(plan, plan.target.region_id, 10_000, lambda error, region: ended.append(error))
     with pytest.MonkeyPatch.context() as held:  # or followers see the merge before they apply the freeze
         held.setattr("nokv.raftstore.merge.apply.Merges._go_on", lambda *_: None)
         sim.loop.run_until(lambda: all(frozen_at(store, source) for store in sim.stores.values()))
@@ -332,6 +332,6 @@ def test_a_busy_region_does_not_stay_frozen_until_a_tick(sim: Sim, monkeypatch: 
     plan, ended = sim.plan_merge(at, 1, child.region_id), []
     monkeypatch.setattr("nokv.raftstore.merge.apply.Merges.tick", lambda _: None)  # no tick may help
     sim.put({b"key-0150": b"new"}, region_id=child.region_id)
-    at.store.topology.propose_merge(plan, 10_000, lambda error, region: ended.append(error))
+    at.store.topology.propose(plan, plan.target.region_id, 10_000, lambda error, region: ended.append(error))
     sim.loop.run_for(0.05)
     assert ended == [None]

@@ -536,7 +536,7 @@ async def test_a_peer_that_never_answers_does_not_stop_the_ticks(
         ticks += 1
         tick()
 
-    monkeypatch.setattr(first._peers, "region", silent)
+    monkeypatch.setattr(first._peers, "leader_of", silent)
     monkeypatch.setattr(first.store, "tick", counting)
     await cluster.stop(2)  # without a quorum the leader steps down
     await first.wait_until(lambda: bool(asked), 10, "nobody was asked")

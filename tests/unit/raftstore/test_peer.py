@@ -105,7 +105,7 @@ class OneStore:
     def ignore(self, *news: object) -> None:
         """Ignore a notification that these tests do not need."""
 
-    written = keep_versions = leadership_changed = region_changed = change_proposed = change_failed = ignore
+    written = keep_versions = leadership_changed = region_changed = watch_deadlines = ignore
     source_of = ignore
 
     # -- the test's side ----------------------------------------------------------------------------------------------

@@ -103,7 +103,7 @@ def split_somewhere(sim: Sim, rng: random.Random, clients: Clients) -> None:
     sim.next_id += 10
     try:
         split = store.store.topology.plan_split(peer.region_id, rng.choice(KEYS), sim.next_id)
-        store.store.topology.propose_split(split, 2_000, lambda error, region: None)
+        store.store.topology.propose(split, split.region_id, 2_000, lambda error, region: None)
     except NoKVError:
         return  # the key is already a boundary, or the leader has changed
     for _ in range(12):
@@ -132,7 +132,7 @@ def merge_somewhere(sim: Sim, rng: random.Random, clients: Clients) -> None:
                 elsewhere.store.topology.transfer_leader(source.region_id, beside.peer_id)
             return
         plan = store.store.topology.plan_merge(target.region_id, source.region_id)
-        store.store.topology.propose_merge(plan, 2_000, lambda error, region: clients.merged(error))
+        store.store.topology.propose(plan, plan.target.region_id, 2_000, lambda error, region: clients.merged(error))
     except NoKVError:
         return  # a member is offline, or one of the regions is on other stores
     for _ in range(12):

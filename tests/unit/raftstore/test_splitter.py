@@ -101,7 +101,7 @@ async def test_a_plan_that_comes_to_nothing_is_taken_back(cluster: Cluster, monk
         raise Unavailable("the leadership moves")
 
     with monkeypatch.context() as patch:
-        patch.setattr(cluster.nodes[1].store.topology, "propose_split", refuse)
+        patch.setattr(cluster.nodes[1].store.topology, "propose", refuse)
         with pytest.raises(grpc.aio.AioRpcError, match="leadership moves"):
             await split(cluster.clients[1])
     assert kinds(cluster) == [RegionSplitPlanned, RegionSplitCancelled]
