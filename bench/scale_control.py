@@ -24,7 +24,7 @@ import time
 from collections.abc import Iterator
 from typing import BinaryIO
 
-from nokv.control import StoreReport
+from nokv.control import LeaderReport, StoreReport
 from nokv.coordinator.scheduler import Scheduler
 from nokv.coordinator.view import ClusterView
 from nokv.metaroot.events import RegionBootstrapped, RootRecord, RootToken, StoreJoined
@@ -130,7 +130,7 @@ def measure(path: str, count: int) -> dict[str, float]:
     truth_only = current_mib()
     started = time.perf_counter()
     for region in view.truth.regions.values():
-        view.region_heartbeat(region, region.peers[0], term=5, applied_index=100, now_ns=1)
+        view.region_heartbeat(LeaderReport(region, region.peers[0], 5, 100), 1)
     beats = time.perf_counter() - started
     rng = random.Random(7)
     keys = [key(rng.randrange(count)) + b"/x" for _ in range(100_000)]

@@ -129,7 +129,7 @@ class RootAdmin(_BlockingClient[RootCalls]):
         dispatcher = _GrpcioDispatcher(address, "meta-root", root_pb2_grpc.RootStub, timeout_s, tls)
         super().__init__(dispatcher, RootCalls(dispatcher))
 
-    status = _blocking(RootCalls.status_message)
+    status = _blocking(RootCalls.status)
     read = _blocking(RootCalls.read_message)
     snapshot = _blocking(RootCalls.snapshot_message)
     change_member = _blocking(RootCalls.change_member)

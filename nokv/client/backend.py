@@ -229,18 +229,16 @@ class Backend(ABC):
 
     async def put_in_transaction(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
         """Commit the pairs as a transaction that reads nothing. After a conflict it begins again."""
-        writes, clock, backoff = sorted(dict(pairs).items()), self.deadlines.now, self.deadlines.backoff()
-        while True:
-            began_s = clock()
-            hold = await self.begin(deadline)
-            expiries = {}
+        writes, clock = sorted(dict(pairs).items()), self.deadlines.now
+
+        async def attempt() -> None:
+            began_s, hold, expiries = clock(), await self.begin(deadline), {}
             if ttl is not None:
                 now_ms = hold.time_ms + int((clock() - began_s) * 1000) + 1
                 expiries = dict.fromkeys(dict(writes), expiry_after(now_ms, ttl))
-            try:
-                return await self.commit(Commit(writes, expiries, hold, began_s, has_read=False), deadline)
-            except Conflict as error:
-                await self.deadlines.pause(backoff, deadline, error)
+            await self.commit(Commit(writes, expiries, hold, began_s, has_read=False), deadline)
+
+        await self.deadlines.repeat(attempt, Conflict, deadline)
 
     async def delete_range(self, low: bytes, high: bytes, timeout_s: float | None) -> None:
         """Delete the keys of [low, high). This default finds them with a scan and deletes them in groups."""

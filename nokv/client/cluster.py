@@ -296,13 +296,13 @@ class ClusterBackend(Backend):
     # -- ranges and families ------------------------------------------------------------------------------------------
     async def delete_range(self, low: bytes, high: bytes, timeout_s: float | None) -> None:
         """Delete a range atomically. The transaction reads nothing, so any recent id serves as its start."""
-        deadline, backoff = self.deadlines.deadline(timeout_s), self.deadlines.backoff()
-        while True:
+        deadline = self.deadlines.deadline(timeout_s)
+
+        async def attempt() -> None:
             hold, began_s = await self.oracle.commit_id(deadline)
-            try:
-                return await self.commit(Commit([], {}, hold, began_s, False, cleared=[(low, high)]), deadline)
-            except Conflict as error:
-                await self.deadlines.pause(backoff, deadline, error)
+            await self.commit(Commit([], {}, hold, began_s, False, cleared=[(low, high)]), deadline)
+
+        await self.deadlines.repeat(attempt, Conflict, deadline)
 
     async def compact(self, low: bytes, high: bytes, timeout_s: float | None) -> None:
         """Ask every store with a replica in the range, and raise the first error after all have answered."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 from nokv.client.backend import Backend, Commit, Scan
@@ -59,20 +58,18 @@ async def _check_unused(backend: Backend, space: Keyspace, hold: Hold) -> None:
 
 async def _change(backend: Backend, edit: Callable[[Catalog], Keyspace | None], deadline: float) -> Catalog:
     """Commit an edit of the catalog, and return the result. `edit` returns the family to drop with it, if any."""
-    backoff = backend.deadlines.backoff()
-    while True:
-        began_s = asyncio.get_running_loop().time()
-        hold = await backend.begin(deadline)
-        try:
-            catalog = await read_catalog(backend, hold.timestamp, deadline)
-            known = set(catalog.ids)
-            dropped = edit(catalog)
-            for name in catalog.ids.keys() - known:
-                await _check_unused(backend, catalog.find(name), hold)
-            commit = Commit([(CATALOG_KEY, encode_catalog(catalog))], {}, hold, began_s, has_read=True)
-            if dropped is not None:
-                commit = commit._replace(cleared=[dropped.bounds(b"", b"")], drops=True)
-            await backend.commit(commit, deadline)
-            return catalog
-        except Conflict as error:
-            await backend.deadlines.pause(backoff, deadline, error)
+
+    async def attempt() -> Catalog:
+        began_s, hold = backend.deadlines.now(), await backend.begin(deadline)
+        catalog = await read_catalog(backend, hold.timestamp, deadline)
+        known = set(catalog.ids)
+        dropped = edit(catalog)
+        for name in catalog.ids.keys() - known:
+            await _check_unused(backend, catalog.find(name), hold)
+        commit = Commit([(CATALOG_KEY, encode_catalog(catalog))], {}, hold, began_s, has_read=True)
+        if dropped is not None:
+            commit = commit._replace(cleared=[dropped.bounds(b"", b"")], drops=True)
+        await backend.commit(commit, deadline)
+        return catalog
+
+    return await backend.deadlines.repeat(attempt, Conflict, deadline)

@@ -12,32 +12,26 @@ ID_COUNT_MAX = 1 << 16
 
 
 class IdAllocator:
-    __slots__ = ("_fence", "_next", "window")
-
     def __init__(self, *, window: int = 1_000) -> None:
         assert window > 0
         self.window = window
-        self._next = 1
+        self.next = 1
         self._fence = 0
-
-    @property
-    def next(self) -> int:
-        return self._next
 
     def begin(self, frontier: int) -> None:
         """Start an era, which hands out no id below `frontier` and none at all before the first `extend`."""
-        self._next = max(self._next, frontier)
+        self.next = max(self.next, frontier)
         self._fence = 0
 
     def skip_to(self, floor: int) -> None:
         """Never hand out ids below `floor`, because some of them were chosen elsewhere and are in use."""
-        self._next = max(self._next, floor)
+        self.next = max(self.next, floor)
 
     def next_fence(self, count: int = 0) -> int | None:
         """Return the fence to append for `count` ids plus one window, or None if half a window would still be left."""
-        if self._fence >= self._next + count + self.window // 2:
+        if self._fence >= self.next + count + self.window // 2:
             return None
-        return self._next + count + self.window
+        return self.next + count + self.window
 
     def extend(self, fence: int) -> None:
         self._fence = max(self._fence, fence)
@@ -46,8 +40,8 @@ class IdAllocator:
         """Return the first of `count` consecutive ids, or None if the window does not reach that far."""
         if not 0 < count <= ID_COUNT_MAX:
             raise ValueError(f"between 1 and {ID_COUNT_MAX} ids at a time, not {count}")
-        if self._next + count > self._fence:
+        if self.next + count > self._fence:
             return None
-        first = self._next
-        self._next += count
+        first = self.next
+        self.next += count
         return first

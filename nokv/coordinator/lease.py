@@ -97,21 +97,6 @@ class LeaseCompetitor:
     dead.
     """
 
-    __slots__ = (
-        "_deadline_ns",
-        "_era",
-        "_released",
-        "_renew_at_ns",
-        "_seen_at_ns",
-        "_seen_revision",
-        "_view",
-        "address",
-        "coordinator_id",
-        "incarnation",
-        "take_over_own",
-        "terms",
-    )
-
     def __init__(
         self,
         coordinator_id: str,
@@ -126,7 +111,7 @@ class LeaseCompetitor:
         self.incarnation = incarnation
         self.terms = terms
         self.take_over_own = take_over_own
-        self._view: LeaseView | None = None
+        self.view: LeaseView | None = None
         self._seen_revision = 0
         self._seen_at_ns = 0
         self._era = 0  # the era that we campaigned for last
@@ -137,20 +122,16 @@ class LeaseCompetitor:
     # -- the log's state ----------------------------------------------------------------------------------------------
     def observe(self, view: LeaseView, now_ns: int) -> None:
         """Record the state of the rooted log. A state that is older than the known one is ignored."""
-        if self._view is not None and view.revision < self._view.revision:
+        if self.view is not None and view.revision < self.view.revision:
             return
-        self._view = view
+        self.view = view
         if view.lease is not None and view.lease.revision != self._seen_revision:
             self._seen_revision = view.lease.revision
             self._seen_at_ns = now_ns
 
-    @property
-    def view(self) -> LeaseView | None:
-        return self._view
-
     def _mine(self) -> Lease | None:
         """Return the open lease if this process holds it, and None otherwise."""
-        lease = self._view.lease if self._view is not None else None
+        lease = self.view.lease if self.view is not None else None
         if lease is None or (lease.holder, lease.incarnation) != (self.coordinator_id, self.incarnation):
             return None
         return lease
@@ -174,7 +155,7 @@ class LeaseCompetitor:
 
         A new era begins at least at `id_start` and `tso_start`. `now_ms` is recorded only for operators to read.
         """
-        view = self._view
+        view = self.view
         if view is None or self._released:
             return None
         lease = view.lease
@@ -216,7 +197,7 @@ class LeaseCompetitor:
 
     def wake_at_ns(self, now_ns: int) -> int:
         """Return the time at which `decide` may return a step even if nothing new is observed."""
-        lease = self._view.lease if self._view is not None else None
+        lease = self.view.lease if self.view is not None else None
         if lease is None:
             return now_ns
         if self._mine() is not None:

@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TypedDict
 
-from nokv.control import StoreReport
+from nokv.control import LeaderReport, StoreReport
 from nokv.coordinator.fitness import CHECK_NS, Fitness
 from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
 from nokv.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
 from nokv.coordinator.safepoint import HOLD_MS_MAX, SafePoint
 from nokv.coordinator.scheduler import Operation, Scheduler
 from nokv.coordinator.tso import TSO_COUNT_MAX, TsoAllocator
-from nokv.coordinator.view import ClusterView, Route
+from nokv.coordinator.view import ClusterView
 from nokv.coordinator.write_leases import LONG_LEASE_WAIT_NS, WRITE_LEASE_WAIT_NS, Lessee, WriteLeases
 from nokv.env.ports import Clock
 from nokv.errors import (
@@ -47,13 +47,11 @@ from nokv.metaroot.events import (
     RegionTombstoned,
     RootEvent,
     RootToken,
-    StoreJoined,
-    event_kind,
 )
 from nokv.metaroot.ports import RootLog
 from nokv.metaroot.state import Incarnation
 from nokv.metaroot.wire import Assessment
-from nokv.region import Peer, Region, Store, StoreState
+from nokv.region import StoreState
 from nokv.rpc.cluster import ClusterId
 from nokv.timestamps import logical
 
@@ -524,13 +522,6 @@ class CoordinatorNode:
         self._hold(first, hold_ms, self._clock.monotonic_ns())
         return first, era
 
-    def try_read_timestamp(self, count: int, hold_ms: int) -> tuple[int, int] | None:
-        """Like `read_timestamp`, but return None instead of waiting."""
-        found = self.try_tso(count)
-        if found is not None:
-            self._hold(found[0], hold_ms, self._clock.monotonic_ns())
-        return found
-
     async def write_timestamp(self, count: int, lessee: Lessee, *, timeout_s: float = 2.0) -> tuple[int, int]:
         """Return (first timestamp, lease in milliseconds) for a store that dates its writes."""
         first, _ = await self.tso(count, timeout_s=timeout_s, for_writes=True)
@@ -604,8 +595,8 @@ class CoordinatorNode:
     @staticmethod
     def _check_publishable(events: Sequence[RootEvent]) -> None:
         for event in events:
-            if event_kind(event) not in PUBLISHABLE:
-                raise UsageError(f"{event_kind(event).name} is not published through a coordinator")
+            if event.kind not in PUBLISHABLE:
+                raise UsageError(f"{event.kind.name} is not published through a coordinator")
 
     async def assess(self, events: Sequence[RootEvent], *, expected_revision: int = 0) -> Assessment:
         """Return what `publish` would answer, without writing anything.
@@ -618,9 +609,6 @@ class CoordinatorNode:
         except UsageError as error:
             return Assessment("refused", self.view.served, error)
         return await self._root.assess(events, expected_revision=expected_revision, timeout_s=2.0)
-
-    async def put_store(self, store: Store) -> Published:
-        return await self.publish([StoreJoined(store)])
 
     async def remove_region(self, region_id: int) -> Published:
         region = self.view.truth.regions.get(region_id)
@@ -676,33 +664,18 @@ class CoordinatorNode:
             (self._clock.monotonic_ns() - heard_ns) // 1_000_000,
         )
 
-    def region_heartbeat(
-        self,
-        region: Region,
-        leader: Peer,
-        *,
-        term: int,
-        applied_index: int,
-        size: tuple[int, int] = (0, 0),
-        load: tuple[int, int] = (0, 0),
-    ) -> None:
-        """Record the report of a region's leader.
-
-        `size` is (bytes, keys), and `load` is (reads, writes) per second. All four are estimates.
-        """
+    def region_heartbeat(self, report: LeaderReport) -> None:
         now = self._clock.monotonic_ns()
-        if self.view.region_heartbeat(
-            region, leader, term=term, applied_index=applied_index, now_ns=now, size=size, load=load
-        ):
-            self.scheduler.leader_reported(region.region_id, leader.store_id, now)
+        if self.view.region_heartbeat(report, now):
+            self.scheduler.leader_reported(report.region.region_id, report.leader.store_id, now)
 
     # -- routes -------------------------------------------------------------------------------------------------------
     def degraded(self) -> Degraded:
         now = self._clock.monotonic_ns()
         silent_ns = now - self._heard_ns
-        if silent_ns > ROOT_SILENCE_NS or not self.view.known:
-            if not self.view.known:
-                return Degraded.ROOT_UNAVAILABLE
+        if not self.view.known:
+            return Degraded.ROOT_UNAVAILABLE
+        if silent_ns > ROOT_SILENCE_NS:
             known = self.view.truth.lease
             lease_ms = known.lease_ttl_ms if known is not None else 0
             return Degraded.VIEW_ONLY if silent_ns > lease_ms * 1_000_000 else Degraded.ROOT_UNAVAILABLE
@@ -746,18 +719,6 @@ class CoordinatorNode:
                 raise Unavailable("the meta-root is out of reach: a bounded read cannot tell how old it would be")
             if self.view.lag > max_lag and not await self._until_seen(self.view.current.revision - max_lag, timeout_s):
                 raise Unavailable(f"the view lags {self.view.lag} revisions, more than {max_lag}")
-
-    def route_by_key(self, key: bytes) -> Route:
-        route = self.view.route_by_key(key)
-        if route is None:
-            raise NotFound(f"no region covers the key {key[:64]!r}")
-        return route
-
-    def route_by_id(self, region_id: int) -> Route:
-        route = self.view.route_by_id(region_id)
-        if route is None:
-            raise NotFound(f"no region {region_id}")
-        return route
 
     # -- statistics for operators -------------------------------------------------------------------------------------
     def stats(self) -> CoordinatorStats:

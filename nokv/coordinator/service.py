@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 import grpc
 
+from nokv.control import LeaderReport
 from nokv.coordinator.node import CoordinatorNode, Freshness, NotLeaseHolder
 from nokv.coordinator.wire import (
     operation_to_pb,
@@ -17,12 +18,11 @@ from nokv.coordinator.wire import (
     store_view_to_pb,
     transition_to_pb,
     under_way_to_pb,
-    view_info_to_pb,
 )
 from nokv.coordinator.write_leases import Lessee
 from nokv.env.ports import Clock
 from nokv.errors import NoKVError, NotFound, UsageError
-from nokv.metaroot.events import RootPeer, TransitionPhase
+from nokv.metaroot.events import RootPeer, StoreJoined, TransitionPhase
 from nokv.metaroot.service import abort_with
 from nokv.metaroot.wire import (
     FORMAT_VERSION,
@@ -92,18 +92,19 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         self._node = node
         self._clock = clock
 
-    def _info(self, source: str = "truth", freshness: int = pb.FRESHNESS_BEST_EFFORT) -> pb.ViewInfo:
+    def _info(self, freshness: pb.Freshness = pb.FRESHNESS_BEST_EFFORT) -> pb.ViewInfo:
         """Describe how fresh an answer is. `freshness` is the requested level, which `ensure` has already checked."""
         node = self._node
-        return view_info_to_pb(
+        return pb.ViewInfo(
+            served=token_to_pb(node.view.served),
+            current=token_to_pb(node.view.current),
+            root_lag=max(0, node.view.lag),
+            degraded=node.degraded().value,
+            served_by_lease_holder=node.holds_lease(),
+            source="truth",
             catch_up=node.catch_up().value,
             freshness=freshness,
             cluster_id=node.view.truth.cluster_id,
-            served=node.view.served,
-            current=node.view.current,
-            degraded=node.degraded().value,
-            holder=node.holds_lease(),
-            source=source,
         )
 
     async def _ensure(self, request: _RouteRequest) -> None:
@@ -113,21 +114,21 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     # -- routes -------------------------------------------------------------------------------------------------------
     async def GetRegionByKey(self, request: pb.GetRegionByKeyRequest, context: Context) -> pb.RouteResponse:
         await self._ensure(request)
-        route = self._node.route_by_key(request.key)
-        return pb.RouteResponse(route=route_to_pb(route), view=self._info(freshness=request.freshness))
+        if (route := self._node.view.route_by_key(request.key)) is None:
+            raise NotFound(f"no region covers the key {request.key[:64]!r}")
+        return pb.RouteResponse(route=route_to_pb(route), view=self._info(request.freshness))
 
     async def GetRegionById(self, request: pb.GetRegionByIdRequest, context: Context) -> pb.RouteResponse:
         await self._ensure(request)
-        route = self._node.route_by_id(request.region_id)
-        return pb.RouteResponse(route=route_to_pb(route), view=self._info(freshness=request.freshness))
+        if (route := self._node.view.route_by_id(request.region_id)) is None:
+            raise NotFound(f"no region {request.region_id}")
+        return pb.RouteResponse(route=route_to_pb(route), view=self._info(request.freshness))
 
     async def ScanRegions(self, request: pb.ScanRegionsRequest, context: Context) -> pb.ScanRegionsResponse:
         await self._ensure(request)
         limit = min(request.limit or SCAN_ROUTES_MAX, SCAN_ROUTES_MAX)
         routes = self._node.view.scan(request.start_key, request.end_key, limit)
-        return pb.ScanRegionsResponse(
-            routes=[route_to_pb(r) for r in routes], view=self._info(freshness=request.freshness)
-        )
+        return pb.ScanRegionsResponse(routes=[route_to_pb(r) for r in routes], view=self._info(request.freshness))
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     async def StoreHeartbeat(self, request: pb.StoreHeartbeatRequest, context: Context) -> pb.StoreHeartbeatResponse:
@@ -149,15 +150,10 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     async def RegionHeartbeat(self, request: pb.RegionHeartbeatRequest, context: Context) -> pb.RegionHeartbeatResponse:
         if len(request.regions) > REPORTS_MAX:
             raise UsageError(f"a heartbeat reports at most {REPORTS_MAX:,} regions, not {len(request.regions):,}")
-        for report in request.regions:
-            self._node.region_heartbeat(
-                region_from_pb(report.region),
-                peer_from_pb(report.leader),
-                term=report.term,
-                applied_index=report.applied_index,
-                size=(report.used_bytes, report.keys),
-                load=(report.reads_per_s, report.writes_per_s),
-            )
+        for one in request.regions:
+            region, leader = region_from_pb(one.region), peer_from_pb(one.leader)
+            measured = one.used_bytes, one.keys, one.reads_per_s, one.writes_per_s
+            self._node.region_heartbeat(LeaderReport(region, leader, one.term, one.applied_index, *measured))
         return pb.RegionHeartbeatResponse()
 
     # -- ids and timestamps -------------------------------------------------------------------------------------------
@@ -204,7 +200,6 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         return answer
 
     async def Tso(self, request_iterator: AsyncIterator[pb.TsoRequest], context: Any) -> AsyncIterator[pb.TsoResponse]:
-        context.take_directly(partial(self._answer_tso, context))
         try:
             async for request in request_iterator:
                 count = request.count or 1
@@ -212,15 +207,6 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
                 yield pb.TsoResponse(first=first, count=count, era=era)
         except NoKVError as error:
             await _abort(context, error)
-
-    def _answer_tso(self, context: Any, request: pb.TsoRequest) -> bool:
-        """Answer a request at once. Return False to leave it to `Tso`, which waits or reports the error."""
-        count = request.count or 1
-        try:
-            found = self._node.try_read_timestamp(count, request.hold_ms)
-        except NoKVError:
-            return False
-        return found is not None and bool(context.write_now(pb.TsoResponse(first=found[0], count=count, era=found[1])))
 
     async def DateWrites(
         self, request_iterator: AsyncIterator[pb.DateWritesRequest], context: Any
@@ -251,7 +237,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     # -- truth --------------------------------------------------------------------------------------------------------
     async def PutStore(self, request: pb.PutStoreRequest, context: Context) -> pb.PutStoreResponse:
         store = store_from_pb(request.store)
-        published = await self._node.put_store(store)
+        published = await self._node.publish([StoreJoined(store)])
         return pb.PutStoreResponse(store=store_to_pb(store), token=token_to_pb(published.token))
 
     async def PublishRootEvent(
@@ -275,7 +261,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             for change, source in self._node.view.transitions()
             if request.region_id in (0, change.region_id) and request.phase in ("", change.phase.value)
         ]
-        return pb.ListTransitionsResponse(transitions=found, view=self._info(freshness=request.freshness))
+        return pb.ListTransitionsResponse(transitions=found, view=self._info(request.freshness))
 
     async def RemoveRegion(self, request: pb.RemoveRegionRequest, context: Context) -> pb.RemoveRegionResponse:
         await self._node.remove_region(request.region_id)
@@ -319,8 +305,8 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             lease_holder=self._node.holds_lease(),
             lease=lease_to_pb(truth.lease) if truth.lease is not None else None,
             view=self._info(),
-            id_next=int(str(stats["id_next"])),
-            tso_last=int(str(stats["tso_last"])),
+            id_next=stats["id_next"],
+            tso_last=stats["tso_last"],
             reads_served=self._node.reads_served,
             region_count=len(truth.ranges),
             store_count=len(truth.stores),

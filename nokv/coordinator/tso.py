@@ -26,26 +26,16 @@ class TsoAllocator:
     be called in between.
     """
 
-    __slots__ = ("_base_ms", "_base_ns", "_fence", "_last", "_opens_ns", "_unused", "window_ms")
-
     def __init__(self, *, window_ms: int = 2_400) -> None:
         assert window_ms > 0
         self.window_ms = window_ms
-        self._last = 0
-        self._fence = 0
+        self.last = 0
+        """The newest timestamp that was handed out, or the one before the era's first."""
+        self.fence = 0
         self._base_ms = 0
         self._base_ns = 0
         self._opens_ns = 0
         self._unused = False  # True if no timestamp was requested since `extend`, so no new fence is needed
-
-    @property
-    def last(self) -> int:
-        """The newest timestamp that was handed out, or the one before the era's first."""
-        return self._last
-
-    @property
-    def fence(self) -> int:
-        return self._fence
 
     def closed_for_ns(self, now_ns: int) -> int:
         """Return how long this era must still wait for the time of its predecessor's fence."""
@@ -56,9 +46,9 @@ class TsoAllocator:
 
         `inherited` says that `frontier` is the fence of an earlier era.
         """
-        self._last = max(self._last, frontier - 1)
-        self._fence = 0
-        self._base_ms = max(now_ms, physical_ms(self._last + 1))
+        self.last = max(self.last, frontier - 1)
+        self.fence = 0
+        self._base_ms = max(now_ms, physical_ms(self.last + 1))
         wait_ms = min(self._base_ms - now_ms, self.window_ms) if inherited else 0
         self._base_ns = self._opens_ns = now_ns + wait_ms * 1_000_000
 
@@ -70,20 +60,20 @@ class TsoAllocator:
 
         The logical part of the fence is `hold_s`. If that has increased, a new fence is due at once.
         """
-        urgent = hold_s > logical(self._fence)
-        if (self._fence and self._unused and not urgent) or now_ns < self._opens_ns:
+        urgent = hold_s > logical(self.fence)
+        if (self.fence and self._unused and not urgent) or now_ns < self._opens_ns:
             return None
         ahead = now_ms - self._physical(now_ns)
         if ahead > 0:
             self._base_ms += min(ahead, FOLLOW_WALL_MS_MAX)
-        physical = max(self._physical(now_ns), physical_ms(self._last + 1))
-        if self._fence > compose(physical + self.window_ms // 2) and not urgent:
+        physical = max(self._physical(now_ns), physical_ms(self.last + 1))
+        if self.fence > compose(physical + self.window_ms // 2) and not urgent:
             return None
-        return compose(max(physical + self.window_ms, physical_ms(self._fence)), hold_s)
+        return compose(max(physical + self.window_ms, physical_ms(self.fence)), hold_s)
 
     def extend(self, fence: int) -> None:
         """Extend the window to `fence`, which the rooted log has recorded for this era."""
-        self._fence = max(self._fence, fence)
+        self.fence = max(self.fence, fence)
         self._unused = True
 
     def take(self, count: int, now_ns: int) -> int | None:
@@ -91,8 +81,8 @@ class TsoAllocator:
         if not 0 < count <= TSO_COUNT_MAX:
             raise ValueError(f"between 1 and {TSO_COUNT_MAX} timestamps at a time, not {count}")
         self._unused = False
-        first = max(self._last + 1, compose(self._physical(now_ns)))
-        if first + count > self._fence:
+        first = max(self.last + 1, compose(self._physical(now_ns)))
+        if first + count > self.fence:
             return None
-        self._last = first + count - 1
+        self.last = first + count - 1
         return first

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from nokv.control import StoreReport
+from nokv.control import LeaderReport, StoreReport
 from nokv.metaroot.changes import Transition, transitions
 from nokv.metaroot.events import (
     NO_TOKEN,
@@ -162,22 +162,13 @@ class ClusterView:
     def store_heartbeat(self, report: StoreReport, *, now_ns: int, now_ms: int) -> None:
         self.stores[report.store.store_id] = StoreReportView(report, now_ns, now_ms)
 
-    def region_heartbeat(
-        self,
-        region: Region,
-        leader: Peer,
-        *,
-        term: int,
-        applied_index: int,
-        now_ns: int,
-        size: tuple[int, int] = (0, 0),
-        load: tuple[int, int] = (0, 0),
-    ) -> bool:
+    def region_heartbeat(self, report: LeaderReport, now_ns: int) -> bool:
         """Record the report of a region's leader. Return False if the report is ignored.
 
         It is ignored if its term is older than the known one, or if the region does not exist. It is also ignored if
         the leader is not a member, which means that the report is about another region with the same id.
         """
+        region, leader, size = report.region, report.leader, (report.used_bytes, report.keys)
         truth = self.truth.region(region.region_id)
         if truth is None:
             if self.known:
@@ -185,7 +176,7 @@ class ClusterView:
         elif region.epoch.conf_version <= truth.epoch.conf_version and truth.peer(leader.peer_id) != leader:
             return False
         known = self.regions.get(region.region_id)
-        if known is not None and term < known.term:
+        if known is not None and report.term < known.term:
             return False
         since_ns = now_ns
         if known is None or known.leader.store_id != leader.store_id:
@@ -195,8 +186,9 @@ class ClusterView:
             since_ns = known.since_ns
         if known is not None and size == (0, 0) and now_ns - since_ns < MEASURED_WITHIN_NS:
             size = known.size
+        load = (report.reads_per_s, report.writes_per_s)
         self.regions[region.region_id] = RegionReport(
-            leader, region.epoch, term, applied_index, now_ns, size, load, since_ns
+            leader, region.epoch, report.term, report.applied_index, now_ns, size, load, since_ns
         )
         busy = self.busy.setdefault(leader.store_id, {})
         if any(load):

@@ -12,9 +12,8 @@ from nokv.coordinator.scheduler import Operation
 from nokv.coordinator.view import Route, StoreReportView
 from nokv.errors import UsageError
 from nokv.metaroot.changes import Transition
-from nokv.metaroot.events import RootToken, TransitionPhase
+from nokv.metaroot.events import TransitionPhase
 from nokv.metaroot.state import Incarnation
-from nokv.metaroot.wire import token_to_pb
 from nokv.pb import coordinator_pb2
 from nokv.region import Store
 from nokv.rpc.regions import peer_from_pb, peer_to_pb, region_from_pb, region_to_pb, store_from_pb, store_to_pb
@@ -30,7 +29,6 @@ __all__ = [
     "transition_from_pb",
     "transition_to_pb",
     "under_way_to_pb",
-    "view_info_to_pb",
 ]
 
 OUTCOMES_MAX = 1_024
@@ -61,30 +59,6 @@ def route_from_pb(message: coordinator_pb2.Route) -> Route:
         tuple(store_from_pb(store) for store in message.stores),
         (message.used_bytes, message.keys),
         (message.reads_per_s, message.writes_per_s),
-    )
-
-
-def view_info_to_pb(
-    *,
-    served: RootToken,
-    current: RootToken,
-    degraded: str,
-    holder: bool,
-    source: str = "truth",
-    catch_up: str = "",
-    freshness: int = coordinator_pb2.FRESHNESS_BEST_EFFORT,
-    cluster_id: str = "",
-) -> coordinator_pb2.ViewInfo:
-    return coordinator_pb2.ViewInfo(
-        served=token_to_pb(served),
-        current=token_to_pb(current),
-        root_lag=max(0, current.revision - served.revision),
-        degraded=degraded,
-        served_by_lease_holder=holder,
-        source=source,
-        catch_up=catch_up,
-        freshness=freshness,  # type: ignore[arg-type]
-        cluster_id=cluster_id,
     )
 
 

@@ -12,11 +12,10 @@ import gc
 import itertools
 import random
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from nokv.metaroot.events import RootEvent, RootPeer, RootRecord, RootToken
+from nokv.metaroot.events import RootEvent, RootPeer, RootRecord
 from nokv.metaroot.ports import Appended, TailUpdate
 from nokv.metaroot.state import RootState
 from nokv.metaroot.wire import (
@@ -35,7 +34,7 @@ from nokv.pb import root_pb2, root_pb2_grpc
 from nokv.rpc.callers import Dial, Dispatcher, Redirector, dial_plain
 from nokv.rpc.http2.status import EOF, RpcError
 
-__all__ = ["CHANGE_S", "Appended", "RootCalls", "RootClient", "RootStatus", "TailUpdate"]
+__all__ = ["CHANGE_S", "Appended", "RootCalls", "RootClient", "TailUpdate"]
 
 CHANGE_S = 10.0
 """Timeout of a membership change, which takes several log entries."""
@@ -44,22 +43,6 @@ JOIN_S = 3.0
 IDLE_UPDATES_MAX = 5
 """A client that follows the log switches to another replica after this many updates without an event."""
 END_OF_STREAM: Any = EOF
-
-
-@dataclass(slots=True)
-class RootStatus:
-    node_id: int
-    leader_id: int
-    leader_address: str
-    term: int
-    commit_index: int
-    applied_index: int
-    last: RootToken
-    members: dict[int, str]
-    first_revision: int
-    cluster_id: str = ""
-    format: int = 0
-    """The newest entry format that the meta-root can read. Release 0.1.0 does not report it, which reads as 0."""
 
 
 class RootCalls:
@@ -88,7 +71,7 @@ class RootCalls:
         response: root_pb2.RootAppendResponse = await self._dispatcher.call(
             lambda stub, limit: stub.Append(request, timeout=limit), timeout_s, write=True
         )
-        return Appended([record_from_pb(e) for e in response.events], state_from_pb(response.state), response.already)
+        return Appended([record_from_pb(e) for e in response.events], state_from_pb(response.state))
 
     async def assess(
         self, events: Sequence[RootEvent], *, expected_revision: int = 0, timeout_s: float | None = None
@@ -128,8 +111,7 @@ class RootCalls:
     async def read(
         self, from_revision: int = 0, limit: int = 1000, *, timeout_s: float | None = None
     ) -> list[RootRecord]:
-        """Return up to `limit` committed events, starting at `from_revision`, or at the oldest retained event if it is
-        0.
+        """Return up to `limit` committed events, starting at `from_revision`, or at the oldest one if that is 0.
 
         Raises NotFound if the requested events have been discarded.
         """
@@ -146,7 +128,7 @@ class RootCalls:
         )
         return response
 
-    async def status_message(
+    async def status(
         self,
         address: str | None = None,
         *,
@@ -154,7 +136,7 @@ class RootCalls:
         incarnation: tuple[str, int] = ("", 0),
         timeout_s: float | None = None,
     ) -> root_pb2.RootStatusResponse:
-        """Like `status`, but return the complete response.
+        """Return the status of the meta-root at `address`, or of any meta-root if `address` is None.
 
         A meta-root passes its own id and address as `asker`, and its directory id and its number as `incarnation`.
         """
@@ -189,23 +171,6 @@ class RootCalls:
         request = root_pb2.RootEnableRequest(name=name)
         await self._dispatcher.call(
             lambda stub, limit: stub.EnableFormat(request, timeout=limit), timeout_s, write=True
-        )
-
-    async def status(self, address: str | None = None, *, timeout_s: float | None = None) -> RootStatus:
-        """Return the status of the meta-root at `address`, or of any meta-root if `address` is None."""
-        response = await self.status_message(address, timeout_s=timeout_s)
-        return RootStatus(
-            response.node_id,
-            response.leader_id,
-            response.leader_address,
-            response.term,
-            response.commit_index,
-            response.applied_index,
-            token_from_pb(response.last),
-            {m.node_id: m.address for m in response.members},
-            response.first_revision,
-            response.cluster_id,
-            response.format,
         )
 
     async def close(self) -> None:

@@ -7,14 +7,16 @@ author requests. It gets a position in the log (`RootToken`) once a quorum has s
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, IntEnum
+from typing import ClassVar, TypeVar, dataclass_transform
 
 from nokv.multiraft.membership.decide import MemberEntry
 from nokv.region import Peer, Region, Store
 
 __all__ = [
-    "EVENT_KINDS",
+    "EVENT_CLASSES",
     "KINDS_OF_VERSION_1",
     "NO_TOKEN",
     "Allocator",
@@ -55,7 +57,6 @@ __all__ = [
     "TransitionPhase",
     "TruthRecovered",
     "addition_id",
-    "event_kind",
     "merge_id",
     "removal_id",
     "split_id",
@@ -140,9 +141,33 @@ class RootToken:
 NO_TOKEN = RootToken()
 
 
+class RootEvent:
+    """The base of all events."""
+
+    __slots__ = ()
+    kind: ClassVar[EventKind]
+
+
+EVENT_CLASSES: dict[EventKind, type[RootEvent]] = {}
+_E = TypeVar("_E", bound=RootEvent)
+
+
+@dataclass_transform(frozen_default=True)
+def _event(kind: EventKind) -> Callable[[type[_E]], type[_E]]:
+    """Make a frozen data class, and register it as the event of this kind."""
+
+    def register(plain: type[_E]) -> type[_E]:
+        plain.kind = kind
+        made = dataclass(frozen=True, slots=True)(plain)
+        EVENT_CLASSES[kind] = made
+        return made
+
+    return register
+
+
 # -- the cluster -------------------------------------------------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
-class ClusterNamed:
+@_event(EventKind.CLUSTER_NAMED)
+class ClusterNamed(RootEvent):
     """Sets the cluster id. The first leader generates it, it never changes, and every connection presents it."""
 
     cluster_id: str
@@ -155,22 +180,22 @@ RootPeer = MemberEntry
 """The membership record of a meta-root."""
 
 
-@dataclass(frozen=True, slots=True)
-class RootJoined:
+@_event(EventKind.ROOT_JOINED)
+class RootJoined(RootEvent):
     """A meta-root has joined, changed its address or been invited. The Raft membership decides whether it votes."""
 
     root: RootPeer
 
 
-@dataclass(frozen=True, slots=True)
-class RootLeft:
+@_event(EventKind.ROOT_LEFT)
+class RootLeft(RootEvent):
     """A meta-root was removed from the cluster."""
 
     node_id: int
 
 
-@dataclass(frozen=True, slots=True)
-class TruthRecovered:
+@_event(EventKind.TRUTH_RECOVERED)
+class TruthRecovered(RootEvent):
     """The log was recovered after the loss of a majority of the meta-roots.
 
     The newest events may be missing, so the fences jump above any value that those events could have allowed, and the
@@ -182,22 +207,22 @@ class TruthRecovered:
 
 
 # -- stores -----------------------------------------------------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
-class StoreJoined:
+@_event(EventKind.STORE_JOINED)
+class StoreJoined(RootEvent):
     """A store registers, or an existing one moves to another address."""
 
     store: Store
 
 
-@dataclass(frozen=True, slots=True)
-class StoreLeft:
+@_event(EventKind.STORE_LEFT)
+class StoreLeft(RootEvent):
     """A store is being removed permanently. Its id is never reused."""
 
     store_id: int
 
 
-@dataclass(frozen=True, slots=True)
-class StoreStarted:
+@_event(EventKind.STORE_STARTED)
+class StoreStarted(RootEvent):
     """A process starts to serve as the store.
 
     `incarnation` counts the store's starts and must be the next number. `token` is a random value that the store saves
@@ -212,8 +237,8 @@ class StoreStarted:
 
 
 # -- allocators -------------------------------------------------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
-class AllocatorFenced:
+@_event(EventKind.ALLOCATOR_FENCED)
+class AllocatorFenced(RootEvent):
     """The lease holder of `era` may allocate values below `fence`. Its successor starts at `fence`."""
 
     allocator: Allocator
@@ -222,29 +247,29 @@ class AllocatorFenced:
 
 
 # -- regions ----------------------------------------------------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
-class RegionBootstrapped:
+@_event(EventKind.REGION_BOOTSTRAPPED)
+class RegionBootstrapped(RootEvent):
     """The first descriptor of a region over a range that no region covers yet."""
 
     region: Region
 
 
-@dataclass(frozen=True, slots=True)
-class RegionPublished:
+@_event(EventKind.REGION_PUBLISHED)
+class RegionPublished(RootEvent):
     """A newer descriptor of a known region, as produced by the region's own Raft log."""
 
     region: Region
 
 
-@dataclass(frozen=True, slots=True)
-class RegionTombstoned:
+@_event(EventKind.REGION_TOMBSTONED)
+class RegionTombstoned(RootEvent):
     """The region was removed and its range is free. `region` is its last descriptor."""
 
     region: Region
 
 
-@dataclass(frozen=True, slots=True)
-class PeerAdditionPlanned:
+@_event(EventKind.PEER_ADDITION_PLANNED)
+class PeerAdditionPlanned(RootEvent):
     """Plans to add a peer or to promote a learner. `target` is the descriptor that the change will produce."""
 
     transition_id: str
@@ -252,8 +277,8 @@ class PeerAdditionPlanned:
     target: Region
 
 
-@dataclass(frozen=True, slots=True)
-class PeerAdded:
+@_event(EventKind.PEER_ADDED)
+class PeerAdded(RootEvent):
     """The region's Raft log has applied the addition. `region` is the resulting descriptor."""
 
     transition_id: str
@@ -261,21 +286,21 @@ class PeerAdded:
     region: Region
 
 
-@dataclass(frozen=True, slots=True)
-class PeerAdditionCancelled:
+@_event(EventKind.PEER_ADDITION_CANCELLED)
+class PeerAdditionCancelled(RootEvent):
     transition_id: str
     region_id: int
 
 
-@dataclass(frozen=True, slots=True)
-class PeerRemovalPlanned:
+@_event(EventKind.PEER_REMOVAL_PLANNED)
+class PeerRemovalPlanned(RootEvent):
     transition_id: str
     peer: Peer
     target: Region
 
 
-@dataclass(frozen=True, slots=True)
-class PeerRemoved:
+@_event(EventKind.PEER_REMOVED)
+class PeerRemoved(RootEvent):
     """The region's Raft log has applied the removal. `region` is the resulting descriptor."""
 
     transition_id: str
@@ -283,14 +308,14 @@ class PeerRemoved:
     region: Region
 
 
-@dataclass(frozen=True, slots=True)
-class PeerRemovalCancelled:
+@_event(EventKind.PEER_REMOVAL_CANCELLED)
+class PeerRemovalCancelled(RootEvent):
     transition_id: str
     region_id: int
 
 
-@dataclass(frozen=True, slots=True)
-class RegionSplitPlanned:
+@_event(EventKind.SPLIT_PLANNED)
+class RegionSplitPlanned(RootEvent):
     """Plans a split. `parent` keeps its id and one part of its range, and the new region `child` gets the rest."""
 
     transition_id: str
@@ -298,8 +323,8 @@ class RegionSplitPlanned:
     child: Region
 
 
-@dataclass(frozen=True, slots=True)
-class RegionSplitCommitted:
+@_event(EventKind.SPLIT_COMMITTED)
+class RegionSplitCommitted(RootEvent):
     """The parent's Raft log has applied the split. `parent` and `child` are the resulting descriptors."""
 
     transition_id: str
@@ -307,14 +332,14 @@ class RegionSplitCommitted:
     child: Region
 
 
-@dataclass(frozen=True, slots=True)
-class RegionSplitCancelled:
+@_event(EventKind.SPLIT_CANCELLED)
+class RegionSplitCancelled(RootEvent):
     transition_id: str
     region_id: int
 
 
-@dataclass(frozen=True, slots=True)
-class RegionMergePlanned:
+@_event(EventKind.MERGE_PLANNED)
+class RegionMergePlanned(RootEvent):
     """Plans a merge. `target` will cover both ranges, and the adjacent region `source` will disappear."""
 
     transition_id: str
@@ -322,8 +347,8 @@ class RegionMergePlanned:
     source: Region
 
 
-@dataclass(frozen=True, slots=True)
-class RegionMergeCommitted:
+@_event(EventKind.MERGE_COMMITTED)
+class RegionMergeCommitted(RootEvent):
     """The target's Raft log has applied the merge. `source` no longer exists, and its id is never reused."""
 
     transition_id: str
@@ -331,8 +356,8 @@ class RegionMergeCommitted:
     source: Region
 
 
-@dataclass(frozen=True, slots=True)
-class RegionMergeCancelled:
+@_event(EventKind.MERGE_CANCELLED)
+class RegionMergeCancelled(RootEvent):
     """Cancels a planned merge. `region_id` is the id of the target region."""
 
     transition_id: str
@@ -340,8 +365,8 @@ class RegionMergeCancelled:
 
 
 # -- the coordinator's lease ------------------------------------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
-class LeaseGranted:
+@_event(EventKind.LEASE_GRANTED)
+class LeaseGranted(RootEvent):
     """Opens a new era for `holder`. The previous era must be sealed.
 
     The holder does not serve until it has confirmed the hand-over. `incarnation` distinguishes processes with the same
@@ -356,24 +381,24 @@ class LeaseGranted:
     incarnation: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseRenewed:
+@_event(EventKind.LEASE_RENEWED)
+class LeaseRenewed(RootEvent):
     holder: str
     era: int
     lease_ttl_ms: int
     lease_until_ms: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseReleased:
+@_event(EventKind.LEASE_RELEASED)
+class LeaseReleased(RootEvent):
     """The holder has stopped serving voluntarily, so a successor need not wait for the lease to expire."""
 
     holder: str
     era: int
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseSealed:
+@_event(EventKind.LEASE_SEALED)
+class LeaseSealed(RootEvent):
     """Ends an era. All values that it allocated are below the frontiers, and it can no longer move a fence."""
 
     era: int
@@ -381,8 +406,8 @@ class LeaseSealed:
     tso_frontier: int
 
 
-@dataclass(frozen=True, slots=True)
-class HandoffConfirmed:
+@_event(EventKind.HANDOFF_CONFIRMED)
+class HandoffConfirmed(RootEvent):
     """The successor declares the frontiers that it starts from, and may then serve.
 
     They must be at least as high as those of the sealed era.
@@ -394,92 +419,23 @@ class HandoffConfirmed:
     tso_frontier: int
 
 
-@dataclass(frozen=True, slots=True)
-class HandoffClosed:
+@_event(EventKind.HANDOFF_CLOSED)
+class HandoffClosed(RootEvent):
     """The hand-over into `era` is finished, and the state can forget the sealed predecessor."""
 
     holder: str
     era: int
 
 
-@dataclass(frozen=True, slots=True)
-class HandoffReattached:
+@_event(EventKind.HANDOFF_REATTACHED)
+class HandoffReattached(RootEvent):
     """`era` takes over a hand-over that its sealed predecessor left unfinished. Its `HandoffClosed` then ends both."""
 
     holder: str
     era: int
 
 
-RootEvent = (
-    ClusterNamed
-    | RootJoined
-    | RootLeft
-    | TruthRecovered
-    | StoreJoined
-    | StoreLeft
-    | StoreStarted
-    | AllocatorFenced
-    | RegionBootstrapped
-    | RegionPublished
-    | RegionTombstoned
-    | PeerAdditionPlanned
-    | PeerAdded
-    | PeerAdditionCancelled
-    | PeerRemovalPlanned
-    | PeerRemoved
-    | PeerRemovalCancelled
-    | RegionSplitPlanned
-    | RegionSplitCommitted
-    | RegionSplitCancelled
-    | RegionMergePlanned
-    | RegionMergeCommitted
-    | RegionMergeCancelled
-    | LeaseGranted
-    | LeaseRenewed
-    | LeaseReleased
-    | LeaseSealed
-    | HandoffConfirmed
-    | HandoffClosed
-    | HandoffReattached
-)
-
-EVENT_KINDS: dict[type, EventKind] = {
-    StoreJoined: EventKind.STORE_JOINED,
-    StoreLeft: EventKind.STORE_LEFT,
-    StoreStarted: EventKind.STORE_STARTED,
-    AllocatorFenced: EventKind.ALLOCATOR_FENCED,
-    RegionBootstrapped: EventKind.REGION_BOOTSTRAPPED,
-    RegionPublished: EventKind.REGION_PUBLISHED,
-    RegionTombstoned: EventKind.REGION_TOMBSTONED,
-    PeerAdditionPlanned: EventKind.PEER_ADDITION_PLANNED,
-    PeerAdded: EventKind.PEER_ADDED,
-    PeerAdditionCancelled: EventKind.PEER_ADDITION_CANCELLED,
-    PeerRemovalPlanned: EventKind.PEER_REMOVAL_PLANNED,
-    PeerRemoved: EventKind.PEER_REMOVED,
-    PeerRemovalCancelled: EventKind.PEER_REMOVAL_CANCELLED,
-    RegionSplitPlanned: EventKind.SPLIT_PLANNED,
-    RegionSplitCommitted: EventKind.SPLIT_COMMITTED,
-    RegionSplitCancelled: EventKind.SPLIT_CANCELLED,
-    RegionMergePlanned: EventKind.MERGE_PLANNED,
-    RegionMergeCommitted: EventKind.MERGE_COMMITTED,
-    RegionMergeCancelled: EventKind.MERGE_CANCELLED,
-    LeaseGranted: EventKind.LEASE_GRANTED,
-    LeaseRenewed: EventKind.LEASE_RENEWED,
-    LeaseReleased: EventKind.LEASE_RELEASED,
-    LeaseSealed: EventKind.LEASE_SEALED,
-    HandoffConfirmed: EventKind.HANDOFF_CONFIRMED,
-    HandoffClosed: EventKind.HANDOFF_CLOSED,
-    HandoffReattached: EventKind.HANDOFF_REATTACHED,
-    ClusterNamed: EventKind.CLUSTER_NAMED,
-    RootJoined: EventKind.ROOT_JOINED,
-    RootLeft: EventKind.ROOT_LEFT,
-    TruthRecovered: EventKind.TRUTH_RECOVERED,
-}
-assert set(EVENT_KINDS.values()) == set(EventKind)
-
-
-def event_kind(event: RootEvent) -> EventKind:
-    return EVENT_KINDS[type(event)]
+assert set(EVENT_CLASSES) == set(EventKind)
 
 
 @dataclass(frozen=True, slots=True)
@@ -498,7 +454,7 @@ class RootRecord:
 
     @property
     def kind(self) -> EventKind:
-        return EVENT_KINDS[type(self.event)]
+        return self.event.kind
 
 
 def addition_id(region: Region, peer: Peer) -> str:

@@ -11,12 +11,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
 from nokv.env.ports import Clock
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, Unavailable
-from nokv.metaroot.events import RootEvent, RootRecord
+from nokv.metaroot.events import RootEvent
 from nokv.metaroot.machine import REFUSALS, AppliedBatch, RootMachine
 from nokv.metaroot.ports import Appended, TailUpdate
 from nokv.metaroot.state import RootState
@@ -27,7 +26,7 @@ from nokv.raft.errors import LogLost, ProposalDropped
 from nokv.raft.rawnode import RaftStatus
 from nokv.raft.types import ConfState, Entry, EntryKind, NodeRole, RaftSnapshot, ReadState, SoftState
 
-__all__ = ["AppendResult", "LocalRoot", "RaftGroup", "RootNode"]
+__all__ = ["LocalRoot", "RaftGroup", "RootNode"]
 
 T = TypeVar("T")
 
@@ -45,17 +44,6 @@ class RaftGroup(Protocol):
     def read_index(self, context: bytes) -> None: ...
     def apply_conf_change(self, entry: Entry) -> ConfState: ...
     def status(self) -> RaftStatus: ...
-
-
-@dataclass(slots=True)
-class AppendResult:
-    """The records that an append added. The list is empty if all events were already in effect."""
-
-    records: list[RootRecord]
-
-    @property
-    def already(self) -> bool:
-        return not self.records
 
 
 class RootNode(GroupCallbacks):
@@ -153,7 +141,7 @@ class RootNode(GroupCallbacks):
 
     async def append(
         self, events: Sequence[RootEvent], *, expected_revision: int = 0, author: str = "", time_ms: int = 0
-    ) -> AppendResult:
+    ) -> Appended:
         """Append `events` atomically, and return once they are applied.
 
         Raises one of `REFUSALS` if the state rejects them, NotLeader or Busy if nothing was appended, and Indeterminate
@@ -168,7 +156,7 @@ class RootNode(GroupCallbacks):
             await self.barrier()
             try:
                 if not self.machine.state.validate(events, expected_revision=expected_revision):
-                    return AppendResult([])
+                    return Appended([], self.machine.state.summary())
             except REFUSALS:
                 self.refusals += 1
                 raise
@@ -192,7 +180,7 @@ class RootNode(GroupCallbacks):
             self.refusals += 1
             raise outcome.error
         self.appends += 1
-        return AppendResult(outcome.records)
+        return Appended(outcome.records, self.machine.state.summary())
 
     async def assess(self, events: Sequence[RootEvent], *, expected_revision: int = 0) -> Assessment:
         """Report whether `append` would accept `events` now, without writing. Only the leader can answer."""
@@ -378,12 +366,11 @@ class LocalRoot:
         time_ms: int = 0,
         timeout_s: float | None = None,
     ) -> Appended:
-        result = await self._leading(
+        return await self._leading(
             lambda: self._node.append(events, expected_revision=expected_revision, author=author, time_ms=time_ms),
             timeout_s,
             Indeterminate("the append was not committed in time, but may still take effect"),
         )
-        return Appended(result.records, self._node.machine.state.summary(), result.already)
 
     async def assess(
         self, events: Sequence[RootEvent], *, expected_revision: int = 0, timeout_s: float | None = None

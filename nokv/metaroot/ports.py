@@ -25,7 +25,10 @@ class Appended:
 
     records: list[RootRecord]
     state: RootState
-    already: bool
+
+    @property
+    def already(self) -> bool:
+        return not self.records
 
 
 @dataclass(slots=True)

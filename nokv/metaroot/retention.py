@@ -15,7 +15,7 @@ Retention depends only on the log, so every replica keeps the same records, even
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
@@ -45,9 +45,14 @@ def _superseding(record: RootRecord) -> tuple[object, ...] | None:
 
 def without_newer(records: Iterable[RootRecord]) -> Iterator[RootRecord]:
     """Yield only the records that release 0.1.0 can read, and count the others as folded."""
+    return _without(records, lambda record: record.kind not in KINDS_OF_VERSION_1)
+
+
+def _without(records: Iterable[RootRecord], is_gone: Callable[[RootRecord], bool]) -> Iterator[RootRecord]:
+    """Leave some records out, and count them as folded in the next one that stays."""
     folded = 0
     for record in records:
-        if record.kind not in KINDS_OF_VERSION_1:
+        if is_gone(record):
             folded += 1 + record.folded
             continue
         yield replace(record, folded=record.folded + folded) if folded else record
@@ -107,27 +112,10 @@ class RecordLog:
         """Discard the superseded records with revisions up to `boundary`."""
         end = bisect_left(self._records, boundary + 1, self._head, key=lambda r: r.token.revision)
         old = self._records[self._head : end]
-        seen: set[tuple[object, ...]] = set()
-        gone: set[int] = set()
-        for record in reversed(old):
-            key = _superseding(record)
-            if key is None:
-                continue
-            if key in seen:
-                gone.add(record.token.revision)
-            seen.add(key)
-        if not gone:
-            return
-        kept: list[RootRecord] = []
-        folded = 0
-        for record in old:
-            if record.token.revision in gone:
-                folded += 1 + record.folded
-            elif folded:
-                kept.append(replace(record, folded=record.folded + folded))
-                folded = 0
-            else:
-                kept.append(record)
-        assert not folded, "the newest record of each key is kept, so one follows every folded record"
-        self._records[:end] = kept
+        newest = {_superseding(record): record for record in old}
+
+        def is_superseded(record: RootRecord) -> bool:
+            return (key := _superseding(record)) is not None and newest[key] is not record
+
+        self._records[:end] = _without(old, is_superseded)
         self._head = 0

@@ -77,7 +77,7 @@ class RootService(root_pb2_grpc.RootServicer):
             raise
         return root_pb2.RootAppendResponse(
             events=[record_to_pb(r) for r in result.records],
-            state=state_to_pb(self._node.machine.state, catalog=False),
+            state=state_to_pb(result.state, catalog=False),
             already=result.already,
         )
 

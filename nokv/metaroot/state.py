@@ -51,7 +51,6 @@ from nokv.metaroot.events import (
     StoreStarted,
     TransitionPhase,
     TruthRecovered,
-    event_kind,
 )
 from nokv.metaroot.ranges import RangeIndex
 from nokv.metaroot.region_events import apply_to_regions
@@ -276,7 +275,7 @@ class RootState:
 
     # -- one event ----------------------------------------------------------------------------------------------------
     def _apply(self, event: RootEvent, revision: int) -> bool:
-        if not self.cluster_id and not isinstance(event, ClusterNamed) and event_kind(event) not in KINDS_OF_VERSION_1:
+        if not self.cluster_id and not isinstance(event, ClusterNamed) and event.kind not in KINDS_OF_VERSION_1:
             raise PreconditionFailed(
                 "a meta-root of the older release may still be a member, and cannot read this event",
                 hint="upgrade all meta-roots; only the older release's events work until the cluster has an id",

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass, fields
 from typing import Any
 
 from google.protobuf.message import DecodeError, Message
@@ -21,7 +21,7 @@ from nokv._ext.base.crc32c import crc32c
 from nokv.errors import Corruption, EpochNotMatch, NoKVError, UsageError
 from nokv.metaroot.changes import FinishedTransition, PendingPeerChange, PendingRangeChange
 from nokv.metaroot.events import (
-    EVENT_KINDS,
+    EVENT_CLASSES,
     KINDS_OF_VERSION_1,
     Allocator,
     EventKind,
@@ -30,7 +30,6 @@ from nokv.metaroot.events import (
     RootRecord,
     RootToken,
     TransitionPhase,
-    event_kind,
 )
 from nokv.metaroot.retention import check_chain
 from nokv.metaroot.state import Incarnation, Lease, RootState, SealedEra
@@ -153,7 +152,7 @@ def encode_batch(batch: RootBatch) -> bytes:
     body = message.SerializeToString(deterministic=True)
     if len(body) > BATCH_BYTES_MAX:
         raise UsageError(f"a batch of {len(body)} bytes; the limit is {BATCH_BYTES_MAX}")
-    old = all(event_kind(event) in KINDS_OF_VERSION_1 for event in batch.events)
+    old = all(event.kind in KINDS_OF_VERSION_1 for event in batch.events)
     return _frame(CONTENT_BATCH, body, 1 if old else 2)
 
 
@@ -190,13 +189,8 @@ def encode_checkpoint(checkpoint: Checkpoint) -> bytes:
         applied_index=checkpoint.index,
         applied_term=checkpoint.term,
     )
-    members = checkpoint.membership
-    if members is not None:
-        message.membership.voters.extend(members.voters)
-        message.membership.learners.extend(members.learners)
-        message.membership.voters_outgoing.extend(members.voters_outgoing)
-        message.membership.learners_next.extend(members.learners_next)
-        message.membership.auto_leave = members.auto_leave
+    if checkpoint.membership is not None:
+        message.membership.MergeFrom(type(message.membership)(**asdict(checkpoint.membership)))
     body = message.SerializeToString(deterministic=True)
     return _frame(CONTENT_CHECKPOINT, body, 2 if checkpoint.state.cluster_id else 1)
 
@@ -326,20 +320,19 @@ class _Field:
         return checked_text(value, self.name) if isinstance(value, str) else value
 
 
-def _fields_of(event: type) -> tuple[_Field, ...]:
+def _fields_of(event: Any) -> tuple[_Field, ...]:
     found = []
-    for field, path in zip(fields(event), _PB_FIELDS[EVENT_KINDS[event]].split(), strict=True):
+    for field, path in zip(fields(event), _PB_FIELDS[event.kind].split(), strict=True):
         owner, _, pb_name = path.rpartition(".")
         found.append(_Field(field.name, owner, pb_name, *_CONVERSIONS.get(path, (None, None))))
     return tuple(found)
 
 
-_FIELDS = {event: _fields_of(event) for event in EVENT_KINDS}
-_EVENTS = {kind: event for event, kind in EVENT_KINDS.items()}
+_FIELDS = {event: _fields_of(event) for event in EVENT_CLASSES.values()}
 
 
 def event_to_pb(event: RootEvent, *, time_ms: int = 0, author: str = "") -> root_pb2.RootEvent:
-    message = root_pb2.RootEvent(kind=int(event_kind(event)), time_ms=time_ms, author=author)  # type: ignore[arg-type]
+    message = root_pb2.RootEvent(kind=int(event.kind), time_ms=time_ms, author=author)  # type: ignore[arg-type]
     for field in _FIELDS[type(event)]:
         field.write(message, getattr(event, field.name))
     return message
@@ -348,13 +341,12 @@ def event_to_pb(event: RootEvent, *, time_ms: int = 0, author: str = "") -> root
 def event_from_pb(message: root_pb2.RootEvent) -> RootEvent:
     """Decode an event. Raises UsageError for a field out of range or an unknown kind, such as a newer release's."""
     try:
-        event = _EVENTS[EventKind(message.kind)]
+        event = EVENT_CLASSES[EventKind(message.kind)]
     except ValueError:
         raise UsageError(f"unknown kind {message.kind} of rooted event") from None
     for name in ("author", "transition_id", "holder"):  # These are checked even if the event's class does not use them.
         checked_text(getattr(message, name), name)
-    found: RootEvent = event(*(field.read(message) for field in _FIELDS[event]))
-    return found
+    return event(*(field.read(message) for field in _FIELDS[event]))
 
 
 def events_from_pb(messages: Sequence[root_pb2.RootEvent]) -> list[RootEvent]:
@@ -379,31 +371,16 @@ def record_from_pb(message: root_pb2.RootEvent) -> RootRecord:
 
 # -- the state --------------------------------------------------------------------------------------------------------
 def lease_to_pb(lease: Lease) -> root_pb2.RootLease:
-    return root_pb2.RootLease(
-        holder=lease.holder,
-        era=lease.era,
-        lease_until_ms=lease.lease_until_ms,
-        address=lease.address,
-        lease_ttl_ms=lease.lease_ttl_ms,
-        released=lease.released,
-        confirmed=lease.confirmed,
-        incarnation=lease.incarnation,
-        revision=lease.revision,
-    )
+    return root_pb2.RootLease(**asdict(lease))
 
 
 def lease_from_pb(message: root_pb2.RootLease) -> Lease:
-    return Lease(
-        message.holder,
-        message.address,
-        message.era,
-        message.lease_ttl_ms,
-        message.lease_until_ms,
-        message.confirmed,
-        message.released,
-        message.incarnation,
-        message.revision,
-    )
+    return Lease(**_values_in(message, Lease))
+
+
+def _values_in(message: Message, kind: Any) -> dict[str, Any]:
+    """Return the values for a data class whose fields are numbers and strings with the same names in `message`."""
+    return {field.name: getattr(message, field.name) for field in fields(kind)}
 
 
 def _pending_to_pb(change: PendingPeerChange) -> root_pb2.PendingPeerChange:
@@ -441,21 +418,16 @@ def state_to_pb(state: RootState, *, catalog: bool = True) -> root_pb2.RootState
     if state.lease is not None:
         message.lease.CopyFrom(lease_to_pb(state.lease))
     if state.sealed is not None:
-        message.sealed.holder = state.sealed.holder
-        message.sealed.era = state.sealed.era
-        message.sealed.id_frontier = state.sealed.id_frontier
-        message.sealed.tso_frontier = state.sealed.tso_frontier
-        message.sealed.sealed = True
-        message.sealed.unended_era = state.sealed.unended_era
-        message.sealed.reattached = state.sealed.reattached
+        message.sealed.MergeFrom(type(message.sealed)(sealed=True, **asdict(state.sealed)))
     if catalog:
-        message.stores.extend(store_to_pb(s) for s in state.stores.values())
         message.regions.extend(region_to_pb(r) for r in state.regions.values())
-        _changes_to_pb(state, message)
+        _catalog_to_pb(state, message)
     return message
 
 
-def _changes_to_pb(state: RootState, message: root_pb2.RootState) -> None:
+def _catalog_to_pb(state: RootState, message: root_pb2.RootState) -> None:
+    """Add everything of the catalog but its regions."""
+    message.stores.extend(store_to_pb(s) for s in state.stores.values())
     message.incarnations.extend(
         root_pb2.StoreIncarnation(store_id=store_id, number=i.number, token=i.token)
         for store_id, i in state.incarnations.items()
@@ -484,8 +456,7 @@ def state_chunks(state: RootState, regions_per_chunk: int = 2000) -> Iterator[tu
     """
     regions = list(state.regions.values())
     first = state_to_pb(state, catalog=False)
-    first.stores.extend(store_to_pb(s) for s in state.stores.values())
-    _changes_to_pb(state, first)
+    _catalog_to_pb(state, first)
     first.regions.extend(region_to_pb(r) for r in regions[:regions_per_chunk])
     yield first, len(regions) > regions_per_chunk
     for start in range(regions_per_chunk, len(regions), regions_per_chunk):
@@ -548,16 +519,6 @@ def state_from_pb(*chunks: root_pb2.RootState) -> RootState:
 
 
 def _state_from_head(message: root_pb2.RootState, regions: dict[int, Region]) -> RootState:
-    sealed = None
-    if message.HasField("sealed"):
-        sealed = SealedEra(
-            message.sealed.holder,
-            message.sealed.era,
-            message.sealed.id_frontier,
-            message.sealed.tso_frontier,
-            message.sealed.unended_era,
-            message.sealed.reattached,
-        )
     ranges: dict[int, PendingRangeChange] = {}
     for c in message.pending_ranges:
         change = PendingRangeChange(c.transition_id, c.merge, region_from_pb(c.target), region_from_pb(c.other))
@@ -577,7 +538,7 @@ def _state_from_head(message: root_pb2.RootState, regions: dict[int, Region]) ->
         message.tso_fence,
         message.era,
         lease_from_pb(message.lease) if message.HasField("lease") else None,
-        sealed,
+        SealedEra(**_values_in(message.sealed, SealedEra)) if message.HasField("sealed") else None,
         {s.store_id: store_from_pb(s) for s in message.stores},
         regions,
         {c.region_id: _pending_from_pb(c) for c in message.pending},

@@ -342,7 +342,8 @@ class Applier:
         whole, self.recent = after_merge(region, source.region), None
         state.max_ts = max(state.max_ts, source.state.max_ts)  # stay above what was read in either region
         state.undated = undated.joined(state.undated, source.state.undated)
-        self._meta.end_region(batch, gone(source.region), Frozen(step.merge, step.index, step.term))
+        ended = self._meta.end_records(gone(source.region), Frozen(step.merge, step.index, step.term))
+        self._meta.put_records(batch, ended)
         batch.delete(collected_key(source.region.region_id), self._meta.family)
         if source.collected_ts > self.collected_ts:
             self.collected_ts = source.collected_ts

@@ -10,12 +10,15 @@ store's loop, or the caller of bootstrap.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError
 
+from nokv._ext.base.batch import WriteBatch
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster.applying import pack_applied
 from nokv.errors import Corruption, NotFound, UsageError
@@ -40,8 +43,11 @@ __all__ = [
     "StoreIdent",
     "applied_key",
     "counts_versions",
+    "decode_number",
     "decode_record",
+    "encode_number",
     "encode_record",
+    "stored_record",
     "versions_record",
 ]
 
@@ -99,15 +105,30 @@ def decode_record(kind: int, data: bytes, what: str) -> bytes:
     return data[2:-4]
 
 
+def stored_record(view: Any, key: bytes) -> bytes | None:
+    """Return a record from `view`, a DB or a snapshot, which need not have the family."""
+    try:
+        record: bytes | None = view.family(FAMILY_LOCAL).get(key)
+    except NotFound:
+        return None
+    return record
+
+
+@contextmanager
+def _decoding(what: str) -> Iterator[None]:
+    try:
+        yield
+    except (DecodeError, UsageError, ValueError, struct.error) as error:
+        raise Corruption(f"local metadata of {what} is malformed: {error}") from error
+
+
 def encode_region(region: Region, kind: int = _KIND_REGION) -> bytes:
     return encode_record(kind, region_to_pb(region).SerializeToString(deterministic=True))
 
 
 def decode_region(data: bytes, what: str = "a region", kind: int = _KIND_REGION) -> Region:
-    try:
+    with _decoding(what):
         return region_from_pb(meta_pb2.Region.FromString(decode_record(kind, data, what)))
-    except (DecodeError, ValueError) as error:
-        raise Corruption(f"local metadata of {what} is malformed: {error}") from error
 
 
 _APPLY_HEAD = struct.Struct("<QQQB5H")
@@ -162,10 +183,8 @@ def encode_event(event: RootEvent) -> bytes:
 
 
 def decode_event(data: bytes, what: str = "an event") -> RootEvent:
-    try:
+    with _decoding(what):
         return event_from_pb(root_pb2.RootEvent.FromString(decode_record(_KIND_EVENT, data, what)))
-    except (DecodeError, UsageError) as error:
-        raise Corruption(f"local metadata of {what} is malformed: {error}") from error
 
 
 _LOST_HEAD = struct.Struct("<QBB")
@@ -180,12 +199,10 @@ def encode_lost(replica: LostReplica) -> bytes:
 def decode_lost(region_id: int, data: bytes) -> LostReplica:
     what = f"the lost replica of region {region_id}"
     body = decode_record(_KIND_LOST, data, what)
-    try:
+    with _decoding(what):
         peer_id, reason, asked = _LOST_HEAD.unpack_from(body)
         detail = body[_LOST_HEAD.size :].decode(errors="replace")
         return LostReplica(region_id, peer_id, LossReason(reason), detail, bool(asked))
-    except (struct.error, ValueError) as error:
-        raise Corruption(f"local metadata of {what} is malformed: {error}") from error
 
 
 def encode_identity(identity: StoreIdentity) -> bytes:
@@ -197,7 +214,7 @@ def encode_identity(identity: StoreIdentity) -> bytes:
 def decode_identity(data: bytes) -> StoreIdentity:
     what = "the identity in its cluster"
     body = decode_record(_KIND_IDENTITY, data, what)
-    try:
+    with _decoding(what):
         incarnation, stopped, *sizes = _IDENTITY_HEAD.unpack_from(body)
         if len(body) != _IDENTITY_HEAD.size + sum(sizes) or stopped > 1:
             raise ValueError("wrong size or flag")
@@ -206,8 +223,6 @@ def decode_identity(data: bytes) -> StoreIdentity:
             texts.append(body[at : at + size].decode("ascii"))
             at += size
         return StoreIdentity(texts[0], incarnation, texts[1], texts[2], bool(stopped))
-    except (struct.error, ValueError) as error:
-        raise Corruption(f"local metadata of {what} is malformed: {error}") from error
 
 
 def _encode_merge(kind: int, found: Frozen) -> bytes:
@@ -216,21 +231,21 @@ def _encode_merge(kind: int, found: Frozen) -> bytes:
 
 def _decode_merge(kind: int, data: bytes, region_id: int) -> Frozen:
     what = f"the merge of region {region_id}"
-    try:
+    with _decoding(what):
         return decode_frozen(decode_record(kind, data, what))
-    except ValueError as error:
-        raise Corruption(f"local metadata of {what} is malformed: {error}") from error
 
 
-def encode_promise(promise_ns: int) -> bytes:
-    return encode_record(_KIND_PROMISE, promise_ns.to_bytes(8, "little"))
+def encode_number(kind: int, number: int) -> bytes:
+    return encode_record(kind, number.to_bytes(8, "little"))
 
 
-def decode_promise(data: bytes) -> int:
-    body = decode_record(_KIND_PROMISE, data, "promises not to vote")
-    if len(body) != 8:
-        raise Corruption("local metadata of promises not to vote is malformed", found=data[:16].hex())
-    return int.from_bytes(body, "little")
+def decode_number(kind: int, data: bytes, what: str) -> int:
+    with _decoding(what):
+        return int(struct.unpack("<Q", decode_record(kind, data, what))[0])
+
+
+encode_promise = partial(encode_number, _KIND_PROMISE)
+decode_promise = partial(decode_number, _KIND_PROMISE, what="promises not to vote")
 
 
 def versions_record(region_id: int, counts: bool) -> tuple[bytes, bytes]:
@@ -241,15 +256,10 @@ def versions_record(region_id: int, counts: bool) -> tuple[bytes, bytes]:
 def counts_versions(view: Any, region_id: int) -> bool:
     """Return True if the region counts versions according to `view`, a DB or a snapshot."""
     key, counting = versions_record(region_id, True)
-    try:
-        record = view.family(FAMILY_LOCAL).get(key)
-    except NotFound:
-        return False
-    if record is None or record == versions_record(region_id, False)[1]:
-        return False
-    if record != counting:
+    record = stored_record(view, key)
+    if record is not None and record not in (counting, versions_record(region_id, False)[1]):
         raise Corruption("local metadata of counted versions is malformed", found=record[:16].hex())
-    return True
+    return record == counting
 
 
 class LocalMeta:
@@ -341,11 +351,8 @@ class LocalMeta:
 
     def starts_known(self) -> dict[int, int]:
         """Return, for each other store, the newest incarnation that has connected to this one."""
-        found = {}
-        for key, value in self._scan(_STARTED):
-            what = f"the start of store {_id(key)}"
-            found[_id(key)] = int.from_bytes(decode_record(_KIND_STARTED, value, what), "little")
-        return found
+        records = self._scan(_STARTED)
+        return {_id(key): decode_number(_KIND_STARTED, data, f"the start of store {_id(key)}") for key, data in records}
 
     def gaps(self) -> list[Region]:
         """Return, for each region, the range that its replica gave up to children that were never created here."""
@@ -378,24 +385,21 @@ class LocalMeta:
         batch.delete(applied_key(region_id), self.family)
 
     def put_frozen(self, batch: Any, region_id: int, frozen: Frozen | None) -> None:
-        if frozen is None:
-            batch.delete(_FROZEN + _id8(region_id), self.family)
-        else:
-            batch.put(_FROZEN + _id8(region_id), _encode_merge(_KIND_FROZEN, frozen), self.family)
+        record = None if frozen is None else _encode_merge(_KIND_FROZEN, frozen)
+        self.put_records(batch, [(_FROZEN + _id8(region_id), record)])
 
-    def end_region(self, batch: Any, tombstone: Region, frozen: Frozen) -> None:
-        """Add the records to `batch` which say that a region was merged away.
-
-        Its unpublished events are deleted, because the meta-root already knew its last descriptor.
-        """
-        for key, value in self.end_records(tombstone, frozen):
+    def put_records(self, batch: Any, records: Iterable[tuple[bytes, bytes | None]]) -> None:
+        for key, value in records:
             if value is None:
                 batch.delete(key, self.family)
             else:
                 batch.put(key, value, self.family)
 
     def end_records(self, tombstone: Region | None, frozen: Frozen) -> list[tuple[bytes, bytes | None]]:
-        """Return the records for `end_region`. `tombstone` is None if the region was never on this store."""
+        """Return the records which say that a region was merged away. `tombstone` is None if it was never here.
+
+        Its unpublished events are deleted, because the meta-root already knew its last descriptor.
+        """
         region_id = frozen.merge.source_id
         records: list[tuple[bytes, bytes | None]] = [
             (_MERGED + _id8(region_id), _encode_merge(_KIND_MERGED, frozen)),
@@ -437,64 +441,52 @@ class LocalMeta:
         return records
 
     # -- durable on return --------------------------------------------------------------------------------------------
-    def write(self, fill: Callable[[Any], None]) -> None:
-        """Call `fill(batch)` on a new batch, then write that batch to the log and sync it."""
-        from nokv import WriteBatch
-
+    @contextmanager
+    def durably(self) -> Iterator[WriteBatch]:
+        """Yield a new batch, and write and sync it at the end of the block."""
         batch = WriteBatch()
-        fill(batch)
+        yield batch
         self._db.write(batch, sync=True)
+
+    def _save(self, records: Mapping[bytes, bytes | None]) -> None:
+        with self.durably() as batch:
+            self.put_records(batch, records.items())
 
     def save_ident(self, ident: StoreIdent) -> None:
         body = ident.store_id.to_bytes(8, "little") + ident.address.encode()
-        self.write(lambda batch: batch.put(_STORE_KEY, encode_record(_KIND_STORE, body), self.family))
+        self._save({_STORE_KEY: encode_record(_KIND_STORE, body)})
 
     def save_addresses(self, addresses: dict[int, str]) -> None:
-        def fill(batch: Any) -> None:
+        with self.durably() as batch:
             for store_id, address in addresses.items():
                 self.put_address(batch, store_id, address)
 
-        self.write(fill)
-
     def save_identity(self, identity: StoreIdentity) -> None:
-        self.write(lambda batch: batch.put(_IDENTITY_KEY, encode_identity(identity), self.family))
+        self._save({_IDENTITY_KEY: encode_identity(identity)})
 
     def save_vote_promise(self, promise_ns: int) -> None:
-        self.write(lambda batch: batch.put(_PROMISE_KEY, encode_promise(promise_ns), self.family))
+        self._save({_PROMISE_KEY: encode_promise(promise_ns)})
 
     def save_format_v3(self) -> None:
-        self.write(lambda batch: batch.put(_FORMAT_V3_KEY, b"", self.family))
+        self._save({_FORMAT_V3_KEY: b""})
 
     def save_drains(self, wanted: bool) -> None:
-        if wanted:
-            self.write(lambda batch: batch.put(_DRAINS_KEY, b"", self.family))
-        else:
-            self.write(lambda batch: batch.delete(_DRAINS_KEY, self.family))
+        self._save({_DRAINS_KEY: b"" if wanted else None})
 
     def save_lost(self, replicas: Sequence[LostReplica]) -> None:
-        def fill(batch: Any) -> None:
-            for replica in replicas:
-                batch.put(_LOST + _id8(replica.region_id), encode_lost(replica), self.family)
-
-        self.write(fill)
+        self._save({_LOST + _id8(replica.region_id): encode_lost(replica) for replica in replicas})
 
     def save_start(self, store_id: int, incarnation: int) -> None:
-        data = encode_record(_KIND_STARTED, incarnation.to_bytes(8, "little"))
-        self.write(lambda batch: batch.put(_STARTED + _id8(store_id), data, self.family))
+        self._save({_STARTED + _id8(store_id): encode_number(_KIND_STARTED, incarnation)})
 
     def save_gap(self, gap: Region) -> None:
-        data = encode_region(gap, _KIND_GAP)
-        self.write(lambda batch: batch.put(_GAP + _id8(gap.region_id), data, self.family))
+        self._save({_GAP + _id8(gap.region_id): encode_region(gap, _KIND_GAP)})
 
     def delete_gaps(self, region_ids: Sequence[int]) -> None:
-        def fill(batch: Any) -> None:
-            for region_id in region_ids:
-                batch.delete(_GAP + _id8(region_id), self.family)
-
-        self.write(fill)
+        self._save({_GAP + _id8(region_id): None for region_id in region_ids})
 
     def delete_lost(self, region_id: int) -> None:
-        self.write(lambda batch: self.forget_lost(batch, region_id))
+        self._save({_LOST + _id8(region_id): None})
 
     def _scan(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
         return self.family.scan(prefix=prefix)
@@ -509,7 +501,5 @@ def _id(key: bytes) -> int:
 
 
 def _text(data: bytes, what: str) -> str:
-    try:
+    with _decoding(what):
         return data.decode()
-    except UnicodeDecodeError as error:
-        raise Corruption(f"local metadata of {what} is not text") from error

@@ -92,7 +92,7 @@ class RegionStore(StoreContext):
         self.snapshots = RegionSnapshots(self, self.children, self.merges, self.garbage, self.files)
         self.sizes = RegionSizes(self)
         self.loads = RegionLoads(self)
-        self.meter = Meter(self.clock)
+        self.meter = Meter()
         self.catching_up = CatchingUp(lambda peer: self.read_index(peer.region_id, self.new_id().to_bytes(8, "big")))
         # Every request passes through these, so they are bound directly.
         self.submit, self.commits_applied = self.admission.submit, self.watchers.applied

@@ -41,7 +41,6 @@ from nokv.metaroot.events import (
     LeaseGranted,
     LeaseSealed,
     RootEvent,
-    event_kind,
 )
 from nokv.metaroot.state import Lease, RootState
 
@@ -106,7 +105,7 @@ class Flight:
     answer: LeaseView | None = None
 
     def words(self) -> str:
-        return " + ".join(event_kind(e).name.lower().replace("_", "-") + _era_of(e) for e in self.events)
+        return " + ".join(e.kind.name.lower().replace("_", "-") + _era_of(e) for e in self.events)
 
 
 def _era_of(event: RootEvent) -> str:

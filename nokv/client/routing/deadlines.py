@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import time
 import types
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from threading import get_ident
+from typing import TypeVar
 
 from nokv.client.routing.retry import Backoff
 from nokv.errors import Closed, DeadlineExceeded, KeyLocked, NoKVError, UsageError
 
 __all__ = ["Deadlines"]
+
+_T = TypeVar("_T")
 
 
 class Deadlines:
@@ -82,6 +85,16 @@ class Deadlines:
         if isinstance(cause, KeyLocked):
             raise cause
         raise self.too_late(cause) from cause
+
+    async def repeat(self, attempt: Callable[[], Awaitable[_T]], after: type[NoKVError], deadline: float) -> _T:
+        """Return the result of `attempt()`, which is repeated after each error of the class `after`."""
+        backoff = None
+        while True:
+            try:
+                return await attempt()
+            except after as error:
+                backoff = backoff or self.backoff()
+                await self.pause(backoff, deadline, error)
 
     def too_late(self, cause: NoKVError) -> DeadlineExceeded:
         """Return the error of a call whose attempts have all failed, the last one with `cause`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import NamedTuple
 
 from nokv._ext.cluster.command import pack_gets, pack_scan
@@ -51,15 +52,8 @@ class Reader:
 
     async def read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
         """Return the values at `read_ts`, or from one snapshot taken during the call if that is 0."""
-        backoff = None
-        while True:
-            try:
-                return await self._read_keys(keys, read_ts, deadline, follower)
-            except AmbiguousTimestamp as error:
-                if read_ts:
-                    raise
-                backoff = backoff or self._sender.deadlines.backoff()
-                await self._sender.deadlines.pause(backoff, deadline, error)
+        read = partial(self._read_keys, keys, read_ts, deadline, follower)
+        return await (read() if read_ts else self._sender.deadlines.repeat(read, AmbiguousTimestamp, deadline))
 
     async def _read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
         values: list[bytes | None] = [None] * len(keys)

@@ -111,15 +111,8 @@ class AsyncReads:
     async def _unambiguous(self, read: Callable[[], Awaitable[_D]], timeout_s: float | None) -> _D:
         """Await `read()`, which takes its own timestamp, again whenever a region refuses that as ambiguous."""
         deadlines = self.backend.deadlines
-        deadline, backoff = deadlines.deadline(timeout_s), None
-        while True:
-            try:
-                return await read()
-            except AmbiguousTimestamp as error:
-                if self._fixed_point() is not None:
-                    raise
-                backoff = backoff or deadlines.backoff()
-                await deadlines.pause(backoff, deadline, error)
+        deadline = deadlines.deadline(timeout_s)
+        return await (read() if self._fixed_point() else deadlines.repeat(read, AmbiguousTimestamp, deadline))
 
     async def iterator(
         self,

@@ -226,7 +226,7 @@ class MemberNode:
         async with self._client([own]) as client:
             for address in sorted(addresses - {"", self._address}):
                 with suppress(NoKVError):
-                    answer = await client.status_message(address, timeout_s=self._driver.ask_s)
+                    answer = await client.status(address, timeout_s=self._driver.ask_s)
                     same = (answer.node_id, answer.directory) == (own, self._driver.record.directory)
                     # A process that is no member yet may be this one, under another name.
                     if same and (answer.standing != "checking" or self._driver.record.copied):
@@ -393,7 +393,7 @@ class MemberNode:
 
         async def ask(client: RootClient, node_id: int, address: str) -> None:
             try:
-                answer = await client.status_message(address, asker=me, incarnation=incarnation, timeout_s=driver.ask_s)
+                answer = await client.status(address, asker=me, incarnation=incarnation, timeout_s=driver.ask_s)
             except WrongCluster as error:
                 if str(error) != self._last_wrong_cluster:
                     log.warning("meta-root %d at %s: %s", node_id, address, error)

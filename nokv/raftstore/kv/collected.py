@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import struct
+from functools import partial
 from typing import Any
 
-from nokv.errors import Corruption, NotFound
-from nokv.raftstore.localmeta import FAMILY_LOCAL, decode_record, encode_record
+from nokv.raftstore.localmeta import decode_number, encode_number, stored_record
 
 __all__ = ["collected_key", "decode_collected", "encode_collected", "read_collected"]
 
 _KIND_COLLECTED = 16
-_TS = struct.Struct("<Q")
 
 
 def collected_key(region_id: int) -> bytes:
@@ -19,21 +17,11 @@ def collected_key(region_id: int) -> bytes:
     return b"collected/" + region_id.to_bytes(8, "big")
 
 
-def encode_collected(timestamp: int) -> bytes:
-    return encode_record(_KIND_COLLECTED, _TS.pack(timestamp))
-
-
-def decode_collected(data: bytes) -> int:
-    body = decode_record(_KIND_COLLECTED, data, "what was collected")
-    if len(body) != _TS.size:
-        raise Corruption("local metadata of what was collected is malformed", found=data[:16].hex())
-    return int(_TS.unpack(body)[0])
+encode_collected = partial(encode_number, _KIND_COLLECTED)
+decode_collected = partial(decode_number, _KIND_COLLECTED, what="what was collected")
 
 
 def read_collected(view: Any, region_id: int) -> int:
     """Return the timestamp below which versions of the region may be missing in `view`, a DB or a snapshot."""
-    try:
-        record = view.family(FAMILY_LOCAL).get(collected_key(region_id))
-    except NotFound:
-        return 0
+    record = stored_record(view, collected_key(region_id))
     return 0 if record is None else decode_collected(record)

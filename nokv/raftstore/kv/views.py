@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from nokv._ext.cluster.mvcc import encode_key
-from nokv.errors import Corruption, NotFound
+from nokv.errors import Corruption
 from nokv.mvcc.promoted import PromotedData
 from nokv.mvcc.view import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, ReadView, RegionView
-from nokv.raftstore.localmeta import FAMILY_LOCAL, decode_record, encode_record
+from nokv.raftstore.localmeta import decode_record, encode_record, stored_record
 from nokv.region import Region
 
 __all__ = [
@@ -47,10 +47,7 @@ def decode_promoted(data: bytes) -> list[str]:
 
 def promoted_families(engine: ReadView) -> list[str]:
     """Return the names of the promoted families in `engine`, a DB or a snapshot."""
-    try:
-        record = engine.family(FAMILY_LOCAL).get(_PROMOTED_KEY)
-    except NotFound:
-        return []
+    record = stored_record(engine, _PROMOTED_KEY)
     return [] if record is None else decode_promoted(record)
 
 

@@ -9,7 +9,7 @@ be called again with the same arguments. The Raft log starts as if a snapshot at
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import encode_write, versioned_key
 from nokv.errors import PreconditionFailed
@@ -65,18 +65,15 @@ def write_seed_catalog(db: DB, region: Region, store_id: int, families: Sequence
     if present and present != [region]:
         raise PreconditionFailed(f"{db.path} holds regions already: {[r.region_id for r in present]}")
     state = ApplyState(RAFT_INIT_INDEX, RAFT_INIT_TERM, SEED_TS, True, _conf_state(region))
-
-    def fill(batch: Any) -> None:
+    meta.save_ident(StoreIdent(store_id, ident.address if ident is not None else ""))
+    meta.save_format_v3()
+    with meta.durably() as batch:
         meta.put_region(batch, region)
         meta.put_applied(batch, region.region_id, state)
         if families and not present:
             catalog = encode_catalog(Catalog({name: db.family(name).id for name in families}))
             batch.put(SEED_FAMILIES_KEY, encode_write(KIND_PUT, SEED_TS, catalog), db.family(FAMILY_WRITE))
             batch.put(*promoted_record(families), meta.family)
-
-    meta.save_ident(StoreIdent(store_id, ident.address if ident is not None else ""))
-    meta.save_format_v3()
-    meta.write(fill)
 
 
 def read_seed_catalog(db: DB) -> list[Region]:

@@ -12,7 +12,7 @@ The functions are synchronous, and work on the directory of a stopped store.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from nokv.errors import Corruption, NotFound, PreconditionFailed
 from nokv.metaroot.events import RegionPublished
@@ -100,12 +100,9 @@ def recover_region(db: DB, store_id: int, region_id: int) -> Region:
     state = replace(
         applied, conf_state=ConfState(voters=(voter.peer_id,)), from_snapshot=applied.from_snapshot or not whole
     )
-
-    def fill(batch: Any) -> None:
+    with meta.durably() as batch:
         meta.put_region(batch, region)
         meta.put_applied(batch, region_id, state)
         meta.put_event(batch, region, RegionPublished(region))
         meta.forget_lost(batch, region_id)
-
-    meta.write(fill)
     return region

@@ -47,16 +47,11 @@ class RemovedReplicas:
         """
         region_id = region.region_id
         tombstone = replace(region, state=RegionState.TOMBSTONE, peers=(Peer(peer_id, self._store_id),))
-
-        def fill(batch: Any) -> None:
+        with self._meta.durably() as batch:
             self._meta.put_region(batch, tombstone)
             self._meta.delete_applied(batch, region_id)
             batch.delete(collected_key(region_id), self._meta.family)
-
-        self._meta.write(fill)
-        self._tombstones[region_id] = tombstone
-        if clear:
-            self._clearing.append(tombstone)
+        self.found(tombstone, clear=clear)
 
     def clear(self, region: Region) -> None:
         """Schedule the deletion of the data in the region's range, which belongs to no local replica."""

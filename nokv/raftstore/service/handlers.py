@@ -14,6 +14,8 @@ import logging
 import os
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
+from dataclasses import asdict
+from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
@@ -225,14 +227,15 @@ class KvService(kv_pb2_grpc.KvServicer):
         outbox.unanswered += 1
         if group.request_id > outbox.last_read:  # a group in pieces may end after a later one
             outbox.last_read = group.request_id
-        meter = self._store.meter
-        reply = meter.timed(outbox.reply) if meter.watched else outbox.reply
         began_s = time.perf_counter()
 
         def timed_reply(request: KvRequest, error: NoKVError | None, results: bytes, commit_ts: int) -> None:
+            took_s = time.perf_counter() - began_s
+            outbox.reply(request, error, results, commit_ts)
             if not request.watches:  # a watcher waits on purpose
-                REQUESTS[_PATHS[request.write]].observe(time.perf_counter() - began_s, _SLOW[request.write])
-            reply(request, error, results, commit_ts)
+                REQUESTS[_PATHS[request.write]].observe(took_s, _SLOW[request.write])
+                if error is None:
+                    self._store.meter.count(request, took_s)
 
         if group.key_regions:
             deadline_ms = group.deadline_ms or self._store.options.deadline_ms_default
@@ -301,6 +304,11 @@ def _timeout_s(context: Any) -> float:
     """Return the timeout in seconds for a change of a region, limited by the call's deadline."""
     remaining: float | None = context.time_remaining()
     return CHANGE_TIMEOUT_S if remaining is None else min(remaining, CHANGE_TIMEOUT_S)
+
+
+def _values_of(record: Any) -> dict[str, Any]:
+    """Return the fields of a diagnostic record for the message with the same fields."""
+    return {name: value.value if isinstance(value, Enum) else value for name, value in asdict(record).items()}
 
 
 def _membership(region: Region) -> admin_pb2.MembershipResponse:
@@ -541,29 +549,12 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             return response
         for admission in (*diagnostics.last_admission.values(), *diagnostics.last_refusal.values()):
             if request.region_id in (0, admission.region_id):
-                message = admin_pb2.Admission(
-                    kind=admission.kind.value,
-                    outcome=admission.outcome.value,
-                    region_id=admission.region_id,
-                    time_ms=admission.time_ms,
-                    detail=admission.detail,
-                )
+                message = admin_pb2.Admission(**_values_of(admission))
                 if message not in response.last_admission:
                     response.last_admission.append(message)
         for topology in diagnostics.topology.values():
-            if request.region_id not in (0, topology.region_id):
-                continue
-            if request.transition_id in ("", topology.transition_id):
-                response.topology.add(
-                    transition_id=topology.transition_id,
-                    kind=topology.kind,
-                    region_id=topology.region_id,
-                    outcome=topology.outcome.value,
-                    publish=topology.publish.value,
-                    detail=topology.detail,
-                    time_ms=topology.time_ms,
-                    publish_attempts=topology.publish_attempts,
-                )
+            if request.region_id in (0, topology.region_id) and request.transition_id in ("", topology.transition_id):
+                response.topology.add(**_values_of(topology))
         posture = diagnostics.restart
         response.restart.state = posture.state
         response.restart.region_count = posture.region_count

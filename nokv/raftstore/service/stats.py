@@ -20,9 +20,8 @@ LAGS_MAX = 1_000
 
 
 def store_metrics(store: RegionStore) -> admin_pb2.StoreFigures:
-    """Return the store's current statistics. Each call keeps the store's meter running for a while."""
+    """Return the store's current statistics."""
     meter, engine = store.meter, store.db.stats()
-    meter.watch()
     return admin_pb2.StoreFigures(
         reads=meter.reads,
         writes=meter.writes,

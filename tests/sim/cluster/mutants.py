@@ -291,7 +291,8 @@ def _apply_state_apart(original: Any) -> Any:
     def apply(self: Applier, entries: Sequence[Any]) -> Applied:
         last = entries[-1]
         state = replace(self.state, index=last.index, term=last.term)
-        self._meta.write(lambda batch: self._meta.put_applied(batch, self._region_id, state))
+        with self._meta.durably() as batch:
+            self._meta.put_applied(batch, self._region_id, state)
         done: Applied = original(self, entries)
         return done
 

@@ -17,7 +17,7 @@ from dataclasses import fields, replace
 
 from nokv.coordinator.view import Route
 from nokv.metaroot.audit import audit
-from nokv.metaroot.events import EventKind, RootEvent, RootRecord, RootToken, event_kind
+from nokv.metaroot.events import EventKind, RootEvent, RootRecord, RootToken
 from nokv.metaroot.state import RootState
 from tests.sim.values import Violation
 
@@ -180,7 +180,7 @@ class TailChecker:
             if not revision - record.folded - 1 <= self.revision < revision <= len(log):
                 raise Violation(f"{self.who}: the tail went from {self.revision} to {revision}")
             for skipped in log[self.revision : revision - 1]:
-                if event_kind(skipped.event) not in FOLDABLE:
+                if skipped.kind not in FOLDABLE:
                     raise Violation(f"{self.who}: the tail left out {skipped}")
             if log[revision - 1] != replace(record, folded=0):
                 raise Violation(f"{self.who}: the tail tells {record}, the log {log[revision - 1]}")

@@ -23,7 +23,8 @@ from nokv.coordinator.tso import TsoAllocator
 from nokv.metaroot.client import RootClient, TailUpdate
 from nokv.metaroot.events import LeaseGranted, LeaseSealed, RootEvent
 from nokv.metaroot.machine import RootMachine
-from nokv.metaroot.node import AppendResult, RootNode
+from nokv.metaroot.node import RootNode
+from nokv.metaroot.ports import Appended
 from nokv.metaroot.service import RootService
 from nokv.metaroot.state import RootState
 from nokv.metaroot.wire import Checkpoint, RootBatch, encode_batch
@@ -162,15 +163,15 @@ def _acknowledge_when_proposed(original: Any) -> Any:
         expected_revision: int = 0,
         author: str = "",
         time_ms: int = 0,
-    ) -> AppendResult:
+    ) -> Appended:
         self._check_leads()
         if not self.machine.state.validate(events, expected_revision=expected_revision):
-            return AppendResult([])
+            return Appended([], self.machine.state.summary())
         self._request_id += 1
         batch = RootBatch(self.node_id, self._request_id, list(events), expected_revision, time_ms, author)
         assert self.group is not None
         self.group.propose(encode_batch(batch))
-        return AppendResult([])
+        return Appended([], self.machine.state.summary())
 
     return append
 

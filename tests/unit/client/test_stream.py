@@ -12,7 +12,6 @@ import pytest
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv.client import transport
 from nokv.client.transport import Silent, StoreStream, StreamBroken
-from nokv.env.clock import SystemClock
 from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.service.handlers import KvService
 from nokv.raftstore.service.meter import Meter
@@ -28,7 +27,7 @@ class EchoStore:
         self.kept: list[Any] = []
         self.keeps = False
         self.on_close: Any = None
-        self.meter = Meter(SystemClock())
+        self.meter = Meter()
 
     def submit(self, group: RegionCommands, reply: Any, outlet: Any = None) -> None:
         request = KvRequest(group.request_id, False, group.commands, reply, 0, answer_bytes_max=group.answer_bytes_max)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from nokv.control import OperationOutcome, StoreReport
+from nokv.control import LeaderReport, OperationOutcome, StoreReport
 from nokv.coordinator.placement import Candidate, balance_step, replica_step, step_towards
 from nokv.coordinator.replicas import DORMANT_NS
 from nokv.coordinator.scheduler import Operation, Scheduler
@@ -212,7 +212,7 @@ class World:
         assert leader is not None
         size = (self.sizes[region.region_id], 1)
         term = self.terms[region.region_id]
-        self.view.region_heartbeat(region, leader, term=term, applied_index=0, now_ns=now_ns, size=size)
+        self.view.region_heartbeat(LeaderReport(region, leader, term, 0, *size), now_ns)
         self.scheduler.leader_reported(region.region_id, store_id, now_ns)
 
     def carry_out(self, operation: Operation, store_id: int) -> None:

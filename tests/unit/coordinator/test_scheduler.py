@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from nokv.control import OperationOutcome, StoreReport
+from nokv.control import LeaderReport, OperationOutcome, StoreReport
 from nokv.coordinator.scheduler import Operation, Scheduler
 from nokv.coordinator.view import ClusterView
 from nokv.metaroot.events import (
@@ -70,7 +70,7 @@ class Cluster:
                 assert leader is not None
                 settled = self.now - self.moved_ns.get(region_id, 0) > 6 * SECOND  # a new leader has to count first
                 load = (self.loads.get(region_id, 0) if settled else 0, 0)
-                self.view.region_heartbeat(region, leader, term=self.term, applied_index=0, now_ns=self.now, load=load)
+                self.view.region_heartbeat(LeaderReport(region, leader, self.term, 0, 0, 0, *load), self.now)
                 self.scheduler.leader_reported(region_id, store, self.now)
 
     def carry_out(self, operations: list[Operation]) -> None:

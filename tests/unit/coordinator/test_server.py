@@ -483,10 +483,10 @@ def test_view_is_pure() -> None:
     assert view.liveness(1, clock.monotonic_ns() + DOWN_AFTER_NS) == "down"
     away = Peer(99, 7)
     grown = Region(1, peers=(P1,)).with_peers((P1, away))  # its log is ahead of the truth
-    assert view.region_heartbeat(grown, away, term=4, applied_index=1, now_ns=0)
+    assert view.region_heartbeat(LeaderReport(grown, away, 4, 1), 0)
     stranger = Peer(201, 2)  # of another directory that was promoted
-    assert not view.region_heartbeat(Region(1, peers=(stranger,)), stranger, term=9, applied_index=1, now_ns=0)
-    assert not view.region_heartbeat(Region(9), away, term=4, applied_index=1, now_ns=0)
+    assert not view.region_heartbeat(LeaderReport(Region(1, peers=(stranger,)), stranger, 9, 1), 0)
+    assert not view.region_heartbeat(LeaderReport(Region(9), away, 4, 1), 0)
     route = view.route_by_key(b"k")
     assert route is not None and route.leader == away and route.stores == (Store(1, "a:1"),)
     assert issubclass(NotLeaseHolder, NoKVError)

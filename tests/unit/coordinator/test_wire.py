@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nokv.control import OperationOutcome, StoreOperation, StoreReport
+from nokv.control import LeaderReport, OperationOutcome, StoreOperation, StoreReport
 from nokv.coordinator.placement import ADD_LEARNER
 from nokv.coordinator.scheduler import Operation
 from nokv.coordinator.view import ClusterView
@@ -48,7 +48,7 @@ def test_a_route_tells_how_large_and_how_busy_its_region_is() -> None:
     leader = Peer(101, 1)
     region = Region(1, peers=(leader,))
     view.reset(RootState(regions={1: region}))
-    view.region_heartbeat(region, leader, term=2, applied_index=9, now_ns=0, size=(4096, 12), load=(300, 40))
+    view.region_heartbeat(LeaderReport(region, leader, 2, 9, 4096, 12, 300, 40), 0)
     route = view.route_by_id(1)
     assert route is not None and (route.size, route.load) == ((4096, 12), (300, 40))
     assert route_from_pb(route_to_pb(route)) == route

@@ -166,7 +166,7 @@ async def test_an_empty_disk_is_filled_again_and_votes_then(tmp_path: Path) -> N
             shutil.rmtree(tmp_path / f"root-{follower}")
             await roots.start(follower)
             await eventually(lambda: all_vote(roots), "three voters again")
-            status = await client.status_message(roots.peers[follower])
+            status = await client.status(roots.peers[follower])
             assert (status.standing, node_of(status.peer_id)) == ("voter", follower)
             assert status.peer_id > 1 << 40
         await roots.stop(await roots.leader())  # the refilled member is now needed for the quorum
@@ -214,7 +214,7 @@ async def test_last_nights_copy_is_filled_again(tmp_path: Path) -> None:
         shutil.copytree(tmp_path / "backup", tmp_path / f"root-{follower}")
         await roots.start(follower)
         await eventually(lambda: all_vote(roots), "three voters again")
-        status = await client.status_message(roots.peers[follower])
+        status = await client.status(roots.peers[follower])
         assert status.peer_id > 1 << 40
         await client.close()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 import pytest
 
@@ -46,17 +46,14 @@ def lay_out(workdir: Path, store_id: int) -> None:
         for name in MVCC_FAMILIES:
             db.family(name, create=True)
         meta, log = LocalMeta(db, create=True), RaftLog.open(cast(WalPort, db.wal))
-
-        def fill(batch: Any) -> None:
+        meta.save_ident(StoreIdent(store_id, ""))
+        meta.save_format_v3()
+        with meta.durably() as batch:
             for region in REGIONS:
                 conf = ConfState(voters=tuple(p.peer_id for p in region.peers))
                 state = ApplyState(RAFT_INIT_INDEX, RAFT_INIT_TERM, 1, True, conf)
                 meta.put_region(batch, region)
                 meta.put_applied(batch, region.region_id, state)
-
-        meta.save_ident(StoreIdent(store_id, ""))
-        meta.save_format_v3()
-        meta.write(fill)
         for region in REGIONS:
             conf = ConfState(voters=tuple(p.peer_id for p in region.peers))
             log.group(region.region_id).initialise(RAFT_INIT_INDEX, RAFT_INIT_TERM, conf)

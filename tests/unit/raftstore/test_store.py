@@ -228,7 +228,8 @@ def test_data_that_wait_for_trust_stay_although_a_removed_region_had_their_keys(
     sim.empty(2)
     sim.expand(2, 201)
     merged = Region(7, b"key-0100", b"", peers=(Peer(701, 1),), state=RegionState.TOMBSTONE)
-    store.store.meta.write(lambda batch: store.store.meta.put_region(batch, merged))
+    with store.store.meta.durably() as batch:
+        store.store.meta.put_region(batch, merged)
     store.trusted = False  # as after a start without a coordinator: region 1 waits
     store.restart()
     assert [region.region_id for region in store.store.waiting] == [1]
