@@ -18,10 +18,19 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
+from itertools import islice
 from types import MappingProxyType
 from typing import Protocol
 
-from nokv._ext.cluster.mvcc import SHORT_VALUE_MAX, TS_MAX, decode_key, decode_write, encode_write, versioned_key
+from nokv._ext.cluster.mvcc import (
+    SHORT_VALUE_MAX,
+    TS_MAX,
+    decode_key,
+    decode_write,
+    encode_write,
+    lock_start_ts,
+    versioned_key,
+)
 from nokv.mvcc.counting import present_stamp, present_version
 from nokv.mvcc.locks import (
     KIND_DELETE,
@@ -51,6 +60,7 @@ __all__ = [
     "commit_at_once",
     "forget",
     "heartbeat",
+    "locks_of",
     "prewrite",
     "put_if_version",
     "resolve",
@@ -66,6 +76,8 @@ Expiries = Mapping[bytes, int]
 
 _ROLLBACK = 3
 _RESOLVE_BYTES_MAX = 2 << 20  # of keys and values, so that the records fit into a Raft entry
+LOCKS_SEEN_MAX = 16_384
+"""A RESOLVE reads no more records than this. Whoever meets a later lock of the transaction begins another there."""
 
 
 class Outcome(Enum):
@@ -317,11 +329,10 @@ def resolve(
     Fewer are handled if their values are large. Return the number of finished locks, and whether more may be left.
     """
     done = size = 0
-    for key, lock in scan_locks(view, start, end):
-        if lock.start_ts != start_ts:
-            continue
+    for key, record in locks_of(view, start, end, start_ts):
         if done >= limit or size >= _RESOLVE_BYTES_MAX:
             return done, True
+        lock = decode_lock(record)
         done += 1
         size += len(key) + len(lock.value or b"")
         if commit_ts:
@@ -420,6 +431,14 @@ def scan_locks(
             lock = decode_lock(record)
             if lock.start_ts <= max_ts:
                 yield decode_key(encoded), lock
+
+
+def locks_of(view: ReadView, start: bytes, end: bytes, start_ts: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the lock records of one transaction among the first `LOCKS_SEEN_MAX` records of [start, end)."""
+    stored = view.family(FAMILY_LOCK).scan(lock_key(start), lock_key(end) if end else None)
+    for encoded, record in islice(stored, LOCKS_SEEN_MAX):
+        if is_lock(record) and lock_start_ts(record) == start_ts:
+            yield decode_key(encoded), record
 
 
 # -- helpers ----------------------------------------------------------------------------------------------------------

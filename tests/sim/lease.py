@@ -185,7 +185,7 @@ class World:
                     max(-1, lease._renew_at_ns - now),
                     lease._seen_revision,
                     min(now - lease._seen_at_ns, FAR_PAST_NS),
-                    ids._next,
+                    ids.next,
                     ids._fence,
                     process.era,
                     process.busy,
@@ -564,7 +564,7 @@ class _WallClockCompetitor(_CompetitorWithoutSeal):
         return lease.era if wall_ms < lease.lease_until_ms else 0
 
     def decide(self, now_ns: int, now_ms: int, *, id_start: int = 1, tso_start: int = 1) -> LeaseStep | None:
-        lease = self._view.lease if self._view is not None else None
+        lease = self.view.lease if self.view is not None else None
         if lease is not None and self._mine() is None:
             # `_may_take` reads this time. Make a takeover either due now or far away.
             overdue = now_ms >= lease.lease_until_ms

@@ -30,7 +30,7 @@ from nokv.mvcc.requests import (
     carry_out_usual,
     encode_answer,
 )
-from nokv.mvcc.steps import Answer, Outcome, scan_locks
+from nokv.mvcc.steps import Answer, Outcome, locks_of
 from nokv.raftstore.applier import Applier
 from nokv.raftstore.kv import undated
 from nokv.raftstore.kv.calls import KvRequest
@@ -328,8 +328,8 @@ class StepQueue:
         """Return the keys that a RESOLVE would finish now."""
         region = self._applier.region
         assert region is not None
-        locks = scan_locks(self._applier.view, step.first_key(region.start_key), region.end_key)
-        return set(islice((key for key, lock in locks if lock.start_ts == step.start_ts), LOCKS_AT_ONCE))
+        locks = locks_of(self._applier.view, step.first_key(region.start_key), region.end_key, step.start_ts)
+        return {key for key, _ in islice(locks, LOCKS_AT_ONCE)}
 
     def sort(self, writes: list[KvRequest], decided: Decisions, now_ns: int) -> list[KvRequest]:
         """Return the plain writes that may go. The others wait here, or are refused in `decided`."""

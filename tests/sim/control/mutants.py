@@ -82,8 +82,8 @@ def _extend_before_append(original: Any) -> Any:
 
 def _take_beyond_fence(original: Any) -> Any:
     def take(self: IdAllocator, count: int) -> int | None:
-        first = self._next
-        self._next += count
+        first = self.next
+        self.next += count
         return first
 
     return take
@@ -100,7 +100,7 @@ def _begin_anywhere(original: Any) -> Any:
 
 def _expiry_by_wall_clock(original: Any) -> Any:
     def decide(self: LeaseCompetitor, now_ns: int, now_ms: int, **starts: int) -> LeaseStep | None:
-        lease = self._view.lease if self._view is not None else None
+        lease = self.view.lease if self.view is not None else None
         if lease is not None and self._mine() is None and now_ms >= lease.lease_until_ms:
             self._seen_at_ns = now_ns - 10 * lease_module.takeover_ns(lease.lease_ttl_ms)
         step: LeaseStep | None = original(self, now_ns, now_ms, **starts)

@@ -12,6 +12,7 @@ import pytest
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv.client import transport
 from nokv.client.transport import Silent, StoreStream, StreamBroken
+from nokv.errors import Busy
 from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.service.handlers import KvService
 from nokv.raftstore.service.meter import Meter
@@ -80,6 +81,19 @@ async def test_large_requests_and_answers_arrive_whole_and_hold_up_nothing(strea
         tasks.create_task(ask("small", b"x"))
     assert order == ["small", "large"]
     assert stream.messages_sent > 5
+
+
+async def test_the_meter_counts_neither_watchers_nor_errors(store: EchoStore, stream: StoreStream) -> None:
+    answers = iter([(False, None), (True, None), (False, Busy("no room"))])
+
+    def submit(group, reply, outlet):
+        watches, error = next(answers)
+        reply(KvRequest(group.request_id, False, b"", reply, 0, reads=[b"a", b"b"], watches=watches), error, b"", 0)
+
+    store.submit = submit
+    for _ in range(3):
+        await stream.submit(group(b"a"), deadline=soon())
+    assert (store.meter.reads, store.meter.latencies_us.total()) == (2, 2)
 
 
 async def test_silence_gives_up_a_read_and_tells_the_store(store: EchoStore, stream: StoreStream) -> None:

@@ -205,6 +205,15 @@ def test_the_outcome_outlives_the_records_of_the_primary() -> None:
 TS_NOW = START + 50 * SECOND
 
 
+def test_resolve_reads_a_bounded_number_of_other_locks(monkeypatch) -> None:
+    monkeypatch.setattr("nokv.mvcc.steps.LOCKS_SEEN_MAX", 3)
+    region = Region()
+    region.do(StepKind.PREWRITE, START, b"a", b"z")
+    region.do(StepKind.PREWRITE, START + 5, b"b", b"c")
+    assert region.do(StepKind.RESOLVE, START, b"a") == Answer(Outcome.DONE, 1)
+    assert region.do(StepKind.RESOLVE, START, b"z") == Answer(Outcome.DONE, 1)
+
+
 def test_resolve_finishes_what_a_dead_client_left() -> None:
     region = Region()
     keys = [b"a", b"b", b"c"]

@@ -189,7 +189,7 @@ def test_a_malformed_step_is_refused(sim: Sim) -> None:
 
 def test_a_damaged_lock_is_an_error_of_one_request(sim: Sim) -> None:
     at = sim.leader()
-    at.db.family("lock").put(encode_key(b"k"), b"\x11 no lock")
+    at.db.family("lock").put(encode_key(b"k"), b"\x11" + START.to_bytes(8, "big") + b"no lock")
     at.store.locked_keys.load(at.db)
     for kind in (StepKind.PREWRITE, StepKind.RESOLVE):
         with pytest.raises(Corruption, match="malformed lock"):
