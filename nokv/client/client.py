@@ -6,10 +6,7 @@ import os
 import random
 from collections.abc import Callable, Sequence
 
-from nokv.client.arguments import (
-    ReadFrom,
-    Versions,
-)
+from nokv.client.arguments import ReadFrom, Versions
 from nokv.client.base import AsyncClient
 from nokv.client.cluster import ClusterBackend
 from nokv.client.routing.routes import Route

@@ -28,14 +28,7 @@ from nokv.client.txn.holds import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.reads import Reader, Tail
 from nokv.client.txn.timestamps import FOR_LONG
-from nokv.errors import (
-    Closed,
-    Conflict,
-    DeadlineExceeded,
-    KeyLocked,
-    NoKVError,
-    NotSupported,
-)
+from nokv.errors import Closed, Conflict, DeadlineExceeded, KeyLocked, NoKVError, NotSupported
 from nokv.keyspace import (
     PLAIN,
     PLAIN_NAME,

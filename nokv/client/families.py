@@ -7,14 +7,7 @@ from collections.abc import Callable
 from nokv.client.backend import Backend, Commit, Scan
 from nokv.client.txn.holds import Hold
 from nokv.errors import Conflict, PreconditionFailed, UsageError
-from nokv.keyspace import (
-    CATALOG_KEY,
-    PLAIN_NAME,
-    Catalog,
-    Keyspace,
-    decode_catalog,
-    encode_catalog,
-)
+from nokv.keyspace import CATALOG_KEY, PLAIN_NAME, Catalog, Keyspace, decode_catalog, encode_catalog
 
 __all__ = ["add_family", "read_catalog", "remove_family"]
 

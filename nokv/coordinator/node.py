@@ -39,15 +39,7 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.metaroot.events import (
-    NO_TOKEN,
-    Allocator,
-    AllocatorFenced,
-    EventKind,
-    RegionTombstoned,
-    RootEvent,
-    RootToken,
-)
+from nokv.metaroot.events import NO_TOKEN, Allocator, AllocatorFenced, EventKind, RegionTombstoned, RootEvent, RootToken
 from nokv.metaroot.ports import RootLog
 from nokv.metaroot.state import Incarnation
 from nokv.metaroot.wire import Assessment

@@ -15,14 +15,7 @@ from collections.abc import Iterator
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster.command import unpack_batch, unpack_writes
-from nokv._ext.cluster.mvcc import (
-    SHORT_VALUE_MAX,
-    TS_MAX,
-    decode_write,
-    encode_write,
-    versioned_key,
-    write_extras,
-)
+from nokv._ext.cluster.mvcc import SHORT_VALUE_MAX, TS_MAX, decode_write, encode_write, versioned_key, write_extras
 from nokv.mvcc.promoted import PromotedData
 from nokv.mvcc.view import FAMILY_WRITE, ReadView, RegionView
 from nokv.timestamps import physical_ms

@@ -11,24 +11,12 @@ from functools import partial
 from nokv._ext.cluster.command import check_writes, unpack_reads
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.cluster.transaction import is_step
-from nokv.errors import (
-    Busy,
-    DeadlineExceeded,
-    KeyNotInRegion,
-    NoKVError,
-    NotLeader,
-    StoreNotMatch,
-    UsageError,
-)
+from nokv.errors import Busy, DeadlineExceeded, KeyNotInRegion, NoKVError, NotLeader, StoreNotMatch, UsageError
 from nokv.mvcc.changes import SCAN_CHANGES
 from nokv.mvcc.requests import Step, StepKind, check_step, decode_step
 from nokv.raftstore.checked_reads import CheckedReads, RegionRead
 from nokv.raftstore.context import StoreContext
-from nokv.raftstore.diagnostics import (
-    AdmissionKind,
-    AdmissionOutcome,
-    admission_outcome,
-)
+from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, admission_outcome
 from nokv.raftstore.kv.cleanup import CommitCleanup
 from nokv.raftstore.kv.parts import BATCH_BYTES_MAX
 from nokv.raftstore.kv.requests import KvRequest, Outlet, Reply

@@ -19,9 +19,7 @@ from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, MVCC_FAMILIES
 from nokv.mvcc.locks import LockedKeys
 from nokv.raftstore.control.leaders import Leaders
 from nokv.raftstore.control.outbox import Publisher
-from nokv.raftstore.diagnostics import (
-    Diagnostics,
-)
+from nokv.raftstore.diagnostics import Diagnostics
 from nokv.raftstore.kv.timestamps import HeardTimestamps
 from nokv.raftstore.kv.tracer import Tracer
 from nokv.raftstore.localmeta import LocalMeta

@@ -27,14 +27,7 @@ from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, check_tr
 from nokv.env import Clock, Files
 from nokv.env.clock import SystemClock, elapsed_ns
 from nokv.env.files import OsFiles
-from nokv.errors import (
-    InvariantError,
-    MemberRefused,
-    ModeError,
-    NoKVError,
-    PreconditionFailed,
-    WrongCluster,
-)
+from nokv.errors import InvariantError, MemberRefused, ModeError, NoKVError, PreconditionFailed, WrongCluster
 from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX, TransportOptions, timeout_scale
 from nokv.multiraft.host import MultiRaftHost, exit_process, exit_with_message
 from nokv.multiraft.raftlog import RaftLog

@@ -5,14 +5,10 @@ from __future__ import annotations
 import logging
 from typing import Protocol
 
-from nokv.errors import (
-    Corruption,
-)
+from nokv.errors import Corruption
 from nokv.raft import LogLost, RaftConfig, RawNode
 from nokv.raftstore.context import StoreContext
-from nokv.raftstore.diagnostics import (
-    TopologyOutcome,
-)
+from nokv.raftstore.diagnostics import TopologyOutcome
 from nokv.raftstore.localmeta import ApplyState
 from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica
 from nokv.raftstore.peer import PeerStore, StorePeer

@@ -16,10 +16,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from nokv.env import Files
-from nokv.errors import (
-    PreconditionFailed,
-    ReadOnly,
-)
+from nokv.errors import PreconditionFailed, ReadOnly
 from nokv.raftstore.admission import Admission
 from nokv.raftstore.checked_reads import CheckedReads
 from nokv.raftstore.context import StoreContext

@@ -6,10 +6,7 @@ import asyncio
 import contextlib
 import logging
 
-from nokv.errors import (
-    Busy,
-    ReadOnly,
-)
+from nokv.errors import Busy, ReadOnly
 from nokv.raftstore.membership.stale_peers import StalePeerChecker
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks

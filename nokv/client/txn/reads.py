@@ -15,10 +15,7 @@ from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.holds import Hold
 from nokv.client.txn.oracle import Oracle
-from nokv.errors import (
-    AmbiguousTimestamp,
-    Corruption,
-)
+from nokv.errors import AmbiguousTimestamp, Corruption
 from nokv.keyspace import AREA_END, AREA_START, in_area
 
 __all__ = ["Reader", "Tail"]

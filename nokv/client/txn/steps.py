@@ -22,15 +22,7 @@ from nokv.client.routing.sender import Sender
 from nokv.client.routing.waves import Waves
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.timestamps import UNREAD_MS
-from nokv.errors import (
-    Corruption,
-    Indeterminate,
-    KeyLocked,
-    ReadOnly,
-    RetryError,
-    Unavailable,
-    UsageError,
-)
+from nokv.errors import Corruption, Indeterminate, KeyLocked, ReadOnly, RetryError, Unavailable, UsageError
 from nokv.mvcc.locks import Lock, decode_lock, decode_pending
 from nokv.mvcc.requests import Step, StepKind, decode_answer, digest_of, encode_step
 from nokv.mvcc.steps import Answer, Mutation, Outcome

@@ -15,11 +15,7 @@ from nokv.client.routing.sender import Sender
 from nokv.client.txn.holds import Hold
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
-from nokv.errors import (
-    AmbiguousTimestamp,
-    Corruption,
-    PreconditionFailed,
-)
+from nokv.errors import AmbiguousTimestamp, Corruption, PreconditionFailed
 from nokv.mvcc.requests import Step, StepKind
 from nokv.mvcc.steps import Answer, Outcome
 

@@ -21,13 +21,7 @@ from nokv.metaroot.events import (
     RootEvent,
 )
 from nokv.raftstore.control.outbox import PendingEvent
-from nokv.raftstore.diagnostics import (
-    AdmissionKind,
-    AdmissionOutcome,
-    PublishState,
-    TopologyOutcome,
-    admission_outcome,
-)
+from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, PublishState, TopologyOutcome, admission_outcome
 from nokv.raftstore.membership.plan import (
     MemberProgress,
     MembershipChange,

@@ -12,12 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from nokv.control import FORMAT_V3, StoreRecord, no_rolling_upgrade
-from nokv.errors import (
-    MemberRefused,
-    NotSupported,
-    Unavailable,
-    WrongCluster,
-)
+from nokv.errors import MemberRefused, NotSupported, Unavailable, WrongCluster
 from nokv.metaroot.events import StoreStarted
 from nokv.raftstore.lifecycle.identity import StartVerdict, in_the_way, judge, owner_may_live
 from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica
