@@ -52,6 +52,7 @@ class Survey:
 
     def __init__(self) -> None:
         self._references: dict[int, list[Entry]] = {}  # by table, because finding them means reading all of it
+        self._drawn: dict[tuple[int, int], list[Entry]] = {}  # by table and count, because a table never changes
         self._last = _Result(None, 0, Counter())
 
     def hidden(self, version: Version, oldest: int | None, expired_ms: int) -> Counter[tuple[int, bool]]:
@@ -96,11 +97,17 @@ class Survey:
         step = max(total // SAMPLES, 1)
         samples: list[tuple[int, Entry]] = []
         passed, known, kept = step // 2, self._references, {}
+        earlier = self._drawn
+        drawn: dict[tuple[int, int], list[Entry]] = {}
         for table in (table for level in version.levels for table in level):
             number, referenced = table.meta.number, sum(table.properties["value_files"].values())
             count, passed = divmod(passed + table.meta.size, step)
-            with contextlib.suppress(Corruption):
-                samples += ((number, entry) for entry in _stored_entries(table, count))
+            # A change of another table may move the count by one.
+            drawn |= {key: earlier[key] for near in (-1, 0, 1) if (key := (number, count + near)) in earlier}
+            if (number, count) not in drawn:
+                with contextlib.suppress(Corruption):
+                    drawn[number, count] = _stored_entries(table, count)
+            samples += ((number, entry) for entry in drawn.get((number, count), ()))
             count, passed = divmod(passed + referenced, step)
             found = known.get(number, [])
             if len(found) < count and referenced * READ_TIMES_MAX >= table.meta.size:
@@ -109,7 +116,7 @@ class Survey:
             if found:
                 kept[number] = found
                 samples += ((number, found[index]) for index in _spread(len(found), count))
-        self._references = kept
+        self._references, self._drawn = kept, drawn
         return step, samples
 
 

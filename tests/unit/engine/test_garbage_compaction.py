@@ -15,6 +15,7 @@ import nokv
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.tablebuilder import TableBuilder
+from nokv.engine.compaction import survey
 from nokv.engine.compaction.garbage import tables_garbage
 from nokv.engine.compaction.picker import Compaction, Garbage, pick_garbage
 from nokv.engine.manifest.edit import FileMeta
@@ -405,3 +406,14 @@ def test_picking_ends_and_changes_nothing_that_anyone_reads(
         assert dict(store.db.scan()) == {k: v for k, v in expected.items() if k not in expiry or expiry[k] > now}
     for snapshot, seen in held:
         assert dict(snapshot.scan()) == seen
+
+
+@pytest.mark.usefixtures("tiny_surveys")
+def test_a_survey_samples_an_unchanged_table_once() -> None:
+    store = Store()
+    store.db.put_many((key(number), b"v" * 100) for number in range(1000))
+    store.db.flush()
+    versions = store.db._versions
+    with mock.patch.object(survey, "_stored_entries", wraps=survey._stored_entries) as sampled:
+        assert versions.survey._draw(versions.current) == versions.survey._draw(versions.current)
+    assert sampled.call_count == 1
