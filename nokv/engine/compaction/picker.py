@@ -55,8 +55,8 @@ HIDDEN = "deleted, overwritten or expired"
 class Compaction(NamedTuple):
     """A merge of `inputs` into level `output_level`.
 
-    `bottom` says that nothing below the output overlaps it, so deletes can be dropped. `move` says that the only input
-    can change its level without being rewritten. `compress` selects `compression` instead of `upper_compression`.
+    `bottom` says that nothing below the output overlaps it, so deletes can be dropped. `move` says that the inputs
+    change their level without being rewritten. `compress` selects `compression` instead of `upper_compression`.
     `rewrite` names value files whose values are moved, in addition to those with much garbage."""
 
     inputs: tuple[FileMeta, ...]
@@ -134,15 +134,25 @@ def pick_compaction(levels: Levels, options: LsmOptions, l0_tables: float | None
     return _relieve(levels, best, f"level {best} is at {best_score:.2f} of its bound")
 
 
-def pick_sinking(levels: Levels, linked: Container[int]) -> Compaction | None:
-    """Return a move of one of the `linked` tables from level 0 to the deepest level that has a gap for it.
+def pick_sinking(levels: Levels, arrived: Container[int]) -> Compaction | None:
+    """Return a move of `arrived` tables from level 0 to the deepest level that may hold them."""
+    depths = {table: _depth(levels, table) for table in levels[0] if table.number in arrived}
+    level = max(depths.values(), default=0)
+    if level < 2:
+        return None
+    return Compaction(tuple(table for table in depths if depths[table] == level), level, False, True, True, "ingested")
 
-    It may pass any table, because the directory had none of its keys when it was ingested."""
-    for table in (table for table in levels[0] if table.number in linked):
-        for level in range(len(levels) - 1, 1, -1):
-            if not overlapping(levels[level], table.smallest, table.largest):
-                return Compaction((table,), level, False, True, True, "ingested")
-    return None
+
+def _depth(levels: Levels, table: FileMeta) -> int:
+    """Return the deepest level to which a table of level 0 can move.
+
+    A linked table may pass any table, because the directory had none of its keys when it was ingested. An external
+    table stays above all older ones that it overlaps."""
+    gaps = [not overlapping(files, table.smallest, table.largest) for files in levels[1:]]
+    if table.global_sequence is None:
+        return max((level for level, free in enumerate(gaps, 1) if free), default=0)
+    beside = touching(levels[0], table.smallest, table.largest + b"\0")
+    return 0 if any(other.min_sequence < table.global_sequence for other in beside) else [*gaps, False].index(False)
 
 
 def _relieve(levels: Levels, level: int, reason: str) -> Compaction:

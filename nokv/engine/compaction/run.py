@@ -77,7 +77,7 @@ class CompactionRunner:
         the edit."""
         start = self._start(compaction)
         if compaction.move:
-            return start.edit.with_added([compaction.inputs[0]._replace(level=compaction.output_level)]), None
+            return start.edit.with_added([f._replace(level=compaction.output_level) for f in compaction.inputs]), None
         snapshots = list(snapshots)
         wanted = set(start.edit.removed)
         inputs = Version([[t for t in tables if t.meta.number in wanted] for tables in version.levels])

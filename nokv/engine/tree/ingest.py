@@ -20,6 +20,9 @@ from nokv.errors import InvariantError, NotFound, PreconditionFailed, UsageError
 
 __all__ = ["export_tables", "first_sequence", "has_entries", "ingest_tables", "link_tables"]
 
+SINKING_SHARE = 16
+"""A table that comes with linked ones skips the merges of the upper levels if it has this share of `table_bytes`."""
+
 
 def export_tables(
     versions: VersionSet,
@@ -119,6 +122,7 @@ def ingest_tables(
         if one.linked and _touches(versions.current, p["smallest"], p["largest"] + b"\0"):
             raise PreconditionFailed(f"{path} is a linked table, and this directory has entries in its range")
     placed: list[str] = []
+    any_linked = any(one.linked for one, _ in checked)
     try:
         added = []
         for one, sequence in checked:
@@ -126,7 +130,7 @@ def ingest_tables(
             external.place(versions.files, path, target, link=may_link(versions.files, path, target))
             placed.append(target)
             added.append(external.ingested_meta(one, number, sequence))
-            if one.linked:
+            if one.linked or (any_linked and one.size >= versions.options.table_bytes // SINKING_SHARE):
                 versions.sinking.add(number)
         if added:
             versions.apply(VersionEdit(added=added, families=families, last_sequence=max(sequences)))

@@ -123,7 +123,7 @@ class VersionSet:
         self._removing = 0  # the files that `remove_inputs` has taken from that list
         self._leftovers: list[str] = []  # files that an earlier process has left
         self.remove_error = ""
-        self.sinking: set[int] = set()  # the linked tables that were ingested since the open
+        self.sinking: set[int] = set()  # the ingested tables that may leave level 0 without a merge
         self.avoids_damage = False  # background compactions go around a damaged table, instead of failing
         self._damaged: dict[int, str] = {}  # such tables by number, each with its error
         self.lock = lock if lock is not None else threading.RLock()

@@ -75,13 +75,35 @@ def test_the_receiver_sees_what_the_snapshot_saw(tmp_path: Path, seed: int) -> N
         assert dict(db.scan()) == expected
 
 
-def test_linked_tables_sink_without_being_rewritten(tmp_path: Path) -> None:
-    (linked, _), _ = export(tmp_path, random.Random(1))
+@pytest.mark.parametrize("seed", range(3))
+def test_the_tables_sink_without_being_rewritten(tmp_path: Path, seed: int) -> None:
+    (linked, rest), expected = export(tmp_path, random.Random(seed))
     executor = StepExecutor()
-    with nokv.open(tmp_path / "target", executor=executor) as db:
-        db.ingest_sst([linked])
+    with nokv.open(tmp_path / "target", executor=executor, table_garbage_percent=100, **SMALL) as db:
+        db.ingest_sst([linked, rest])
         executor.drain()
-        assert {meta.crc32c for meta in db.view.version.files()[-1]} == {one.crc32c for one in linked}
+        levels = db.view.version.files()
+        assert {meta.crc32c for meta in levels[-1]} >= {one.crc32c for one in linked}
+        assert {meta.crc32c for meta in (*levels[-2], *levels[-1])} >= {one.crc32c for one in rest if one.size >= 256}
+        assert db._versions.compactions <= 3 and not db._versions.compacted_bytes_written
+        assert dict(db.scan()) == expected == dict(db.scan(reverse=True))
+        assert [db.get(key(number)) for number in range(2000)] == [expected.get(key(number)) for number in range(2000)]
+    with nokv.open(tmp_path / "target", **SMALL) as db:
+        assert dict(db.scan()) == expected and not db.verify().damaged
+        db.compact()
+        assert dict(db.scan()) == expected
+
+
+@pytest.mark.parametrize("older_in", ["level 0", "a deeper level"])
+def test_a_rewritten_table_stays_above_older_entries(tmp_path: Path, older_in: str) -> None:
+    groups, expected = export(tmp_path, random.Random(1))
+    first, executor = min(expected), StepExecutor()
+    with nokv.open(tmp_path / "target", executor=executor, table_garbage_percent=100, **SMALL) as db:
+        db.put(first, b"older")
+        db.flush() if older_in == "level 0" else db.compact()
+        db.ingest_sst(groups)
+        executor.drain()
+        assert db.get(first) == expected[first] and dict(db.scan()) == expected
 
 
 @pytest.mark.parametrize("history", ["put", "delete", "delete_range"])
