@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from nokv.engine.compaction.picker import overlapping
+
 if TYPE_CHECKING:
     from nokv._ext.sst.table import Table
     from nokv.engine.tree.versions import VersionSet
@@ -20,17 +22,20 @@ _FIRST_TRAILER = b"\xff" * 8
 class Piece(NamedTuple):
     """Consecutive blocks of one table.
 
-    `key` is at or after their last key, and may be shortened. `size` includes their share of the value files."""
+    `key` is at or after their last key, and may be shortened. `size` includes their share of the value files. An
+    `edge` has no size. It is the first key of a table, and no deeper table spans that key."""
 
     family: str
     key: bytes
     size: int
     entries: float
+    edge: bool = False
 
 
 def outline(versions: VersionSet, ranges: Sequence[tuple[str, bytes | None, bytes | None]], pieces: int) -> list[Piece]:
     found: list[Piece] = []
-    tables = [table for level in versions.current.levels for table in level]
+    version = versions.current
+    tables, metas = [table for level in version.levels for table in level], version.files()
     for name, start, end in ranges:
         family = versions.families[name]
         low = bytes((family,)) + (start or b"")
@@ -38,6 +43,9 @@ def outline(versions: VersionSet, ranges: Sequence[tuple[str, bytes | None, byte
         for table in tables:
             if table.meta.largest < low or table.meta.smallest >= high:
                 continue
+            first, deeper = table.meta.smallest, metas[table.meta.level + 1 :]
+            if pieces > 1 and first > low and not any(overlapping(files, first, first) for files in deeper):
+                found.append(Piece(name, first[1:], 0, 0, edge=True))
             values = sum(table.properties["value_files"].values())
             if values and table.meta.entries <= READ_ENTRIES_MAX:
                 share = (table.meta.size + values) // table.meta.entries

@@ -26,6 +26,8 @@ __all__ = ["RegionSize", "RegionSizes", "middle_key", "region_size"]
 PIECES = 64
 SMALL_BYTES = 1 << 20
 """To find the middle of a region that is smaller than this, its keys are read."""
+EDGE_OFFSET_MAX = 0.09
+"""A split moves by up to this share of the region to the edge of a promoted table, which can then be sent as it is."""
 
 
 class RegionSize(NamedTuple):
@@ -111,11 +113,15 @@ def middle_key(db: DB, region: Region) -> bytes:
     pieces = _outline(db, region, PIECES)
     total = sum(piece.size for piece in pieces)
     if total >= SMALL_BYTES:
-        passed, promoted = 0, promoted_data(db)
-        for key, size in sorted((_user_key(piece, promoted), piece.size) for piece in pieces):
-            passed += size
-            if 2 * passed >= total and divides(region, key):
-                return key
+        passed, promoted, choices = 0, promoted_data(db), []
+        for key, piece in sorted((_user_key(piece, promoted), piece) for piece in pieces):
+            passed += piece.size
+            off = abs(passed / total - 0.5)
+            at_edge = piece.edge and piece.family not in MVCC_FAMILIES and off < EDGE_OFFSET_MAX
+            if (at_edge or 2 * passed >= total) and divides(region, key):
+                choices.append((not at_edge, off, key))
+        if choices:
+            return min(choices)[-1]
     return _middle_of_all(db, region)
 
 

@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+import nokv
 from nokv.errors import PreconditionFailed
 from nokv.raftstore.split.sizes import middle_key, region_size
 from nokv.region import Region
@@ -41,6 +42,16 @@ def test_halves_are_about_equal(sim: Sim, promoted: bool) -> None:
     assert 0.8 * len(KEYS) < whole.keys < 1.3 * len(KEYS)
     assert KEYS[3000] < middle < KEYS[3700]
     assert 0.9 < whole.used_bytes / sum(map(len, pairs.values())) < 1.3
+
+
+def test_promoted_data_is_halved_at_the_edge_of_a_table(sim: Sim) -> None:
+    rng = Random(1)
+    with nokv.open(sim.directory / "store-1", table_bytes=256 << 10) as db:
+        db.put_many((key, rng.randbytes(500)) for key in KEYS)
+        db.compact()
+        edges = [meta.smallest[1:] for level in db.view.version.files() for meta in level]
+    middle = middle_key(sim.seed({}).db, Region(1))
+    assert middle in edges and KEYS[1600] < middle < KEYS[2400]
 
 
 def test_values_in_value_files_count(sim: Sim) -> None:
