@@ -94,7 +94,7 @@ def expand(
         name = format_target(together[-1])
         log.advance(stage="expand-target-pending", current=name, completed=len(result.targets))
         if parts is None:
-            outcome = _replicate(address, region_id, together, waiter, say, tls)
+            outcome = _begin(address, region_id, together, waiter, say, tls)()
         else:
             if log.workdir is not None:
                 remove_seed(log.workdir, log.files)  # it would keep every table that a compaction replaces
@@ -118,10 +118,13 @@ def _resolved(target: Target, resolve: Callable[[int], str] | None) -> Target:
     return replace(target, address=resolve(target.store_id))
 
 
-def _replicate(
+def _begin(
     address: str, region_id: int, targets: Sequence[Target], waiter: Waiter, say: Say, tls: Tls | None
-) -> str:
-    """Add the targets together, from one snapshot. Return "already", "hosted", or "started" if nothing waits."""
+) -> Callable[[], str]:
+    """Add the targets as learners, which get one snapshot, and return the function that makes them voters.
+
+    That function returns "already", "hosted", or "started" if nothing waits.
+    """
     effects: dict[Target, str] = {}
 
     def add(target: Target, leader: AdminClient, status: RegionStatus) -> None:
@@ -142,37 +145,55 @@ def _replicate(
         if peer.role is not PeerRole.VOTER:
             leader.promote(region_id, target.peer_id, waiter.left())
 
-    applied = [with_leader(address, region_id, waiter, partial(add, one), tls).applied_index for one in targets]
-    if not waiter.wait_s:
-        return "started"
-    with ExitStack() as stack:
-        clients = {one: stack.enter_context(AdminClient(one.address, tls=tls)) for one in targets}
-        for target, client in clients.items():  # a promotion would outdate the snapshot that another target waits for
-            waiter.until(partial(_hosted, client, region_id, target, applied[0]))
-        for target, client in clients.items():
-            name, is_new = format_target(target), effects[target] != "already"
-            if is_new:
-                say(f"{name}: hosted, applied {client.region_status(region_id).applied_index}; promoting to voter")
+    def finish() -> str:
+        if not waiter.wait_s:
+            return "started"
+        with ExitStack() as stack:
+            clients = {one: stack.enter_context(AdminClient(one.address, tls=tls)) for one in targets}
+            # A promotion would outdate the snapshot that another target waits for.
+            for target, client in clients.items():
+                waiter.until(partial(_hosted, client, region_id, target, applied[0]))
+            new = [target for target in targets if effects[target] != "already"]
+            for target in new:
+                index = clients[target].region_status(region_id).applied_index
+                say(f"{format_target(target)}: hosted, applied {index}; promoting to voter")
                 with_leader(address, region_id, waiter, partial(promote, target), tls)
-            _agreed(address, region_id, target, client, waiter, tls)
-            say(f"{name}: voter; leader and target agree" if is_new else f"{name}: already a hosted voter")
-    return "already" if set(effects.values()) == {"already"} else "hosted"
+            for target, client in clients.items():
+                _agreed(address, region_id, target, client, waiter, tls)
+                state = "voter; leader and target agree" if target in new else "already a hosted voter"
+                say(f"{format_target(target)}: {state}")
+        return "hosted" if new else "already"
+
+    applied = [with_leader(address, region_id, waiter, partial(add, one), tls).applied_index for one in targets]
+    return finish
 
 
 def _replicate_parts(
     parts: Parts, targets: Sequence[Target], result: ExpandResult, waiter: Waiter, say: Say, tls: Tls | None
 ) -> None:
-    """Give one part after the other to all targets, and report the progress."""
+    """Give one part after the other to all targets, and report the progress.
+
+    While a part is on its way, the next one is exported, and the one after it is split off.
+    """
     began = waiter.monotonic()
-    while (part := parts.next(say)) is not None:
-        size = parts.size(part)
-        _replicate(parts.address, part.region_id, targets_in(part, targets), waiter, lambda _line: None, tls)
-        result.parts, result.bytes = result.parts + 1, result.bytes + size
-        if not waiter.wait_s:
-            return
-        total = result.bytes + parts.bytes_left()
-        so_far = progress(result.bytes, total, waiter.monotonic() - began)
-        say(f"part {result.parts}, region {part.region_id}: {so_far}")
+    begun: dict[int, tuple[int, Callable[[], str]]] = {}  # the size and the second half of the work, by region
+    part = parts.next(say, begun)
+    while part is not None or begun:
+        if part is not None:
+            finish = _begin(parts.address, part.region_id, targets_in(part, targets), waiter, lambda _line: None, tls)
+            begun[part.region_id] = parts.size(part), finish
+            if not waiter.wait_s:
+                result.parts, result.bytes = 1, parts.size(part)
+                return
+            part = parts.next(say, begun)
+        if part is None or len(begun) > 1:
+            region_id = next(iter(begun))
+            size, finish = begun.pop(region_id)
+            finish()
+            result.parts, result.bytes = result.parts + 1, result.bytes + size
+            so_far = progress(result.bytes, result.bytes + parts.bytes_left(), waiter.monotonic() - began)
+            say(f"part {result.parts}, region {region_id}: {so_far}")
+            part = part or parts.next(say, begun)
 
 
 def _effect(region: Region, target: Target) -> str:

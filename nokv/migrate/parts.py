@@ -2,12 +2,12 @@
 
 A part is an ordinary region. The last unfinished one is halved until it is small enough, and is replicated next. So the
 first region, which keeps the id of the promotion, is finished last. Nothing is recorded: the members of the regions say
-what is done, and an interrupted call repeats at most one part.
+what is done. A leader sends one snapshot at a time to each target, so an interrupted call repeats at most one part.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import replace
 
 from nokv.admin.blocking import AdminClient
@@ -63,9 +63,9 @@ class Parts:
         self._refresh()
         return sum(map(self.size, self._unfinished(self._targets)))
 
-    def next(self, say: Callable[[str], None]) -> Region | None:
-        """Return the part to replicate next, after splitting it off if necessary, or None if all are finished."""
-        while unfinished := self._unfinished(self._targets):
+    def next(self, say: Callable[[str], None], begun: Container[int]) -> Region | None:
+        """Return the next part besides the `begun` regions, after splitting it off if necessary, or None."""
+        while unfinished := [part for part in self._unfinished(self._targets) if part.region_id not in begun]:
             part = unfinished[-1]
             if self.size(part) <= self._part_bytes or not self._halve(part, say):
                 return part
