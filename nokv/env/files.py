@@ -22,7 +22,7 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
-from typing import Self
+from typing import BinaryIO, Self
 
 from nokv._ext.base.disk import (
     CAN_SYNC_RANGES,
@@ -44,7 +44,7 @@ from nokv._ext.base.disk import (
     write_all,
     zero,
 )
-from nokv.env.ports import Buffer, Files
+from nokv.env.ports import Buffer, Files, WritableFile
 
 __all__ = [
     "FileLock",
@@ -58,6 +58,8 @@ __all__ = [
     "is_linked_lock",
     "let_go",
     "may_link",
+    "open_to_read",
+    "write_uncached",
 ]
 
 # A new log up to this size is filled with zeros, so that a sync of a record has no extent to convert and no size to
@@ -95,6 +97,29 @@ def may_link(files: Files, source: str, target: str) -> bool:
     """Return False if a copy must take the place of a hard link, which would keep the owner and mode of `source`."""
     method = getattr(type(files), "suits", None)
     return method is None or bool(method(files, source, target))
+
+
+def open_to_read(files: Files, path: str) -> BinaryIO:
+    """Open a file of the operating system, for a caller that needs its descriptor."""
+    return open(files._open(path, os.O_RDONLY) if isinstance(files, OsFiles) else path, "rb", buffering=0)
+
+
+def write_uncached(file: WritableFile, data: memoryview) -> int:
+    """Try to write `data` past the page cache, and return the number of bytes written. They still need a sync.
+
+    Return 0 if the system cannot do that. It needs the address, the size and the file's length in whole blocks."""
+    if sys.platform != "linux" or type(file) is not OsWritableFile:
+        return 0
+    flags = fcntl.fcntl(file.descriptor, fcntl.F_GETFL)
+    try:
+        fcntl.fcntl(file.descriptor, fcntl.F_SETFL, flags | os.O_DIRECT)
+        return os.write(file.descriptor, data)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        return 0
+    finally:
+        fcntl.fcntl(file.descriptor, fcntl.F_SETFL, flags)
 
 
 def file_mode(files: Files, path: str) -> int:

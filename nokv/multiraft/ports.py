@@ -6,10 +6,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, BinaryIO, Protocol
 
+from nokv.env.ports import Buffer
 from nokv.multiraft.wire import GroupMessage
 from nokv.raft.errors import LogLost
 from nokv.raft.types import Entry, Message, RaftSnapshot, ReadState, SoftState
@@ -45,14 +46,17 @@ class Scheduler(Protocol):
 class SnapshotPayload:
     """The files of one outgoing snapshot.
 
-    `chunks()` is called once per attempt. It yields (base name, up to 1 MiB of data), with the chunks of each file in
-    sequence. `manifest` is opaque to the transport. `close` is called once when the attempt ends, successfully or not.
+    `contents()` is called once per attempt, and yields (base name, data). A file may come in consecutive pieces.
+    `manifest` is opaque to the transport. `close` is called once when the attempt ends, successfully or not.
+    With `open(name)`, each piece is a whole file that the kernel may send from the disk. The transport then computes no
+    checksum, so the receiver must verify the files against the manifest.
     """
 
     manifest: bytes = b""
     total_bytes: int = 0
-    chunks: Callable[[], Iterator[tuple[str, bytes]]] = lambda: iter(())
+    contents: Callable[[], Iterable[tuple[str, Buffer]]] = lambda: ()
     close: Callable[[], None] = lambda: None
+    open: Callable[[str], BinaryIO] | None = None
 
 
 @dataclass(slots=True)
@@ -69,8 +73,11 @@ class SnapshotOffer:
 class SnapshotStaging(Protocol):
     """Temporary storage for an incoming snapshot. Its data stays invisible until the group installs it."""
 
-    def write(self, file: str, data: bytes, /) -> None:
-        """Append `data` to `file`. The caller has validated the base name and the checksum."""
+    def write(self, file: str, data: Buffer, /) -> None:
+        """Append `data`, which is valid only during the call, to `file`. The caller has validated the base name.
+
+        The calls may come from another thread, one at a time.
+        """
         ...
 
     def verify(self, done: Callable[[BaseException | None], None], /) -> None:

@@ -1,14 +1,22 @@
 """Transfers snapshots between processes. A snapshot is one group's MsgSnap and its files.
 
 Each snapshot has its own connection, so that bulk data never delays heartbeats. Incoming data is validated before the
-receiver sees it. Everything runs on the event loop's thread.
+receiver sees it.
+
+The files travel in chunks on the event loop, or *unframed* (docs/formats/raft_message.md): a thread on each side then
+borrows the connection's socket, and moves them between it and the disk. That takes less than half the processor time.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from typing import Any
+import mmap
+import socket
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from typing import Any, BinaryIO
 
 from nokv._ext.base.crc32c import crc32c
 from nokv.errors import Corruption, NoKVError, PreconditionFailed, UsageError
@@ -23,20 +31,30 @@ from nokv.multiraft.ports import (
 from nokv.multiraft.wire import GroupMessage, decode_messages, encode_messages
 from nokv.pb import raft_pb2, raft_pb2_grpc
 from nokv.raft.types import MessageType
+from nokv.rpc.http2.connection import GIVE_UP_S, Connection
 
 __all__ = ["SnapshotStreams"]
 
 FILE_NAME_BYTES_MAX = 255
+CHUNK_BYTES = 60 << 10
+"""A chunk fits into one HTTP/2 frame. Chunks of 1 MiB cost twice as much, because each copy gets fresh pages."""
+UNFRAMED_SEND_BYTES = 64 << 20
+UNFRAMED_WRITE_BYTES = 4 << 20
 
 
 class SnapshotStreams:
-    """Sends up to `snapshots_max` snapshots at a time. Without a `receiver`, it refuses incoming ones with files."""
+    """Sends and receives snapshots. Without a `receiver`, it refuses incoming ones with files.
+
+    It sends up to `snapshots_max` at a time, and one at a time to each process. A frozen process therefore cannot take
+    all slots, and a failure loses at most one transfer for each receiver.
+    """
 
     def __init__(self, endpoint: Endpoint, deliver: Callable[[int, list[GroupMessage]], None]) -> None:
         self.receiver: SnapshotReceiver | None = None
         self._endpoint = endpoint
         self._deliver = deliver
         self._slots = asyncio.Semaphore(endpoint.options.snapshots_max)
+        self._to_node: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._free_at = 0.0
         """The loop time at which `snapshot_bytes_per_s` allows more data to be sent."""
 
@@ -47,7 +65,7 @@ class SnapshotStreams:
         """Stream the MsgSnap and its files, then call `done` with True if the receiver accepted everything."""
         accepted = False
         try:
-            async with self._slots:
+            async with self._to_node[node_id], self._slots:
                 if node_id in self._endpoint.blocked:
                     raise OSError("peer is blocked")
                 accepted = await self._stream(node_id, message, payload)
@@ -73,23 +91,52 @@ class SnapshotStreams:
             manifest=payload.manifest if payload is not None else b"",
             total_bytes=payload.total_bytes if payload is not None else 0,
         )
+        contents = [(name, memoryview(data)) for name, data in payload.contents()] if payload is not None else []
         async with self._endpoint.open_channel(address) as channel:
             call = raft_pb2_grpc.RaftTransportStub(channel).InstallSnapshot(
                 timeout=self._time_for(header.total_bytes), metadata=self._endpoint.introduction()
             )
             try:
+                await call.wait_for_connection()
+                connection, open_file = channel.live(), payload.open if payload is not None else None
+                if connection is not None and open_file is not None:
+                    header.port = connection.ports()[0]
+                    header.pieces.extend(raft_pb2.SnapshotPiece(file=name, size=len(data)) for name, data in contents)
                 await call.write(raft_pb2.SnapshotChunk(header=header))
-                await self._answer(call)
-                for file, data in payload.chunks() if payload is not None else ():
-                    if len(data) > SNAPSHOT_CHUNK_BYTES_MAX:
-                        raise ValueError(f"snapshot chunk of {len(data)} bytes")
-                    await call.write(raft_pb2.SnapshotChunk(file=file, data=data, crc32c=crc32c(data)))
-                    await self._pace(len(data))
+                if (await self._answer(call)).unframed and header.port:
+                    assert connection is not None and open_file is not None
+                    await self._send_unframed(connection, header, open_file)
+                else:
+                    await self._send_chunks(call, contents)
                 await call.done_writing()
                 await self._answer(call)
             finally:
                 call.cancel()
         return True
+
+    async def _send_chunks(self, call: Any, contents: list[tuple[str, memoryview]]) -> None:
+        for name, content in contents:
+            for at in range(0, len(content) or 1, CHUNK_BYTES):
+                data = bytes(content[at : at + CHUNK_BYTES])
+                await call.write(raft_pb2.SnapshotChunk(file=name, data=data, crc32c=crc32c(data)))
+                await self._pace(len(data))
+
+    async def _send_unframed(
+        self, connection: Connection, header: raft_pb2.SnapshotHeader, open_file: Callable[[str], BinaryIO]
+    ) -> None:
+        step = self._endpoint.options.snapshot_bytes_per_s // 8 or UNFRAMED_SEND_BYTES
+
+        def send(name: str, offset: int, size: int) -> None:
+            with open_file(name) as file:
+                if out.sendfile(file, offset, size) != size:
+                    raise Corruption("a file of the snapshot has become shorter", path=name)
+
+        with _borrowed(connection) as (out, thread):
+            for piece in header.pieces:
+                for at in range(0, piece.size, step):
+                    size = min(step, piece.size - at)
+                    await asyncio.wrap_future(thread.submit(send, piece.file, at, size))
+                    await self._pace(size)
 
     def _time_for(self, size: int) -> float:
         options = self._endpoint.options
@@ -104,30 +151,40 @@ class SnapshotStreams:
             await asyncio.sleep(self._free_at - now)
 
     @staticmethod
-    async def _answer(call: Any) -> None:
+    async def _answer(call: Any) -> raft_pb2.SnapshotAck:
         ack = await call.read()
         if not isinstance(ack, raft_pb2.SnapshotAck):
             raise OSError("the receiver went away")
         if not ack.accepted:
             raise OSError(f"refused: {ack.reason}")
+        return ack
 
     # -- receiving ----------------------------------------------------------------------------------------------------
-    async def serve(self, requests: AsyncIterator[Any], metadata: Any) -> AsyncIterator[Any]:
+    async def serve(self, requests: AsyncIterator[Any], context: Any) -> AsyncGenerator[Any, None]:
         """Serve an InstallSnapshot call. It acknowledges once after the header and once after the last chunk."""
         staging: SnapshotStaging | None = None
         try:
             first = await anext(requests, None)
             if first is None or not first.HasField("header"):
                 raise Corruption("snapshot stream: the first chunk has no header")
-            if reason := self._endpoint.refusal(first.header.from_node, metadata):
+            if reason := self._endpoint.refusal(first.header.from_node, context.invocation_metadata()):
                 raise PreconditionFailed(reason)
             offer = self._offer(first.header)
             if self.receiver is not None:
                 staging = self.receiver.begin(offer)
             elif offer.total_bytes:
                 raise UsageError("this process takes no snapshot files")
-            yield raft_pb2.SnapshotAck(accepted=True)
-            await self._stage(requests, offer, staging)
+            # A proxy, which may read the frames, connects from a port of its own.
+            if staging is not None and 0 < first.header.port == context.connection.ports()[1]:
+                _check_pieces(first.header)
+                with _borrowed(context.connection) as (incoming, thread):
+                    yield raft_pb2.SnapshotAck(accepted=True, unframed=True)
+                    await asyncio.wrap_future(thread.submit(_receive, incoming, first.header, staging))
+                if await anext(requests, None) is not None:
+                    raise Corruption("snapshot stream: a chunk follows the unframed files")
+            else:
+                yield raft_pb2.SnapshotAck(accepted=True)
+                await self._stage(requests, offer, staging)
             if staging is not None:
                 await _verified(staging)
                 staging.finish()
@@ -177,6 +234,40 @@ class SnapshotStreams:
                 staging.write(name, data)
         if total != offer.total_bytes:
             raise Corruption(f"snapshot stream: {total} of {offer.total_bytes} bytes arrived")
+
+
+@contextmanager
+def _borrowed(connection: Connection) -> Iterator[tuple[socket.socket, ThreadPoolExecutor]]:
+    """Yield the connection's socket and a thread for it. The thread has ended on exit, even after a cancellation."""
+    with connection.lend_socket(GIVE_UP_S) as lent, ThreadPoolExecutor(1, "nokv-snapshot") as thread:
+        try:
+            yield lent, thread
+        except BaseException:
+            with suppress(OSError):  # the connection has ended already
+                lent.shutdown(socket.SHUT_RDWR)
+            raise
+
+
+def _receive(incoming: socket.socket, header: raft_pb2.SnapshotHeader, staging: SnapshotStaging) -> None:
+    buffer = memoryview(
+        mmap.mmap(-1, UNFRAMED_WRITE_BYTES, mmap.MAP_PRIVATE)
+    )  # aligned, for writes past the page cache
+    for piece in header.pieces:
+        for at in range(0, piece.size or 1, len(buffer)):
+            rest = data = buffer[: piece.size - at]
+            while rest:
+                if not (received := incoming.recv_into(rest)):
+                    raise ConnectionResetError(f"the sender went away in {piece.file}")
+                rest = rest[received:]
+            staging.write(piece.file, data)
+
+
+def _check_pieces(header: raft_pb2.SnapshotHeader) -> None:
+    for piece in header.pieces:
+        if not _is_base_name(piece.file):
+            raise Corruption(f"snapshot stream: bad file name {piece.file[:80]!r}")
+    if (total := sum(piece.size for piece in header.pieces)) != header.total_bytes:
+        raise Corruption(f"snapshot stream: the files have {total} bytes, not the {header.total_bytes} announced")
 
 
 async def _verified(staging: SnapshotStaging) -> None:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -286,5 +287,6 @@ class _Servicer(raft_pb2_grpc.RaftTransportServicer):
         return await self._transport.serve_step(request_iterator, context, context.invocation_metadata())
 
     async def InstallSnapshot(self, request_iterator: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
-        async for answer in self._snapshots.serve(request_iterator, context.invocation_metadata()):
-            yield answer
+        async with aclosing(self._snapshots.serve(request_iterator, context)) as answers:
+            async for answer in answers:
+                yield answer

@@ -4,7 +4,7 @@ This module exports, stages and verifies snapshots, and publishes each with one 
 (docs/formats/region_snapshot.md). Raft catch-up, expansion and the admin export use the same payload. A crash before
 `publish` leaves only a staging directory, which the next start removes.
 
-`RegionSnapshots` runs on the store's loop. `export_region` and `open_staged` may run on a background thread.
+`RegionSnapshots` runs on the store's loop. `export_region` may run on a background thread.
 """
 
 from __future__ import annotations
@@ -14,17 +14,20 @@ import json
 import logging
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 from nokv._ext.base.crc32c import crc32c
 from nokv.engine.directory.contents import remove_copies
 from nokv.engine.sst.external import CheckedTable, check_table, open_linked, write_external
-from nokv.env import Files, WritableFile
+from nokv.env import Files
+from nokv.env.files import open_to_read
 from nokv.env.ownership import PARTIAL
+from nokv.env.ports import Buffer
 from nokv.errors import Busy, Corruption, PreconditionFailed
-from nokv.multiraft.ports import SNAPSHOT_CHUNK_BYTES_MAX, SnapshotOffer, SnapshotPayload, SnapshotStaging
+from nokv.multiraft.ports import SnapshotOffer, SnapshotPayload, SnapshotStaging
+from nokv.multiraft.snapshot_files import IncomingFiles
 from nokv.mvcc import MVCC_FAMILIES
 from nokv.raft import ConfState, Message, RaftSnapshot, SnapshotMetadata, SnapshotTemporarilyUnavailable
 from nokv.raftstore.kv.collected import collected_key, encode_collected, read_collected
@@ -50,7 +53,6 @@ __all__ = [
     "decode_manifest",
     "encode_manifest",
     "export_region",
-    "verify_staged",
 ]
 
 logger = logging.getLogger("nokv.raftstore")
@@ -60,7 +62,6 @@ MANIFEST_START = b'{\n "format": 1,\n "crc32c": '
 MANIFEST_BYTES_MAX = 4 << 20
 FILES_MAX = 10_000
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,60}\.sst")
-_READ_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,39 +259,6 @@ def write_file(files: Files, path: str, data: bytes) -> None:
         handle.close()
 
 
-def verify_staged(files: Files, directory: str, manifest: SnapshotManifest) -> None:
-    """Raise Corruption unless the directory holds exactly the manifest's files, with their sizes and checksums."""
-    expected = {file.name for file in manifest.files}
-    found = {name for name in files.listdir(directory) if name.endswith(".sst")}
-    if found != expected:
-        raise Corruption(
-            "the staged files are not those of the manifest", path=directory, found=sorted(found ^ expected)
-        )
-    for file in manifest.files:
-        path = os.path.join(directory, file.name)
-        data = memoryview(files.map_file(path)) if file.size else memoryview(b"")
-        if len(data) != file.size:
-            raise Corruption("wrong size of a snapshot file", path=path, expected=file.size, found=len(data))
-        checksum = 0
-        for at in range(0, len(data), _READ_BYTES):
-            checksum = crc32c(data[at : at + _READ_BYTES], checksum)
-        if checksum != file.crc32c:
-            raise Corruption("wrong checksum of a snapshot file", path=path, expected=file.crc32c, found=checksum)
-
-
-def open_staged(files: Files, directory: str, manifest: SnapshotManifest) -> list[CheckedTable]:
-    """Sync and verify the received files, and return their tables. Any thread may call this."""
-    verify_staged(files, directory, manifest)
-    tables = []
-    for file in manifest.files:
-        path = os.path.join(directory, file.name)
-        files.sync_file(path)
-        if file.entries:
-            tables.append(open_linked(files, path, file.crc32c) if file.linked else check_table(files, path))
-    files.sync_dir(directory)
-    return tables
-
-
 class Staging:
     """Receives one snapshot into its own directory. A mistake of the sender raises Corruption."""
 
@@ -299,51 +267,42 @@ class Staging:
         self._manifest = manifest
         self._directory = directory
         self._files = files
-        self._expected = {file.name: file.size for file in manifest.files}
-        self._written: dict[str, int] = {}
-        self._name = ""
-        self._handle: WritableFile | None = None
+        self._expected = {file.name for file in manifest.files}
+        self._incoming = IncomingFiles(files, directory)
         self._tables: list[CheckedTable] | None = None
 
-    def write(self, file: str, data: bytes, /) -> None:
+    def write(self, file: str, data: Buffer, /) -> None:
         if file not in self._expected:
             raise Corruption(f"{file[:80]!r} is not a file of this snapshot")
-        if file != self._name:
-            if file in self._written:
-                raise Corruption(f"the chunks of {file} do not follow each other")
-            self._close_file()
-            self._handle = self._files.create(os.path.join(self._directory, file))
-            self._name, self._written[file] = file, 0
-        self._written[file] += len(data)
-        if self._written[file] > self._expected[file]:
-            raise Corruption(f"{file} has more than its {self._expected[file]} bytes")
-        assert self._handle is not None
-        self._handle.write(data)
+        self._incoming.write(file, data)
 
     def verify(self, done: Callable[[BaseException | None], None], /) -> None:
-        self._close_file()
+        self._incoming.close()
         self._snapshots.prepare(self._open_tables, done)
 
     def finish(self) -> None:
-        self._close_file()
+        self._incoming.close()
         self._snapshots.staged(self._directory, self._manifest, self._open_tables())
 
     def _open_tables(self) -> list[CheckedTable]:
+        """Check and sync the received files, and return their tables. Any thread may call this."""
         if self._tables is None:
-            for name, size in self._expected.items():
-                if size == 0 and name not in self._written:
-                    write_file(self._files, os.path.join(self._directory, name), b"")
-            self._tables = open_staged(self._files, self._directory, self._manifest)
+            files, tables = self._files, []
+            for file in self._manifest.files:
+                path = os.path.join(self._directory, file.name)
+                found, expected = self._incoming.written.get(file.name), (file.size, file.crc32c)
+                if found != expected:
+                    raise Corruption("wrong size or checksum of a file", path=path, expected=expected, found=found)
+                files.sync_file(path)
+                if file.entries:
+                    tables.append(open_linked(files, path, file.crc32c) if file.linked else check_table(files, path))
+            files.sync_dir(self._directory)
+            self._tables = tables
         return self._tables
 
     def abort(self) -> None:
-        self._close_file()
+        self._incoming.close()
         self._snapshots.discard(self._directory)
-
-    def _close_file(self) -> None:
-        handle, self._handle = self._handle, None
-        if handle is not None:
-            handle.close()
 
 
 @dataclass(slots=True)
@@ -367,6 +326,8 @@ class _Staged:
 STAGED_MAX = 8
 EXPORT_TICKS_MAX = 3_000
 """An unused export, or a staged snapshot that Raft did not accept, is deleted after this many ticks."""
+SECOND_LEARNER_TICKS = 3
+"""A region of two replicas waits this long before it is exported, so that one export also serves a second learner."""
 
 
 class RegionSnapshots:
@@ -386,6 +347,7 @@ class RegionSnapshots:
         self._running: dict[int, int] = {}  # region id -> the applied index of the export that is being made
         self._staged: dict[tuple[int, int, int], _Staged] = {}
         self._rewrite: set[int] = set()  # the regions whose next export links no tables
+        self._waited: dict[int, int] = {}  # region id -> the ticks since a snapshot was first asked for
         self._sequence = 0
         self.exports = 0
         self.installs = 0
@@ -412,7 +374,8 @@ class RegionSnapshots:
         ):
             ready.ticks_left = EXPORT_TICKS_MAX
             return ready.snapshot
-        if peer.applier.frozen is None:  # a frozen region sends no snapshot; a lagging replica blocks its merge
+        due = len(peer.region.peers) > 2 or self._waited.setdefault(peer.region_id, 0) >= SECOND_LEARNER_TICKS
+        if due and peer.applier.frozen is None:  # a frozen region sends no snapshot; a lagging replica blocks its merge
             self.start_export(peer)
         raise SnapshotTemporarilyUnavailable
 
@@ -473,20 +436,18 @@ class RegionSnapshots:
         ready.offered.add(message.to)
         ready.sending += 1
         ready.ticks_left = EXPORT_TICKS_MAX
-        directory, manifest, files = ready.directory, ready.manifest, self._files
+        directory, manifest = ready.directory, ready.manifest
+        contents = ((file.name, self._files.map_file(os.path.join(directory, file.name))) for file in manifest.files)
 
-        def chunks() -> Iterator[tuple[str, bytes]]:
-            for file in manifest.files:
-                data = memoryview(files.map_file(os.path.join(directory, file.name))) if file.size else b""
-                for at in range(0, file.size, SNAPSHOT_CHUNK_BYTES_MAX):
-                    yield file.name, bytes(data[at : at + SNAPSHOT_CHUNK_BYTES_MAX])
+        def open_file(name: str) -> BinaryIO:
+            return open_to_read(self._files, os.path.join(directory, name))
 
         def close() -> None:
             ready.sending -= 1
             if ready.sending == 0 and self._ready.get(region_id) is not ready:
                 self._remove_directory(directory)
 
-        return SnapshotPayload(ready.snapshot.data, manifest.total_bytes, chunks, close)
+        return SnapshotPayload(ready.snapshot.data, manifest.total_bytes, lambda: contents, close, open_file)
 
     def _retire(self, region_id: int) -> None:
         """Forget the export. Its files are removed when the last transfer of them ends."""
@@ -626,6 +587,7 @@ class RegionSnapshots:
 
     # -- housekeeping -------------------------------------------------------------------------------------------------
     def tick(self) -> None:
+        self._waited = {region_id: ticks + 1 for region_id, ticks in self._waited.items() if ticks < EXPORT_TICKS_MAX}
         for region_id, ready in list(self._ready.items()):
             ready.ticks_left -= 1
             peer = self._store.router.find(region_id)

@@ -216,7 +216,7 @@ class SimNetwork:
         done: Callable[[bool], None],
     ) -> None:
         # Read the chunks now, while the sender is alive. A real stream would read them over time.
-        chunks = list(payload.chunks()) if payload is not None else []
+        chunks = [(name, bytes(data)) for name, data in payload.contents()] if payload is not None else []
         encoded = encode_messages([message])
         manifest, total = (payload.manifest, payload.total_bytes) if payload is not None else (b"", 0)
         if payload is not None:

@@ -43,7 +43,6 @@ from nokv.raftstore.snapshot import (
     Staging,
     decode_manifest,
     encode_manifest,
-    verify_staged,
 )
 from nokv.raftstore.split.plan import RegionSplit, decode_split, encode_split, is_admin
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
@@ -489,7 +488,7 @@ def streams() -> list[bytes]:
     """Return a stream of chunks, each with a file number, a size and the data."""
     whole = bytearray()
     for n, data in enumerate(CONTENT.values()):
-        for at in range(0, len(data), 100):
+        for at in range(0, len(data) or 1, 100):
             part = data[at : at + 100]
             whole += bytes([n, len(part)]) + part
     return [bytes(whole)]
@@ -524,7 +523,7 @@ def parse_stream(data: memoryview) -> bool:
         assert received.took == 0
         staging.abort()
         raise
-    verify_staged(files, "s", MANIFEST)
+    assert {name: files.read_file(f"s/{name}") for name in files.listdir("s")} == CONTENT
     return received.took == 1
 
 
@@ -538,7 +537,7 @@ def reference_stream(data: bytes) -> bool:
         found[name] = found.get(name, b"") + data[at + 2 : at + 2 + data[at + 1]]
         last = name
         at += 2 + data[at + 1]
-    if {"000002.sst": b"", **found} != CONTENT:
+    if found != CONTENT:
         raise Refused
     return True
 

@@ -8,21 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
 from nokv.engine.directory.contents import remove_copies
 from nokv.env.ownership import PARTIAL
-from nokv.env.ports import Files, WritableFile
-from nokv.env.whole import write_all
+from nokv.env.ports import Buffer, Files
 from nokv.errors import Corruption, Unavailable
 from nokv.etcd.core.commands import decode
 from nokv.etcd.core.machine import APPLIED_ROW, Applied
 from nokv.etcd.member.directory import SHARED_ROWS, Directory
-from nokv.multiraft.ports import SNAPSHOT_CHUNK_BYTES_MAX, SnapshotOffer, SnapshotPayload
+from nokv.multiraft.ports import SnapshotOffer, SnapshotPayload
 from nokv.multiraft.retention import needed_index
+from nokv.multiraft.snapshot_files import IncomingFiles
 from nokv.raft.errors import SnapshotTemporarilyUnavailable
 from nokv.raft.state import MemberState
 from nokv.raft.types import RaftSnapshot, SnapshotMetadata
@@ -43,11 +43,6 @@ class _Export:
     metadata: SnapshotMetadata
     tables: dict[str, memoryview]
 
-    def chunks(self) -> Iterator[tuple[str, bytes]]:
-        for name, table in self.tables.items():
-            for start in range(0, len(table), SNAPSHOT_CHUNK_BYTES_MAX):
-                yield name, bytes(table[start : start + SNAPSHOT_CHUNK_BYTES_MAX])
-
 
 def _paths(files: Files, folder: str) -> list[str]:
     return [f"{folder}/{name}" for name in files.listdir(folder)]
@@ -58,31 +53,24 @@ class _Staging:
         self._files = files
         self._folder = folder
         self._finished = finished
-        self._name = ""
-        self._file: WritableFile | None = None
+        self._incoming = IncomingFiles(files, folder, self._sync)
 
-    def write(self, name: str, data: bytes, /) -> None:
-        if self._file is None or name != self._name:
-            self._end_file()
-            self._name, self._file = name, self._files.create(f"{self._folder}/{name}")
-        write_all(self._file, data)
+    def write(self, name: str, data: Buffer, /) -> None:
+        self._incoming.write(name, data)
 
-    def _end_file(self) -> None:
-        if self._file is not None:
-            self._file.sync()
-            self._file.close()
-            self._file = None
+    def _sync(self, name: str) -> None:
+        self._files.sync_file(f"{self._folder}/{name}")
 
     def verify(self, done: Callable[[BaseException | None], None], /) -> None:
         done(None)  # the tables are verified when they are installed
 
     def finish(self) -> None:
-        self._end_file()
+        self._incoming.close()
+        self._sync(next(reversed(self._incoming.written)))
         self._finished()
 
     def abort(self) -> None:
-        if self._file is not None:
-            self._file.close()
+        self._incoming.close()
         remove_copies(self._files, self._folder)
 
 
@@ -175,7 +163,8 @@ class Snapshots:
         export = self._export
         if export is None or export.metadata.index != metadata.index:
             return None  # The receiver will refuse it, and Raft will ask again.
-        return SnapshotPayload(total_bytes=sum(map(len, export.tables.values())), chunks=export.chunks)
+        tables = export.tables
+        return SnapshotPayload(total_bytes=sum(map(len, tables.values())), contents=tables.items)
 
     # -- receiving ----------------------------------------------------------------------------------------------------
     def begin(self, offer: SnapshotOffer, /) -> _Staging:

@@ -83,6 +83,10 @@ class Call:
         self._stream = stream
         self._metadata = metadata
 
+    @property
+    def connection(self) -> Connection:
+        return self._conn
+
     def invocation_metadata(self) -> Metadata:
         return self._metadata
 

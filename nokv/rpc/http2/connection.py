@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, cast
 
 from nokv.rpc.http2.core import PREFACE, Core
@@ -58,7 +59,7 @@ class Connection(asyncio.Protocol):
         self._silent_checks = 0
         self._overflow = 0
         self._transport: asyncio.Transport | None = None
-        self._receiving = False
+        self._receiving = self._lent = False
         self._room: asyncio.Future[None] | None = None
         self._otherwise = otherwise  # None once the connection is known to be HTTP/2
         self._first = b""
@@ -163,6 +164,8 @@ class Connection(asyncio.Protocol):
         Silence is measured in checks instead of clock time, so that a pause of this process is not blamed on the peer.
         """
         self._checking = None
+        if self._lent:
+            return
         ping_s = self.ping_s if self.core.streams else None
         self._silent_checks = 0 if ping_s is None else self._silent_checks + 1
         if is_unreachable(self._socket):
@@ -241,6 +244,37 @@ class Connection(asyncio.Protocol):
             self._transport.write(data)
             if self._checking is None:
                 self._checking = self._loop.call_later(CHECK_S, self._check)
+
+    def ports(self) -> tuple[int, int]:
+        """Return the TCP ports of this end and of the peer if the socket can be lent, and otherwise (0, 0)."""
+        transport = self._transport
+        if transport is None or transport.get_extra_info("ssl_object") is not None or len(self.core.streams) != 1:
+            return 0, 0
+        here, there = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
+        return (here[1], there[1]) if isinstance(here, tuple) and isinstance(there, tuple) else (0, 0)
+
+    @contextlib.contextmanager
+    def lend_socket(self, timeout_s: float) -> Iterator[socket.socket]:
+        """Stop reading and pinging, and yield a socket on which a thread may send or receive bytes without framing.
+
+        Both ends must agree on where these bytes begin and end. An exception aborts the connection, so that the rest of
+        them is never taken for frames.
+        """
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            raise ConnectionResetError("the connection was closed")
+        transport.pause_reading()
+        self._lent = True
+        try:
+            with socket.socket(fileno=os.dup(self._socket.fileno())) as lent:
+                lent.settimeout(timeout_s)
+                yield lent
+        except BaseException:
+            self.abort()
+            raise
+        self._lent = False
+        if not transport.is_closing():
+            transport.resume_reading()
 
     async def close(self) -> None:
         """Close the connection and wait until it is gone. Buffered data is sent if the peer accepts it promptly."""

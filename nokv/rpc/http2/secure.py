@@ -143,4 +143,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._socket.set_write_buffer_limits(high, low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        if name == "ssl_object":
+            return self._tls
         return self._tls.getpeercert() if name == "peercert" else self._socket.get_extra_info(name, default)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import errno
 import json
 import os
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,9 +19,11 @@ import grpc.aio
 import pytest
 
 from nokv._ext.base.crc32c import crc32c
+from nokv.env.files import OsFiles
 from nokv.errors import Busy, UsageError
 from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX, TransportOptions
 from nokv.multiraft.ports import SnapshotOffer, SnapshotPayload
+from nokv.multiraft.snapshot_files import IncomingFiles
 from nokv.multiraft.transport import RaftTransport
 from nokv.multiraft.wire import GroupMessage, encode_messages
 from nokv.pb import raft_pb2, raft_pb2_grpc
@@ -311,6 +315,11 @@ async def test_tls_carries_and_plaintext_is_refused(tmp_path: Path) -> None:
     plain.transport.send(2, [append(2)])
     await plain.sink.until(lambda: len(plain.sink.lost) == 1)
     assert len(two.sink.received) == 1
+    staging = OnDisk(tmp_path / "in")
+    two.transport.attach(two.sink, staging)
+    assert await ship(one, snap(), on_disk(tmp_path))
+    staging.incoming.close()
+    assert staging.threads == {threading.current_thread()}  # unframed files would bypass TLS
     for process in (one, plain, two):
         await process.stop()
 
@@ -330,7 +339,7 @@ class Staging:
         return self
 
     def write(self, file: str, data: bytes) -> None:
-        self.files[file] = self.files.get(file, b"") + data
+        self.files[file] = self.files.get(file, b"") + bytes(data)
 
     def verify(self, done) -> None:
         done(None)
@@ -473,6 +482,117 @@ async def test_snapshot_stream_that_breaks_is_cleaned_up() -> None:
             call.cancel()
         await asyncio.wait_for(aborted.wait(), 10)
         assert two.sink.received == []
+
+
+def on_disk(folder: Path) -> SnapshotPayload:
+    """Return FILES as a payload that may be sent unframed."""
+    for name, data in FILES.items():
+        (folder / name).write_bytes(data)
+    return SnapshotPayload(
+        b"", sum(map(len, FILES.values())), FILES.items, open=lambda name: (folder / name).open("rb")
+    )
+
+
+class OnDisk(Staging):
+    """Writes real files, and notes the threads that do so."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__()
+        folder.mkdir()
+        self.incoming, self.threads = IncomingFiles(OsFiles(), str(folder)), set()
+
+    def write(self, file: str, data: bytes) -> None:
+        assert self.state == "open"
+        self.threads.add(threading.current_thread())
+        self.incoming.write(file, data)
+
+
+@asynccontextmanager
+async def proxy(address: str) -> AsyncIterator[str]:
+    async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):
+            while data := await reader.read(1 << 16):
+                writer.write(data)
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        far_reader, far_writer = await asyncio.open_connection(*address.rsplit(":", 1))
+        await asyncio.gather(pump(reader, far_writer), pump(far_reader, writer))
+
+    async with await asyncio.start_server(relay, "127.0.0.1", 0) as server:
+        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+
+@pytest.mark.parametrize("way", ["direct", "limited", "proxy"])
+async def test_files_go_unframed_and_off_the_loop_unless_a_proxy_is_in_between(tmp_path: Path, way: str) -> None:
+    options = replace(FAST, snapshot_bytes_per_s=16_000_000 if way == "limited" else 0)
+    async with processes(options=options) as (one, two), proxy(two.addresses[2]) as relayed:
+        staging = OnDisk(tmp_path / "in")
+        two.transport.attach(two.sink, staging)
+        if way == "proxy":
+            one.transport.set_peer(2, relayed)
+        began = asyncio.get_running_loop().time()
+        assert await ship(one, snap(), on_disk(tmp_path))
+        assert way != "limited" or asyncio.get_running_loop().time() - began >= 3 / 16
+        staging.incoming.close()
+        assert {file.name: file.read_bytes() for file in (tmp_path / "in").iterdir()} == FILES
+        assert staging.incoming.written == {name: (len(data), crc32c(data)) for name, data in FILES.items()}
+        assert (threading.current_thread() in staging.threads) == (way == "proxy")
+        assert staging.state == "finished" and two.sink.received == [(1, (7, snap()))]
+
+
+@pytest.mark.parametrize("case", ["full disk", "short file", "name", "total", "sender stops", "receiver stops"])
+async def test_an_unframed_snapshot_that_fails_ends_its_threads_and_is_not_delivered(tmp_path: Path, case: str) -> None:
+    async with processes() as (one, two):
+        staging, files, loop = OnDisk(tmp_path / "in"), on_disk(tmp_path), asyncio.get_running_loop()
+        aborted, opened, go_on = asyncio.Event(), asyncio.Event(), threading.Event()
+        staging.abort = aborted.set
+        two.transport.attach(two.sink, staging)
+
+        def no_space(file: str, data: bytes) -> None:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+        def open_slowly(name: str):
+            loop.call_soon_threadsafe(opened.set)
+            assert go_on.wait(20)
+            return (tmp_path / name).open("rb")
+
+        if case == "full disk":
+            staging.write = no_space
+        elif case == "short file":
+            os.truncate(tmp_path / "000001.sst", 1000)
+        elif case == "name":
+            files.contents = lambda: [("../a", bytes(files.total_bytes))]
+        elif case == "total":
+            files.total_bytes -= 1
+        else:
+            files.open = open_slowly
+        shipping = asyncio.ensure_future(ship(one, snap(), files))
+        if case.endswith("stops"):
+            await opened.wait()
+            if case == "receiver stops":
+                await two.server.stop(None)
+            loop.call_soon(go_on.set)
+        if case == "sender stops":
+            os.truncate(tmp_path / "manifest", 0)  # so that the thread cannot finish before it is stopped
+            await one.transport.close()
+            shipping.cancel()
+        else:
+            assert await shipping is False
+        await asyncio.wait_for(aborted.wait(), 10)
+        staging.incoming.close()
+        assert two.sink.received == []
+        assert not [thread for thread in threading.enumerate() if thread.name.startswith("nokv-snapshot")]
+        assert case != "full disk" or "No space" in two.transport.stats()["last_failure"]
+
+
+async def test_a_process_gets_one_snapshot_at_a_time() -> None:
+    async with processes() as (one, two):
+        staging, events = Staging(), []
+        staging.begin = lambda offer: events.append("begin") or staging
+        staging.finish = lambda: events.append("finish")
+        two.transport.attach(two.sink, staging)
+        assert all(await asyncio.gather(ship(one, snap(), payload()), ship(one, snap(), payload())))
+        assert events == ["begin", "finish"] * 2
 
 
 def test_options_are_checked() -> None:

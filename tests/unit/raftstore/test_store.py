@@ -21,7 +21,7 @@ from nokv.errors import (
 )
 from nokv.raftstore.peer import StorePeer
 from nokv.raftstore.router import Router
-from nokv.region import Peer, Region, RegionEpoch, RegionState
+from nokv.region import Peer, PeerRole, Region, RegionEpoch, RegionState
 from tests.unit.raftstore.sim import Sim
 
 PLAIN = {b"key-%04d" % i: b"value-%d" % i for i in range(300)}
@@ -339,6 +339,18 @@ def test_a_replica_that_just_came_outlives_a_restart(sim: Sim) -> None:
         store.restart()
         assert not len(store.store.lost)
     assert sim.get([b"k"]) == [b"old"]
+
+
+def test_one_export_serves_two_learners_that_are_added_in_turn(sim: Sim) -> None:
+    source, targets = sim.seed(PLAIN), [sim.empty(2), sim.empty(3)]
+    for number, target in enumerate(targets, 2):
+        peer = Peer(100 * number + 1, number, PeerRole.LEARNER)
+        target.store.uninitialized.prepare_target(source.peer().region, peer, {1: "store-1"})
+        sim.add_learner(peer, f"store-{number}")
+        sim.loop.run_for(0.1)
+    sim.loop.run_until(lambda: all(target.hosts() for target in targets))
+    assert source.store.snapshots.exports == 1
+    assert [target.digest() for target in targets] == [source.digest()] * 2
 
 
 def test_a_new_replica_gets_tables_as_they_are_unless_its_store_has_had_the_range(sim: Sim) -> None:
