@@ -25,7 +25,7 @@ from nokv.metaroot.machine import RootMachine
 from nokv.metaroot.membership.node import MemberNode
 from nokv.metaroot.node import RootNode
 from nokv.metaroot.service import RootService
-from nokv.metaroot.wire import decode_checkpoint, encode_checkpoint
+from nokv.metaroot.wire import Checkpoint, decode_checkpoint, encode_checkpoint
 from nokv.multiraft.endpoint import TransportOptions, timeout_scale
 from nokv.multiraft.host import MultiRaftHost, exit_process
 from nokv.multiraft.membership.decide import NO_FLOOR, Floor, LocalMember, node_of
@@ -149,16 +149,6 @@ class ServerPorts:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class _NewestCheckpoint:
-    """The newest checkpoint."""
-
-    index: int
-    term: int
-    data: bytes
-    membership: ConfState
-
-
 class _Group:
     """RaftGroup over a MultiRaftHost."""
 
@@ -182,6 +172,9 @@ class _Group:
 class RootServer:
     """A meta-root server. Call `start` and `stop` once each, on the event loop that serves it."""
 
+    _raftlog: RaftLog
+    _checkpoints: CheckpointFiles
+
     def __init__(self, config: RootConfig, *, ports: ServerPorts | None = None, listen: bool = True) -> None:
         """If `listen` is false, no port is opened and the caller serves `service`, as a standalone coordinator does."""
         config.validate()
@@ -192,12 +185,10 @@ class RootServer:
         self.damage: list[Corruption] = []
         self._ports = ports if ports is not None else ServerPorts()
         self._db: Any = None
-        self._raftlog: RaftLog | None = None
         self._host: MultiRaftHost | None = None
         self._transport: RaftTransport | None = None
         self._server: Any = None
         self.service: RootService | None = None
-        self._checkpoints: CheckpointFiles | None = None
         self._checkpoint_task: asyncio.Task[None] | None = None
         self.member: MemberNode | None = None
         self.driver = MembershipDriver(
@@ -208,7 +199,8 @@ class RootServer:
         self.refused = asyncio.Event()
         self._membership: asyncio.Task[None] | None = None
         self._voters_at_end: tuple[int, ...] = ()
-        self._newest: _NewestCheckpoint | None = None
+        self._newest: SnapshotMetadata | None = None  # describes the newest checkpoint
+        self._newest_data = b""
         self._cut_again: asyncio.TimerHandle | None = None
 
     # -- start and stop ------------------------------------------------------------------------------------------------
@@ -301,7 +293,6 @@ class RootServer:
         self.member.lost(error)
 
     def local_member(self) -> LocalMember:
-        assert self._raftlog is not None
         about = self.driver.identity()
         if not self._raftlog.has_group(ROOT_GROUP_ID):
             return about
@@ -318,8 +309,7 @@ class RootServer:
         return sorted({node_of(peer_id) for peer_id in voters or self.node.configured} - {self.config.node_id})
 
     def discard_log(self) -> None:
-        assert self._host is not None and self._raftlog is not None and self._checkpoints is not None
-        assert self.node is not None
+        assert self._host is not None and self.node is not None
         self._host.remove_group(ROOT_GROUP_ID)
         self.node.group = None
         self._checkpoints.set_aside()
@@ -329,7 +319,7 @@ class RootServer:
         self._newest, self._voters_at_end = None, ()
 
     def begin(self, peer_id: int, *, founders: Sequence[int] = (), floor: Floor = NO_FLOOR) -> None:
-        assert self._host is not None and self._raftlog is not None and self.node is not None
+        assert self._host is not None and self.node is not None
         config, node = self.config, self.node
         group = self._raftlog.group(ROOT_GROUP_ID)
         if not self._raftlog.has_group(ROOT_GROUP_ID):
@@ -386,7 +376,6 @@ class RootServer:
 
     def _recover(self, raftlog: RaftLog, node: RootNode) -> None:
         """Load the newest valid checkpoint and the log after it. Raises Corruption if there is a gap between them."""
-        assert self._checkpoints is not None
         config, driver = self.config, self.driver
         whole = raftlog.has_group(ROOT_GROUP_ID)
         if not driver.load():  # The directory is new, or from release 0.1.0.
@@ -405,9 +394,7 @@ class RootServer:
         self._check_options(node)
         if restored.found is not None:
             found = restored.found.checkpoint
-            self._newest = _NewestCheckpoint(
-                found.index, found.term, restored.found.data, found.membership or ConfState()
-            )
+            self._note_checkpoint(found, restored.found.data, found.membership or ConfState())
         self._ports.cluster.learn(node.machine.state.cluster_id)
 
     def _check_options(self, node: RootNode) -> None:
@@ -443,19 +430,21 @@ class RootServer:
         """Return a snapshot for a follower whose next entry has been compacted."""
         if self._newest is None or self.node is None:
             raise SnapshotTemporarilyUnavailable
-        newest = self._newest
-        members = newest.membership if newest.membership.voters else self.node.membership
-        return RaftSnapshot(SnapshotMetadata(newest.index, newest.term, members), newest.data)
+        members = self._newest.conf_state if self._newest.conf_state.voters else self.node.membership
+        return RaftSnapshot(replace(self._newest, conf_state=members), self._newest_data)
+
+    def _note_checkpoint(self, checkpoint: Checkpoint, data: bytes, members: ConfState) -> None:
+        self._newest, self._newest_data = SnapshotMetadata(checkpoint.index, checkpoint.term, members), data
 
     def _install(self, snapshot: RaftSnapshot) -> None:
         """Install the leader's snapshot, making it durable before the log drops the entries that it replaces."""
-        assert self.node is not None and self._checkpoints is not None
+        assert self.node is not None
         checkpoint = decode_checkpoint(snapshot.data, "root snapshot")
         if checkpoint.index != snapshot.metadata.index:
             raise Corruption("the index differs from the announced one", path="root snapshot", found=checkpoint.index)
         self._checkpoints.write(checkpoint.index, snapshot.data, installed=True)
         self.node.machine.restore(checkpoint)
-        self._newest = _NewestCheckpoint(checkpoint.index, checkpoint.term, snapshot.data, snapshot.metadata.conf_state)
+        self._note_checkpoint(checkpoint, snapshot.data, snapshot.metadata.conf_state)
 
     def _maybe_checkpoint(self) -> None:
         if self.node is None or self._checkpoint_task is not None:
@@ -463,12 +452,12 @@ class RootServer:
         newest = self._newest.index if self._newest is not None else INITIAL_INDEX
         members = self.node.membership
         # A learner can only install a snapshot whose membership includes it.
-        wanted = bool(members.learners) and (self._newest is None or self._newest.membership != members)
+        wanted = bool(members.learners) and (self._newest is None or self._newest.conf_state != members)
         if wanted or self.node.machine.applied_index >= newest + self.config.checkpoint_every:
             self._checkpoint_task = asyncio.get_running_loop().create_task(self._checkpoint())
 
     async def _checkpoint(self) -> None:
-        assert self.node is not None and self._checkpoints is not None and self._raftlog is not None
+        assert self.node is not None
         try:
             checkpoint = self.node.machine.checkpoint()
             checkpoint.membership = members = self.node.membership
@@ -476,7 +465,7 @@ class RootServer:
             if self._newest is not None and self._newest.index >= checkpoint.index:
                 return  # a snapshot was installed meanwhile
             await asyncio.to_thread(self._checkpoints.write, checkpoint.index, data)
-            self._newest = _NewestCheckpoint(checkpoint.index, checkpoint.term, data, members)
+            self._note_checkpoint(checkpoint, data, members)
             self._cut_log()
         except OSError:
             log.exception("checkpoint failed; the log is unchanged, and the checkpoint will be retried")
@@ -485,7 +474,6 @@ class RootServer:
 
     def _cut_log(self) -> None:
         """Truncate the log as far as the checkpoints allow, except for the entries that a member needs to catch up."""
-        assert self._raftlog is not None and self._checkpoints is not None
         if self._cut_again is not None:
             self._cut_again.cancel()
         if self._host is None or self._newest is None or not self._host.has_group(ROOT_GROUP_ID):
@@ -495,7 +483,7 @@ class RootServer:
         if needed is not None and 0 < index - needed <= HELD_CHECKPOINTS_MAX * self.config.checkpoint_every:
             index, self._cut_again = needed, asyncio.get_running_loop().call_later(CUT_AGAIN_S, self._cut_log)
         try:
-            group.compact(index, self._newest.membership)
+            group.compact(index, self._newest.conf_state)
         except (OSError, ReadOnly) as error:
             log.warning("the log cannot be truncated: %s", error)
 
