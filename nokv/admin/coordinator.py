@@ -107,7 +107,7 @@ class CoordinatorCalls:
         self.timestamp_fence = 0
         self.addresses: Mapping[int, str] = {}
         self.views: dict[str, str] = {}
-        self._membership_epoch = 0
+        self._membership_epoch, self._holder_view = 0, ""
         self._standbys, self._missed_holder = 0, False
         self._timeout_s = timeout_s
         self._coordinators = dispatcher
@@ -152,6 +152,9 @@ class CoordinatorCalls:
             self._membership_epoch = newest.membership_epoch
         holder = max(answers, key=lambda answer: answer.timestamp)
         self.timestamp_fence, self._missed_holder = holder.timestamp_fence, not holder.timestamp
+        if holder.timestamp and holder.view != self._holder_view:
+            # Ask for the addresses again, because a recovered log may have gone back to an earlier epoch.
+            self._membership_epoch, self._holder_view = 0, holder.view
         return holder.timestamp, operations
 
     async def store_identity(self, store_id: int) -> StoreRecord:

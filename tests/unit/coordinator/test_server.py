@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -490,3 +490,25 @@ def test_view_is_pure() -> None:
     route = view.route_by_key(b"k")
     assert route is not None and route.leader == away and route.stores == (Store(1, "a:1"),)
     assert issubclass(NotLeaseHolder, NoKVError)
+
+
+async def test_a_store_learns_addresses_from_a_log_that_has_gone_back(tmp_path) -> None:
+    report = StoreReport(Store(1, "127.0.0.1:20001"))
+    async with Roots(tmp_path, 1) as roots, Coordinators(roots, 1) as coordinators:
+        client = coordinators.client()
+
+        async def beat_until_timestamps(count):
+            while count:
+                await coordinators.holder()
+                with suppress(Unavailable):  # The client has not reconnected yet.
+                    count -= bool((await client.store_heartbeat(report))[0])
+
+        await client.put_store(Store(2, "127.0.0.1:20002"))
+        await beat_until_timestamps(2)
+        client._membership_epoch += 10  # as if a recovery had lost this many changes
+        await coordinators.close()
+        await coordinators.start("c1")
+        await client.put_store(Store(2, "127.0.0.1:20012"))
+        await beat_until_timestamps(2)
+        assert client.addresses[2] == "127.0.0.1:20012"
+        await client.close()
