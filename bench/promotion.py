@@ -1,8 +1,7 @@
 """Measure the promotion of a large directory to three replicas: python -m bench.promotion --megabytes 10000
 
 The directory is filled with random keys and values. While `expand` runs, a client overwrites and deletes promoted keys,
-and halfway the leader is killed. The stages and figures go to summary.json, with the time of `cp -r` and `sync`, and
-that of two synced copies through plain sockets.
+and halfway the leader is killed. The stages and figures go to summary.json, with the time of `cp -r` and `sync`.
 """
 
 from __future__ import annotations
@@ -13,13 +12,11 @@ import os
 import random
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -72,33 +69,6 @@ def copy_seconds(path: Path) -> dict[str, float]:
     found = {"cp_s": round(copied - began, 1), "cp_and_sync_s": round(time.monotonic() - began, 1)}
     shutil.rmtree(copy)
     return found
-
-
-def socket_seconds(path: Path) -> float:
-    """Return the time for two synced copies over loopback at once, with `sendfile` and without checksums."""
-    sources = [file for file in path.rglob("*") if file.is_file()]
-
-    def send(address: tuple[str, int]) -> None:
-        with socket.create_connection(address) as out:
-            for source in sources:
-                with source.open("rb") as file:
-                    out.sendfile(file)
-
-    def copy(target: Path) -> None:
-        buffer = memoryview(bytearray(256 << 10))
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            sending = threads.submit(send, server.getsockname())
-            with server.accept()[0] as incoming, target.open("wb") as file:
-                while size := incoming.recv_into(buffer):
-                    file.write(buffer[:size])
-                file.flush()
-                os.fsync(file.fileno())
-        sending.result()
-
-    with tempfile.TemporaryDirectory(dir=path.parent) as folder, ThreadPoolExecutor(4) as threads:
-        began = time.monotonic()
-        list(threads.map(copy, [Path(folder) / "1", Path(folder) / "2"]))
-        return round(time.monotonic() - began, 1)
 
 
 @contextmanager
@@ -176,7 +146,7 @@ def main() -> None:
         with summary.stage("fill", f"{keys:,} keys"):
             fill(path, keys)
         data_bytes = disk_bytes(path)
-        summary.facts.update(data_bytes=data_bytes, **copy_seconds(path), two_socket_copies_s=socket_seconds(path))
+        summary.facts.update(data_bytes=data_bytes, **copy_seconds(path))
         job = MigrationRun(path, Path(folder) / "cluster", summary, waiter=Waiter(120.0, 0.02))
         job.part_bytes = options.part_size << 20
         try:

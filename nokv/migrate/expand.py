@@ -7,6 +7,7 @@ no harm, because the quorum never depended on it. A large promoted directory goe
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -30,6 +31,10 @@ __all__ = ["ExpandResult", "expand"]
 _T = TypeVar("_T")
 
 Say = Callable[[str], None]
+
+
+def _silent(_line: str) -> None:
+    pass
 
 
 @dataclass(slots=True)
@@ -58,7 +63,7 @@ def expand(
     waiter: Waiter | None = None,
     log: RolloutLog | None = None,
     resolve: Callable[[int], str] | None = None,
-    say: Say = lambda _line: None,
+    say: Say = _silent,
     tls: Tls | None = None,
     dry_run: bool = False,
     part_bytes: int = PART_BYTES,
@@ -173,27 +178,31 @@ def _replicate_parts(
 ) -> None:
     """Give one part after the other to all targets, and report the progress.
 
-    While a part is on its way, the next one is exported, and the one after it is split off.
+    While a part is on its way, the next one is exported.
     """
     began = waiter.monotonic()
-    begun: dict[int, tuple[int, Callable[[], str]]] = {}  # the size and the second half of the work, by region
-    part = parts.next(say, begun)
-    while part is not None or begun:
-        if part is not None:
-            finish = _begin(parts.address, part.region_id, targets_in(part, targets), waiter, lambda _line: None, tls)
-            begun[part.region_id] = parts.size(part), finish
-            if not waiter.wait_s:
-                result.parts, result.bytes = 1, parts.size(part)
-                return
-            part = parts.next(say, begun)
-        if part is None or len(begun) > 1:
-            region_id = next(iter(begun))
-            size, finish = begun.pop(region_id)
-            finish()
-            result.parts, result.bytes = result.parts + 1, result.bytes + size
-            so_far = progress(result.bytes, result.bytes + parts.bytes_left(), waiter.monotonic() - began)
-            say(f"part {result.parts}, region {region_id}: {so_far}")
-            part = part or parts.next(say, begun)
+    begun: deque[tuple[Region, Callable[[], str]]] = deque()
+
+    def finish_oldest() -> None:
+        part, finish = begun.popleft()
+        finish()
+        result.parts, result.bytes = result.parts + 1, result.bytes + parts.size(part)
+        so_far = progress(result.bytes, result.bytes + parts.bytes_left(), waiter.monotonic() - began)
+        say(f"part {result.parts}, region {part.region_id}: {so_far}")
+
+    while not parts.is_finished():  # more than once only if an operator splits a part meanwhile
+        with parts.in_order(say) as coming:
+            for part in coming:
+                begun.append(
+                    (part, _begin(parts.address, part.region_id, targets_in(part, targets), waiter, _silent, tls))
+                )
+                if not waiter.wait_s:
+                    result.parts, result.bytes = 1, parts.size(part)
+                    return
+                if len(begun) > 1:
+                    finish_oldest()
+        while begun:
+            finish_oldest()
 
 
 def _effect(region: Region, target: Target) -> str:

@@ -7,7 +7,11 @@ what is done. A leader sends one snapshot at a time to each target, so an interr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 
 from nokv.admin.blocking import AdminClient
@@ -21,6 +25,7 @@ from nokv.rpc.tls import Tls
 __all__ = ["PART_BYTES", "Parts", "progress", "targets_in"]
 
 PART_BYTES = 256 << 20
+PARTS_AHEAD = 6
 GROWN_REPLICAS = 3
 """A region with this many replicas besides the targets is no longer being promoted, and is expanded alone."""
 
@@ -39,6 +44,7 @@ class Parts:
         self._part_bytes = part_bytes
         self._waiter = waiter
         self._tls = tls
+        self._refreshing = threading.Lock()  # so that an older list never replaces a newer one
         self._sizes: dict[tuple[int, int], int] = {}  # by region id and the version of its range
 
     @classmethod
@@ -63,14 +69,35 @@ class Parts:
         self._refresh()
         return sum(map(self.size, self._unfinished(self._targets)))
 
-    def next(self, say: Callable[[str], None], begun: Container[int]) -> Region | None:
-        """Return the next part besides the `begun` regions, after splitting it off if necessary, or None."""
-        while unfinished := [part for part in self._unfinished(self._targets) if part.region_id not in begun]:
-            part = unfinished[-1]
-            if self.size(part) <= self._part_bytes or not self._halve(part, say):
-                return part
-            self._refresh()
-        return None
+    @contextmanager
+    def in_order(self, say: Callable[[str], None]) -> Iterator[Iterator[Region]]:
+        """Yield an iterator over the unfinished parts. A thread splits off up to PARTS_AHEAD before they are needed."""
+        taken: set[int] = set()
+
+        def split_off() -> Region | None:
+            while unfinished := [part for part in self._unfinished(self._targets) if part.region_id not in taken]:
+                part = unfinished[-1]
+                if self.size(part) <= self._part_bytes or not self._halve(part, say):
+                    taken.add(part.region_id)
+                    return part
+                self._refresh()
+            return None
+
+        def ahead() -> Iterator[Region]:
+            coming = deque(thread.submit(split_off) for _ in range(PARTS_AHEAD if self._waiter.wait_s else 1))
+            while (part := coming.popleft().result()) is not None:
+                # A coordinator may have changed its members meanwhile.
+                yield from [region for region in self.regions if region.region_id == part.region_id]
+                coming.append(thread.submit(split_off))
+
+        thread = ThreadPoolExecutor(1, "nokv-split")
+        try:
+            yield ahead()
+        finally:
+            thread.shutdown(cancel_futures=True)
+
+    def is_finished(self) -> bool:
+        return not self._unfinished(self._targets)
 
     def _halve(self, part: Region, say: Callable[[str], None]) -> bool:
         def split(leader: AdminClient, status: RegionStatus) -> None:
@@ -105,7 +132,8 @@ class Parts:
             self.regions = sorted(found, key=lambda region: region.start_key)
             return ""
 
-        self._waiter.until(ask)
+        with self._refreshing:
+            self._waiter.until(ask)
 
 
 def targets_in(part: Region, targets: Sequence[Target]) -> list[Target]:

@@ -35,6 +35,7 @@ from nokv.raftstore.kv.undated import Spans, joined
 from nokv.raftstore.kv.views import promoted_families, promoted_record, region_ranges
 from nokv.raftstore.localmeta import ApplyState, counts_versions, versions_record
 from nokv.raftstore.merge.plan import Frozen, decode_frozen, encode_frozen, gone
+from nokv.raftstore.split.sizes import region_size
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
 
 if TYPE_CHECKING:
@@ -326,8 +327,8 @@ class _Staged:
 STAGED_MAX = 8
 EXPORT_TICKS_MAX = 3_000
 """An unused export, or a staged snapshot that Raft did not accept, is deleted after this many ticks."""
-SECOND_LEARNER_TICKS = 3
-"""A region of two replicas waits this long before it is exported, so that one export also serves a second learner."""
+SECOND_LEARNER_TICKS, SECOND_LEARNER_BYTES = 8, 32 << 20
+"""A larger region of two replicas waits this many ticks, so that one export also serves a second learner."""
 
 
 class RegionSnapshots:
@@ -374,7 +375,8 @@ class RegionSnapshots:
         ):
             ready.ticks_left = EXPORT_TICKS_MAX
             return ready.snapshot
-        due = len(peer.region.peers) > 2 or self._waited.setdefault(peer.region_id, 0) >= SECOND_LEARNER_TICKS
+        waits = len(peer.region.peers) == 2 and self._waited.setdefault(peer.region_id, 0) < SECOND_LEARNER_TICKS
+        due = not waits or region_size(self._store.db, peer.region).used_bytes < SECOND_LEARNER_BYTES
         if due and peer.applier.frozen is None:  # a frozen region sends no snapshot; a lagging replica blocks its merge
             self.start_export(peer)
         raise SnapshotTemporarilyUnavailable

@@ -341,13 +341,14 @@ def test_a_replica_that_just_came_outlives_a_restart(sim: Sim) -> None:
     assert sim.get([b"k"]) == [b"old"]
 
 
-def test_one_export_serves_two_learners_that_are_added_in_turn(sim: Sim) -> None:
+def test_one_export_serves_two_learners_that_are_added_in_turn(sim: Sim, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nokv.raftstore.snapshot.SECOND_LEARNER_BYTES", 0)
     source, targets = sim.seed(PLAIN), [sim.empty(2), sim.empty(3)]
     for number, target in enumerate(targets, 2):
         peer = Peer(100 * number + 1, number, PeerRole.LEARNER)
         target.store.uninitialized.prepare_target(source.peer().region, peer, {1: "store-1"})
         sim.add_learner(peer, f"store-{number}")
-        sim.loop.run_for(0.1)
+        sim.loop.run_for(0.4)
     sim.loop.run_until(lambda: all(target.hosts() for target in targets))
     assert source.store.snapshots.exports == 1
     assert [target.digest() for target in targets] == [source.digest()] * 2
