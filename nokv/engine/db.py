@@ -250,6 +250,10 @@ class DB(Core, DirectoryMapping):
         background.compactor.submit_idle(self)
         background.versions.remove_obsolete()
 
+    def _nears_stall(self) -> bool:
+        """Return True if writes are about to wait for a flush or a compaction. An event loop should hold them back."""
+        return self._background is not None and not self._state and self._background.writer.nears_stall(self)
+
     def _enable_table_format(self) -> None:
         """Let a directory of a cluster write table format 3, which releases up to 0.2.0 cannot read.
 

@@ -28,6 +28,7 @@ from nokv.engine.options import DURABILITY_INTERVAL, DURABILITY_SYNC, EngineOpti
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.engine.wal.log import NEVER
+from nokv.engine.write.pause_policy import OVERSHOOT
 from nokv.engine.write.syncer import IntervalSyncer, sync_interval
 from nokv.engine.write.throttle import Pacer
 from nokv.env.ports import Executor
@@ -208,6 +209,16 @@ class Writer(WritePort):
         self._pacer.begin(store)
         self._flusher.submit(store)
 
+    def nears_stall(self, store: WritableStore) -> bool:
+        """Return True if a few more writes would make `replace_memtable` wait. This takes no lock."""
+        used, capacity = store._view.mem.used_bytes, self._options.write_buffer_bytes
+        margin = capacity // (2 * OVERSHOOT)
+        if used < capacity - margin or self._access.last_error is not None:  # the writer should get that error
+            return False
+        if self._compactor.load.tables_for_writers >= self._options.l0_files_slow:
+            return True
+        return used >= capacity + margin and self._pacer.backlog_is_full(store)
+
     def _stall(self, awaited: str) -> None:
         self.waits += 1
         self._access.warnings.warn("writes are stalled", f"they wait for {awaited}")
@@ -231,6 +242,8 @@ class Writer(WritePort):
 
     def flush(self, store: WritableStore) -> None:
         """Write all that is in memory to tables. The caller holds the write lock, or lets others write meanwhile."""
+        if self._pacer.backlog_is_full(store):  # Waiting for that flush with the write lock would stop all writers.
+            self._flusher.executor.drain()
         with self._access.write:
             self._access.check_writable(store)
             if len(store._view.mem) and not self._queue_deletes(store):

@@ -6,6 +6,7 @@ import threading
 from random import Random
 
 import nokv
+from nokv.engine.access import is_held
 from nokv.env.files import OsFiles
 from nokv.testing.executor import StepExecutor
 from tests.support.waiting import until
@@ -21,6 +22,22 @@ def test_a_writer_waits_for_level_0_and_not_for_the_levels_below(tmp_path):
         assert db.stats()["compaction"]["count"] == 1
         executor.run_all()
         assert db.stats()["compaction"]["count"] > 10
+
+
+def test_a_flush_waits_for_the_one_before_it_without_stopping_writers(tmp_path, monkeypatch):
+    with nokv.open(tmp_path, executor=StepExecutor(), write_buffer_bytes=1 << 16) as db:
+        background, locked = db._writable(), []
+        while not db._view.immutables:
+            db.put(b"%d" % db.sequence, bytes(1000))
+        write = background.flusher._write
+
+        def observed_write(*arguments):
+            locked.append(is_held(background.access.write))
+            write(*arguments)
+
+        monkeypatch.setattr(background.flusher, "_write", observed_write)
+        db.flush()
+        assert locked == [False, False]
 
 
 def test_a_program_that_never_fills_a_memtable_does_not_pile_up_tables(tmp_path):
