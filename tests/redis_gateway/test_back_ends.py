@@ -275,6 +275,14 @@ def test_counters_and_places_get_the_answers_of_redis(ports):
         assert ours("GET p")[16:] == theirs("GET p")[16:]
 
 
+@pytest.mark.parametrize("size", [0, 1, 5, 1500, 2500])
+def test_a_sparse_counter_has_the_bytes_that_it_has_in_redis(ports, size):
+    requests = [["PFADD", "p"], *(["PFADD", "p", *range(at, at + 1 + at % 3)] for at in range(size)), ["PFADD", "p"]]
+    with Wire(ports("directory")) as ours, Wire(ports("real")) as theirs:
+        assert ours.many("DEL p", *requests)[1:] == theirs.many("DEL p", *requests)[1:]
+        assert ours("GET p") == theirs("GET p") and ours("STRLEN p") == theirs("STRLEN p")
+
+
 def test_a_cluster_drops_the_rows_of_deleted_keys_and_expired_fields(cluster, ports):
     def rows():
         return len(list(db.scan(prefix=SPACES, values=False)))

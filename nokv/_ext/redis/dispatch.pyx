@@ -32,6 +32,8 @@ cdef enum:
     TURN_NS = 2000000
     BATCH_BYTES_MAX = 262144
     BATCH_REQUESTS_MAX = 64
+    FEW_ROWS = 16
+    FEW_ROWS_REQUESTS_MAX = 1024        # requests that rewrite the same few rows gain from a longer batch
     LONG_COMMAND_WORDS_MAX = 1024       # the time of a larger request follows from its size, so it stays on the event loop
     ROW_BYTES = 64                      # what a row takes in the memtable beside its key and value
 
@@ -175,6 +177,24 @@ cdef int64_t write_rows(Executor call, object db, WriteBatch batch) except -1:
     if rows:
         db.write(batch)
     return batch.size + ROW_BYTES * len(rows)
+
+
+cdef int64_t settle_writes(Step step, Py_ssize_t savepoint) except -1:
+    """Return about how much the writes since `savepoint` add to the commit. They cannot be rolled back afterwards.
+
+    A row that is written again adds only its growth, and its earlier value is freed."""
+    cdef int64_t size = 0
+    cdef Py_ssize_t at
+    if step.moved_bytes * BATCH_REQUESTS_MAX <= BATCH_BYTES_MAX:        # too little to be worth counting exactly
+        return step.moved_bytes
+    for at in range(savepoint, len(step.undo), 2):
+        key, previous = step.undo[at], step.undo[at + 1]
+        size += len(step.writes[key] or b"")
+        if type(previous) is bytes:
+            size, step.undo[at + 1] = size - len(previous), None
+        else:
+            size += len(key)
+    return max(size, 0)
 
 
 cdef class Session:
@@ -372,7 +392,7 @@ cdef class FastPath:
                 self.uncommitted.append(client)
             client.pending.append(words)
             self.pending_count += 1
-            self.pending_bytes += call.step.moved_bytes
+            self.pending_bytes += settle_writes(call.step, writes)
         return True
 
     cdef bint is_observed(self) except -1:
@@ -384,7 +404,9 @@ cdef class FastPath:
     cdef bint needs_commit(self) except -1:
         if not self.pending_count:
             return False
-        if self.pending_count >= BATCH_REQUESTS_MAX or self.pending_bytes > BATCH_BYTES_MAX:
+        if self.pending_count >= (BATCH_REQUESTS_MAX if len(self.call.step.writes) > FEW_ROWS else FEW_ROWS_REQUESTS_MAX):
+            return True
+        if self.pending_bytes > BATCH_BYTES_MAX:
             return True
         return self.call.refusal is not None or self.is_observed()
 

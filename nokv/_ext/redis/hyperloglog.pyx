@@ -7,7 +7,7 @@ A value is a 16-byte header and 16,384 registers. They are either packed into si
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.math cimport INFINITY, llround, sqrt
 from libc.stdint cimport uint8_t, uint64_t
-from libc.string cimport memcmp, memset
+from libc.string cimport memcmp, memcpy, memmove, memset
 
 from nokv._ext.redis.keyspace cimport STRING, Entry, Keyspace
 
@@ -20,8 +20,10 @@ cdef enum:
     DENSE_BYTES = 12288
     SPARSE_BYTES_MAX = 3000
     SPARSE_VALUE_MAX = 32
+    SPARSE_ELEMENTS_MAX = 16            # each one searches the counter, so unpacking it is faster for more
     ESTIMATES_MAX = 512
 
+cdef bytes EMPTY_COUNTER = b"HYLL\1" + bytes(10) + b"\x80\x7f\xff"
 # The last counter that PFCOUNT saw at a key, and its estimate. Redis keeps that in the value, but a read must not write.
 cdef dict estimates = {}
 
@@ -144,11 +146,7 @@ cdef class Sketch:
                 run += 8
             while index + run < REGISTERS and self.registers[index + run] == found and (not found or run < 4):
                 run += 1
-            if not found and run > 64:
-                body[size] = 0x40 | (run - 1) >> 8
-                size += 1
-            body[size] = 0x80 | (found - 1) << 2 | (run - 1) if found else (run - 1) & 255
-            index, size = index + run, size + 1
+            index, size = index + run, size + write_run(&body[size], found, run)
             self.dense = found > SPARSE_VALUE_MAX or HEADER_BYTES + size > SPARSE_BYTES_MAX
         if self.dense:
             size = DENSE_BYTES
@@ -160,11 +158,77 @@ cdef class Sketch:
         return (b"HYLL\0" if self.dense else b"HYLL\1") + bytes(10) + b"\x80" + (<char*>body)[:size]
 
 
-def pfadd_shortcut(Keyspace call not None, bytes key not None, *elements):
-    """Run PFADD on a dense counter without unpacking it. Return NotImplemented for any other value."""
-    cdef Entry entry = call.lookup_key(key, STRING)
-    if entry is None or len(entry.value) != HEADER_BYTES + DENSE_BYTES or not entry.value.startswith(b"HYLL\0"):
-        return NotImplemented
+cdef inline Py_ssize_t write_run(uint8_t* out, uint8_t value, Py_ssize_t run) noexcept nogil:
+    """Write the sparse code for `run` registers with this value, and return its size. Only zeros may run past 4."""
+    if not value and run > 64:
+        out[0], out[1] = 0x40 | (run - 1) >> 8, (run - 1) & 255
+        return 2
+    if run:
+        out[0] = 0x80 | (value - 1) << 2 | (run - 1) if value else run - 1
+    return run > 0
+
+
+cdef Py_ssize_t raise_sparse(uint8_t* data, Py_ssize_t size, Py_ssize_t index, uint8_t zeros) noexcept nogil:
+    """Raise a register of a sparse counter to `zeros`, in a buffer with room for four more bytes.
+
+    Return the new size, 0 if the register is high enough, or -1 if the counter ends before it."""
+    cdef Py_ssize_t at = HEADER_BYTES, previous = HEADER_BYTES, width = 0, run = 0, count, _step
+    cdef uint8_t[5] codes
+    cdef uint8_t code = 0, found
+    while index >= run:
+        previous, at, index = at, at + width, index - run
+        if at >= size:
+            return -1
+        code = data[at]
+        width = 2 if code >> 6 == 1 else 1
+        if at + width > size:
+            return -1
+        run = 1 + (code & 3 if code & 0x80 else (code & 63) << 8 | data[at + 1] if width == 2 else code)
+    if (found := (code >> 2 & 31) + 1 if code & 0x80 else 0) >= zeros:
+        return 0
+    count = write_run(codes, found, index)
+    count += write_run(&codes[count], zeros, 1)
+    count += write_run(&codes[count], found, run - index - 1)
+    memmove(data + at + count, data + at + width, size - at - width)
+    memcpy(data + at, codes, count)
+    at, size = previous, size + count - width
+    for _step in range(5):              # Join neighbouring runs of one value, so that the size is the one in Redis.
+        if at + 1 >= size:
+            break
+        code = data[at]
+        if code & 0x80 and code >> 2 == data[at + 1] >> 2 and (code & 3) + (data[at + 1] & 3) < 3:
+            data[at + 1] += (code & 3) + 1
+            size -= 1
+            memmove(data + at, data + at + 1, size - at)
+        else:
+            at += 2 if code >> 6 == 1 else 1
+    return size
+
+
+cdef int add_sparse(Entry entry, tuple elements) except -2:
+    """Return 1 if the counter has changed and 0 if not. Return -1, with no change, if it has to be unpacked."""
+    cdef uint8_t[SPARSE_BYTES_MAX + 4] data
+    cdef Py_ssize_t size = len(entry.value), index = 0, new_size
+    cdef uint8_t zeros
+    cdef bint changed = False
+    if size > SPARSE_BYTES_MAX or len(elements) > SPARSE_ELEMENTS_MAX:
+        return -1
+    memcpy(data, PyBytes_AS_STRING(entry.value), size)
+    for element in elements:
+        zeros = locate(<bytes?>element, &index)
+        new_size = raise_sparse(data, size, index, zeros) if zeros <= SPARSE_VALUE_MAX else -1
+        if not 0 <= new_size <= SPARSE_BYTES_MAX:
+            return -1
+        if new_size:
+            size, changed = new_size, True
+    if changed:
+        data[HEADER_BYTES - 1] |= 0x80  # The estimate in the header is stale.
+        entry.value, entry.size = PyBytes_FromStringAndSize(<char*>data, size), size
+    return changed
+
+
+cdef int add_dense(Entry entry, tuple elements) except -1:
+    """Return 1 if the counter has changed. It is changed in place: `decode_head` has copied it for this entry alone."""
     cdef uint8_t* data = <uint8_t*>PyBytes_AS_STRING(entry.value)
     cdef Py_ssize_t at, index = 0
     cdef unsigned int zeros, shift, pair
@@ -174,15 +238,30 @@ def pfadd_shortcut(Keyspace call not None, bytes key not None, *elements):
         at, shift = HEADER_BYTES + 6 * index // 8, 6 * index % 8
         pair = data[at] | data[at + 1] << 8     # The last register includes the zero byte that ends every bytes object.
         if zeros > pair >> shift & 63:
-            if not changed:
-                entry.value, changed = PyBytes_FromStringAndSize(<char*>data, len(entry.value)), True
-                data = <uint8_t*>PyBytes_AS_STRING(entry.value)
-                data[HEADER_BYTES - 1] |= 0x80  # The estimate in the header is stale.
-            pair = pair & ~(63u << shift) | zeros << shift
+            pair, changed = pair & ~(63u << shift) | zeros << shift, True
             data[at], data[at + 1] = pair & 255, pair >> 8
     if changed:
-        call.save_key(entry, b"pfadd", True)
+        data[HEADER_BYTES - 1] |= 0x80
     return changed
+
+
+def pfadd_shortcut(Keyspace call not None, bytes key not None, *elements):
+    """Run PFADD without unpacking the counter. Return NotImplemented if that is needed, or the value is no counter."""
+    cdef Entry entry = call.lookup_key(key, STRING)
+    cdef bint is_new = entry is None
+    cdef int changed = -1
+    if is_new:
+        entry = call.replace_key(key, STRING, None)
+        entry.value, entry.size = EMPTY_COUNTER, len(EMPTY_COUNTER)
+    if len(entry.value) > HEADER_BYTES and entry.value.startswith(b"HYLL\1"):
+        changed = add_sparse(entry, elements)
+    elif len(entry.value) == HEADER_BYTES + DENSE_BYTES and entry.value.startswith(b"HYLL\0"):
+        changed = add_dense(entry, elements)
+    if changed < 0:
+        return NotImplemented
+    if changed or is_new:
+        call.save_key(entry, b"pfadd", True)
+    return changed != 0 or is_new
 
 
 def pfcount_shortcut(Keyspace call not None, bytes key not None, *more):
