@@ -177,7 +177,7 @@ cdef class Stats:
             self.commands[at].failed += other.commands[at].failed
 
 
-cdef inline uint64_t decayed_uses(uint64_t slot, int64_t now_ms) noexcept:
+cdef inline uint64_t decayed_uses(uint64_t slot, int64_t now_ms) noexcept nogil:
     return max(<int64_t>(slot & 255) - max(now_ms - <int64_t>(slot >> 8), 0) // USE_DECAY_MS, 0)
 
 
@@ -186,12 +186,12 @@ cdef inline uint64_t digest_of(bytes head_row) except? 0:
     return key_hash(0, <const uint8_t*>PyBytes_AS_STRING(head_row), len(head_row))
 
 
-cdef inline int duration_rank(int64_t ms) noexcept:
+cdef inline int duration_rank(int64_t ms) noexcept nogil:
     """Return a number from 0 to 255 that grows with the logarithm of a duration."""
     return <int>min(7 * log2(1.0 + max(ms, 0)), 255.0)
 
 
-cdef inline int slot_rank(uint64_t slot, int64_t now_ms, bint by_count) noexcept:
+cdef inline int slot_rank(uint64_t slot, int64_t now_ms, bint by_count) noexcept nogil:
     cdef int recency = 255 - duration_rank(now_ms - <int64_t>(slot >> 8)) if slot else 0
     return decayed_uses(slot, now_ms) * 8 + recency // 32 if by_count else recency
 
@@ -261,11 +261,15 @@ cdef class UseTable:
         return 0
 
     def ranks(self, int64_t now_ms, bint by_count):
-        """Return the rank of every slot, in one byte each. Another gateway passes them to `survey`."""
+        """Return the rank of every slot, in one byte each. Another gateway passes them to `survey`.
+
+        This releases the GIL. A slot that is used meanwhile gets its old or its new rank."""
         cdef bytes ranks = PyBytes_FromStringAndSize(NULL, self.mask + 1)
         cdef uint64_t at
-        for at in range(self.mask + 1):
-            PyBytes_AS_STRING(ranks)[at] = <char>slot_rank(self.slots[at], now_ms, by_count)
+        cdef char* out = PyBytes_AS_STRING(ranks)
+        with nogil:
+            for at in range(self.mask + 1):
+                out[at] = <char>slot_rank(self.slots[at], now_ms, by_count)
         return ranks
 
 
@@ -294,6 +298,13 @@ cdef class SharedState:
     def new_id(self):
         """Return 12 bytes that no gateway has used before."""
         return self.next_id()
+
+
+cdef bytes new_prefix(Keyspace keyspace):
+    cdef bytes prefix = keyspace.space.members + keyspace.state.next_id()
+    if keyspace.step.source_prefetch is not None:       # Each dry run draws another id, so fetching its rows would never end.
+        keyspace.step.source.unused_prefixes.add(prefix)
+    return prefix
 
 
 cdef class Keyspace:
@@ -398,7 +409,7 @@ cdef class Keyspace:
 
     cdef Entry replace_key(self, bytes key, int kind, Entry old):
         cdef Entry entry = Entry.__new__(Entry)
-        initialize(entry, key, kind, b"" if kind == STRING else self.space.members + self.state.next_id())
+        initialize(entry, key, kind, b"" if kind == STRING else new_prefix(self))
         if old is not None:
             self.free_rows(old)
             entry.stored_expiry, entry.stored_field_expiry = old.stored_expiry, old.stored_field_expiry
@@ -406,7 +417,7 @@ cdef class Keyspace:
 
     def new_rows(self):
         """Return an unused prefix for the rows of a key."""
-        return self.space.members + self.state.next_id()
+        return new_prefix(self)
 
     def save(self, Entry entry not None, bytes event not None=b"", *, bint restamp=True):
         """Write the head and send the event. A hash, set, sorted set or list that has become empty is removed."""

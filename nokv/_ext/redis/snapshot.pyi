@@ -17,6 +17,7 @@ class SnapshotRows:
     fetched_keys: list[bytes]
     fetched_scans: list[Scan]
     size_bytes: int
+    unused_prefixes: set[bytes]
     lacks_rows: bool
     def take_missing(self) -> tuple[list[bytes], list[Scan]]: ...
     def get(self, key: bytes) -> bytes | None: ...

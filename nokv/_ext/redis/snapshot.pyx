@@ -37,11 +37,14 @@ cdef bytes section_end(bytes key):
 
 @cython.final
 cdef class SnapshotRows:
-    """`fetch(keys, scans)` fetches rows and adds them before it returns. It is None during a dry run."""
+    """`fetch(keys, scans)` fetches rows and adds them before it returns. It is None during a dry run.
+
+    `unused_prefixes` are those of new collections, of which the snapshot has no rows."""
 
     cdef public object fetch
     cdef readonly list fetched_keys, fetched_scans
     cdef readonly Py_ssize_t size_bytes
+    cdef readonly set unused_prefixes
     cdef dict values, missing_keys, missing_scans
     cdef set incomplete                 # the collections of the missing keys
     cdef list bounds                    # start, end, start, end, ... of the ranges whose rows are all known
@@ -50,7 +53,7 @@ cdef class SnapshotRows:
 
     def __cinit__(self):
         self.missing_keys, self.missing_scans, self.incomplete = {}, {}, set()
-        self.read_ahead_credit = 4 * READ_AHEAD_ROWS
+        self.read_ahead_credit, self.unused_prefixes = 4 * READ_AHEAD_ROWS, set()
         self.forget()
 
     cdef int forget(self) except -1:
@@ -85,7 +88,7 @@ cdef class SnapshotRows:
 
     cpdef prefetch(self, keys):
         self.make_room()
-        cdef list missing = [key for key in keys if key not in self.values and not self.is_scanned(key)]
+        cdef list missing = [key for key in keys if key not in self.values and not self.is_scanned(key) and not self.is_unused(key)]
         cdef Py_ssize_t before = self.size_bytes
         if self.fetch is None:
             for key in missing:
@@ -103,10 +106,15 @@ cdef class SnapshotRows:
     cdef bint is_scanned(self, bytes key) except -1:
         return len(self.bounds) > 0 and <Py_ssize_t>bisect_right(self.bounds, key) % 2
 
+    cdef bint is_unused(self, bytes key) except -1:
+        return len(self.unused_prefixes) > 0 and part(key, 0, COLLECTION_BYTES) in self.unused_prefixes
+
     def scan(self, bytes start not None, bytes end not None, *, bint reverse, Py_ssize_t limit):
         cdef Py_ssize_t at, first, last, count, known
         cdef bytes low, high
         cdef list keys
+        if self.is_unused(start):
+            return []
         self.make_room()
         while True:
             at = bisect_left(self.bounds, end) if reverse else bisect_right(self.bounds, start)

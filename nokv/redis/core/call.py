@@ -6,7 +6,7 @@ The operations on single keys are in the compiled base classes, in `nokv/_ext/re
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from nokv._ext.redis.dispatch import Executor
 from nokv._ext.redis.keyspace import Entry, Space, decode_head
 from nokv._ext.redis.replies import NULL_ARRAY, CommandError
-from nokv._ext.redis.snapshot import SnapshotRows
+from nokv._ext.redis.snapshot import RowsMissing, SnapshotRows
 from nokv.redis.core.relay import Message, Relay
 from nokv.redis.core.state import GatewayState
 from nokv.redis.core.table import Command, resolve
@@ -179,14 +179,19 @@ class Call(Executor):
         """Return the keys whose time in this expiry index has passed."""
         return [row[len(index) + 8 :] for row, _ in self.step.scan(index, index + u64(self.now_ms), limit=limit)]
 
-    def remove_overdue(self, keys: Sequence[bytes]) -> bool:
-        """Remove those of these keys that have expired, and some expired fields. Return True if more may be left."""
+    def remove_overdue(self, keys: Sequence[bytes], collections_max: int | None = None) -> bool:
+        """Remove those of these keys that have expired, and some expired fields. Return True if more may be left.
+
+        A cluster needs a scan for each collection, and stops after `collections_max` of them."""
         self.step.prefetch([self.space.heads + key for key in keys])
-        self._fields_left = max(EXPIRED_FIELDS_MAX, len(keys))
+        self._fields_left, collections = max(EXPIRED_FIELDS_MAX, len(keys)), 0
         try:
             for key in keys:
-                self.find(key)
-                if not self._fields_left:
+                if self.state.has_peers and (head := self.step.get(self.space.heads + key)):
+                    collections += decode_head(self.space, key, head).kind != layout.STRING
+                with suppress(RowsMissing):  # A dry run goes on, so that the scans of all keys are fetched together.
+                    self.find(key)
+                if not self._fields_left or collections == collections_max:
                     return True
             return False
         finally:

@@ -2,6 +2,7 @@
 
 The jobs that have gathered in a queue run as one round: one after the other, in one transaction. So they never conflict
 with each other, and they share the cost of a commit. Jobs that only read have their own queue, and wait for no commit.
+If such a round turns out to be long, its jobs run again in a round each, beside that queue.
 
 Rounds use snapshot isolation, in which a commit checks only the rows that it writes. A round that writes anything
 therefore also writes back every head that it has read, which makes the rounds of several gateways serializable.
@@ -56,6 +57,10 @@ PACED_ROUND_KEYS_MAX = 32
 PACED_ROUND_S_MAX = 0.25
 """While cleaning lags, each round of writes is small, and waits this long at most for a batch of the sweeper."""
 _MOVED = object()  # the result of a job that moves to the queue of writes
+
+
+class _LongRead(Exception):
+    """A round of reads needs a thread, and must leave the lane that all clients share."""
 
 
 @dataclass(slots=True, eq=False)
@@ -143,6 +148,7 @@ class ClusterDatabase(Database):
         slots, writes = self.state.random.sample(range(256), 2), deque[Job]()
         self._reader = _Lane(deque(), False)
         self._writer, self._spare = (_Lane(writes, True, bytes([slot])) for slot in slots)
+        self._long_readers: set[_Lane] = set()
         self._stalled = False  # the writer's round is slow
         self._dropped = asyncio.Event()
         self._has_watch_markers = False  # as the last round has seen it
@@ -213,7 +219,9 @@ class ClusterDatabase(Database):
         self._dropped.set()
 
     async def close(self) -> None:
-        while tasks := [lane.task for lane in (self._reader, self._writer, self._spare) if lane.task]:
+        while tasks := [
+            lane.task for lane in (self._reader, self._writer, self._spare, *self._long_readers) if lane.task
+        ]:
             await asyncio.gather(*tasks)
         await self.client.close()
 
@@ -222,11 +230,17 @@ class ClusterDatabase(Database):
         if lane.task is None and lane.queue:
             lane.task = asyncio.create_task(self._run_rounds(lane))
 
+    def _read_apart(self, job: Job) -> None:
+        self._long_readers.add(lane := _Lane(deque([job]), False))
+        self._start(lane)
+
     def _expect_stall(self, lane: _Lane) -> None:
         def open_spare() -> None:
             self._stalled = True
             self._start(self._spare)
 
+        if lane is self._reader:
+            raise _LongRead
         if lane is self._writer and lane.stall_timer is None:
             lane.stall_timer = asyncio.get_running_loop().call_later(STALL_S, open_spare)
 
@@ -245,6 +259,10 @@ class ClusterDatabase(Database):
                     keys += len(jobs[-1].keys) or 1
                 try:
                     call = await self._commit(lane, jobs)
+                except _LongRead:
+                    for job in jobs:
+                        self._read_apart(job)
+                    continue
                 except Exception as error:  # the submitters of the jobs get it
                     if len(jobs) > 1 and isinstance(error, UsageError | NotSupported):  # too large for etcd
                         keys_max = max(min(keys, keys_max) // 2, 1)
@@ -257,6 +275,7 @@ class ClusterDatabase(Database):
                 self._finish(lane, jobs, call)
         finally:
             lane.task = None
+            self._long_readers.discard(lane)
             if lane is self._spare:
                 self._start(self._writer)
 

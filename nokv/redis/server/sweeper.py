@@ -23,6 +23,7 @@ logger = logging.getLogger("nokv.redis")
 EXPIRED_AT_ONCE_MAX = 512
 EXPIRED_IN_A_ROUND_MAX = 4096
 """On a cluster, writers get several rounds for each of the sweeper's."""
+EXPIRED_COLLECTIONS_MAX = 32
 DROPPED_AT_ONCE_MAX = 64
 LAG_MS_MAX = 1500
 TRASH_REVISIT_S = 10.0
@@ -52,21 +53,25 @@ class Sweeper:
     def __init__(self, database: Database) -> None:
         self._database = database
         self._at_once = self._at_once_max = EXPIRED_IN_A_ROUND_MAX if database.state.has_peers else EXPIRED_AT_ONCE_MAX
+        self._page_keys = self._at_once_max
         self._positions: dict[bytes, bytes] = {}  # where the walk over each prefix goes on
         self._revisit_s = 0.0
 
     async def remove_expired(self) -> bool:
-        limit, more = self._at_once, False
+        limit, more = min(self._at_once, self._page_keys), False
         overdue = await self._database.run(partial(_overdue, limit), writes=False)
         for db, keys in overdue.items():
             try:
-                more |= await self._database.run(partial(Call.remove_overdue, keys=keys), db=db)
+                remove = partial(Call.remove_overdue, keys=keys, collections_max=EXPIRED_COLLECTIONS_MAX)
+                more |= await self._database.run(remove, db=db)
             except (UsageError, NotSupported):  # etcd takes only small transactions
                 if len(keys) == 1:
                     raise
                 self._at_once = len(keys) // 2
                 return True
-        self._at_once = min(limit + 1, self._at_once_max)
+        self._at_once = min(self._at_once + 1, self._at_once_max)
+        # A step removes only a few collections, so reading many more keys for the next one would be wasted.
+        self._page_keys = 2 * EXPIRED_COLLECTIONS_MAX if more else 2 * limit
         return more or any(len(keys) == limit for keys in overdue.values())
 
     async def empty_trash(self) -> bool:
