@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
+import threading
+import zlib
 from types import SimpleNamespace
 
 import pytest
@@ -20,9 +22,10 @@ from nokv.redis.server.cluster import ClusterDatabase
 from nokv.redis.server.connection import Connection
 from nokv.redis.server.database import DirectoryDatabase, Job
 from nokv.redis.server.eviction import Eviction
+from nokv.redis.server.space import EVICTING_ROOM_SHARE_MIN
 from nokv.redis.storage.sizes import OUT_OF_MEMORY, Quota
 from tests.redis_gateway.test_rows import CountedSteps, command
-from tests.redis_gateway.wire import Wire
+from tests.redis_gateway.wire import Wire, request
 from tests.sim.control.host import VirtualLoop
 from tests.support.waiting import async_until, until
 
@@ -100,8 +103,8 @@ async def test_writers_go_on_at_a_limited_rate_while_space_is_reclaimed(tmp_path
     wires = [Transport(), Transport()]
     for wire in wires:
         (client := Connection(server)).connection_made(wire)
-        client.data_received(b"".join(b"SET %d %b\r\n" % (number, b"x" * 1000) for number in range(1500)))
-    room = (10_000_000 - server.space.used_bytes()) // 1100
+        client.data_received(b"".join(b"SET %d %b\r\n" % (number, b"x" * 1000) for number in range(2500)))
+    room = 10_000_000 * EVICTING_ROOM_SHARE_MIN // 1100
     for clock.now_s, share in ((0.25, 0.25), (0.5, 0.5), (0.75, 0.75), (1, 1), (2.72, 2)):
         await async_until(
             lambda share=share: database.state.throttled and sum(len(one.lines) for one in wires) > room * share * 0.8
@@ -111,8 +114,90 @@ async def test_writers_go_on_at_a_limited_rate_while_space_is_reclaimed(tmp_path
     reclaiming.cancel()
     await asyncio.wait([reclaiming])
     server.configure(Settings())
-    await async_until(lambda: sum(len(wire.lines) for wire in wires) == 3000)
+    await async_until(lambda: sum(len(wire.lines) for wire in wires) == 5000)
     await database.close()
+
+
+async def test_writers_are_refused_when_too_little_of_their_data_can_be_evicted(tmp_path, monkeypatch):
+    async def compact():
+        """Every round finds one more key that it can evict, and much more that it cannot."""
+        rounds.append(len(rounds))
+        assert len(rounds) < 4
+        await command(database, f"SET v{rounds[-1]} 1 EX 100", f"SET p{rounds[-1]} {'x' * 200_000}")
+        return 200_000 * len(rounds)
+
+    database, rounds = DirectoryDatabase(nokv.open(tmp_path)), []
+    server = gateway.Gateway(database, Settings(disk_bytes_max=100_000, eviction_policy="volatile-ttl"))
+    monkeypatch.setattr(server.space, "_compact", compact)
+    await command(database, f"SET large {'x' * 200_000}")
+    await server.space.reclaim()
+    assert database.state.refusal == OUT_OF_MEMORY
+    await database.close()
+
+
+@pytest.mark.parametrize(("written", "left"), [(0, 75), (10_000, 65), (90_000, 60)])
+async def test_a_round_also_evicts_what_is_likely_to_be_written_during_it(tmp_path, monkeypatch, written, left):
+    async def compact():
+        server.space._round.written_bytes = written
+        return 1000 * await command(database, "DBSIZE")
+
+    database = DirectoryDatabase(nokv.open(tmp_path))
+    server = gateway.Gateway(database, Settings(disk_bytes_max=100_000, eviction_policy="allkeys-random"))
+    monkeypatch.setattr(server.space, "_compact", compact)
+    await command(database, *(f"SET {number} {'x' * 1000}" for number in range(100, 200)))
+    await server.space.reclaim()
+    assert abs(await command(database, "DBSIZE") - left) <= 1
+    await database.close()
+
+
+async def test_readers_go_on_while_writers_wait_for_a_flush(tmp_path, monkeypatch):
+    monkeypatch.setattr("nokv.redis.server.space.STALL_WAIT_S", 3600)
+    database = DirectoryDatabase(db := nokv.open(tmp_path, write_buffer_bytes=16 << 20))
+    server, writer, reader = gateway.Gateway(database, Settings()), Transport(), Transport()
+    flusher, disk_is_free = db._background.flusher, threading.Event()
+    flusher.executor.submit(disk_is_free.wait)
+    monkeypatch.setattr(db._background.writer, "_wait_for_flush", lambda _store: disk_is_free.set())
+    try:
+        (client := Connection(server)).connection_made(writer)
+        client.data_received(b"".join(request("SET", number, bytes(30_000)) for number in range(1400)))
+        await async_until(lambda: server.throttled_clients or disk_is_free.is_set())
+        (client := Connection(server)).connection_made(reader)
+        client.data_received(b"STRLEN 0\r\n")
+        await async_until(lambda: reader.lines == [":30000"])
+        assert not disk_is_free.is_set() and len(writer.lines) < 1400
+    finally:
+        disk_is_free.set()
+    await asyncio.to_thread(flusher.executor.drain)
+    server.space._admit_a_few()
+    await async_until(lambda: writer.lines == ["+OK"] * 1400)
+    server.space.close()
+    await database.close()
+
+
+async def test_each_waiting_client_runs_one_command_whenever_there_is_room_for_any(tmp_path):
+    database = DirectoryDatabase(nokv.open(tmp_path))
+    server, wires = gateway.Gateway(database, Settings()), [Transport() for _ in range(3)]
+    server.space, database.state.throttled = None, True  # as if the first command used up the room each time
+    for wire in wires:
+        (client := Connection(server)).connection_made(wire)
+        client.data_received(b"SET k v\r\n" * 99)
+    await async_until(lambda: len(server.throttled_clients) == 3)
+    firsts = []
+    for count in range(3 * gateway.RESUMPTIONS_PER_TURN):
+        assert [len(wire.lines) for wire in wires] == [count] * 3
+        firsts.append(server.throttled_clients[0].id)
+        server._resume_throttled()
+        await asyncio.sleep(0)
+    assert firsts == [number for number in (1, 2, 3) for _ in range(gateway.RESUMPTIONS_PER_TURN)]
+    await database.close()
+
+
+async def test_the_uses_for_another_gateway_are_ranked_on_a_thread():
+    server = gateway.Gateway(ClusterDatabase(None), Settings())
+    server.state.uses = UseTable(16)
+    answer = asyncio.create_task(server._answer_peer([b"uses", b"1", b"allkeys-lru"]))
+    await asyncio.sleep(0)
+    assert not answer.done() and zlib.decompress(await answer) == bytes(1 << 16)
 
 
 def test_a_cluster_slows_its_writers_down_while_cleaning_lags():

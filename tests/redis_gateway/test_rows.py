@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from bisect import bisect_left
 from collections import namedtuple
 from random import Random
@@ -312,6 +313,20 @@ async def test_the_clients_of_one_iteration_share_a_commit_and_each_request_runs
         await server.stop()
 
 
+@pytest.mark.parametrize(("line", "writes_max"), [("PFADD counter {}", 1), ("SETBIT bits {} 1", 1), ("SET k{} v", 3)])
+async def test_requests_that_rewrite_one_large_row_share_a_commit(tmp_path, line, writes_max):
+    database = DirectoryDatabase(disk := FailsOnce(nokv.open(tmp_path)))
+    await command(database, "PFADD counter " + " ".join(map(str, range(1000, 6000))), "SETBIT bits 100000 1")
+    fast_path, client, disk.writes = Gateway(database, Settings(slow_us=-1)).fast_path, Session(), 0
+    client.parser.logged_in = True
+    client.parser.feed(b"".join(request(*line.format(number).split()) for number in range(150)))
+    turns = 1
+    while fast_path.serve(client) is PAUSE:  # A turn is limited in time, and ends with a commit.
+        turns += 1
+    assert len(client.output.take().splitlines()) == 150 and disk.writes < writes_max + turns
+    await database.close()
+
+
 async def test_a_failure_after_a_prefetch_costs_only_its_own_client(tmp_path, monkeypatch):
     def fail(*_):
         raise MemoryError
@@ -493,6 +508,17 @@ async def test_fields_that_expire_together_are_removed_in_small_steps(tmp_path, 
             pass
     assert sum(sizes) > 9000 and max(sizes) < 2000
     await database.close()
+
+
+async def test_many_deleted_collections_are_dropped_in_small_steps(steps):
+    await command(steps, *(f"RPUSH {key} " + "x " * 900 for key in range(30)), "DEL " + " ".join(map(str, range(30))))
+    steps.now_ms += 1
+    sweeping, sequences = asyncio.create_task(Sweeper(steps).empty_trash()), [steps.db.sequence]
+    while not sweeping.done():
+        await asyncio.sleep(0)
+        sequences.append(steps.db.sequence)
+    assert sequences[-1] - sequences[0] > 27_000
+    assert max(after - before for before, after in itertools.pairwise(sequences)) < 10_000
 
 
 LONG_COMMANDS = [

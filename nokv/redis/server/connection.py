@@ -62,6 +62,7 @@ class Connection(Session, asyncio.Protocol):
         self._pipeline_max = PIPELINE_MAX
         self._serving = False  # `_serve` is on the stack
         self._announcing = False
+        self._is_throttled = False  # its next request is waiting for room
         self._lost = False
 
     # -- the socket ---------------------------------------------------------------------------------------------------
@@ -232,6 +233,7 @@ class Connection(Session, asyncio.Protocol):
         if not words:
             return
         server = self.server
+        has_waited, self._is_throttled = self._is_throttled, False
         try:
             self.last_command = command = resolve(words)
             self._check(command, words)
@@ -243,9 +245,9 @@ class Connection(Session, asyncio.Protocol):
         if self.queued is not None and "unqueued" not in command.flags:
             self.queued.append((command, words))
             self.output.add("QUEUED")
-        elif self._must_wait(command):
+        elif self._must_wait(command) and not has_waited:
             self.ahead.appendleft(words)
-            self.busy = True
+            self.busy = self._is_throttled = True
             server.throttled_clients.append(self)
         elif command.on_connection:
             began_ns = time.monotonic_ns()

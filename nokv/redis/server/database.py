@@ -36,6 +36,7 @@ logger = logging.getLogger("nokv.redis")
 
 BUSY = "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE."
 DELETED_ONE_BY_ONE_MAX = 1000
+DELETED_PER_ITERATION_MAX = 8000
 LOADS_MAX = 32
 LOOP_NS_MAX = 5_000_000
 ROWS_PER_LOAD = 256
@@ -174,6 +175,7 @@ class DirectoryDatabase(Database):
         self._missing_jobs: list[Job] = []
         self._loading = 0  # the number of jobs that wait for the disk
         self._loaded = asyncio.Event()
+        self._dropped_rows = 0  # since `drop` last let other work run
 
     def new_call(self) -> Call:
         call = Call(self.state, Step(self.db, time.time_ns() // 1000))
@@ -361,6 +363,10 @@ class DirectoryDatabase(Database):
         else:
             for key in keys:
                 self.db.delete(key)
+        self._dropped_rows += len(keys)
+        if self._dropped_rows >= DELETED_PER_ITERATION_MAX:
+            self._dropped_rows = 0
+            await asyncio.sleep(0)
 
     async def close(self) -> None:
         while (task := self.slow_job or next(iter(self._long_commands), None)) or self._loading:

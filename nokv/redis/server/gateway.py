@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("nokv.redis")
 
 ERROR_CODES_MAX = 128
+RESUMPTIONS_PER_TURN = 8
 
 
 class Gateway:
@@ -54,6 +55,7 @@ class Gateway:
         self.watchers: dict[bytes, set[tuple[int, Client]]] = {}  # the watchers of absent keys, with their databases
         self.waiting = Waiting(self.loop, database)
         self.throttled_clients: list[Client] = []
+        self._resumptions = 0
         self.shutdown = asyncio.Event()
         self.directory = database if isinstance(database, DirectoryDatabase) else None
         self.peers: Peers | None = None
@@ -141,8 +143,14 @@ class Gateway:
         self.loop.call_soon(self.fast_path.serve_ready)
 
     def _resume_throttled(self) -> None:
+        """Let each waiting client run one command, and the first ones as many more as there is room for.
+
+        Clients keep their order, because a pipeline ends soonest if it need not share the room with later ones."""
         clients, self.throttled_clients = self.throttled_clients, []
-        for client in clients[1:] + clients[:1]:  # The first may use up all room, so they take turns at that place.
+        self._resumptions += 1
+        if self._resumptions % RESUMPTIONS_PER_TURN == 0:  # The first client may never run out of requests.
+            clients = clients[1:] + clients[:1]
+        for client in clients:
             self.loop.call_soon(client.resume)
 
     def _drop_subscribers(self) -> None:
@@ -157,6 +165,8 @@ class Gateway:
     async def _answer_peer(self, words: list[bytes]) -> Any:
         if words[0] == b"users":
             return await self.load_users()
+        if words[0] == b"uses" and self.quota is not None:
+            return await self.quota.ranks_for_peer(int(words[1]), words[2])
         try:
             return PEER_REQUESTS[words[0]](self, words[1:]) if words[0] in PEER_REQUESTS else None
         except CommandError:  # the asking gateway is of a later release

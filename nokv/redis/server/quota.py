@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from nokv._ext.redis.keyspace import SPACES
 from nokv.redis.core.call import Call
-from nokv.redis.core.client import PEER_REQUESTS, Server
 from nokv.redis.server.cluster import ClusterDatabase
 from nokv.redis.server.eviction import EVICT_TO, FULL_FROM, Eviction, needs_eviction, next_threshold, track_uses
 from nokv.redis.storage.sizes import OUT_OF_MEMORY, ROW_BYTES, Quota
@@ -157,13 +156,20 @@ class ClusterQuota:
         await self._update(finish)
         return True
 
+    async def ranks_for_peer(self, now_ms: int, policy: bytes) -> bytes | None:
+        """Return this gateway's uses of keys, for another one that evicts. Their size grows with `maxmemory`."""
+        if (uses := self._state.uses) is None:
+            return None
+        return await asyncio.to_thread(lambda: zlib.compress(uses.ranks(now_ms, policy.endswith(b"lfu")), 1))
+
     async def _count_and_evict(self, quota: Quota) -> tuple[int, bool]:
         """Return the size of the keys that are left, and whether they stay at the limit after the eviction."""
         limit, policy, now_ms = quota.bytes_max, quota.policy, self._active_ms
         async with self._database.snapshot() as read:
             request = [b"uses", b"%d" % now_ms, policy.encode()]
             answers = [] if self._state.uses is None else await self._ask_peers(request)
-            eviction = Eviction(self._database, read, policy, now_ms, list(map(zlib.decompress, answers)))
+            peer_ranks = [await asyncio.to_thread(zlib.decompress, answer) for answer in answers]
+            eviction = Eviction(self._database, read, policy, now_ms, peer_ranks)
             await eviction.count()
             if needs_eviction(eviction.live_bytes, limit, policy):
                 share = 1 - limit * EVICT_TO / eviction.live_bytes
@@ -186,11 +192,3 @@ def _is_due(quota: Quota, now_ms: int) -> bool:
 
 def _claimed(quota: Quota, now_ms: int) -> Quota:
     return replace(quota, leased_until_ms=now_ms + LEASE_MS) if _is_due(quota, now_ms) else quota
-
-
-def _uses(server: Server, words: list[bytes]) -> bytes | None:
-    uses = server.state.uses
-    return None if uses is None else zlib.compress(uses.ranks(int(words[0]), words[1].endswith(b"lfu")), 1)
-
-
-PEER_REQUESTS[b"uses"] = _uses

@@ -4,7 +4,10 @@ An LSM tree holds deleted data until a compaction. So when the data nears `maxme
 which shows how much is live. If that is still too much, keys are evicted (`eviction.py`), and it is compacted again.
 
 Such a round takes time in proportion to the data, so writers do not wait for its end. They get the room that is left
-below the limit piece by piece, at a rate that makes it last for the round.
+below the limit piece by piece, at a rate that makes it last for the round. Heavy writers would get little room and
+wait long, so a round also evicts what they are expected to write during it.
+
+Writers are also held back while the engine is about to stall, because a stalled write would stop the event loop.
 """
 
 from __future__ import annotations
@@ -40,12 +43,18 @@ logger = logging.getLogger("nokv.redis")
 
 DISK_FULL = "MISCONF the disk is full: only reads and commands that delete data are allowed"
 CHECKS_PER_LIMIT = 256
+CHECKED_BYTES_MAX = 256 << 10
 PACED_BYTES_MAX = 64 << 10
 """During a round, the fast path reports its writes after this many bytes."""
 PACED_WAIT_S = 0.002
+STALL_WAIT_S = 0.01
+"""While the engine is about to stall, each writer runs one command at this interval."""
 PACED_BYTES_PER_S_MIN = 5 << 20
 """Writers get this rate even if little room is left, so that their waits stay short."""
-ROUND_S_PER_BYTE, ROUND_S_PER_KEY = 5e-9, 2e-6
+ROOM_SHARE_MIN, EVICTING_ROOM_SHARE_MIN = 0.03, 0.2
+"""The share of the limit that writers may add during a round, even if less room is left."""
+EVICTED_AHEAD_SHARE_MAX = 0.15
+ROUND_S_PER_BYTE, ROUND_S_PER_KEY = 1e-8, 2e-6
 """A guess of a round's processor time. It is corrected by what the last round took."""
 RESERVE_BYTES_MAX = 160 << 20
 """Enough for a flush of both memtables and a few log segments."""
@@ -56,13 +65,17 @@ RESERVE_BELOW_FREE_BYTES = 8 << 30
 class _Round:
     """Its clock is the processor time of the process, which stands still while a busy machine holds the round up."""
 
-    room_bytes: int
+    room_bytes: float
     expected_s: float
     written_bytes: int = 0
     began_s: float = field(default_factory=time.process_time)
 
     def progress(self) -> float:
         return (time.process_time() - self.began_s) / self.expected_s
+
+    def expected_bytes(self, limit: int) -> int:
+        """Return how much the next round should evict for the writes that arrive during it."""
+        return min(self.written_bytes, int(limit * EVICTED_AHEAD_SHARE_MAX))
 
     def is_ahead(self) -> bool:
         """Return True if writers must wait. A round that takes too long grants room more and more slowly."""
@@ -105,6 +118,11 @@ class DiskSpace:
         self._check_size()
 
     def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._close_reserve()
+
+    def _close_reserve(self) -> None:
         if self._reserve is not None:
             self._reserve.close()
             self._reserve = None
@@ -120,29 +138,36 @@ class DiskSpace:
         used = self.used_bytes() if limit else 0
         self._over_limit &= used > limit * FULL_FROM
         state.refusal = DISK_FULL if self._released_bytes else OUT_OF_MEMORY if self._over_limit else None
-        room, must_wait = (limit or 1 << 62) // CHECKS_PER_LIMIT, used > limit
+        room, must_wait = min((limit or 1 << 62) // CHECKS_PER_LIMIT, CHECKED_BYTES_MAX), used > limit
         if self._round is not None and limit:
             self._round.written_bytes += self._granted_bytes - state.room_bytes
             room, must_wait = min(room, PACED_BYTES_MAX), self._round.is_ahead()
             if must_wait and self._timer is None:
                 self._timer = asyncio.get_running_loop().call_later(PACED_WAIT_S, self._check_again)
-        was_throttled, state.throttled = state.throttled, must_wait and state.refusal is None
+        lacks_room, nears_stall = must_wait and state.refusal is None, self._db._nears_stall()
+        if nears_stall and not lacks_room and self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(STALL_WAIT_S, self._admit_a_few)
+        was_throttled, state.throttled = state.throttled, lacks_room or nears_stall
         state.room_bytes = self._granted_bytes = 0 if state.refusal else room
         has_changed = self._db.sequence != self._compacted_sequence
-        if state.throttled or ((used > self._reclaim_from or state.refusal) and has_changed):
+        if lacks_room or ((used > self._reclaim_from or state.refusal) and has_changed):
             self._reclaim_due.set()
         if was_throttled and not state.throttled:
             self._on_resume()
 
     def _check_again(self) -> None:
         self._timer = None
-        if self._round is not None:
-            self._check_size()
+        self._check_size()
 
-    async def _begin_round(self, limit: int) -> _Round:
+    def _admit_a_few(self) -> None:
+        self._check_again()
+        self._on_resume()
+
+    async def _begin_round(self, limit: int, policy: str) -> _Round:
         used = self.used_bytes()
+        share_min = ROOM_SHARE_MIN if policy == "noeviction" else EVICTING_ROOM_SHARE_MIN
         expected_s = (0.01 + used * ROUND_S_PER_BYTE) * self._round_factor
-        self._round = current = _Round(max(limit - used, limit // 32), expected_s)
+        self._round = current = _Round(max(limit - used, limit * share_min), expected_s)
         self._check_size()  # Writers that wait above the limit get their share from now on.
         async with self._database.snapshot() as read:
             keys = await read(lambda call: sum(call.counts(space)[0] for space in call.spaces))
@@ -152,20 +177,25 @@ class DiskSpace:
     async def reclaim(self) -> bool:
         """Wait until space is short, and then compact and evict until there is enough."""
         await self._reclaim_due.wait()
-        settings, began_s, evicts = self._state.settings, time.monotonic(), True
+        settings, began_s = self._state.settings, time.monotonic()
         limit, policy = settings.disk_bytes_max, settings.eviction_policy
         try:
-            await self._begin_round(limit)
+            current = await self._begin_round(limit, policy)
             live = await self._compact()
-            while evicts and settings is self._state.settings and needs_eviction(live, limit, policy):
-                current, evicted = await self._begin_round(limit), self._state.evicted_keys
+            evicts = needs_eviction(live, limit, policy)
+            while evicts and settings is self._state.settings:
+                target = limit * EVICT_TO - current.expected_bytes(limit)
+                current, evicted = await self._begin_round(limit, policy), self._state.evicted_keys
                 async with self._database.snapshot() as read:
                     eviction = Eviction(self._database, read, policy, self._active_ms)
                     await eviction.count()
-                    await eviction.evict(1 - limit * EVICT_TO / live, lambda _call: settings is self._state.settings)
-                if evicts := self._state.evicted_keys != evicted:
-                    live = await self._compact()
-                    self._round_factor = min(max(self._round_factor * current.progress(), 0.1), 10)
+                    await eviction.evict(1 - target / live, lambda _call: settings is self._state.settings)
+                if self._state.evicted_keys == evicted:
+                    break
+                live = await self._compact()
+                self._round_factor = min(max(self._round_factor * (1 + current.progress()) / 2, 0.1), 10)
+                is_full = live * eviction.kept_bytes > limit * FULL_FROM * eviction.live_bytes
+                evicts = not is_full and needs_eviction(live + current.expected_bytes(limit), limit, policy)
         except Exception:
             self._over_limit = settings is self._state.settings  # writes must not wait for space that will not come
             self._compacted_sequence = -1  # try again: a compaction of the engine may have taken the room for a moment
@@ -217,6 +247,6 @@ class DiskSpace:
             return False
         logger.warning("the disk is full: writes that need space are refused until some is free again")
         self._released_bytes = os.fstat(self._reserve.fileno()).st_size or 1
-        self.close()
+        self._close_reserve()
         self._check_size()
         return True
