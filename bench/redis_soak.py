@@ -1,13 +1,16 @@
 """Overwrites, deletes and expiry at full speed for a long time: does the disk use stay flat, and does a client wait?
 
-    python -m bench.redis_soak [--cluster] [--mb 100] [--seconds 1800]
+    python -m bench.redis_soak [--cluster] [--mb 100] [--seconds 1800] [--reader-pause-ms 2]
 
 A directory has `maxmemory` of that size with allkeys-lru, and is offered four times as many keys as fit. A cluster has
 one store and no limit, and its keys add up to that size. The store is filled before the clock starts.
 
-Four writers each keep a pipeline of 16 commands under way, and a reader sends single STRLENs. A wait is the processor
-time that the gateway has used, with all its threads, between a request and its last reply, so a busy machine does not
-lengthen it. The share of a core counts the gateway and the store.
+Four writers each keep a pipeline of 16 commands under way. A wait is the processor time that the gateway has used, with
+all its threads, between a request and its last reply, so a busy machine does not lengthen it. "With the store" is the
+longest wait of any client in the time of both processes, and the share of a core also counts both.
+
+A reader sends a STRLEN 2 ms after each reply. Without that pause it would keep the gateway busy whenever writers wait
+for the disk or another process, and their waits would measure the machine.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -74,26 +77,35 @@ class Load:
 class Client:
     connection: socket.socket
     is_writer: bool
-    sent_at_s: float = 0.0
+    sent_at_s: Sequence[float] = ()
     replies: bytes = b""
+    pause_s: float = 0.0
+    """The time from a reply to the next request."""
 
 
 @dataclass(slots=True)
 class Period:
     writes: int = 0
+    sent_bytes: int = 0
     errors: int = 0
     writer_wait_s: float = 0.0
     reader_wait_s: float = 0.0
+    total_wait_s: float = 0.0
     disk_bytes: int = 0
 
 
-def run_period(clients: list[Client], load: Load, seconds: float, clock: Callable[[], float], data: Path) -> Period:
+def run_period(clients: list[Client], load: Load, seconds: float, pids: list[int], data: Path) -> Period:
     period, end_s, measured_s = Period(), time.monotonic() + seconds, 0.0
+    pausing: list[tuple[float, Client]] = []  # each with the time of its next request
+
+    def clock() -> list[float]:
+        return list(map(_processor_s, pids))
 
     def send(client: Client) -> None:
         requests = (load.writes() if client.is_writer else load.read()) + END
         client.sent_at_s, client.replies = clock(), b""
         client.connection.sendall(requests)
+        period.sent_bytes += len(requests)
 
     with selectors.DefaultSelector() as selector:
         while (now_s := time.monotonic()) < end_s or selector.get_map():
@@ -102,7 +114,9 @@ def run_period(clients: list[Client], load: Load, seconds: float, clock: Callabl
                 for client in clients:
                     selector.register(client.connection, selectors.EVENT_READ, client)
                     send(client)
-            ready, used_s = selector.select(), clock()
+            if pausing and pausing[0][0] <= now_s:
+                send(pausing.pop(0)[1])
+            ready, used_s = selector.select(pausing[0][0] - now_s if pausing else None), clock()
             for client in (key.data for key, _ in ready):
                 if not (received := client.connection.recv(1 << 16)):
                     raise ConnectionError("the gateway has closed the connection")
@@ -112,15 +126,19 @@ def run_period(clients: list[Client], load: Load, seconds: float, clock: Callabl
                 for error in (line for line in client.replies.splitlines() if line.startswith(b"-")):
                     period.errors += 1
                     print(error.decode(), file=sys.stderr)
+                period.total_wait_s = max(period.total_wait_s, sum(used_s) - sum(client.sent_at_s))
+                wait_s = used_s[0] - client.sent_at_s[0]
                 if client.is_writer:
                     period.writes += PIPELINE
-                    period.writer_wait_s = max(period.writer_wait_s, used_s - client.sent_at_s)
+                    period.writer_wait_s = max(period.writer_wait_s, wait_s)
                 else:
-                    period.reader_wait_s = max(period.reader_wait_s, used_s - client.sent_at_s)
-                if now_s < min(end_s, measured_s + 2):
-                    send(client)
-                else:
+                    period.reader_wait_s = max(period.reader_wait_s, wait_s)
+                if now_s >= min(end_s, measured_s + 2):
                     selector.unregister(client.connection)
+                elif client.pause_s:
+                    pausing.append((time.monotonic() + client.pause_s, client))
+                else:
+                    send(client)
     return period
 
 
@@ -154,6 +172,7 @@ def main() -> None:
     parser.add_argument("--cluster", action="store_true")
     parser.add_argument("--mb", type=int, default=100)
     parser.add_argument("--seconds", type=float, default=1800)
+    parser.add_argument("--reader-pause-ms", type=float, default=2)
     options = parser.parse_args()
     fitting = (options.mb << 20) // MEAN_BYTES
     load = Load(fitting if options.cluster else 4 * fitting)
@@ -165,19 +184,22 @@ def main() -> None:
             Client(stack.enter_context(socket.create_connection(("127.0.0.1", gateway.port))), number < WRITERS)
             for number in range(WRITERS + 1)
         ]
+        clients[-1].pause_s = options.reader_pause_ms / 1000
         print(
-            "| seconds | writes/s | share of a core | most disk, MB | longest write, ms | longest read, ms | errors |"
+            "| seconds | writes/s | MB sent | share of a core | most disk, MB | longest write, ms | longest read, ms "
+            "| with the store, ms | errors |"
         )
-        print("|--:|--:|--:|--:|--:|--:|--:|", flush=True)
+        print("|--:|--:|--:|--:|--:|--:|--:|--:|--:|", flush=True)
         started_s = time.monotonic()
         for _ in range(PERIODS):
             began_s, used_s = time.monotonic(), sum(map(_processor_s, pids))
-            period = run_period(clients, load, options.seconds / PERIODS, lambda: _processor_s(pids[0]), data)
+            period = run_period(clients, load, options.seconds / PERIODS, pids, data)
             elapsed_s, used_s = time.monotonic() - began_s, sum(map(_processor_s, pids)) - used_s
             print(
-                f"| {time.monotonic() - started_s:.0f} | {period.writes / elapsed_s:,.0f} | {used_s / elapsed_s:.2f} "
-                f"| {period.disk_bytes >> 20} | {period.writer_wait_s * 1000:.0f} | {period.reader_wait_s * 1000:.0f} "
-                f"| {period.errors} |",
+                f"| {time.monotonic() - started_s:.0f} | {period.writes / elapsed_s:,.0f} | {period.sent_bytes >> 20} "
+                f"| {used_s / elapsed_s:.2f} | {period.disk_bytes >> 20} "
+                f"| {period.writer_wait_s * 1000:.0f} | {period.reader_wait_s * 1000:.0f} "
+                f"| {period.total_wait_s * 1000:.0f} | {period.errors} |",
                 flush=True,
             )
 
