@@ -208,7 +208,7 @@ async def test_random_choices_reach_every_member(steps):
 async def test_the_compiled_commands_keep_the_counts_and_the_index_of_expiries(steps):
     database, session, random = DirectoryDatabase(steps.db), Session(), Random(1)
     session.parser.logged_in = True
-    fast_path = Gateway(database, Settings()).fast_path
+    fast_path = Gateway(database, Settings(slow_us=-1)).fast_path
     lines = ["SET {} 1", "SET {} 2 EX 900", "set {} 3 px 800000", "SETEX {} 700 4", "INCR {}", "INCRBY {} -9"]
     session.parser.feed("".join(random.choice(lines).format(random.randrange(50)) + "\n" for _ in range(500)).encode())
     space = database.state.spaces[0]
