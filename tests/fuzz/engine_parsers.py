@@ -11,6 +11,7 @@ import io
 import random
 import struct
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from nokv._ext.base import lz4
@@ -458,20 +459,20 @@ def parse_ranges(data: memoryview) -> list[tuple[bytes, bytes, tuple[int, ...]]]
     return made.fragments()
 
 
-def parse_lz4(data: memoryview) -> bytes:
+def parse_lz4(data: memoryview, *, lz77: bool = False) -> bytes:
     """Decompress a block. The first two bytes of the input are the expected size."""
     if len(data) < 2:
         raise UsageError("too short")
-    return lz4.decompress(bytes(data[2:]), data[0] | data[1] << 8)
+    return lz4.decompress(bytes(data[2:]), data[0] | data[1] << 8, lz77=lz77)
 
 
-def reference_lz4(data: bytes) -> bytes:
+def reference_lz4(data: bytes, *, lz77: bool = False) -> bytes:
     if len(data) < 2:
         raise Refused
-    return references.lz4(data[2:], data[0] | data[1] << 8)
+    return (references.lz77 if lz77 else references.lz4)(data[2:], data[0] | data[1] << 8)
 
 
-def lz4_blocks() -> list[bytes]:
+def lz4_blocks(*, lz77: bool = False) -> list[bytes]:
     rng = random.Random(2)
     texts = [
         b"",
@@ -480,7 +481,7 @@ def lz4_blocks() -> list[bytes]:
         rng.randbytes(40),
         b"".join(rng.choice([b"value ", b"key", b"x"]) for _ in range(300)),
     ]
-    return [struct.pack("<H", len(t)) + (lz4.compress(t, len(t) + 100) or b"\0") for t in texts]
+    return [struct.pack("<H", len(t)) + (lz4.compress(t, len(t) + 100, lz77=lz77) or b"\0") for t in texts]
 
 
 def external_tables() -> list[bytes]:
@@ -711,6 +712,9 @@ ENGINE: dict[str, Callable[[], Target]] = {  # built lazily, because a process f
     "sst_ranges": lambda: Target(range_blocks(), parse_ranges, (3, 600, 19200), references.ranges),
     "sst_external": lambda: Target(external_tables(), parse_external, (3, 550, 17600), None, seal_table),
     "lz4": lambda: Target(lz4_blocks(), parse_lz4, (3, 350, 11200), reference_lz4),
+    "lz77": lambda: Target(
+        lz4_blocks(lz77=True), partial(parse_lz4, lz77=True), (3, 350, 11200), partial(reference_lz4, lz77=True)
+    ),
     "value_file": lambda: Target(
         value_files() + value_files("lz4"), parse_values, (3, 550, 17600), references.value_records, seal_values
     ),

@@ -11,7 +11,7 @@ from typing import Any
 
 from nokv._ext.base.crc32c import crc32c
 
-__all__ = ["Pieces", "Refused", "batch", "lz4", "memcomparable", "ranges", "segment", "value_records", "writes"]
+__all__ = ["Pieces", "Refused", "batch", "lz4", "lz77", "memcomparable", "ranges", "segment", "value_records", "writes"]
 
 RECORD = struct.Struct("<IIB3sI")
 LIMIT = (1 << 56) - 1  # the largest sequence
@@ -180,6 +180,35 @@ def lz4(data: bytes, raw_size: int) -> bytes:
             raise Refused
         for _ in range(size):
             out.append(out[-offset])
+    if len(out) != raw_size:
+        raise Refused
+    return bytes(out)
+
+
+def lz77(data: bytes, raw_size: int) -> bytes:
+    """Decompress the block of a long value (docs/formats/sst.md), which must yield exactly `raw_size` bytes."""
+    if data[:1] != b"\0":
+        return lz4(data, raw_size)
+    rest, out = bytearray(data[1:]), bytearray()
+
+    def field(size: int) -> int:
+        if len(rest) < size:
+            raise Refused
+        return int.from_bytes(bytes(rest.pop() for _ in range(size)), "big")
+
+    while rest:
+        token = field(3)
+        count, length, distance = token & 31, token >> 5 & 31, token >> 10
+        if not distance:
+            count, length, distance = token, field(2), field(2)
+        if count > len(rest):
+            raise Refused
+        out += rest[:count]
+        del rest[:count]
+        if len(out) + length > raw_size or (length and not 0 < distance <= len(out)):
+            raise Refused
+        if length:
+            out += (out[-distance:] * (length // distance + 1))[:length]
     if len(out) != raw_size:
         raise Refused
     return bytes(out)

@@ -1,5 +1,5 @@
 /* NoKV's own implementation of the LZ4 block format (github.com/lz4/lz4, doc/lz4_Block_format.md), for the blocks of
- * tables and for long values. No Python package offers liblz4 to C code, and this needs neither the GIL nor a library.
+ * table format 2. No Python package offers liblz4 to C code, and this needs neither the GIL nor a library.
  *
  * A block is a series of sequences: token (literals << 4 | match length - 4) | more length bytes, 255 each until a
  * smaller one | literals | distance (2, little-endian, 1..65535) | more match length bytes. The last sequence ends
@@ -133,6 +133,20 @@ static inline void nokv_lz4_stride(uint8_t *out, const uint8_t *from) {
     memcpy(out + 48, from + 48, 16);
 }
 
+/* Copy a match that ends at or before `limit`, and return its end. */
+static inline uint8_t *nokv_lz4_copy_match(uint8_t *out, const uint8_t *limit, size_t distance, size_t length) {
+    const uint8_t *from = out - distance;
+    if (distance >= 16 && length + NOKV_LZ4_STRIDE <= (size_t)(limit - out)) {
+        for (size_t done = 0; done < length; done += NOKV_LZ4_STRIDE) nokv_lz4_stride(out + done, from + done);
+        return out + length;
+    }
+    for (size_t part; length; out += part, length -= part) {    /* each copy doubles what the next can take */
+        part = (size_t)(out - from) < length ? (size_t)(out - from) : length;
+        memcpy(out, from, part);
+    }
+    return out;
+}
+
 /* Return 1 if the block decompresses to exactly `raw_size` bytes. Otherwise return 0; a part of `target` may have been
  * written then. Most sequences are copied with moves of fixed size, so that their lengths cause no branch. */
 static int nokv_lz4_decompress(const uint8_t *source, size_t size, uint8_t *target, size_t raw_size) {
@@ -169,16 +183,7 @@ static int nokv_lz4_decompress(const uint8_t *source, size_t size, uint8_t *targ
         if (length == 15 && !nokv_lz4_more_length(&at, end, raw_size, &length)) return 0;
         length += 4;
         if (length > (size_t)(limit - out)) return 0;
-        if (distance >= 16 && length + NOKV_LZ4_STRIDE <= (size_t)(limit - out)) {
-            for (size_t done = 0; done < length; done += NOKV_LZ4_STRIDE) nokv_lz4_stride(out + done, out + done - distance);
-            out += length;
-        } else {
-            const uint8_t *from = out - distance;   /* each copy doubles the part of a repetition that the next can take */
-            for (size_t part; length; out += part, length -= part) {
-                part = (size_t)(out - from) < length ? (size_t)(out - from) : length;
-                memcpy(out, from, part);
-            }
-        }
+        out = nokv_lz4_copy_match(out, limit, distance, length);
     }
     return 0;
 }

@@ -93,20 +93,27 @@ static inline void nokv_repeat(uint8_t* out, size_t period, size_t length) {
     for (size_t at = 0, stride = strides[period]; at < length; at += stride) memcpy(out + at, pattern, 16);
 }
 
-/* Return 1 if the tokens produce exactly `raw_size` bytes, otherwise 0. Any input is safe. Both buffers need slack. */
+/* Return 1 if the tokens produce exactly `raw_size` bytes, otherwise 0. Any input is safe. Both buffers need slack.
+ *
+ * Mispredicted branches take most of the time, so symbols and runs of up to 16 literals share one path. */
 static inline int nokv_unpack(const nokv_symbols* symbols, const uint8_t* in, size_t size, uint8_t* target,
                               size_t raw_size) {
+    static const nokv_symbol no_symbol;
     const uint8_t* end = in + size;
     uint8_t *out = target, *limit = target + raw_size;
     size_t count = symbols == NULL ? 0 : symbols->count;
+    const nokv_symbol* items = count ? symbols->items : &no_symbol;
     while (in < end && out < limit) {
         size_t first = in[0], number = first << 8 | in[1], length, distance;
-        if (__builtin_expect(number < count, 1)) {
-            memcpy(out, &symbols->items[number], 16);
-            out += symbols->items[number].size;
-            in += 2;
-        } else if (first < NOKV_LITERAL) {
-            return 0;
+        if (__builtin_expect(first < NOKV_LITERAL + 16, 1)) {
+            size_t is_symbol = -(size_t)(first < NOKV_LITERAL);
+            size_t code = first > NOKV_LITERAL ? first : NOKV_LITERAL;      /* a symbol is as long as one literal's token */
+            if (__builtin_expect(number - count < NOKV_SYMBOLS_MAX - count, 0)) return 0;
+            const nokv_symbol* symbol = &items[number & is_symbol];
+            uintptr_t literals = (uintptr_t)(in + 1);
+            memcpy(out, (const void*)(literals ^ ((literals ^ (uintptr_t)symbol) & is_symbol)), 16);
+            out += code - (NOKV_LITERAL - 1) + ((size_t)(symbol->size - 1) & is_symbol);
+            in += code - (NOKV_LITERAL - 2);
         } else if (first < NOKV_COPY) {
             length = first - NOKV_LITERAL + 1;
             in++;
@@ -119,10 +126,13 @@ static inline int nokv_unpack(const nokv_symbols* symbols, const uint8_t* in, si
             length = first == NOKV_LONG_COPY ? in[3] | (size_t)in[4] << 8 : first - NOKV_COPY + NOKV_COPY_MIN;
             in += first == NOKV_LONG_COPY ? 5 : 3;
             if (distance == 0 || distance > (size_t)(out - target) || length > (size_t)(limit - out)) return 0;
-            if (distance >= 16)
-                for (size_t at = 0; at < length; at += 16) memcpy(out + at, out + at - distance, 16);
-            else
+            if (distance < 16) {
                 nokv_repeat(out, distance, length);
+            } else {
+                memcpy(out, out - distance, 16);
+                if (limit - out >= 16) memcpy(out + 16, out + 16 - distance, 16);
+                for (size_t at = 32; at < length; at += 16) memcpy(out + at, out + at - distance, 16);
+            }
             out += length;
         }
     }

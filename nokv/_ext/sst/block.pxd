@@ -34,7 +34,7 @@ cdef enum:
     ZSTD_RAW_SIZE_MAX = 4 << 20         # larger blocks are stored plain, so a frame can never blow up memory
     PACKED_SIZE_MIN = 16                # the sizes of values that may be packed
     PACKED_SIZE_MAX = 4 << 20
-    LZ4_SIZE_MIN = 4096                 # format 4 packs a value of this size or more with LZ4
+    LZ77_SIZE_MIN = 4096                # format 4 packs a value of this size or more without a dictionary
     HASHED_DATA_MAX = 1 << 30           # a table with this much data or more has no hash index
     DIGEST_BYTES = 16
     KIND_PACKED = 128                   # added to a kind by a cursor that leaves the value packed; never stored
@@ -74,6 +74,7 @@ cdef struct TableData:                  # the fields that every get reads come f
     const uint8_t* common_bytes
     uint32_t blocks
     bint mapped                         # `base` is a mapping of the file, whose pages may leave memory and come back
+    bint has_readers                    # a get or a scan has set bits in `runs`, so a merge leaves the pages mapped
     uint64_t newest_sequence            # of its entries
     Slice smallest                      # family || user key; the range deletes are within these two keys as well
     Slice largest

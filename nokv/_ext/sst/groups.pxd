@@ -16,9 +16,9 @@ from libc.string cimport memcpy, memmove
 from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, read_varint, reader, take
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport CURSOR_CORRUPT, CURSOR_OK, EXPIRY_SIZE, KIND_EXPIRING_PUT, KIND_PUT, Slice
-from nokv._ext.base.lz4 cimport lz4_decompress
+from nokv._ext.base.lz77 cimport lz77_decompress
 from nokv._ext.base.symbols cimport Symbols, unpack
-from nokv._ext.sst.block cimport LZ4_SIZE_MIN, PACKED_SIZE_MAX, TableData, damage
+from nokv._ext.sst.block cimport LZ77_SIZE_MIN, PACKED_SIZE_MAX, TableData, damage
 from nokv._ext.sst.tableparts cimport PART_DICTIONARY, need
 from nokv._ext.sst.zstd cimport zstd_decompress, zstd_raw_size
 
@@ -211,8 +211,8 @@ cdef inline int unpacked_size(TableData* t, const Group* g, const Record* record
     size[0] = plain_part(record) + stated
     return CURSOR_OK
 
-cdef inline bint is_lz4(bint has_format_4, size_t user_bytes) noexcept nogil:
-    return has_format_4 and user_bytes >= LZ4_SIZE_MIN
+cdef inline bint is_lz77(bint has_format_4, size_t user_bytes) noexcept nogil:
+    return has_format_4 and user_bytes >= LZ77_SIZE_MIN
 
 cdef inline int unpack_value(TableData* t, const Group* g, const Record* record, uint8_t* out, size_t size) noexcept nogil:
     """Unpack into `out`, which has room for the size that `unpacked_size` found."""
@@ -222,8 +222,8 @@ cdef inline int unpack_value(TableData* t, const Group* g, const Record* record,
     cdef int status
     cdef bint whole = read_varint(&r, &stated)
     memcpy(out, record.stored.data, EXPIRY_SIZE)            # without an expiry, the value overwrites this
-    if is_lz4(t.has_format_4, size - plain):
-        whole = whole and lz4_decompress(r.pos, left(&r), out + plain, size - plain)
+    if is_lz77(t.has_format_4, size - plain):
+        whole = whole and lz77_decompress(r.pos, left(&r), out + plain, size - plain)
     else:
         status = need(t, PART_DICTIONARY)
         if status != CURSOR_OK:

@@ -8,7 +8,7 @@ from libc.string cimport memcpy
 from nokv._ext.base.buffer cimport append, reserve
 from nokv._ext.base.codec cimport Reader, put_fixed32, put_fixed64, put_varint, read_varint, reader
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, TRAILER_SIZE, Cursor, compare_internal, read_trailer
-from nokv._ext.base.lz4 cimport lz4_compress
+from nokv._ext.base.lz77 cimport lz77_compress
 from nokv._ext.base.merge cimport OwnedCursor
 from nokv._ext.base.symbols cimport SLACK, pack, pack_bound, packer_start
 from nokv._ext.sst.dictionary cimport loaded_symbols
@@ -24,7 +24,7 @@ from nokv._ext.sst.groups cimport (
     GROUP_DELTAS,
     TAG_PACKED,
     TAG_SEQUENCE_SHIFT,
-    is_lz4,
+    is_lz77,
 )
 from nokv._ext.sst.records cimport common_prefix
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
@@ -70,8 +70,8 @@ cdef class ValuePacker:
         if plain:
             memcpy(self.packed.data, value.data, EXPIRY_SIZE)
         at = plain + put_varint(self.packed.data + plain, size)
-        if is_lz4(self.has_format_4, size):
-            made = lz4_compress(value.data + plain, size, self.packed.data + at, size)
+        if is_lz77(self.has_format_4, size):
+            made = lz77_compress(value.data + plain, size, self.packed.data + at, size)
         elif reserve(&self.padded, size + SLACK):
             made = pack(self.packer, <uint8_t*>memcpy(self.padded.data, value.data + plain, size), size, self.packed.data + at)
         else:

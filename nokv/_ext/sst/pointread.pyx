@@ -74,6 +74,7 @@ cdef enum:
     SCRATCH_BYTES = 64 << 10            # a larger scratch buffer is kept only until the next read
     GROUP_LINES_MIN = 5                 # cache lines to prefetch
     GROUP_LINES_MAX = 12
+    LONG_GROUP_LINES = 128              # once a group has stated a larger size
     DIRECTORY_LINES = 4
     SMALL_GROUP_BYTES = 512             # with groups up to this size, the disk delivers a block about as fast as a group
     UNDECIDED = 2
@@ -254,6 +255,8 @@ cdef inline int get_from_group(TableData* t, Get* get, uint64_t offset) noexcept
     status = fetch(t, offset, size + GROUP_SLACK)
     if status != CURSOR_OK:
         return status
+    if size > 64 * GROUP_LINES_MAX:
+        prefetch_lines(t.base + offset, min(size // 64 + 1, <size_t>LONG_GROUP_LINES))
     if not checksum_matches(t.base + offset, &group):
         return UNDECIDED
     if group.flags & GROUP_ZSTD:

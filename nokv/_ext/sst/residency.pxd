@@ -55,12 +55,6 @@ cdef inline bint are_known(PageRun* runs, const uint8_t* base, uint64_t offset, 
 cdef inline bint is_known(const TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
     return are_known(t.runs, t.base, offset, size)
 
-cdef inline void forget_pages(TableData* t, uint64_t start, uint64_t end) noexcept nogil:
-    """Call this for pages that are unmapped on purpose, so that they do not count as evicted. It needs no GIL."""
-    cdef uint64_t page
-    for page in range(start >> PAGE_BITS, end >> PAGE_BITS):
-        t.runs[page >> 6].known &= ~(<uint64_t>1 << (page & 63))
-
 # These two release the GIL, and return when the bytes are in memory. A scan also asks for `ahead` bytes after them, or before
 # them if that is negative. Every function here that returns an int returns CURSOR_OK or CURSOR_NOT_IN_MEMORY.
 cdef int wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) noexcept nogil

@@ -282,6 +282,7 @@ cdef bint bring_in(const Extent* requested, const Extent* needed, int count) noe
     if before.faults:
         count_fault()
     for i in range(count):
+        needed[i].table.has_readers = True
         mark_known(needed[i].table.runs, needed[i].table.base, needed[i].offset, needed[i].size)
     state.hits_needed = WARM_HITS if missed else state.hits_needed - (state.hits_needed != 0)
     if missed:

@@ -61,7 +61,7 @@ MAGIC = b"NOKVSST\x01"
 FORMAT_VERSION_PLAIN = 1                # deletes and puts
 FORMAT_VERSION_BLOCKS = 2               # adds the other kinds, range deletes and the codec lz4
 FORMAT_VERSION_RECORDS = 3              # groups of records, packed values and a hash index
-FORMAT_VERSION = 4                      # adds deltas, LZ4 for long values, groups of zstd and separators
+FORMAT_VERSION = 4                      # adds deltas, LZ77 for long values, groups of zstd and separators
 
 cdef dict CODEC_NAMES = {CODEC_NONE: "none", CODEC_ZSTD: "zstd", CODEC_LZ4: "lz4", CODEC_RECORDS: "symbols"}
 

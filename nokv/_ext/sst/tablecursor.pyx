@@ -29,7 +29,7 @@ from nokv._ext.sst.block cimport (
 )
 from nokv._ext.sst.blockcache cimport CachedBlock, Home, hold_block, nokv_ask_for, release_block
 from nokv._ext.base.cursor cimport CURSOR_OK, Cursor, CursorOps, Slice, TRAILER_SIZE, compare_bytes
-from nokv._ext.sst.groups cimport TAG_PACKED, is_lz4, plain_part, unpacked_size
+from nokv._ext.sst.groups cimport TAG_PACKED, is_lz77, plain_part, unpacked_size
 from nokv._ext.sst.records cimport (
     Walk,
     prefetch_directory,
@@ -43,7 +43,7 @@ from nokv._ext.sst.records cimport (
     walk_trim,
     walk_value,
 )
-from nokv._ext.sst.residency cimport begin_read, fetch_block, forget_pages
+from nokv._ext.sst.residency cimport begin_read, fetch_block
 from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_INDEX, head_of, need, nokv_parts, preload
 
 cdef extern from "pages.h":
@@ -111,12 +111,15 @@ cdef inline void ask_for_block(const Home* home) noexcept nogil:
 
 
 cdef void let_go_behind(TableCursor* tc, uint64_t offset) noexcept nogil:
-    """Unmap the pages behind the cursor, so that a merge does not keep all its inputs mapped. They stay in the page cache."""
+    """Unmap the pages behind the cursor, so that a merge does not keep all its inputs mapped. They stay in the page cache.
+
+    Readers of the table would have to map them again, and would take that for an eviction (residency.pyx)."""
+    if tc.table.has_readers:
+        return
     if offset < tc.passed:
         tc.passed = offset & ~<uint64_t>(PAGE_MAX - 1)
     elif offset - tc.passed >= PASSED_BYTES:
         offset &= ~<uint64_t>(PAGE_MAX - 1)
-        forget_pages(tc.table, tc.passed, offset)
         nokv_unmap_pages(<void*>(tc.table.base + tc.passed), offset - tc.passed)
         tc.passed = offset
 
@@ -378,7 +381,7 @@ cdef inline bint stays_packed(TableCursor* tc) noexcept nogil:
             or unpacked_size(tc.table, &w.group, &w.item.record, &size) != CURSOR_OK or size > tc.kept_size_max:
         return False
     size -= plain_part(&w.item.record)
-    if is_lz4(tc.table.has_format_4, size) or is_lz4(tc.kept_for_format_4, size):
+    if is_lz77(tc.table.has_format_4, size) or is_lz77(tc.kept_for_format_4, size):
         return tc.table.has_format_4 and tc.kept_for_format_4
     return memcmp(tc.kept_digest, tc.table.digest, DIGEST_BYTES) == 0
 

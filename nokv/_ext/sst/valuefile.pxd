@@ -12,7 +12,7 @@ from nokv._ext.sst.zstd cimport ZstdCompressor
 
 cdef enum:
     FORM_PLAIN = 1                      # the forms of a stored value never change
-    FORM_LZ4 = 2                        # its size (4) | an LZ4 block
+    FORM_LZ77 = 2                       # its size (4) | a block of lz77.h
     FORM_ZSTD = 3                       # its size (4) | a zstd frame
     REFERENCE_SIZE = 25
     REFERENCE_ROOM = 40                 # room for an expiry and a reference

@@ -43,9 +43,9 @@ from nokv._ext.base.cursor cimport (
     read_trailer,
 )
 from nokv._ext.base.guard cimport check_read, is_lost
-from nokv._ext.base.lz4 cimport lz4_compress, lz4_decompress
+from nokv._ext.base.lz77 cimport lz77_compress, lz77_decompress
 from nokv._ext.base.merge cimport OwnedCursor
-from nokv._ext.sst.block cimport LZ4_SIZE_MIN
+from nokv._ext.sst.block cimport LZ77_SIZE_MIN
 from nokv._ext.sst.residency cimport are_known, forget_faults, mark_known, may_wait, new_runs, notice_evictions, read_clock
 from nokv._ext.sst.zstd cimport load_zstd, zstd_decompress, zstd_raw_size
 
@@ -65,6 +65,7 @@ cdef enum:
     FILE_HEADER = 32
     RECORD_HEADER = 24
     PREFIX_MAX = 65537
+    LZ77_RATIO_MAX = 9400               # a token of 7 bytes copies at most 65,535
     # Bytes that are buffered before a write; a larger value is written without a copy.
     CHUNK = 1 << 20
     # Values of the transaction layer's families and of local state stay in the tables.
@@ -78,7 +79,7 @@ HEADER_SIZE = FILE_HEADER
 RECORD_HEADER_SIZE = RECORD_HEADER
 
 cdef uint64_t PAGE_BYTES = mmap.PAGESIZE
-cdef dict FORMS = {"none": FORM_PLAIN, "lz4": FORM_LZ4, "zstd": FORM_ZSTD}
+cdef dict FORMS = {"none": FORM_PLAIN, "lz4": FORM_LZ77, "zstd": FORM_ZSTD}
 
 
 cdef int tally(Tallies* t, uint64_t number, uint64_t bytes) noexcept nogil:
@@ -144,16 +145,16 @@ cdef inline size_t expanded_size(const Reference* ref, const uint8_t* stored, ui
     cdef size_t size = get_fixed32(stored) if ref.size > 4 and ref.form == form_of_file else 0
     if size == 0 or size > VALUE_BYTES_MAX:
         return 0
-    if ref.form == FORM_LZ4:
-        return size if size // 255 <= ref.size else 0
+    if ref.form == FORM_LZ77:
+        return size if size // LZ77_RATIO_MAX <= ref.size else 0
     return size if zstd_raw_size(stored + 4, ref.size - 4) == size else 0
 
 
 cdef inline int decompress(const Reference* ref, const uint8_t* stored, uint8_t* out, size_t size) noexcept nogil:
-    """Decompress a value whose checksum has matched. Return a CursorStatus."""
+    """Decompress a value. Any bytes are safe. Return a CursorStatus."""
     cdef int status
-    if ref.form == FORM_LZ4:
-        status = CURSOR_OK if lz4_decompress(stored + 4, ref.size - 4, out, size) else CURSOR_CORRUPT
+    if ref.form == FORM_LZ77:
+        status = CURSOR_OK if lz77_decompress(stored + 4, ref.size - 4, out, size) else CURSOR_CORRUPT
     else:
         status = zstd_decompress(NULL, stored + 4, ref.size - 4, out, size)
     return CURSOR_CORRUPT if is_lost(stored, ref.size) else status
@@ -198,9 +199,9 @@ cdef bytes read_value(dict values, const Slice* stored):
     cdef Reference ref
     cdef bytes value
     cdef uint8_t* out
-    cdef uint32_t found
-    cdef size_t size = 0
-    cdef int status = CURSOR_CORRUPT
+    cdef uint32_t found = 0
+    cdef size_t size
+    cdef int status
     if not read_reference(stored, &ref):
         raise Corruption("a reference to a value file is malformed")
     cdef ValueFile file = file_of(values, &ref)
@@ -211,29 +212,24 @@ cdef bytes read_value(dict values, const Slice* stored):
             raise NotInMemory
         notice_evictions()
         request(file, &ref)
-    if ref.form == FORM_PLAIN:
-        value = PyBytes_FromStringAndSize(NULL, ref.size)
-        out = <uint8_t*>PyBytes_AS_STRING(value)
-        with nogil:
-            found = crc32c(0, <uint8_t*>memcpy(out, data, ref.size), ref.size)
-    else:
-        with nogil:
-            found = crc32c(0, data, ref.size)
-            size = expanded_size(&ref, data, file.form)
+        if ref.form != FORM_PLAIN:
+            with nogil:                 # this waits for all pages, before the first is read with the GIL
+                found = crc32c(0, data, ref.size)
+    size = ref.size if ref.form == FORM_PLAIN else expanded_size(&ref, data, file.form)
+    value = PyBytes_FromStringAndSize(NULL, size)
+    out = <uint8_t*>PyBytes_AS_STRING(value)
+    with nogil:
+        if ref.form == FORM_PLAIN:
+            found, status = crc32c(0, <uint8_t*>memcpy(out, data, size), size), CURSOR_OK
+        else:                           # decoding hides the cache misses for which the checksum would only wait
+            status = decompress(&ref, data, out, size) if size else CURSOR_CORRUPT
+            if in_memory:
+                found = crc32c(0, data, ref.size)
     if found != ref.crc:
         raise file._damaged(ref.offset, "the checksum of a value does not match", ref.crc, found)
     if not in_memory:
         forget_faults()
         mark_known(file.runs, file.base, ref.offset, ref.size)
-    if ref.form == FORM_PLAIN:
-        return value
-    value = PyBytes_FromStringAndSize(NULL, size)
-    out = <uint8_t*>PyBytes_AS_STRING(value)
-    if size >= CHUNK:
-        with nogil:
-            status = decompress(&ref, data, out, size)
-    elif size:                          # too short to be worth a second wait for the GIL
-        status = decompress(&ref, data, out, size)
     if status == CURSOR_NO_MEMORY:
         raise MemoryError
     if status != CURSOR_OK:
@@ -527,7 +523,7 @@ cdef class ValueSink:
                 if status != CURSOR_OK:
                     return status
         if form != self.form:
-            if packed.size and self.form == FORM_LZ4 and body.size >= LZ4_SIZE_MIN:
+            if packed.size and self.form == FORM_LZ77 and body.size >= LZ77_SIZE_MIN:
                 form = self.adopt(packed, head, &body)
             else:
                 form = self.compress(&body)
@@ -585,8 +581,8 @@ cdef class ValueSink:
             return FORM_PLAIN
         if not reserve(&self.compressed, room):
             return CURSOR_NO_MEMORY
-        if self.form == FORM_LZ4:
-            size = lz4_compress(value.data, value.size, self.compressed.data + 4, room - 4)
+        if self.form == FORM_LZ77:
+            size = lz77_compress(value.data, value.size, self.compressed.data + 4, room - 4)
         else:
             size = self.compressor.compress(value.data, value.size, self.compressed.data + 4, room - 4)
         if size == 0 or is_lost(value.data, value.size):        # `store` reports the loss
@@ -596,7 +592,7 @@ cdef class ValueSink:
         return self.form
 
     cdef int adopt(self, Slice packed, size_t expiry_size, Slice* value) noexcept nogil:
-        """Like `compress`, but take the LZ4 block from the packed value."""
+        """Like `compress`, but take the compressed block from the packed value."""
         cdef Reader r = reader(packed.data + expiry_size, packed.size - expiry_size)
         cdef uint64_t stated = 0
         if not read_varint(&r, &stated) or stated != value.size:
@@ -606,7 +602,7 @@ cdef class ValueSink:
         put_fixed32(self.compressed.data, <uint32_t>stated)
         memcpy(self.compressed.data + 4, r.pos, left(&r))
         value[0] = Slice(self.compressed.data, 4 + left(&r))
-        return FORM_LZ4
+        return FORM_LZ77
 
     cdef int store(self, const uint8_t* prefix, size_t prefix_size, uint64_t sequence, const Slice* value,
                    Reference* out) noexcept nogil:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import mmap
 import os
@@ -21,6 +22,7 @@ import pytest
 
 import nokv
 from nokv._ext.sst.residency import NotInMemory, without_waiting
+from tests.support.slow_file import slow_file
 
 DATA = {b"%05d" % number: Random(number).randbytes(500) for number in range(8000)}
 KEYS = list(DATA)
@@ -111,14 +113,29 @@ linux = pytest.mark.skipif(sys.platform != "linux", reason="counts the bytes tha
 PIECE_BYTES = 512 << 10
 
 
+def address_of(path: Path) -> int:
+    line = next(line for line in Path("/proc/self/maps").read_text().splitlines() if line.endswith(str(path.resolve())))
+    return int(line.partition("-")[0], 16)
+
+
 def evict(directory: Path, size: int, pattern: str = "*.sst") -> None:
     """Drop the first `size` bytes of the only matching file from memory, although it is mapped."""
     (path,) = directory.glob(pattern)
-    line = next(line for line in Path("/proc/self/maps").read_text().splitlines() if line.endswith(str(path.resolve())))
-    start = int(line.partition("-")[0], 16)
+    start = address_of(path)
     assert ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(size), mmap.MADV_DONTNEED) == 0
     with path.open("rb") as file:
         os.posix_fadvise(file.fileno(), 0, size, os.POSIX_FADV_DONTNEED)
+
+
+def resident_pages(directory: Path, size: int) -> int:
+    """Return how many pages of the first `size` bytes of the only table are in memory.
+
+    A thread's count of bytes read cannot show that it left the table alone. That count includes the pages of program
+    code that run for the first time, such as those which raise an error, if the kernel has reclaimed them."""
+    (path,) = directory.glob("*.sst")
+    flags = ctypes.create_string_buffer(size // mmap.PAGESIZE)
+    assert ctypes.CDLL(None).mincore(ctypes.c_void_p(address_of(path)), ctypes.c_size_t(size), flags) == 0
+    return sum(flag & 1 for flag in flags.raw)
 
 
 def bytes_read_by(reads: Iterable[object]) -> int:
@@ -215,10 +232,12 @@ def test_other_threads_run_while_a_read_waits_for_the_disk(cold, tmp_path, read)
 @linux
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("cold", [2, 3, 4], indirect=True)
-def test_a_read_that_must_not_wait_leaves_the_disk_alone_and_succeeds_after_another_has_waited(cold, read):
+def test_a_read_that_must_not_wait_leaves_the_disk_alone_and_succeeds_after_another_has_waited(cold, tmp_path, read):
     for key in KEYS[100:6000:1500]:
         attempt = partial(READS[read], cold, key)
-        assert bytes_read_by(outcome_without_waiting(attempt) is NotInMemory for _ in range(2)) == 0
+        before = resident_pages(tmp_path, 6 * PIECE_BYTES)
+        assert all(outcome_without_waiting(attempt) is NotInMemory for _ in range(2))
+        assert resident_pages(tmp_path, 6 * PIECE_BYTES) <= before
         assert any(attempt() and outcome_without_waiting(attempt) is True for _ in range(3))  # a fault resets the bits
 
 
@@ -246,6 +265,20 @@ def test_an_iterator_that_has_rested_knows_that_its_block_was_evicted(cold, tmp_
         evict(tmp_path, 4 * PIECE_BYTES)
         let_the_clock_tick()
         assert outcome_without_waiting(iterator.next) is NotInMemory
+        assert resident_pages(tmp_path, 4 * PIECE_BYTES) == 0
+    assert cold.get(KEYS[1]) and resident_pages(tmp_path, 4 * PIECE_BYTES) > 0
+
+
+@linux
+def test_reading_a_whole_table_does_not_take_its_pages_from_other_readers(cold):
+    """A check and a compaction unmap the pages behind them, unless gets or scans use the table."""
+
+    def stays_known(key):
+        assert cold.get(key) == DATA[key]
+        cold.verify()
+        return outcome_without_waiting(partial(cold.get, key)) == DATA[key]
+
+    assert any(map(stays_known, KEYS[1000:4000:1000]))  # the kernel may evict a page at any time
 
 
 @linux
@@ -287,6 +320,30 @@ def test_get_many_waits_for_its_pages_together(cold):
     with pytest.raises(TypeError):
         cold.get_many([keys[0], keys[1], 5, *keys[2:]])
     assert bytes_read_by(map(cold.get, keys)) == 0
+
+
+@linux
+@pytest.mark.long
+def test_on_a_slow_file_system_get_many_waits_a_fifth_as_often_as_gets(tmp_path):
+    """FUSE drops requests to read ahead while nine are pending, and those pages would then be read one by one."""
+    data = {b"%05d" % number: Random(number).randbytes(1000) for number in range(30_000)}
+    with nokv.open(tmp_path, compression="none", table_bytes=1 << 26) as db:
+        db.put_many(data)
+        db.compact()
+    (path,) = tmp_path.glob("*.sst")
+    keys = Random(1).sample(list(data)[::100], 200)
+    with contextlib.ExitStack() as stack:
+        try:
+            rounds = stack.enter_context(slow_file(path))
+        except (PermissionError, FileNotFoundError):
+            pytest.skip("this process cannot mount FUSE")
+        db = stack.enter_context(nokv.open(tmp_path, read_only=True))
+        assert db.get(b"00050") == data[b"00050"]  # reads the filter
+        began = rounds()
+        assert list(map(db.get, keys[:100])) == list(map(data.get, keys[:100]))
+        singly = rounds() - began
+        assert db.get_many(keys[100:]) == list(map(data.get, keys[100:]))
+        assert 0 < 5 * (rounds() - began - singly) <= singly
 
 
 @linux

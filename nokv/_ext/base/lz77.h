@@ -1,0 +1,164 @@
+/* Compression of long values in table format 4 and in value files (docs/formats/sst.md, "Long values").
+ *
+ *     block = 0 (1) | literals | ... | second token | first token
+ *     token = literal count (5 bits) | match length (5 bits) | distance (14 bits, not 0)
+ *          or distance (2) | match length (2) | literal count (10 bits) | 0 (14 bits)
+ *
+ * It stores what LZ4 stores, in about the same room. But LZ4 finds its next token only after it has parsed the one before,
+ * and its lengths cause branches that are hard to predict. Here nearly all tokens have the same size, and each is decoded
+ * by the same four moves of 16 bytes, which is about 1.7 times as fast.
+ *
+ * A block that begins with another byte is one of LZ4, which is no longer written. No function here needs the GIL. */
+#ifndef NOKV_LZ77_H
+#define NOKV_LZ77_H
+
+#include "lz4.h"
+
+enum {
+    NOKV_LZ77_TOKEN = 3,
+    NOKV_LZ77_LONG_TOKEN = 7,
+    NOKV_LZ77_RUN_MAX = 31,             /* the largest count and length of a short token, */
+    NOKV_LZ77_NEAR_MAX = (1 << 14) - 1, /* and its largest distance */
+    NOKV_LZ77_LONG_COUNT_MAX = 1023,
+    NOKV_LZ77_SPLIT_MAX = 8 * NOKV_LZ77_RUN_MAX,    /* short tokens for more bytes are slower than a long token */
+    NOKV_LZ77_SLOW_LENGTH_MIN = 32,     /* a shorter match is not worth a long token, or a distance below 16 */
+    NOKV_LZ77_PROBE_BYTES = 8 << 10,    /* this much of the input decides how short a match may be */
+    NOKV_LZ77_HASH_BITS = 14
+};
+
+/* Literals are written from the front of a buffer, and tokens from its back. */
+typedef struct nokv_lz77_writer {
+    uint8_t *literals, *tokens;
+} nokv_lz77_writer;
+
+static inline void nokv_lz77_put_field(nokv_lz77_writer *w, size_t field, int bytes) {
+    w->tokens -= bytes;
+    for (int i = 0; i < bytes; i++) w->tokens[i] = (uint8_t)(field >> 8 * i);
+}
+
+static inline void nokv_lz77_put_short(nokv_lz77_writer *w, size_t count, size_t length, size_t distance) {
+    nokv_lz77_put_field(w, count | length << 5 | distance << 10, NOKV_LZ77_TOKEN);
+}
+
+/* Write `count` literals and a match, which may be empty. `end` is the end of the input. Return 0 if there is no room. */
+static inline int nokv_lz77_put(nokv_lz77_writer *w, const uint8_t *literals, const uint8_t *end, size_t count,
+                                size_t length, size_t distance) {
+    size_t room = (size_t)(w->tokens - w->literals);
+    if (__builtin_expect(count + length <= NOKV_LZ77_SPLIT_MAX && distance - 1 < NOKV_LZ77_NEAR_MAX &&
+                         room >= 2 * NOKV_LZ77_SPLIT_MAX && end - literals >= 2 * NOKV_LZ77_SPLIT_MAX, 1)) {
+        for (; count > NOKV_LZ77_RUN_MAX; count -= NOKV_LZ77_RUN_MAX) {
+            memcpy(w->literals, literals, 32);
+            w->literals += NOKV_LZ77_RUN_MAX, literals += NOKV_LZ77_RUN_MAX;
+            nokv_lz77_put_short(w, NOKV_LZ77_RUN_MAX, 0, NOKV_LZ77_RUN_MAX);
+        }
+        memcpy(w->literals, literals, 32);
+        w->literals += count;
+        for (; length > NOKV_LZ77_RUN_MAX; length -= NOKV_LZ77_RUN_MAX, count = 0)
+            nokv_lz77_put_short(w, count, NOKV_LZ77_RUN_MAX, distance);
+        nokv_lz77_put_short(w, count, length, distance);
+        return 1;
+    }
+    while (count || length) {
+        size_t part = count < NOKV_LZ77_LONG_COUNT_MAX ? count : NOKV_LZ77_LONG_COUNT_MAX;
+        size_t copied = part < count ? 0 : length < UINT16_MAX ? length : UINT16_MAX;
+        if (part + NOKV_LZ77_LONG_TOKEN > (size_t)(w->tokens - w->literals)) return 0;
+        memcpy(w->literals, literals, part);
+        w->literals += part, literals += part;
+        if (part <= NOKV_LZ77_RUN_MAX && copied <= NOKV_LZ77_RUN_MAX && distance - 1 < NOKV_LZ77_NEAR_MAX) {
+            nokv_lz77_put_short(w, part, copied, distance);
+        } else {
+            nokv_lz77_put_field(w, part, NOKV_LZ77_TOKEN);
+            nokv_lz77_put_field(w, distance | copied << 16, 4);
+        }
+        count -= part, length -= copied;
+    }
+    return 1;
+}
+
+/* Compress `source` into `target` and return the size. Return 0 if the input is empty or the result exceeds `room`.
+ *
+ * Decoding takes time for each token, so a match has at least 7 bytes, or 6 in data that has few longer ones. */
+static size_t nokv_lz77_compress(const uint8_t *source, size_t size, uint8_t *target, size_t room) {
+    uint16_t table[1 << NOKV_LZ77_HASH_BITS];       /* by hash: the low 16 bits of the position where it was last seen */
+    const uint8_t *at = source + 1, *done = source, *end = source + size;
+    const uint8_t *last_start = size > 16 ? end - 16 : source;
+    nokv_lz77_writer w = {target, target + room};
+    size_t misses = 0, probe = NOKV_LZ77_PROBE_BYTES, tokens;
+    int ignored = 8;                                /* bits of a word that need not match */
+    if (size == 0 || room == 0) return 0;
+    *w.literals++ = 0;
+    memset(table, 0, sizeof table);
+    while (at < last_start) {
+        uint16_t *seen = &table[nokv_lz4_hash(at, ignored, NOKV_LZ77_HASH_BITS)];
+        size_t distance = (uint16_t)(at - source - *seen), length = 0;
+        const uint8_t *from = at - distance;
+        *seen = (uint16_t)(at - source);
+        if (distance == 0 || (nokv_lz4_load(from) ^ nokv_lz4_load(at)) << ignored ||
+            ((length = nokv_lz4_alike(at, from, end)) < NOKV_LZ77_SLOW_LENGTH_MIN && distance - 16 > NOKV_LZ77_NEAR_MAX - 16)) {
+            size_t step = 1 + (misses++ >> 6);
+            if (step > (size_t)(last_start - at)) break;
+            at += step;
+            continue;
+        }
+        misses = 0;
+        while (at > done && from > source && at[-1] == from[-1]) at--, from--, length++;
+        if (!nokv_lz77_put(&w, done, end, (size_t)(at - done), length, distance)) return 0;
+        done = at + length;
+        if (done <= last_start) {
+            table[nokv_lz4_hash(at + 1, ignored, NOKV_LZ77_HASH_BITS)] = (uint16_t)(at + 1 - source);
+            table[nokv_lz4_hash(done - 4, ignored, NOKV_LZ77_HASH_BITS)] = (uint16_t)(done - 4 - source);
+            table[nokv_lz4_hash(done - 2, ignored, NOKV_LZ77_HASH_BITS)] = (uint16_t)(done - 2 - source);
+        }
+        at = done;
+        if ((size_t)(at - source) >= probe) {
+            if (room - (size_t)(w.tokens - w.literals) > (size_t)(at - source) / 8 * 5) ignored = 16;
+            probe = SIZE_MAX;
+        }
+    }
+    if (!nokv_lz77_put(&w, done, end, (size_t)(end - done), 0, 0)) return 0;
+    tokens = (size_t)(target + room - w.tokens);
+    memmove(w.literals, w.tokens, tokens);
+    return (size_t)(w.literals - target) + tokens;
+}
+
+/* Return 1 if the block decompresses to exactly `raw_size` bytes. Otherwise return 0; a part of `target` may have been
+ * written then. Any input is safe, and neither buffer needs slack. */
+static int nokv_lz77_decompress(const uint8_t *source, size_t size, uint8_t *target, size_t raw_size) {
+    const uint8_t *literals = source, *tokens = source + size;
+    uint8_t *out = target, *limit = target + raw_size;
+    if (size == 0 || *literals++) return nokv_lz4_decompress(source, size, target, raw_size);
+    while (literals < tokens) {
+        size_t count, length, distance, token;
+        /* This many short tokens can reach neither the other tokens nor the end of the output. */
+        size_t safe = (size_t)(tokens - literals) / 64, by_output = (size_t)(limit - out) / 64;
+        const uint8_t *last = tokens - NOKV_LZ77_TOKEN * (safe < by_output ? safe : by_output);
+        while (tokens != last) {
+            token = (size_t)(nokv_lz4_load(tokens - 8) >> 40);
+            count = token & 31, distance = token >> 10;
+            if (__builtin_expect(distance < 16 || distance > (size_t)(out - target), 0)) break;
+            memcpy(out, literals, 32);
+            literals += count, out += count;
+            memcpy(out, out - distance, 16);
+            memcpy(out + 16, out + 16 - distance, 16);
+            out += token >> 5 & 31;
+            tokens -= NOKV_LZ77_TOKEN;
+        }
+        if (tokens - literals < NOKV_LZ77_TOKEN) return 0;
+        tokens -= NOKV_LZ77_TOKEN;
+        token = tokens[0] | (size_t)tokens[1] << 8 | (size_t)tokens[2] << 16;
+        count = token & 31, length = token >> 5 & 31, distance = token >> 10;
+        if (distance == 0) {
+            if (tokens - literals < 4) return 0;
+            tokens -= 4;
+            count = token, distance = tokens[0] | (size_t)tokens[1] << 8, length = tokens[2] | (size_t)tokens[3] << 8;
+        }
+        if (count > (size_t)(tokens - literals) || count + length > (size_t)(limit - out)) return 0;
+        if (count <= 32 && source + size - literals >= 32 && limit - out >= 32) memcpy(out, literals, 32);
+        else memcpy(out, literals, count);
+        literals += count, out += count;
+        if (length && (distance == 0 || distance > (size_t)(out - target))) return 0;
+        if (length) out = nokv_lz4_copy_match(out, limit, distance, length);
+    }
+    return out == limit;
+}
+#endif
