@@ -18,7 +18,7 @@ from nokv._ext.threads.process import QuietLock
 from nokv.engine.access import Access, without_tracebacks
 from nokv.engine.background.compactor import Compactor
 from nokv.engine.compaction.garbage import partly_hidden
-from nokv.engine.compaction.picker import pick_idle
+from nokv.engine.compaction.picker import pick_for_scans, pick_idle
 from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.executor import DaemonThread
@@ -81,7 +81,7 @@ class Reclaimer:
                 return
             idle, scanned = store.sequence == seen, seen >= 0 and store._scans - scans > store.sequence - seen
             seen, scans = store.sequence, store._scans
-            if (idle or scanned) and self.merge_is_due() and self._access.last_error is None:
+            if (idle or scanned) and self.merge_is_due(idle=idle) and self._access.last_error is None:
                 with contextlib.suppress(RuntimeError):  # no thread can be started, so the next check tries again
                     (self._compactor.submit_idle if idle else self._compactor.submit_for_scans)(store)
             if self._compactor.load.expire():
@@ -92,9 +92,9 @@ class Reclaimer:
                 self.tick(store)
             del store
 
-    def merge_is_due(self) -> bool:
-        """Return True if level 0 should be merged as soon as nothing is written."""
-        return pick_idle(self._versions.current.files()) is not None
+    def merge_is_due(self, *, idle: bool = True) -> bool:
+        """Return True if level 0 should be merged once writes pause, or else once scans outnumber them."""
+        return (pick_idle if idle else pick_for_scans)(self._versions.current.files()) is not None
 
     def tick(self, store: WritableStore) -> None:
         """Start the work that is due if nothing was written since the last call."""

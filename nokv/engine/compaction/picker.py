@@ -35,6 +35,7 @@ __all__ = [
     "pick_around",
     "pick_compaction",
     "pick_everything",
+    "pick_for_scans",
     "pick_garbage",
     "pick_hidden",
     "pick_idle",
@@ -216,6 +217,21 @@ def pick_idle(levels: Levels) -> Compaction | None:
         return None
     step = _merge(levels, levels[0], 1, "idle")
     return step if sum(f.size for f in step.inputs) - size <= IDLE_REWRITE_MAX * size else None
+
+
+def pick_for_scans(levels: Levels) -> Compaction | None:
+    """Return the merge that soonest leaves a seek few tables of level 0 to visit.
+
+    While level 1 would be most of the work, the tables of level 0 become one, except for old and large ones."""
+    step = _merge(levels, levels[0], 1, "scanned") if levels[0] else None
+    inputs = list(levels[0])
+    if step is None or sum(f.size for f in step.inputs) <= 2 * sum(f.size for f in inputs):
+        return pick_idle(levels)
+    while inputs and inputs[-1].size > 2 * sum(f.size for f in inputs[:-1]):
+        inputs.pop()
+    if sum(f.size for f in inputs) < IDLE_BYTES_MIN:
+        return None
+    return Compaction(tuple(inputs), 0, False, False, False, "scanned")
 
 
 def deepen(levels: Levels, step: Compaction, options: LsmOptions) -> Compaction:

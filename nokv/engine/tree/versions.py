@@ -31,6 +31,7 @@ from nokv.engine.compaction.picker import (
     pick_around,
     pick_compaction,
     pick_everything,
+    pick_for_scans,
     pick_garbage,
     pick_hidden,
     pick_idle,
@@ -529,7 +530,11 @@ class VersionSet:
         if self.runner.unfinished is not None:
             return self.runner.unfinished.compaction
         levels = self.current.files()
-        compaction = pick_sinking(levels, self.sinking) or pick_compaction(levels, self.options, loaded)
+        compaction = (
+            pick_sinking(levels, self.sinking)
+            or (pick_for_scans(levels) if scanned and loaded is None else None)
+            or pick_compaction(levels, self.options, loaded)
+        )
         if compaction is None:
             garbage = tables_garbage(self.current, expired_ms)
             compaction = pick_garbage(levels, self.options, garbage, min(snapshots, default=None)) if garbage else None

@@ -31,13 +31,15 @@ __all__ = [
 
 SLICES = 96  # per memtable, unless `slice_bytes` joins them
 RARE_WRITES = 1800  # the single writes between two pauses, if their size allows it
-RARE_PAUSE_S = 0.02  # the longest pause that is accepted for making pauses rare
+RARE_WRITES_MIN = 600  # at the slowest pace; writes that are not paced at all make up for it
+RARE_PAUSE_S = 0.012  # the longest pause that is accepted for making pauses rare
 PAUSE_S_MAX = 0.002  # the longest pause for a flush after one slice, whatever the estimate says
 PAUSE_S_SHORT = 0.001  # the limit while pauses of this length are enough to outlast the flush
 PAUSE_S_MIN = 0.00015  # shorter pauses are accumulated
 LEVEL0_PAUSE_S_MAX = 0.05  # the longest pause for compaction after one slice
 SLICES_AT_ONCE = 10  # the most that one pause makes up for, so that a put does not pay for the growth of an index
 OVERSHOOT = 8  # a memtable may exceed its size by one part in this many while the one before it is being flushed
+OVERSHOOT_SLICE = 16  # a slice of a full memtable takes at most one part in this many of the remaining room
 FLUSH_RATE_GUESS = 150e6  # bytes per second, until a flush has been measured
 
 
@@ -55,7 +57,7 @@ def overshoot_bytes(capacity: int, room: int) -> int:
     """Return the size of the next slice of a full memtable, which may still grow by `room` bytes.
 
     The slices shrink with the room, so that a late flush causes many bounded pauses before a writer has to stall."""
-    return max(min(capacity // SLICES, room // OVERSHOOT), 1)
+    return max(min(capacity // SLICES, room // OVERSHOOT_SLICE), 1)
 
 
 def slice_bytes(*, capacity: int, write_bytes: float, pause_s_per_byte: float) -> int:
@@ -63,7 +65,7 @@ def slice_bytes(*, capacity: int, write_bytes: float, pause_s_per_byte: float) -
     least = max(capacity // SLICES, 1)
     wanted = min(RARE_WRITES * write_bytes, SLICES_AT_ONCE * least)
     # If the pauses cannot be rare, they should be short.
-    if wanted < 1000 * write_bytes or 1000 * write_bytes * pause_s_per_byte > RARE_PAUSE_S:
+    if wanted < 1000 * write_bytes or RARE_WRITES_MIN * write_bytes * pause_s_per_byte > RARE_PAUSE_S:
         return least
     return int(max(least, min(wanted, RARE_PAUSE_S / pause_s_per_byte if pause_s_per_byte else wanted)))
 

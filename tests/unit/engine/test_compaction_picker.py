@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from nokv.engine.compaction.picker import deepen, level_bytes_max, pick_compaction, pick_everything, pick_oversized
+from nokv.engine.compaction.picker import (
+    deepen,
+    level_bytes_max,
+    pick_compaction,
+    pick_everything,
+    pick_for_scans,
+    pick_oversized,
+)
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.options import LsmOptions
 
@@ -136,3 +143,22 @@ def test_levels_are_sized_from_the_bottom(rows, expected):
     assert pick_compaction(levels(*rows), OPTIONS) is None
     step = pick_oversized(levels(*rows), OPTIONS)
     assert (step and ([f.number for f in step.inputs], step.output_level)) == expected
+
+
+@pytest.mark.parametrize(
+    ("rows", "numbers", "output_level"),
+    [
+        (("", "1:a-z*99"), None, None),
+        (("2:a-z*9", "1:a-z*99"), None, None),
+        (("3:a-z*2 2:a-z*2", "1:a-z*99"), None, None),  # too small to cost a seek much
+        (("4:a-z*5 3:a-z*5 2:a-z*5", "1:a-z*99"), [4, 3, 2], 0),
+        (("4:a-z*5 3:a-z*5 2:a-z*30", "1:a-z*99"), [4, 3], 0),  # the result of an earlier merge waits
+        (("3:a-z*5 2:a-z*30", "1:a-z*99"), None, None),
+        (("4:a-z*5 3:a-z*5 2:a-z*30", "1:a-z*40"), [4, 3, 2, 1], 1),  # so level 0 does not outgrow level 1
+        (("3:a-f*5 2:a-f*5", "1:g-z*99"), [3, 2], 1),
+    ],
+)
+def test_the_merge_for_scans(rows, numbers, output_level):
+    step = pick_for_scans(levels(*rows))
+    assert (step and [f.number for f in step.inputs], step and step.output_level) == (numbers, output_level)
+    assert step is None or step.output_level or not step.bottom

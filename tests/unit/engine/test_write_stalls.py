@@ -136,3 +136,31 @@ def test_level_0_is_merged_for_scans_that_outnumber_the_writes(tmp_path, monkeyp
             db.flush()
         until(merged, "level 0 is merged")
         assert len(db) == 301
+
+
+def test_for_scans_level_0_becomes_one_table_above_a_larger_level_1(tmp_path, monkeypatch):
+    """The merge is not at the bottom, so it must keep the deletes, and the versions that a snapshot sees."""
+
+    def merged():
+        db.put(b"counter", b"")
+        assert all(len(list(db.scan(limit=1, values=False))) == 1 for _ in range(3))
+        return db.stats()["lsm"]["l0_files"] == 1
+
+    monkeypatch.setattr("nokv.engine.background.compactor.Compactor.submit_idle", lambda *_: None)
+    model = {b"%04d" % n: Random(n).randbytes(30_000) for n in range(400)} | {b"counter": b""}
+    with nokv.open(tmp_path, durability="process", l0_load_factor=1) as db:
+        db.put_many(model)
+        db.compact()
+        for part in range(3):
+            snapshot, before = db.snapshot(), dict(model)
+            written = {b"%04d" % n: Random(n - part).randbytes(30_000) for n in range(10 + part, 400, 4)}
+            db.put_many(written)
+            db.delete(b"%04d" % part)
+            db.delete_range(b"%04d" % (4 + part), b"%04d" % (5 + part))
+            model |= written
+            del model[b"%04d" % part], model[b"%04d" % (4 + part)]
+            db.flush()
+        until(merged, "level 0 is one table")
+        assert dict(snapshot.scan()) == before and dict(db.scan()) == model
+    with nokv.open(tmp_path, read_only=True) as db:
+        assert dict(db.scan()) == model
