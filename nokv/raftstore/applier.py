@@ -201,16 +201,13 @@ class Applier:
 
     def first_load(self, entries: list[Entry]) -> tuple[int, Callable[[], None]] | None:
         """Find the first entry whose versions are not in memory. Return its position and a read of them."""
-        view, families = self.view, (self._write_family, self._default_family)
+        view, families, parts = self.view, (self._write_family, self._default_family), self._parts.copy()
         for at, entry in enumerate(entries):
-            data = entry.data
-            if entry.index > self._loaded_index and entry.kind is EntryKind.NORMAL and data:
-                if (
-                    is_part(data)
-                    or is_admin(data)
-                    or holds_records(data)
-                    or not apply_batch(data, WriteBatch(), *families)
-                ):
+            data = entry.data if entry.kind is EntryKind.NORMAL else None
+            if data and is_part(data):
+                data = parts.take(data)
+            if entry.index > self._loaded_index and data:
+                if is_admin(data) or holds_records(data) or not apply_batch(data, WriteBatch(), *families):
                     continue
                 try:
                     without_waiting(write_counted, data, view, WriteBatch(), *families)

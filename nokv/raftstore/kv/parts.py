@@ -46,6 +46,11 @@ class PartJoiner:
         self._pieces: list[bytes] = []
         self._bytes = 0
 
+    def copy(self) -> PartJoiner:
+        other = PartJoiner()
+        other._key, other._pieces, other._bytes = self._key, self._pieces.copy(), self._bytes
+        return other
+
     def clear(self) -> None:
         if self._pieces:
             self._pieces, self._bytes = [], 0

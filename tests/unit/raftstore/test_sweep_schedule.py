@@ -1,6 +1,7 @@
 """When the garbage collector sweeps a region, on a real engine. The test runs its background work by hand."""
 
 import asyncio
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -21,6 +22,7 @@ from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.sim.control.host import VirtualLoop
+from tests.unit.engine.test_cold_reads import bytes_read_by, evict, linux
 
 
 class Replica:
@@ -106,6 +108,22 @@ def test_a_region_is_swept_when_its_writes_are_below_the_safe_point(store):
     assert store.versions() == [b"a", b"z", b"z"] and store.garbage.deletes == 1
     assert store.left.applier.collected_ts == read_collected(store.db, 1) == ts
     assert store.garbage._regions == {} and store.tick(REST_MAX_NS) == 0
+
+
+@linux
+def test_the_background_thread_reads_from_the_disk_what_the_store_then_deletes(tmp_path):
+    with nokv.open(tmp_path, compression="none", executor=StepExecutor(inline=True)) as db:
+        store, keys = Store(db, None), [b"a" + Random(number).randbytes(400) for number in range(6000)]
+        store.left.write(*keys)
+        store.timestamps.safe_point = store.left.write(*keys)
+        db.compact()
+        store.garbage.tick()
+        evict(tmp_path, next(tmp_path.glob("*.sst")).stat().st_size)
+        work, done = store.jobs.pop()
+        found = []
+        in_background = bytes_read_by(found.append(work()) or True for _ in range(1))
+        assert bytes_read_by(done(found[0], None) or True for _ in range(1)) < 1 << 20  # program code counts too
+        assert in_background > 1 << 20 and store.garbage.deletes > 3000
 
 
 def swept_with_a_newer_write(store, keys, takes_ns=0):

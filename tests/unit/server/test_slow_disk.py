@@ -102,6 +102,23 @@ async def test_a_store_serves_and_leads_while_a_read_waits(cluster, disk):
     assert peer.serves_own_term and peer.raw.state.term == term
 
 
+async def test_a_store_leads_while_the_last_entry_of_a_batch_waits(cluster, disk):
+    test_node.seed(cluster.directory / "store-1", test_node.PLAIN)
+    first = await cluster.start(1)
+    await cluster.leads(1)
+    client, peer = cluster.clients[1], first.store.router.hosted(1)
+    peer.applier.counts_versions = True
+    await client.put(1, {b"k": b"1"})
+    rewrite(first.db)
+    before, value = peer.applied.index, LARGE * 50
+
+    async def meanwhile():
+        assert peer.raw.state.log.committed > before + 1 and (await client.status()).applied_index == before
+
+    assert not (await disk.stall(client.put(1, {b"k": value}), meanwhile)).HasField("error")
+    assert peer.applier.reader.get(b"k") == value and present_version(peer.applier.view, b"k", 0) == 2
+
+
 async def test_a_store_serves_and_leads_while_an_entry_waits(cluster, disk):
     test_node.seed(cluster.directory / "store-1", test_node.PLAIN)
     first = await cluster.start(1)
@@ -163,7 +180,7 @@ def test_a_scan_of_a_region_runs_again_after_its_load(leader, then):
 
 
 def test_a_get_beside_the_leadership_check_leaves_the_disk_to_the_queue(leader):
-    reads, peer = CheckedReads(leader, None), SimpleNamespace(applier=leader.applier, requests=leader.queue)
+    reads, peer = CheckedReads(leader), SimpleNamespace(applier=leader.applier, requests=leader.queue)
     assert reads.values([peer], [b"a"], 1000) == []
     get = leader.get(b"a")
     leader.settle()
