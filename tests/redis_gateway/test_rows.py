@@ -577,3 +577,44 @@ async def test_other_clients_go_on_beside_a_long_command(monkeypatch, line, othe
     assert await contents(ours) == await contents(serial)
     for database in (ours, serial):
         await database.close()
+
+
+NUMBERED_LINES = """
+    XADD x {}-{} a b, XADD x {}-* a b, XADD x MAXLEN ~ {} LIMIT {} * a b, XADD x MINID {} * a b,
+    XTRIM x MINID ~ {} LIMIT {}, XDEL x {}-{}, XSETID x {}-{} ENTRIESADDED {}, XSETID x {} MAXDELETEDID {},
+    XGROUP CREATE x new {} ENTRIESREAD {}, XGROUP SETID x g {} ENTRIESREAD {},
+    XREADGROUP GROUP g ann COUNT {} STREAMS x {}, XREAD BLOCK {} STREAMS x {}-{}, XRANGE x ({}-{} ({}, XACK x g {}-{},
+    XPENDING x g {} {} {}, XCLAIM x g bob {} 1-1 IDLE {}, XCLAIM x g bob 0 1-1 TIME {} RETRYCOUNT {},
+    XCLAIM x g bob 0 {} FORCE LASTID {}, XAUTOCLAIM x g bob {} {} COUNT {}, XINFO STREAM x FULL COUNT {},
+    SCAN {} COUNT {}, HSCAN h 0 COUNT {}, ZSCAN z {}, SPOP t {}, SRANDMEMBER t {}, HRANDFIELD h {} WITHVALUES,
+    ZRANDMEMBER z {}, ZMPOP {} z MIN COUNT {}, BLPOP l {}, ZUNION {} z, LPOS l 1 RANK {}, EXPIRE s {}, PEXPIRE s {},
+    EXPIREAT s {}, PEXPIREAT s {}, SET s v EX {}, SET s v PXAT {}, GETEX s PX {}, PSETEX s {} v,
+    HPEXPIRE h {} FIELDS {} 1, HEXPIREAT h {} FIELDS 1 1, HSETEX h PX {} FIELDS 1 1 1, BITFIELD s INCRBY i64 {} {},
+    BITFIELD s GET u8 #{}, BITPOS s 0 {} {} BIT, MEMORY USAGE z SAMPLES {}, MOVE s {}, COPY s c DB {}, SWAPDB {} {},
+    ZADD z {} m, GEOADD g {} {} m, EVAL return {}
+"""
+
+
+async def test_no_integer_overflows_in_compiled_code(steps):
+    """An OverflowError would escape from `attempt`, or from the commands that then read what was stored."""
+
+    def attempt_all(call):
+        for line in NUMBERED_LINES.split(","):
+            for chosen in itertools.product(numbers, repeat=line.count("{}")):
+                before = call.savepoint()
+                for text in (
+                    line.format(*chosen),
+                    "XINFO STREAM x FULL",
+                    "XADD x * a b",
+                    "XPENDING x g - + 9",
+                    "TTL s",
+                ):
+                    try:
+                        call.attempt(resolve(words := text.encode().split()), words)
+                    except OverflowError:
+                        failed.append(line.format(*chosen))
+                call.roll_back(before)
+
+    numbers, failed = (1, 2**63 - 1, 2**64 - 1, 2**64, -(2**63)), []
+    await (await filled(steps, 3)).run(attempt_all)
+    assert not failed
