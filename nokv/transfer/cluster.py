@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
@@ -16,13 +15,12 @@ from nokv.client.loop_thread import LoopThread
 from nokv.client.opening import connect_async
 from nokv.client.txn.holds import Hold
 from nokv.client.txn.timestamps import FOR_LONG
-from nokv.errors import Conflict, PreconditionFailed, RetryError, Unavailable
+from nokv.errors import Conflict
 from nokv.keyspace import PLAIN_NAME, Catalog, own_ranges
 from nokv.transfer.bulk import BulkRows, Pair, is_full
 
 if TYPE_CHECKING:
     from nokv.api.types import Row
-    from nokv.transfer.expiries import Expiries
 
 __all__ = ["AsyncClusterRows", "ClusterRows"]
 
@@ -30,8 +28,7 @@ _T = TypeVar("_T")
 
 EXPIRING_AT_ONCE = 1024  # values that expire are written in transactions
 EXPIRING_BYTES = 1 << 20
-ATTEMPTS_MIN = 3  # a frozen store may use up the whole timeout in one attempt
-RETRY_PAUSE_S = 0.1
+LISTING_S = 60.0  # for the expiry times of one part of a region, which a store may have to read from its disk
 
 
 class ClusterRows(BulkRows):
@@ -97,8 +94,6 @@ class AsyncClusterRows:
 
     def __init__(self, coordinators: Sequence[str], *, timeout_s: float = 5.0, tls_dir: str | None = None) -> None:
         self.client = connect_async(coordinators, timeout_s=timeout_s, tls_dir=tls_dir)
-        self._timeout_s = timeout_s
-        self._tls_dir = tls_dir
         self._backend = self.client.backend
         self._space = self._backend.plain
         self._unread: list[str] = []  # the families that a caller of `rows` has not asked about
@@ -232,39 +227,21 @@ class AsyncClusterRows:
 
     async def _expiries(
         self, start: bytes | None, end: bytes | None, prefix: bytes | None, read_ts: int
-    ) -> AsyncIterator[tuple[bytes, bytes, Expiries]]:
+    ) -> AsyncIterator[tuple[bytes, bytes, dict[bytes, int]]]:
         """Yield consecutive raw ranges, each with the expiry times of its keys. An empty end means no bound."""
+        from nokv.client.txn.listings import first_expiries  # imported late, because a get does not need it
+
+        assert isinstance(self.client, AsyncClusterClient)
+        backend = self.client.backend
         for low, last in own_ranges(*self._space.bounds(*key_range(start, end, prefix))):
             while True:
-                expiries, high = await self._ask_with_failover(low, last, read_ts)
+                await backend.read_keys([low], read_ts, self._deadline(), False)  # gets past a silent leader sooner
+                deadline = max(self._deadline(), backend.deadlines.deadline(LISTING_S))
+                expiries, high = await first_expiries(backend.sender, low, last, read_ts, deadline)
                 yield low, high, expiries
                 if high == last:
                     break
                 low = high
-
-    async def _ask_with_failover(self, low: bytes, end: bytes, read_ts: int) -> tuple[Expiries, bytes]:
-        """Ask the leader of `low`'s region for expiry times. An ordinary read, with its failover, first finds it."""
-        client, attempts = self.client, 0
-        assert isinstance(client, AsyncClusterClient)
-        deadline = time.monotonic() + self._timeout_s
-        while True:
-            await self._backend.read_keys([low], read_ts, self._deadline(), False)
-            attempts += 1
-            try:
-                route = await client.known_route(low)
-                if route is None or not (stores := route.candidates()):
-                    raise Unavailable("the region has moved")
-                address = stores[(attempts - 1) % len(stores)][1]
-                return await asyncio.to_thread(self._ask_leader, address, route.region.region_id, low, end, read_ts)
-            except (Unavailable, RetryError, PreconditionFailed):
-                if attempts >= ATTEMPTS_MIN and time.monotonic() >= deadline:
-                    raise
-            await asyncio.sleep(RETRY_PAUSE_S)
-
-    def _ask_leader(self, address: str, region_id: int, low: bytes, end: bytes, read_ts: int) -> tuple[Expiries, bytes]:
-        from nokv.transfer.expiries import ask_leader  # imported late, because a get does not need it
-
-        return ask_leader(address, region_id, low, end, read_ts, tls_dir=self._tls_dir)
 
     async def close(self) -> None:
         await self.client.close()

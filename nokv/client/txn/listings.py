@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from typing import Any
 
 from nokv._ext.cluster.command import pack_reads, pack_scan
@@ -17,7 +16,7 @@ from nokv.errors import AmbiguousTimestamp, Closed, NoKVError, RetryError, Unava
 from nokv.mvcc.changes import SCAN_CHANGES, ChangePage, RawChange, decode_page
 from nokv.pb import admin_pb2
 
-__all__ = ["ChangeLister", "read_expiries"]
+__all__ = ["ChangeLister", "first_expiries", "read_expiries"]
 
 WAITS_S = 2.5
 """A store answers a request for changes within this time, even if there are none."""
@@ -30,9 +29,20 @@ async def read_expiries(sender: Sender, low: bytes, high: bytes, read_ts: int, d
 
     The times are in Unix milliseconds.
     """
+    found, low = await first_expiries(sender, low, high, read_ts, deadline)
+    while _goes_on(low, high):
+        more, low = await first_expiries(sender, low, high, read_ts, deadline)
+        found |= more
+    return found
+
+
+async def first_expiries(
+    sender: Sender, low: bytes, high: bytes, read_ts: int, deadline: float
+) -> tuple[dict[bytes, int], bytes]:
+    """Like `read_expiries` for the first keys of the range. The second result is the end of those keys."""
     request = admin_pb2.ExpiriesRequest(start_key=low, end_key=high, read_ts=read_ts)
-    answers = _answers(sender, "Expiries", request, read_ts, deadline)
-    return {expiry.key: expiry.expires_at_ms async for answer in answers for expiry in answer.found}
+    answer = await _first_part(sender, "Expiries", request, read_ts, deadline)
+    return {expiry.key: expiry.expires_at_ms for expiry in answer.found}, answer.next_key
 
 
 class ChangeLister:
@@ -80,7 +90,11 @@ class ChangeLister:
 
         async def ask(read_ts: int) -> list[admin_pb2.ChangesResponse]:
             request = admin_pb2.ChangesRequest(start_key=low, end_key=high, read_ts=read_ts, after_ts=after_ts)
-            return [answer async for answer in _answers(self._sender, "Changes", request, after_ts, deadline)]
+            answers: list[admin_pb2.ChangesResponse] = []
+            while not answers or _goes_on(request.start_key, high):
+                answers.append(await _first_part(self._sender, "Changes", request, after_ts, deadline))
+                request.start_key = answers[-1].next_key
+            return answers
 
         now_ts = await self._oracle.watch_timestamp(deadline)
         try:
@@ -105,8 +119,12 @@ class ChangeLister:
         return ChangePage(found, high, now_ts)
 
 
-async def _answers(sender: Sender, name: str, request: Any, oldest_ts: int, deadline: float) -> AsyncIterator[Any]:
-    """Call a method of Admin on consecutive parts of the request's range, each at the leader of its region."""
+def _goes_on(next_key: bytes, high: bytes) -> bool:
+    return bool(next_key) and (not high or next_key < high)
+
+
+async def _first_part(sender: Sender, name: str, request: Any, oldest_ts: int, deadline: float) -> Any:
+    """Call a method of Admin at the leader of the region in which the request's range begins."""
 
     async def ask(route: Route) -> Any:
         request.region_id, failure = route.region.region_id, None
@@ -116,7 +134,9 @@ async def _answers(sender: Sender, name: str, request: Any, oldest_ts: int, dead
             timeout_s = min(sender.deadlines.left(deadline), silence_s)
             answer = await sender.pool.call(stores[0][1], name, request, timeout_s)
         except NoKVError as error:
-            failure = Again(error) if isinstance(error, (RetryError, Unavailable)) else error
+            # Admin reports a changed range as a plain NoKVError.
+            is_passing = isinstance(error, (RetryError, Unavailable)) or type(error) is NoKVError
+            failure = Again(error) if is_passing else error
         # The request has no epoch. An ordinary read proves that the region is unchanged, or else updates the route. It
         # also proves that the versions at `oldest_ts` had not been collected.
         commands = pack_scan(request.start_key, request.start_key + b"\0", 1, keys_only=True)
@@ -126,9 +146,4 @@ async def _answers(sender: Sender, name: str, request: Any, oldest_ts: int, dead
         return answer
 
     silence_s = sender.deadlines.left(deadline) / 2  # leaves time to find another leader
-    while True:
-        answer = await sender.at(request.start_key, ask, deadline, read_ts=oldest_ts)
-        request.start_key = answer.next_key
-        yield answer
-        if not request.start_key or (request.end_key and request.start_key >= request.end_key):
-            return
+    return await sender.at(request.start_key, ask, deadline, read_ts=oldest_ts)

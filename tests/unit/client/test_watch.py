@@ -2,17 +2,20 @@
 
 import asyncio
 import gc
+import itertools
 from functools import partial
 
 import pytest
 
 from nokv.client.txn import feed
 from nokv.client.txn.ordering import ChangeOrder
-from nokv.errors import Closed, FellBehind, KeyLocked, UsageError
+from nokv.errors import Closed, EpochNotMatch, FellBehind, KeyLocked, UsageError
 from nokv.mvcc.changes import ChangePage, RawChange, decode_page, encode_page
 from nokv.mvcc.requests import Step, StepKind
 from nokv.raftstore import admission, watchers
 from nokv.raftstore.kv import recent
+from nokv.raftstore.service import handlers
+from nokv.transfer import cluster as transfer
 from tests.sim.cluster.stage import A, B, Z, play
 
 
@@ -142,6 +145,25 @@ async def a_split_does_not_fail_the_listing_of_expiries(stage, patch):
     assert list(await db.backend.expiries(B, B + b"\0", await snapshot._point.hold(), deadline)) == [B]
 
 
+async def a_split_during_the_listing_does_not_fail_an_export(stage, patch):
+    db = await stage.client()
+    await db.put(B, b"", ttl=60_000)
+    patch(transfer, "connect_async", lambda *args, **options: db)
+    outcome_of, calls = handlers.outcome_of, itertools.count()
+
+    async def after_a_split(submit):
+        call = next(calls)  # The store has already chosen the range that it will read.
+        if call == 0:
+            await stage.sim._patiently(B, partial(stage.sim.operator.split, key=b"1"))
+        elif call == 1:
+            raise EpochNotMatch("a new leader applies the split after the client has heard of it")
+        return await outcome_of(submit)
+
+    patch(handlers, "outcome_of", after_a_split)
+    (row,) = [row async for page in transfer.AsyncClusterRows([]).rows(prefix=B) for row in page]
+    assert row[0] == B and row[2] is not None and next(calls) == 3
+
+
 @pytest.mark.parametrize(
     "script",
     [
@@ -153,6 +175,7 @@ async def a_split_does_not_fail_the_listing_of_expiries(stage, patch):
         a_quiet_watcher_moves_on_and_its_tasks_end,
         stores_of_the_previous_release_are_polled,
         a_split_does_not_fail_the_listing_of_expiries,
+        a_split_during_the_listing_does_not_fail_an_export,
     ],
 )
 def test_on_a_cluster(script, monkeypatch):
