@@ -1,8 +1,12 @@
 """Type aliases that all stores share. Pure."""
 
 from collections.abc import Iterable
-from datetime import timedelta
 from typing import TYPE_CHECKING, Literal
+
+if TYPE_CHECKING:
+    from datetime import timedelta as timedelta
+else:
+    from _datetime import timedelta  # on Python 3.11, `datetime` first defines all its classes in Python
 
 # A key, its value, and the Unix time in milliseconds at which it expires (None if it does not).
 Row = tuple[bytes, bytes, int | None]

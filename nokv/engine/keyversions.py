@@ -25,7 +25,7 @@ __all__ = ["VERSIONS_FAMILY", "get_versioned", "origin_number", "write_expecting
 
 VERSIONS_FAMILY = "nokv:versions"
 MARKER = b"since"
-_ORIGIN_FILE = re.compile(r"ORIGIN-([0-9]{1,18})")
+_ORIGIN_FILE = r"ORIGIN-([0-9]{1,18})"
 
 
 def get_versioned(db: Any, keyspace: Any, key: bytes) -> tuple[bytes | None, int]:
@@ -71,7 +71,7 @@ def write_origin(files: Files, directory: str, now_us: int) -> None:
 
 def origin_number(name: str) -> int | None:
     """Return the origin that a file of this name stands for, or None if it is another file."""
-    match = _ORIGIN_FILE.fullmatch(name)
+    match = re.fullmatch(_ORIGIN_FILE, name)
     return None if match is None else int(match[1])
 
 

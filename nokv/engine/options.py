@@ -1,7 +1,5 @@
 """The options of the write path, which `nokv.open` accepts in addition to its named arguments and `LsmOptions`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple, TypedDict
 

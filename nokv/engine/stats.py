@@ -1,7 +1,5 @@
 """`db.stats()`: counters and gauges, in groups. Nothing is read from disk."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from nokv._ext.db.apply import WritableStore
@@ -27,7 +25,7 @@ class Work(NamedTuple):
     last_error: BaseException | None = None
 
 
-def engine_stats(db: WritableStore, versions: VersionSet, work: Work) -> Stats:
+def engine_stats(db: WritableStore, versions: VersionSet, work: Work) -> "Stats":
     view = db._view
     immutables, tables = view.immutables, versions.stats()
     return {

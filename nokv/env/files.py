@@ -15,7 +15,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import errno
 import fcntl
 import os
@@ -282,6 +281,8 @@ class OsFiles:
         if type(self) is OsFiles:
             held = type(self)()
         else:
+            import copy
+
             held = copy.copy(self)
             if hasattr(self, "__dict__"):  # both objects share a subclass's attributes
                 held.__dict__ = self.__dict__  # type: ignore[misc]

@@ -15,8 +15,6 @@ The upper levels hold newer versions of the deepest one's keys, so their size is
 urgent, `pick_oversized` therefore sizes them from the bottom, each at a `level_growth`th of the one below.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence

@@ -6,8 +6,6 @@ It holds no data, and is never synced. If it is damaged or does not fit the dire
 docs/formats/compaction.md.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -5,8 +5,6 @@ stored byte, in a table or in a value file, gets the same chance to be drawn. Th
 it has expired, or if a newer table has a version or a range delete of its key that every snapshot sees.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from bisect import bisect_right

@@ -4,8 +4,6 @@ File names are not enough, because LevelDB and RocksDB also have a CURRENT, a MA
 first or last bytes of the files decide. Nothing is changed, and no lock file is created.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 import stat
@@ -45,7 +43,7 @@ SHARED_DIRECTORY = "shared"  # exists while processes share the directory, and a
 SHARED_FILES = ("board", "socket")
 SHARED_MAGIC = b"NoKVSHR\0"  # at the start of the control page
 SHARED_MODES = (0o700, 0o770)  # a folder `shared/` with other permissions is not ours
-SHARED_TABLE = re.compile(r"[0-9a-f]{16}\.sst")
+SHARED_TABLE = r"[0-9a-f]{16}\.sst"
 TABLE_MAGIC = b"NOKVSST\x01"  # at the end of a table
 VALUE_MAGIC = b"NOKVVAL\x01"  # at the start of a value file
 CACHE_LABEL, CACHE_LABEL_MAGIC = "NOKV-CACHE", b"NoKV cache label 1\n"  # docs/formats/cache.md
@@ -56,7 +54,7 @@ FIXED_NAMES = {
     MODE_FILE: b'{\n  "format": ',
     CACHE_LABEL: CACHE_LABEL_MAGIC,
 }
-SINGLE_FILES = re.compile(r".+\.(db|db3|sqlite|sqlite3|bolt|etcd)", re.IGNORECASE)
+SINGLE_FILES = r"(?i).+\.(db|db3|sqlite|sqlite3|bolt|etcd)"
 FILES_MAX = 100  # maximum number of such files that are examined
 BOLT_MAGIC = struct.pack("<I", 0xED0CDAED)
 
@@ -103,7 +101,7 @@ def is_own(files: Files, path: str) -> bool:
     name = path.rpartition("/")[2]
     if name.startswith(PARTIAL):
         return is_file(files, path)
-    if table_number(name) is not None or SHARED_TABLE.fullmatch(name):
+    if table_number(name) is not None or re.fullmatch(SHARED_TABLE, name):
         return read_part(files, path, -len(TABLE_MAGIC), len(TABLE_MAGIC)) in (TABLE_MAGIC, b"")
     magic = _magic(name)
     return magic is not None and begins_with(files, path, magic)
@@ -169,7 +167,7 @@ def own_shared_files(files: Files, directory: str) -> list[str]:
         path = f"{directory}/{name}"
         if name in SHARED_FILES:
             return is_socket(files, path) if name == socket else begins_with(files, path, SHARED_MAGIC)
-        return bool(SHARED_TABLE.fullmatch(name.removeprefix(PARTIAL))) and is_own(files, path)
+        return bool(re.fullmatch(SHARED_TABLE, name.removeprefix(PARTIAL))) and is_own(files, path)
 
     return [name for name in files.listdir(directory) if is_ours(name)]
 
@@ -214,7 +212,7 @@ def find_other_store(files: Files, path: str) -> OtherStore | None:
         is_imported = mark == "member/snap" and MODE_FILE in names  # nokv etcd leaves a restored folder in place
         if files.exists(f"{path}/{mark}") and not is_imported:
             return OtherStore(what)
-    for name in [name for name in names if SINGLE_FILES.fullmatch(name)][:FILES_MAX]:
+    for name in [name for name in names if re.fullmatch(SINGLE_FILES, name)][:FILES_MAX]:
         what = name_file(files, f"{path}/{name}")
         if what:
             return OtherStore(f"{what} ({name})", whole=False)

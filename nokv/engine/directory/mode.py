@@ -4,8 +4,6 @@ A directory without the file is standalone. The engine owns the file, and `migra
 module.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from nokv.env.files import file_mode

@@ -5,8 +5,6 @@ payload = version (1) | field ... | 0xA5
 field   = varint tag | varint length | that many bytes
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -85,7 +83,7 @@ class VersionEdit:
     def __repr__(self) -> str:
         return f"VersionEdit({', '.join(f'{name}={value!r}' for name, value in vars(self).items())})"
 
-    def with_added(self, tables: list[FileMeta]) -> VersionEdit:
+    def with_added(self, tables: list[FileMeta]) -> "VersionEdit":
         """Return a copy of this edit that also adds `tables`."""
         return VersionEdit(**vars(self) | {"added": self.added + tables})
 

@@ -1,7 +1,5 @@
 """What a member knows about how the directory was opened, and what it is."""
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

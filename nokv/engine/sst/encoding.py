@@ -8,8 +8,6 @@ If values are small after packing, headers, keys and the hash index would take m
 records as deltas. With "zstd" it compresses whole groups, and each compaction trains a dictionary for its output.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -13,8 +13,6 @@ This module only reads. docs/formats/wal.md gives the reasons for its rules:
   4. No valid record follows, so it is the torn tail of an ordinary crash.   -> the log ends at X
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import NamedTuple
@@ -252,7 +250,7 @@ def _check_blank(found: _FoundFiles, chain: list[SegmentInfo]) -> None:
 
 def _read_segment(
     files: Files, info: SegmentInfo, later: list[SegmentInfo], data: dict[int, Buffer], walk: Walk
-) -> tuple[SegmentReader, list[Evidence] | None]:
+) -> tuple[SegmentReader, list["Evidence"] | None]:
     """Walk the segment's records and set its end. Return the reader, and the evidence from beyond the end if the log
     ends in this segment, or None if it continues in the next one."""
     stop = read_link(later[0], data[later[0].number], info.number) if later else None

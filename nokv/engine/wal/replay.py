@@ -1,7 +1,5 @@
 """Reads back the records of a log that recovery has checked."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 
