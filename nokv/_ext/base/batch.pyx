@@ -14,9 +14,8 @@ from nokv._ext.base.codec cimport Reader, left, put_fixed32, put_fixed64, read_b
 from nokv._ext.base.codec cimport reader
 from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_EXPIRING_PUT, KIND_PUT, KIND_RANGE_DELETE, compare_bytes, kind_expires
 
-from datetime import timedelta
-
 from nokv.api.arguments import buffer_of
+from nokv.api.types import timedelta
 from nokv.errors import BytesRequired, Corruption, NotFound, UsageError
 
 MILLISECOND = timedelta(milliseconds=1)

@@ -2,8 +2,8 @@
  *
  * This is NoKV's own implementation. The method is chosen when the module is loaded, so no -march flags are needed:
  * SSE4.2 on x86-64, the CRC extension on AArch64, and otherwise eight tables ("slicing by 8", Kounavis and Berry 2005).
- * Every module that includes this file gets a private copy. The tables are built before any code of the module runs, so
- * any thread may call these functions.
+ * Only crc32c.pyx includes this file. The tables are built before any code of the module runs, so any
+ * thread may call these functions.
  *
  * nokv_crc32c(0, a) is the checksum of a, and nokv_crc32c(nokv_crc32c(0, a), b) is that of a followed by b. */
 #ifndef NOKV_CRC32C_H

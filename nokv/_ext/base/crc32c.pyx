@@ -9,6 +9,12 @@ from libc.stdint cimport uint8_t, uint32_t
 
 from nokv._ext.base.guard cimport check_read
 
+cdef extern from "crc32c.h" nogil:
+    uint32_t (*nokv_crc32c)(uint32_t crc, const uint8_t* p, size_t n) noexcept nogil
+    uint32_t nokv_crc32c_portable(uint32_t crc, const uint8_t* p, size_t n) noexcept nogil
+
+crc32c = nokv_crc32c
+
 cdef size_t GIL_BYTES = 32768       # for fewer bytes, releasing the GIL costs more than it gains
 
 
@@ -38,7 +44,7 @@ def _checksum_portable(data, uint32_t crc=0):
     cdef Py_buffer view
     PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
     try:
-        return crc32c_portable(crc, <const uint8_t*>view.buf, <size_t>view.len)
+        return nokv_crc32c_portable(crc, <const uint8_t*>view.buf, <size_t>view.len)
     finally:
         PyBuffer_Release(&view)
 
