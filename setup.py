@@ -1,8 +1,8 @@
 """Only the compiled extensions: everything else about the package is in pyproject.toml.
 
 Every `nokv/_ext/*/*.pyx` becomes one extension module of the same name, built on all processors. `NOKV_DEBUG_EXT=1`
-keeps Cython's bounds checks, C assertions and symbols; `NOKV_SANITIZE=1` adds ASan and UBSan. An optimization level
-in CFLAGS is respected. There is no `-march=native`, because CRC32C picks its instructions at run time.
+keeps Cython's bounds checks, C assertions, warnings and symbols; `NOKV_SANITIZE=1` adds ASan and UBSan. An optimization
+level in CFLAGS is respected. There is no `-march=native`, because CRC32C picks its instructions at run time.
 """
 
 import gc
@@ -10,11 +10,11 @@ import multiprocessing
 import os
 import re
 import shutil
+import subprocess
 import sys
 import sysconfig
 from pathlib import Path
 
-from Cython.Build import cythonize
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 
@@ -33,23 +33,19 @@ if not SOURCES:
 # Cython generates this module. It holds the support code, such as memory views, that the others would each repeat.
 RUNTIME = "nokv._ext.runtime.utility"
 
-# These modules spend their time in the interpreter or in the kernel. -O2 would double their compile time.
-LIGHTLY_OPTIMIZED = (
-    "runtime.*",
-    "cluster.*",
-    "redis.*",
-    "rpc.*",
-    "threads.*",
-    "base.disk",
-    "base.fields",
-    "base.guard",
-    "read.probe",
-    "read.readahead",
-    "sst.salvage",
-    "sst.table",
-    "sst.tablefile",
-    "sst.tableproperties",
-)
+# The modules that get less than -O2. A module's own entry overrides that of its group.
+LEVELS = {
+    # These spend their time in the interpreter. -O2 would take 1.4 times as long to compile them.
+    "-O1": """
+        runtime.* cluster.* redis.* rpc.* threads.* base.fields base.prefault base.rows read.probe shared.controlpage
+        shared.sweep sst.salvage sst.sample sst.table sst.tablefile sst.valuefile
+    """,
+    # These wrap system calls, or run once for each file.
+    "-Og": "base.disk base.guard sst.tableproperties threads.process threads.scheduling",
+}
+
+# Cython marks the functions that initialize a module as small code. Clang has neither option.
+GCC_FLAGS = ['-DCYTHON_SMALL_CODE=__attribute__((cold,optimize("Og")))', "-ftrack-macro-expansion=0"]
 
 # The Python code of the servers and of their client relies on the GIL, so importing one of these modules enables it.
 NEED_THE_GIL = ("cluster", "redis", "rpc")
@@ -66,7 +62,7 @@ DIRECTIVES = {
     "emit_code_comments": DEBUG,
 }
 
-compile_args = ["-Wall", "-Wno-unused-function", "-Wno-unused-variable", "-DCYTHON_COMPRESS_STRINGS=0"]
+compile_args = ["-DCYTHON_COMPRESS_STRINGS=0"]
 link_args: list[str] = []
 if sys.platform == "linux":
     compile_args.append("-fno-plt")  # one jump less in each call of the interpreter and of memcpy
@@ -76,20 +72,21 @@ if SANITIZE:
     compile_args += ["-fsanitize=address,undefined", "-fno-omit-frame-pointer", "-fno-sanitize-recover=undefined"]
     link_args += ["-fsanitize=address,undefined"]
 if DEBUG or SANITIZE:
-    compile_args += ["-g1"]
+    compile_args += ["-g1", "-Wall", "-Wno-unused-function", "-Wno-unused-variable"]
 else:
-    compile_args += ["-g0"]
+    compile_args += ["-g0", "-Wno-all", "-Wno-sign-compare"]  # the analyses behind the warnings take time
     link_args += ["-Wl,-x" if sys.platform == "darwin" else "-Wl,--strip-all"]
 compile_args.append("-UNDEBUG" if DEBUG else "-DNDEBUG")  # the interpreter's own flags bring -DNDEBUG
 
 
-def optimization(name: str) -> list[str]:
+def optimization(name: str, *, gcc: bool) -> list[str]:
     if any(flag.startswith("-O") for flag in os.environ.get("CFLAGS", "").split()):
         return []
     if SANITIZE:
         return ["-Og"]  # with the sanitizers, -O1 compiles twice as long
     _, _, group, module = name.split(".")
-    return ["-O1" if {f"{group}.*", f"{group}.{module}"} & set(LIGHTLY_OPTIMIZED) else "-O2"]
+    levels = {entry: level for level, entries in LEVELS.items() for entry in entries.split()}
+    return [levels.get(f"{group}.{module}") or levels.get(f"{group}.*", "-O2"), *(GCC_FLAGS if gcc else ())]
 
 
 def with_engine_lock(code: str) -> str:
@@ -129,7 +126,7 @@ def extension(name: str, source: str) -> Extension:
         include_dirs=["nokv/_ext/base", "nokv/_ext/threads"],
         define_macros=[("CYTHON_FREETHREADING_COMPATIBLE", "1")] if declared else [],
         depends=HEADERS,
-        extra_compile_args=compile_args + optimization(name),
+        extra_compile_args=list(compile_args),
         extra_link_args=link_args,
     )
 
@@ -144,6 +141,8 @@ class BuildExtensions(build_ext):
     def build_extensions(self) -> None:
         """Run Cython first. It runs only here, because an installer also runs this file twice to read the metadata."""
         gc.set_threshold(200_000)  # Cython would spend a quarter of its time in the garbage collector
+        from Cython.Build import cythonize
+
         if forks := sys.platform == "linux":  # the other ways to start a worker would run this file again
             multiprocessing.set_start_method("fork", force=True)
         translated = cythonize(
@@ -153,8 +152,10 @@ class BuildExtensions(build_ext):
             compiler_directives=DIRECTIVES,
         )
         sources = {ext.name: ext.sources for ext in translated}
+        version = subprocess.run([*self.compiler.compiler_so, "--version"], capture_output=True, text=True).stdout
         for ext in self.extensions:
             ext.sources = sources[ext.name]
+            ext.extra_compile_args += optimization(ext.name, gcc="Free Software Foundation" in version)
         super().build_extensions()
 
     def build_extension(self, ext: Extension) -> None:
