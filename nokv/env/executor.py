@@ -17,7 +17,6 @@ from typing import Generic, TypeVar
 
 from nokv._ext.threads import gilhandoff
 from nokv._ext.threads.process import collector_paused
-from nokv._ext.threads.scheduling import step_aside
 from nokv.errors import Closed
 
 __all__ = ["DaemonThread", "ThreadExecutor", "Undisturbed"]
@@ -79,8 +78,7 @@ class ThreadExecutor:
     An interrupt in any method leaves the executor working. Call `drain` or `close` again to continue waiting."""
 
     def __init__(self, name: str = "nokv-background", *, aside: bool = True) -> None:
-        """With `aside`, the tasks are expected to be long, and waking threads preempt them."""
-        self._aside = aside
+        """`aside` is accepted for older callers, and has no effect."""
         self._steps: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
         self._mutex = threading.Lock()
         self._thread = DaemonThread(name, self._run)
@@ -139,8 +137,6 @@ class ThreadExecutor:
         self._thread.join()
 
     def _run(self, in_charge: Callable[[], bool]) -> None:
-        if self._aside:
-            step_aside()
         while True:
             self._idle = True
             step = self._steps.get()
@@ -251,7 +247,7 @@ class Undisturbed:
         return call.outcome()
 
     def _another(self) -> ThreadExecutor:
-        executor = ThreadExecutor(self._name, aside=False)
+        executor = ThreadExecutor(self._name)
         self._all.append(executor)
         return executor
 

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 import nokv
 from nokv._ext.base.disk import sync_data
+from nokv._ext.threads.scheduling import is_unfiltered
 from nokv.rpc.tls import RENEW_DAYS, Tls, client_context, split_address
 from nokv.timestamps import physical_ms
 
@@ -99,7 +100,8 @@ def clock() -> Iterator[Finding]:
     now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     # A zeroed `struct timex` only queries. The result is -1 if that is forbidden, and 5 if the clock is not
     # synchronised.
-    state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512)) if sys.platform == "linux" else -1
+    may_ask = sys.platform == "linux" and is_unfiltered()
+    state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512)) if may_ask else -1
     if state == 5:
         yield Finding(WARNING, f"{now}, not synchronised; values expire by this clock", "run an NTP client")
     else:

@@ -70,8 +70,14 @@ def test_the_library(tmp_path):
     assert sandboxed(LIBRARY, tmp_path) == 0
 
 
-def test_the_hints_can_be_asked_for_and_this_filter_kills_for_them(tmp_path):
-    assert sandboxed(LIBRARY, tmp_path, NOKV_ALL_SYSCALLS="1") == -signal.SIGSYS
+def test_the_hint_can_be_asked_for_and_this_filter_kills_for_it(tmp_path):
+    program = "from nokv._ext.threads.scheduling import wake_promptly; wake_promptly()"
+    assert sandboxed(program, tmp_path, NOKV_ALL_SYSCALLS="1") == -signal.SIGSYS
+
+
+def test_the_doctor(tmp_path):
+    done = subprocess.run([*NOKV, "doctor"], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode >= 0 and "synchronisation unknown" in done.stdout
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -12,7 +12,6 @@ from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memset
 
-from nokv._ext.threads.gilhandoff cimport leave_writer, return_to_writer
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef extern from *:
@@ -191,11 +190,9 @@ cdef void pool_fill(Pool* pool) noexcept nogil:
         if taken + have >= pool.memtable_bytes + CHUNK_BYTES or have + CHUNK_BYTES > pool.limit:
             return
         if not nokv_has_chunk(&pool.spares[i]):
-            leave_writer()                              # a huge page is cleared in one piece, by the first store
             chunk = _fresh(CHUNK_BYTES, True)
             if chunk != NULL:
                 nokv_populate(chunk, CHUNK_BYTES)
-            return_to_writer()
             if chunk == NULL:
                 return              # the writer reports the lack of memory if it needs a chunk
             nokv_swap_chunk(&pool.spares[i], chunk)     # no other thread fills a slot

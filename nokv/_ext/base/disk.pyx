@@ -18,7 +18,7 @@ import os
 import sys
 
 from nokv._ext.base.guard cimport Guarded, check_read, find_lost, guard, is_lost, unguard
-from nokv._ext.threads.gilhandoff cimport gil_away, gil_back, leave_writer, return_to_writer
+from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
 
 cdef extern from "Python.h":
     bytes PyUnicode_EncodeFSDefault(object)         # os.fsencode
@@ -395,7 +395,6 @@ def sync_range(int fd, map not None, uint64_t start, uint64_t end):
         raise ValueError("a range outside the map")
     with nogil:
         gil_away()
-        leave_writer()
         piece = start
         while piece < end:
             # The sync reports any errors.
@@ -403,7 +402,6 @@ def sync_range(int fd, map not None, uint64_t start, uint64_t end):
             piece += PIECE
             nokv_pass()
         failed = nokv_sync_range(base + start, <size_t>(end - start))
-        return_to_writer()
         gil_back()
     if failed:
         raise _error(failed)
@@ -510,9 +508,7 @@ def create_file(str path not None, Directory at=None, str name=None):
     cdef int fd, place = _place(at)
     with nogil:
         gil_away()
-        leave_writer()
         fd = nokv_create_file(place, raw)
-        return_to_writer()
         gil_back()
     if fd < 0:
         raise _error(-fd, path)
@@ -586,9 +582,7 @@ def remove_file(str path not None, Directory at=None, str name=None):
     cdef int failed, place = _place(at)
     with nogil:
         gil_away()
-        leave_writer()
         failed = nokv_remove(place, raw)
-        return_to_writer()
         gil_back()
     if failed:
         raise _error(failed, path)
@@ -615,9 +609,7 @@ cdef class LogMap:
             raise ValueError("an empty log file")
         with nogil:
             gil_away()
-            leave_writer()
             failed = nokv_open_log(place, raw, fresh, capacity, &self.fd, &self.base)
-            return_to_writer()
             gil_back()
         if failed:
             raise _error(failed, path)

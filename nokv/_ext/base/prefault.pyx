@@ -18,8 +18,7 @@ from libc.stdlib cimport calloc, free
 
 from nokv._ext.base.arena cimport ArenaPool, Pool, pool_fill, pool_release, pool_retain
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
-from nokv._ext.threads.gilhandoff cimport thread_is_helper, writer_is_here
-from nokv._ext.threads.scheduling cimport nokv_pass, nokv_step_aside
+from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef extern from "pages.h":
     int nokv_can_populate(void* page) noexcept nogil
@@ -85,8 +84,6 @@ cdef void* _run(void* argument) noexcept nogil:
     cdef Ahead* a = <Ahead*>argument
     cdef uint64_t amount = READY_MIN, at_sync = 0, seen = 0, syncs, written
     cdef bint more
-    nokv_step_aside()
-    thread_is_helper()
     while True:
         nokv_ahead_wait(a)
         if nokv_get_int(&a.stop):
@@ -154,7 +151,6 @@ cdef class Prefaulter:
         if not nokv_ahead_lives(a):
             return 0.0
         with nogil:
-            writer_is_here()                # the writer will also wake up on this processor
             began = now = nokv_monotonic_ns()
             # Never waits for the lock: the thread that holds it may be waiting for its turn on the processor.
             while more and now - began < limit and nokv_ahead_try(a):

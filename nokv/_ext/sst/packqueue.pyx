@@ -15,7 +15,7 @@ from nokv._ext.base.buffer cimport append
 from nokv._ext.base.cursor cimport TRAILER_SIZE, Cursor, Slice, read_trailer
 from nokv._ext.sst.groupwriter cimport expiry_size, is_packable
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
-from nokv._ext.threads.gilhandoff cimport gil_away, gil_back, writer_is_here
+from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef extern from *:
@@ -97,7 +97,6 @@ cdef class PackQueue:
                 return 0.0
         self.busy = True
         with nogil:
-            writer_is_here()
             self.pack_until(began + <long long>(seconds * 1e9))
         self.busy = False
         return <double>(nokv_monotonic_ns() - began) / 1e9

@@ -20,16 +20,11 @@ cdef extern from "gilhandoff.h":
     ctypedef struct nokv_handoff:
         int needed
         int giving_way
-        int processor
     int nokv_in_task
-    int nokv_is_helper
     int nokv_handoff_load(const nokv_handoff* t) noexcept nogil
     void nokv_handoff_add(nokv_handoff* t, int n) noexcept nogil
     void nokv_handoff_wait(nokv_handoff* t, long long now, long long limit, long long rest) noexcept nogil
     void nokv_handoff_rest_until(nokv_handoff* t, long long when) noexcept nogil
-    void nokv_handoff_here(nokv_handoff* t) noexcept nogil
-    void nokv_handoff_leave(const nokv_handoff* t) noexcept nogil
-    void nokv_return_to_processor() noexcept nogil
     bint nokv_handoff_begin(nokv_handoff* t, long long now) noexcept nogil
     void nokv_handoff_end(nokv_handoff* t) noexcept nogil
     int pthread_atfork(void (*prepare)() noexcept nogil, void (*parent)() noexcept nogil, void (*child)() noexcept nogil) nogil
@@ -40,7 +35,6 @@ cdef enum:
     BUSY_NS = 50_000
 
 cdef nokv_handoff handoff
-handoff.processor = -1
 gil_needed = &handoff.needed
 
 
@@ -73,27 +67,8 @@ cdef void gil_give_way() noexcept:
     if not nokv_handoff_begin(&handoff, now):
         return
     with nogil:
-        writer_is_here()
         nokv_handoff_wait(&handoff, now, GIVE_NS, REST_NS)
         nokv_handoff_end(&handoff)
-
-
-cdef void writer_is_here() noexcept nogil:
-    nokv_handoff_here(&handoff)
-
-
-cdef void thread_is_helper() noexcept nogil:
-    global nokv_is_helper
-    nokv_is_helper = 1
-
-
-cdef void leave_writer() noexcept nogil:
-    if nokv_in_task or nokv_is_helper:
-        nokv_handoff_leave(&handoff)
-
-
-cdef void return_to_writer() noexcept nogil:
-    nokv_return_to_processor()
 
 
 def expect():

@@ -1,5 +1,4 @@
-"""Hints to the operating system's scheduler (scheduling.h)."""
+"""Lets background work yield the processor (scheduling.h)."""
 
 cdef extern from "scheduling.h":
-    int nokv_step_aside() noexcept nogil
     void nokv_pass() noexcept nogil

@@ -2,6 +2,14 @@
 
 cdef extern from *:
     """
+    #include "sandbox.h"
+    #if defined(__linux__)
+    #include <sched.h>
+    #include <sys/resource.h>
+    #include <sys/syscall.h>
+    #include <unistd.h>
+    #endif
+
     /* Ask for a slice of 0.5 ms, which is below the default. Kernels before 6.12 accept and ignore it. */
     static int nokv_wake_promptly(void) {
     #if defined(__linux__) && defined(SYS_sched_setattr)
@@ -21,6 +29,12 @@ cdef extern from *:
     }
     """
     int nokv_wake_promptly() noexcept nogil
+    bint nokv_unfiltered() noexcept nogil
+
+
+def is_unfiltered():
+    """Return False if a system call filter might kill this process for a call that services usually may not make."""
+    return nokv_unfiltered()
 
 
 def wake_promptly():
@@ -29,14 +43,6 @@ def wake_promptly():
     A write wakes a store's event loop four or five times, and on a busy machine each could wait for the end of another thread's
     time slice. Return False in a sandbox, if the system refuses, or if the thread has a policy other than the default."""
     return bool(nokv_wake_promptly())
-
-
-def step_aside():
-    """Let waking threads preempt the calling thread, without reducing its share of the processor.
-
-    Otherwise a writer that paused for 0.1 ms would find the processor taken for a time slice of the flush, 2 to 5 ms. Return False
-    if the system does not support this."""
-    return bool(nokv_step_aside())
 
 
 def let_pass():

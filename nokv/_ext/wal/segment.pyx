@@ -22,7 +22,7 @@ from libc.string cimport memcmp, memcpy, memset
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.guard cimport check_read, is_lost
 from nokv._ext.base.prefault cimport Ahead, Prefaulter, ahead_detach, ahead_wake
-from nokv._ext.threads.gilhandoff cimport gil_away, gil_back, leave_writer, return_to_writer, writer_is_here
+from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 from mmap import PAGESIZE
@@ -170,7 +170,6 @@ cdef class SegmentWriter:
         nokv_prefetch_lines(self.base + self.end + PREFETCH_DISTANCE)
         if self.end > self.due:
             self.due = NEVER        # set first, so that a wake-up is never lost
-            writer_is_here()
             ahead_wake(self.ahead)
         return <int64_t>offset
 
@@ -249,9 +248,7 @@ cdef class SegmentWriter:
         with nogil:
             gil_away()
             while more and start < self.capacity and not nokv_load_int(&zeros_for.waiting):
-                leave_writer()
                 start = nokv_write_zeros(fd, start, self.capacity)
-                return_to_writer()
                 nokv_pass()
             nokv_populate(base, size)
             gil_back()

@@ -222,4 +222,4 @@ class Background:
 
 
 def _own_threads() -> list[ThreadExecutor]:
-    return [ThreadExecutor("nokv-flush"), ThreadExecutor("nokv-compaction"), ThreadExecutor("nokv-log", aside=False)]
+    return [ThreadExecutor("nokv-flush"), ThreadExecutor("nokv-compaction"), ThreadExecutor("nokv-log")]

@@ -70,8 +70,8 @@ class Holder:
         # Held while reading the log or while it is taken back from the members. Acquire it before the engine's locks.
         self._log_lock = threading.RLock()
         self._opened = threading.Event()
-        self._reading = StepQueue(reader := ThreadExecutor("nokv-read-log", aside=False))
-        self._preparing = StepQueue(preparer := ThreadExecutor("nokv-next-log", aside=False))
+        self._reading = StepQueue(reader := ThreadExecutor("nokv-read-log"))
+        self._preparing = StepQueue(preparer := ThreadExecutor("nokv-next-log"))
         self._threads = (reader, preparer)
         with contextlib.ExitStack() as undo:
             undo.callback(page.descriptor.close)

@@ -16,7 +16,6 @@ import pytest
 import nokv
 from nokv._ext.threads import gilhandoff
 from nokv.env.executor import ThreadExecutor
-from nokv.env.files import OsFiles
 
 WAIT_S = 60.0
 
@@ -179,29 +178,3 @@ gilhandoff.end()
 sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) or gilhandoff.needed())
 """
     assert subprocess.run([sys.executable, "-c", program], timeout=WAIT_S, check=False).returncode == 0
-
-
-@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="these are system calls of Linux")
-def test_a_thread_may_run_where_it_could_before(tmp_path: Path, executor: ThreadExecutor) -> None:
-    """Removing a file keeps a background step off the writer's processor, and changes no other thread's affinity."""
-    allowed = os.sched_getaffinity(0)
-    seen: list[set[int]] = []
-    path = f"{tmp_path}/file"
-
-    def step() -> None:
-        files = OsFiles()
-        for _ in range(3):
-            Path(path).write_bytes(b"x")
-            files.remove(path)
-            seen.append(os.sched_getaffinity(0))
-        with pytest.raises(FileNotFoundError):
-            files.remove(path)
-        seen.append(os.sched_getaffinity(0))
-
-    with nokv.open(f"{tmp_path}/db", write_buffer_bytes=1 << 20) as db:
-        for n in range(30_000):
-            db.put(b"%016d" % n, b"v" * 100)
-        executor.submit(step)
-        executor.drain()
-    step()
-    assert len(seen) == 8 and all(found == allowed for found in seen)

@@ -1,4 +1,4 @@
-"""The scheduling priority of background work when it competes with a writer for a processor."""
+"""How event loops and background work compete with other threads for a processor."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ from pathlib import Path
 
 import pytest
 
-import nokv
-from nokv._ext.threads.scheduling import let_pass, step_aside, wake_promptly
+from nokv._ext.threads.scheduling import let_pass, wake_promptly
 
 linux_only = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="these are system calls of Linux")
 FILTERED = sys.platform == "linux" and "Seccomp:\t2" in Path("/proc/self/status").read_text()
-pytestmark = pytest.mark.skipif(
+needs_hints = pytest.mark.skipif(
     FILTERED and os.environ.get("NOKV_ALL_SYSCALLS") != "1",
-    reason="a container needs NOKV_ALL_SYSCALLS=1 for the hints",
+    reason="a container needs NOKV_ALL_SYSCALLS=1 for the hint",
 )
 
 
@@ -28,20 +27,7 @@ def cpu_seconds(pid: int) -> float:
 
 
 @linux_only
-def test_background_threads_let_others_go_first() -> None:
-    policies: list[int] = []
-
-    def work() -> None:
-        assert step_aside()
-        policies.append(os.sched_getscheduler(0))
-
-    thread = threading.Thread(target=work)
-    thread.start()
-    thread.join()
-    assert policies == [os.SCHED_BATCH] and os.sched_getscheduler(0) == os.SCHED_OTHER
-
-
-@linux_only
+@needs_hints
 def test_waking_promptly_keeps_the_priority_and_policy_of_a_thread() -> None:
     found: list[tuple[bool, int, int]] = []
     nice = min(os.getpriority(os.PRIO_PROCESS, 0) + 1, 19)
@@ -50,7 +36,7 @@ def test_waking_promptly_keeps_the_priority_and_policy_of_a_thread() -> None:
         os.setpriority(os.PRIO_PROCESS, 0, nice)
         for _ in range(2):
             found.append((wake_promptly(), os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)))
-            step_aside()
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
     thread = threading.Thread(target=work)
     thread.start()
@@ -70,7 +56,6 @@ def test_a_busy_machine_does_not_starve_background_work(tmp_path: Path) -> None:
 
     def work() -> None:
         os.sched_setaffinity(0, {cpu})
-        step_aside()
         before, began = cpu_seconds(rival.pid), time.thread_time()
         while time.thread_time() < began + 0.2:
             for _ in range(1000):
@@ -87,25 +72,3 @@ def test_a_busy_machine_does_not_starve_background_work(tmp_path: Path) -> None:
         rival.kill()
         rival.communicate()
     assert shares[0] > 0.15, shares  # Yielding after every piece of work would leave it less than 1 %.
-
-
-@linux_only
-def test_only_long_work_steps_aside(tmp_path: Path) -> None:
-    """The log's thread holds the GIL briefly, so it must not be made to wait for a processor while it does."""
-    with nokv.open(str(tmp_path / "db")) as db:
-        policies: dict[str, int] = {}
-        done = threading.Event()
-
-        def note() -> None:
-            policies[threading.current_thread().name] = os.sched_getscheduler(0)
-            if len(policies) == 3:
-                done.set()
-
-        for executor in db._writable().threads:
-            executor.submit(note)
-        assert done.wait(60)
-    assert policies == {
-        "nokv-flush": os.SCHED_BATCH,
-        "nokv-compaction": os.SCHED_BATCH,
-        "nokv-log": os.SCHED_OTHER,
-    }
