@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.unit.client.fake_cluster import FakeCluster
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -57,13 +59,19 @@ def test_import_loads_the_errors_and_no_more() -> None:
     assert _run(f"import nokv; print({complete})") == "True"
 
 
-def test_open_loads_no_costly_module_that_it_can_do_without(tmp_path: Path) -> None:
-    """`dataclasses` and the classes that it generated took a third of the time. The engine uses NamedTuple instead."""
+@pytest.mark.parametrize("call", ["open", "Cache"])
+def test_opening_loads_no_costly_module_that_it_can_do_without(tmp_path: Path, call: str) -> None:
+    """Records are NamedTuples, in modules that evaluate their annotations: `typing` would compile each string."""
     loaded = _run(
-        f"import sys; before = set(sys.modules); import nokv; nokv.open({str(tmp_path / 'db')!r}).close();"
+        "import gc, sys, typing; before = set(sys.modules); import nokv;"
+        f"nokv.{call}({str(tmp_path / 'db')!r}).close();"
+        "assert not [each for each in gc.get_objects() if type(each).__name__ == 'ForwardRef'];"
         "print(*set(sys.modules) - before)"
     )
-    assert not set(loaded.split()) & (HEAVY | {"dataclasses", "inspect", "logging"})
+    unneeded = {"copy", "dataclasses", "datetime", "hashlib", "inspect", "logging", "pickle", "random", "tempfile"}
+    unneeded |= {"nokv.engine.tools", "nokv.engine.watch", "nokv.aio", "nokv.api.typed"}
+    unneeded |= {"json", "nokv.engine.shared"} if call == "open" else {"nokv.engine.background.parts"}
+    assert not set(loaded.split()) & (HEAVY | unneeded)
 
 
 def test_version_help_and_completion_load_no_engine() -> None:
