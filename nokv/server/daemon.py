@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from nokv._ext.threads.scheduling import wake_promptly
 from nokv.env.collector import end_startup
 from nokv.errors import InvariantError, Locked
 from nokv.rpc.tls import Tls
@@ -80,7 +79,7 @@ async def run_daemon(
     `collectors` add metrics. `pages` add or replace paths on the metrics port, where `page(query)` returns the status,
     content type and body. Both run on the event loop, and only while the server is started.
 
-    `prompt` asks the operating system to run the event loop without delay when it wakes up.
+    `prompt` is accepted for older callers, and has no effect.
     """
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
@@ -132,8 +131,6 @@ async def run_daemon(
             raise Locked(str(error), hint="that process serves it: stop it first") from None
         phase = ""
         end_startup()
-        if prompt:
-            wake_promptly()
         where = f" metrics={metrics.address}" if metrics is not None else ""
         print(f"ready {ready()}{where} pid={os.getpid()}", flush=True)
         notify("READY=1")

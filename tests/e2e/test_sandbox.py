@@ -70,8 +70,8 @@ def test_the_library(tmp_path):
     assert sandboxed(LIBRARY, tmp_path) == 0
 
 
-def test_the_hint_can_be_asked_for_and_this_filter_kills_for_it(tmp_path):
-    program = "from nokv._ext.threads.scheduling import wake_promptly; wake_promptly()"
+def test_all_calls_can_be_allowed_and_this_filter_kills_for_them(tmp_path):
+    program = "from nokv.local import checkup; list(checkup.clock())"
     assert sandboxed(program, tmp_path, NOKV_ALL_SYSCALLS="1") == -signal.SIGSYS
 
 

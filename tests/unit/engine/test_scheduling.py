@@ -1,4 +1,4 @@
-"""How event loops and background work compete with other threads for a processor."""
+"""How background work competes with other threads for a processor."""
 
 from __future__ import annotations
 
@@ -11,37 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from nokv._ext.threads.scheduling import let_pass, wake_promptly
+from nokv._ext.threads.scheduling import let_pass
 
 linux_only = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="these are system calls of Linux")
-FILTERED = sys.platform == "linux" and "Seccomp:\t2" in Path("/proc/self/status").read_text()
-needs_hints = pytest.mark.skipif(
-    FILTERED and os.environ.get("NOKV_ALL_SYSCALLS") != "1",
-    reason="a container needs NOKV_ALL_SYSCALLS=1 for the hint",
-)
 
 
 def cpu_seconds(pid: int) -> float:
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-@linux_only
-@needs_hints
-def test_waking_promptly_keeps_the_priority_and_policy_of_a_thread() -> None:
-    found: list[tuple[bool, int, int]] = []
-    nice = min(os.getpriority(os.PRIO_PROCESS, 0) + 1, 19)
-
-    def work() -> None:
-        os.setpriority(os.PRIO_PROCESS, 0, nice)
-        for _ in range(2):
-            found.append((wake_promptly(), os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)))
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-
-    thread = threading.Thread(target=work)
-    thread.start()
-    thread.join()
-    assert found == [(True, os.SCHED_OTHER, nice), (False, os.SCHED_BATCH, nice)]
 
 
 @linux_only

@@ -360,7 +360,7 @@ async def _coordinator(
         return server.waits_for or ("" if held else "no coordinator holds the lease")
 
     ready = f"coordinator id={coordinator_id} addr={addr}"
-    await run_daemon(server, lambda: ready, daemon, waits_for, server.refused, prompt=True)
+    await run_daemon(server, lambda: ready, daemon, waits_for, server.refused)
     if server.refusal is not None:
         raise server.refusal
 
@@ -573,7 +573,7 @@ async def _serve(
         return f"store id={store_id} addr={addr} regions={len(node.regions())}"
 
     try:
-        await run_daemon(node, ready, daemon, node.waits_for, prompt=True)
+        await run_daemon(node, ready, daemon, node.waits_for)
     finally:
         await unlocker.close()
 
