@@ -1,4 +1,4 @@
-"""Thread coordination that `threading` does not offer: GIL hand-off, group commit and scheduler hints.
+"""Thread coordination that `threading` does not offer: GIL hand-off, group commit and yielding.
 
 Read `gilhandoff.pyx` first.
 """
