@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from hashlib import sha256
-from itertools import takewhile
-from typing import NamedTuple
+from itertools import starmap
+from typing import Any, NamedTuple
 
+from nokv._ext.cluster.etcdwire import change_of
 from nokv.errors import Corruption, NotSupported
 from nokv.etcd.core.auth import Accounts
 from nokv.etcd.core.commands import encode
-from nokv.etcd.core.keyspace import POSITION, RECORD, Keyspace, value_of
+from nokv.etcd.core.keyspace import POSITION, Keyspace
 from nokv.etcd.core.leases import TTL_S_MAX
 from nokv.etcd.core.machine import Machine
 from nokv.etcd.errors import KEY_BYTES_MAX
@@ -31,6 +33,9 @@ class Change(NamedTuple):
     create_revision: int = 0
     version: int = 0
     lease: int = 0
+
+
+_change: Callable[[tuple[Any, ...]], Change] = partial(tuple.__new__, Change)  # without the call of Python code
 
 
 @dataclass(slots=True)
@@ -61,17 +66,20 @@ def dump_of(machine: Machine) -> Dump:
 def _changes(keyspace: Keyspace) -> Iterator[Change]:
     """Yield the changes that would remain after a complete sweep."""
     kept_from = 0 if keyspace.is_swept(keyspace.compacted) else keyspace.compacted
-    for position, key, record in keyspace.history(b""):
-        revision, sub = POSITION.unpack(position)
-        if revision >= kept_from or (keyspace.head_at(key, keyspace.compacted) or b"").startswith(position):
-            _, created, version, lease, _ = RECORD.unpack_from(record)
-            yield Change(revision, sub, key, not version, value_of(key, record), created, version, lease)
+    first_kept = b"r" + POSITION.pack(max(kept_from, 0), 0)
+    for row, record in keyspace.rows.scan(b"r", first_kept):
+        change = _change(change_of(row, record))
+        if (keyspace.head_at(change.key, keyspace.compacted) or b"").startswith(row[1:]):
+            yield change
+    yield from map(_change, starmap(change_of, keyspace.rows.scan(first_kept, b"s")))
 
 
 def hash_changes(dump: Dump, revision: int) -> int:
-    found = 0
-    for change in takewhile(lambda change: change.revision <= revision, dump.changes):
-        found = zlib.crc32(encode(change), found)
+    found, crc32 = 0, zlib.crc32
+    for change in dump.changes:
+        if change[0] > revision:
+            break
+        found = crc32(encode(change), found)
     return found
 
 

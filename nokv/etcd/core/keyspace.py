@@ -17,11 +17,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import islice, repeat
+from operator import itemgetter
 from struct import Struct
 
+from nokv._ext.cluster.etcdwire import key_value, nested, number
 from nokv.errors import Corruption
 from nokv.etcd import errors
-from nokv.etcd.core.encoding import key_value, nested, number
 from nokv.etcd.core.rows import Rows, Source
 from nokv.etcd.core.steps import Steps
 
@@ -51,6 +52,7 @@ _LEASE = Struct(">q")
 _NO_POSITION = bytes(POSITION.size)
 _NO_VERSION = _NO_LEASE = bytes(8)
 _DELETED = bytes(24)  # no create revision, version or lease
+_head_of = itemgetter(1)
 
 SLICE_KEYS = 100
 """The number of keys in one slice of a range read."""
@@ -185,11 +187,12 @@ class Keyspace:
                 if len(deleted) == size:
                     following = deleted[-1][0][1:] + b"\0"
                     found = [pair for pair in found if pair[0][1:] < following]
-                # A key that was created later existed at the revision only if it has been deleted in between.
-                found = [pair for pair in found if pair[1][12:20] < later[:8]]
                 changed = {b"k" + row[1:] for row, position in deleted if position >= later}
-                if not names_only:
-                    changed.update(row for row, head in found if head >= later)
+                if max(map(_head_of, found), default=b"") >= later:
+                    # A key that was created later existed at the revision only if it has been deleted in between.
+                    found = [pair for pair in found if pair[1][12:20] < later[:8]]
+                    if not names_only:
+                        changed.update(row for row, head in found if head >= later)
                 if changed:
                     found = [pair for pair in found if pair[0] not in changed]
                     found += [(row, old) for row in changed if (old := self.head_at(row[1:], revision))]

@@ -13,9 +13,9 @@ from collections.abc import Callable, Container, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from nokv._ext.cluster.etcdwire import nested, number, pop_key_values, varint
 from nokv.etcd import errors
 from nokv.etcd.core.checks import DELETE, PUT, RANGE, TXN, operations
-from nokv.etcd.core.encoding import nested, nested_parts, number
 from nokv.etcd.core.keyspace import HEAD, SLICE_KEYS, Heads, Keyspace, slice_cost, value_of
 from nokv.etcd.core.steps import BYTES_PER_UNIT, Steps
 
@@ -41,6 +41,7 @@ _COMPARE_VALUE = 3
 _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {0: operator.eq, 1: operator.gt, 2: operator.lt, 3: operator.ne}
 _ABSENT = [(b"", bytes(HEAD.size))]
 PIECE_BYTES = 256 << 10
+ENCODED_KEYS_MAX, ENCODED_PER_UNIT = 200, 2
 SORTED_RUN_KEYS = 2000
 
 
@@ -98,17 +99,12 @@ class KeyValues:
 
         The list is emptied gradually, as freeing it at once would stall the loop.
         """
-        encode, parts = self._keyspace.encode, []
+        rows, parts = self._keyspace.rows, []
         heads.reverse()
-        while heads:
-            piece: list[bytes] = []
-            size = 0
-            while heads and len(piece) < SLICE_KEYS and size < PIECE_BYTES:
-                row, head = heads.pop()
-                piece.append(nested(field, encode(row[1:], head, keys_only=keys_only)))
-                size += len(piece[-1])
-            parts.append(b"".join(piece))
-            yield len(piece) + size // BYTES_PER_UNIT
+        while left := len(heads):
+            get = None if keys_only else rows.get if rows.pending else rows.source.get
+            parts.append(pop_key_values(field, heads, get, ENCODED_KEYS_MAX, PIECE_BYTES))
+            yield (left - len(heads)) // ENCODED_PER_UNIT + 1 + len(parts[-1]) // BYTES_PER_UNIT
         return parts
 
     def _sorted(self, heads: Heads, target: int, limit: int, *, reverse: bool) -> Steps[Heads]:
@@ -233,8 +229,13 @@ class KeyValues:
             if len(body) == 1:
                 parts.append(nested(3, nested(field, header + body[0])))
             else:
-                parts += nested_parts(3, nested_parts(field, [header, *body]))
+                parts += _nested_parts(3, _nested_parts(field, [header, *body]))
         return parts
+
+
+def _nested_parts(field: int, parts: list[bytes]) -> list[bytes]:
+    """Like `nested`, for a message that is a list of pieces and too large to copy."""
+    return [varint(field << 3 | 2) + varint(sum(map(len, parts))), *parts]
 
 
 def _leaves(plan: _Plan) -> Iterator[tuple[str, Any]]:

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
+from nokv._ext.cluster.etcdwire import number
 from nokv._ext.sst.residency import NotInMemory
 from nokv.etcd import errors
 from nokv.etcd.core.auth import READ, WRITE, Accounts, Tokens
 from nokv.etcd.core.checks import DELETE, PUT, RANGE, walk
 from nokv.etcd.core.commands import Op, Proposal, decode, encode
-from nokv.etcd.core.encoding import number
 from nokv.etcd.core.keyspace import Keyspace
 from nokv.etcd.core.kv import KeyValues
 from nokv.etcd.core.leases import Leases

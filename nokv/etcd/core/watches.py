@@ -15,9 +15,9 @@ from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
+from nokv._ext.cluster.etcdwire import nested, number
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.api.arguments import successor
-from nokv.etcd.core.encoding import nested, number
 from nokv.etcd.core.history import HistoryIndex
 from nokv.etcd.core.keyspace import OPEN_END, POSITION, Event, Keyspace, is_deletion
 from nokv.etcd.core.steps import BYTES_PER_UNIT

@@ -12,10 +12,10 @@ from typing import IO
 
 from google.protobuf.message import DecodeError
 
+from nokv._ext.cluster.etcdwire import key_value, nested
 from nokv.errors import Corruption
 from nokv.etcd.core.auth import Accounts, Permission, User
 from nokv.etcd.core.dump import Change, Dump
-from nokv.etcd.core.encoding import key_value, nested
 from nokv.etcd.files.bbolt import Database, Pairs, write_database
 from nokv.pb import etcd_pb2 as pb
 

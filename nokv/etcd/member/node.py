@@ -17,13 +17,13 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+from nokv._ext.cluster.etcdwire import number, varint
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.etcd import errors
 from nokv.etcd.calls import Reply
 from nokv.etcd.config import EtcdConfig
 from nokv.etcd.core.commands import Op, arguments
 from nokv.etcd.core.dump import Dump
-from nokv.etcd.core.encoding import number, varint
 from nokv.etcd.core.keyspace import Keyspace
 from nokv.etcd.core.machine import Outcome
 from nokv.etcd.core.watches import Watches

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from nokv._ext.cluster.etcdwire import nested, number
 from nokv.env.files import OsFiles
 from nokv.etcd.core import watches as limits
 from nokv.etcd.core.auth import TOKEN_IDLE_S, Tokens
 from nokv.etcd.core.commands import Op, Proposal, arguments, encode
 from nokv.etcd.core.dump import hash_all
-from nokv.etcd.core.encoding import nested, number
 from nokv.etcd.core.steps import advance, complete
 from nokv.etcd.core.watches import Watches, WatchStream
 from nokv.etcd.member.directory import GROUP_ID, Directory, dump_directory, load_directory
