@@ -31,8 +31,8 @@ class Members(Protocol):
     ids: Sequence[int]
 
     async def call(self, node_id: int, method: str, request: Any) -> Any: ...
-    async def watch(self, node_id: int, requests: Any, take: Callable[[Any], None]) -> None:
-        """Pass each watch response to `take` until the task is cancelled or RpcError is raised."""
+    async def watch(self, node_id: int, requests: Any, take: Callable[[Any], None], method: str = "Watch") -> None:
+        """Pass each response of a stream to `take` until it ends, the task is cancelled or RpcError is raised."""
 
 
 @dataclass
@@ -109,9 +109,20 @@ class Workload:
     async def _lease(self) -> None:
         called = self._now()
         lease = await self._call("LeaseGrant", pb.LeaseGrantRequest(TTL=TTL_S))
+        renewals = self.rng.choice([0, 20])
+
+        async def renewal() -> Any:
+            yield pb.LeaseKeepAliveRequest(ID=lease.ID)
+
         while self.running:
             await asyncio.sleep(0.2)
-            with suppress(RpcError):
+            with suppress(RpcError, TimeoutError):
+                if (renewals := renewals - 1) >= 0:
+                    sent, answers = self._now(), []
+                    async with asyncio.timeout(1):
+                        node_id = self.rng.choice(self.members.ids)
+                        await self.members.watch(node_id, renewal(), answers.append, "LeaseKeepAlive")
+                    called = sent if answers and answers[0].TTL else called
                 if (await self._call("LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=lease.ID))).TTL < 0:
                     assert self._now() >= called + TTL_S, "a lease ended early"
                     self.seen["expiries"] += 1

@@ -105,6 +105,7 @@ NETWORK_FILES = frozenset(
         "nokv/etcd/member/node.py",
         "nokv/etcd/member/peers.py",
         "nokv/etcd/member/questions.py",
+        "nokv/etcd/member/renewals.py",
         "nokv/etcd/member/snapshots.py",
         "nokv/etcd/server.py",
         "nokv/etcd/services/auth.py",

@@ -11,7 +11,6 @@ from typing import Any
 
 from nokv.etcd.calls import Caller, Stream, Unary, caller_of
 from nokv.etcd.services import Services
-from nokv.rpc.etcd import METHODS
 from nokv.rpc.http2.calls import TaskCall, UnaryCall
 from nokv.rpc.http2.metadata import Metadata
 from nokv.rpc.http2.server import Server
@@ -38,7 +37,7 @@ def bind_services(server: Server, services: Services) -> dict[str, Traffic]:
     for path, unary in services.unary.items():
         server.add_unary(path, partial(_serve_unary, unary, traffic[path]))
     for path, stream in services.streams.items():
-        serve = partial(_serve_stream, stream, traffic[path], pushes=path == METHODS["Watch"].path)
+        serve = partial(_serve_stream, stream, traffic[path])
         server.add_method(path, serve, request_streaming=True, response_streaming=True)
     return traffic
 
@@ -82,7 +81,7 @@ def _serve_unary(unary: Unary, traffic: Traffic, request: bytes, call: UnaryCall
 
 
 async def _serve_stream(
-    stream: Stream, traffic: Traffic, requests: AsyncIterator[bytes], call: TaskCall, *, pushes: bool
+    stream: Stream, traffic: Traffic, requests: AsyncIterator[bytes], call: TaskCall
 ) -> None:
     def push(response: bytes) -> bool:
         if sent := call.write_now(response, soon=True):
@@ -92,7 +91,7 @@ async def _serve_stream(
     traffic.started += 1
     caller = identify(call.invocation_metadata(), call.peer_certificate())
     try:
-        async with aclosing(stream(requests, replace(caller, push=push) if pushes else caller)) as responses:
+        async with aclosing(stream(requests, replace(caller, push=push))) as responses:
             async for response in responses:
                 if not push(response):
                     traffic.sent_bytes += len(response)

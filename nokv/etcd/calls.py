@@ -16,8 +16,8 @@ class Caller:
     """The identity and options of the client that makes a call.
 
     `common_name` and `role` come from its certificate, and a role of None allows nothing. With `needs_leader`, the call
-    fails on a member that knows no leader. `push` sends a watch response directly, which avoids waking a task for each
-    event. It returns False if the response would have to wait.
+    fails on a member that knows no leader. `push` sends a stream's response directly, which avoids waking a task for
+    each. It returns False if the response would have to wait.
     """
 
     token: str = ""

@@ -22,6 +22,7 @@ from nokv.etcd.member.membership import Membership
 from nokv.etcd.member.node import EtcdNode
 from nokv.etcd.member.peers import PeerCalls, Peers, serve_peers
 from nokv.etcd.member.questions import Questions
+from nokv.etcd.member.renewals import Renewals
 from nokv.etcd.services import Services
 from nokv.metaroot.server import ServerPorts
 from nokv.multiraft.host import MultiRaftHost
@@ -130,8 +131,10 @@ class EtcdServer:
         self.node = node = EtcdNode(config, directory, host, ports)
         parts.push_async_callback(node.stop)
         self.membership = membership = Membership(node, peers, peer_address, client_address)
-        questions = Questions(node, peers)
-        self.services = Services(node, membership, questions)
+        questions, renewals = Questions(node, peers), Renewals(node, peers)
+        parts.push_async_callback(peers.close)
+        parts.push_async_callback(renewals.close)
+        self.services = Services(node, membership, questions, renewals)
         parts.push_async_callback(self.services.close)
         transport.attach(host, node.snapshots)
         transport.register(peer_server)
@@ -140,6 +143,7 @@ class EtcdServer:
             Ask=membership.status,
             Join=membership.admit,
             Lease=questions.answer_lease,
+            Renew=renewals.answer,
             Hash=questions.answer_hash,
         )
         if self._serves_clients:

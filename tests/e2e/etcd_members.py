@@ -36,13 +36,15 @@ class Clients:
     async def call(self, node_id: int, method: str, request: Any) -> Any:
         return await getattr(self.stubs[node_id], method)(request, timeout=self.timeout_s)
 
-    async def watch(self, node_id: int, requests: Any, take: Callable[[Any], None]) -> None:
-        call = self.stubs[node_id].Watch()
+    async def watch(self, node_id: int, requests: Any, take: Callable[[Any], None], method: str = "Watch") -> None:
+        call = getattr(self.stubs[node_id], method)()
 
         async def send() -> None:
             with suppress(RpcError, asyncio.InvalidStateError):  # The reading side reports the error.
                 async for request in requests:
                     await call.write(request)
+                if method != "Watch":
+                    await call.done_writing()
 
         sending = asyncio.create_task(send())
         try:

@@ -10,9 +10,12 @@ from typing import Any
 import pytest
 
 from nokv.etcd.calls import Caller
+from nokv.etcd.core.commands import Op
+from nokv.etcd.core.leases import Leases
 from nokv.etcd.core.machine import Machine
 from nokv.etcd.core.watches import Watches
 from nokv.etcd.member.node import EtcdNode
+from nokv.etcd.member.peers import Introduction
 from nokv.etcd.member.requests import answer
 from nokv.multiraft.membership.driver import RENEW_S, MembershipDriver
 from nokv.multiraft.raftlog import RaftLog
@@ -44,6 +47,7 @@ BUGS = {
         lambda self, new: setattr(self, "keyspace", new),
         "reliable|resum",
     ),
+    "a new leader forgets renewals": (Leases, "end_term", lambda _: None, "ended early"),
     "answers before the sync": (RaftLog, "sync", lambda _: None, "lost|log|stale"),
 }
 
@@ -199,6 +203,67 @@ async def test_a_stalled_leader_revokes_no_lease_that_is_renewed(world: World) -
     assert [one.TTL for one in answers] == [2] * 15 + [0] and await value(world, leader) == b"held"
     await asyncio.sleep(1)
     assert await value(world, leader) is None
+
+
+async def renewed(world: World, node_id: int, lease_id: int = 7) -> int:
+    answers = []
+    await world.watch(node_id, each(pb.LeaseKeepAliveRequest(ID=lease_id)), answers.append, "LeaseKeepAlive")
+    return answers[0].TTL
+
+
+def logged(world: World) -> int:
+    return world.members[world.leader()].server.node.machine.counts[Op.RENEW]
+
+
+@scenario()
+async def test_only_the_first_renewal_of_a_term_is_logged(world: World) -> None:
+    await world.call(1, "LeaseGrant", ID=7, TTL=2)
+    for node_id in world.ids * 5:
+        assert await renewed(world, node_id) == 2
+        await asyncio.sleep(0.4)
+    assert logged(world) == 1
+    await world.call(1, "LeaseRevoke", ID=7)
+    assert [await renewed(world, node_id) for node_id in world.ids] == [0] * 3
+
+
+@scenario()
+async def test_the_next_leader_honours_renewals_that_it_has_not_seen(world: World) -> None:
+    old = world.leader()
+    for lease_id, ttl_s in ((7, 10), (8, 14)):
+        await world.call(1, "LeaseGrant", ID=lease_id, TTL=ttl_s)
+        await world.call(1, "Put", key=b"%d" % lease_id, value=b"held", lease=lease_id)
+    for _ in range(3):
+        await renewed(world, old)
+        await asyncio.sleep(3)
+    await renewed(world, old)
+    world.members[old].kill()
+    await asyncio.sleep(9.8)
+    assert await value(world, old % 3 + 1, b"7") == b"held"
+    assert await value(world, old % 3 + 1, b"8") is None  # the election has not prolonged a lease without renewals
+    await asyncio.sleep(3)
+    assert await value(world, old % 3 + 1, b"7") is None
+
+
+@scenario()
+async def test_a_leader_that_was_replaced_meanwhile_renews_nothing(world: World) -> None:
+    old = world.leader()
+    await world.call(1, "LeaseGrant", ID=7, TTL=5)
+    assert [await renewed(world, old) for _ in range(2)] == [5, 5]
+    world.isolate(old)
+    world.members[old].life.pause()
+    await asyncio.sleep(4)
+    world.members[old].life.resume()
+    await refused("timed out", renewed(world, old))
+
+
+@scenario()
+async def test_renewals_are_logged_beside_a_member_of_the_previous_release(world: World) -> None:
+    leader = world.members[world.leader()].server
+    await world.call(1, "LeaseGrant", ID=7, TTL=5)
+    await leader.membership.status(Introduction(world.leader() % 3 + 1, "", ""))
+    assert [await renewed(world, node_id) for node_id in world.ids] == [5] * 3
+    await asyncio.sleep(0.1)
+    assert logged(world) == 3
 
 
 @scenario(progress_interval_s=1.0)

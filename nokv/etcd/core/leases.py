@@ -1,12 +1,17 @@
-"""Leases. Grants, renewals and expiries all go through the log, but each member keeps its own deadlines.
+"""Leases. Grants and expiries go through the log, but each member keeps its own deadlines.
 
 A deadline counts from when this member applied the renewal, so it is never earlier than the client expects. An expiry
 command names the renewal that ran out, and has no effect if a later renewal precedes it in the log.
+
+Only a lease's first renewal in a term has to go through the log. It marks the lease as *kept alive*, and the leader may
+then renew it in memory (`extend`). Every member gives such a lease its full TTL from the end of that term. Unlike in
+etcd, an election does not prolong the other leases.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 from dataclasses import dataclass
 from struct import Struct
 
@@ -14,23 +19,37 @@ from nokv.etcd import errors
 from nokv.etcd.core.keyspace import Keyspace
 from nokv.etcd.core.steps import Steps
 
-__all__ = ["Lease", "Leases"]
+__all__ = ["UNCONFIRMED_S", "Lease", "Leases"]
 
 TTL_S_MIN = 2
 TTL_S_MAX = 9_000_000_000
 RETRY_S = 1.0
 """An expiry that has not been applied after this time is proposed again."""
+UNCONFIRMED_S = 0.5
+"""A leader may go on renewing for this long after its term has ended. All members must assume the same number."""
 _KEY = Struct(">cq")
 _ROW = Struct(">qQ")
+
+
+@dataclass(slots=True)
+class _Term:
+    ended_s: float = -math.inf
 
 
 @dataclass(slots=True)
 class Lease:
     ttl_s: int
     renewed_index: int
-    deadline_s: float
+    renewed_s: float
+    kept_in: _Term | None = None
+    """The last term whose leader may have renewed it in memory."""
     restarted: bool = False
     """True if the deadline counts from this member's start, and not from a renewal that it has applied."""
+
+    @property
+    def deadline_s(self) -> float:
+        unseen_s = -math.inf if self.kept_in is None else self.kept_in.ended_s + UNCONFIRMED_S
+        return max(self.renewed_s, unseen_s) + self.ttl_s
 
 
 class Leases:
@@ -39,10 +58,11 @@ class Leases:
         """The lease clock, which the owner advances."""
         self.live: dict[int, Lease] = {}
         self._keyspace = keyspace
+        self._term = _Term()
         self._queue: list[tuple[float, int]] = []  # a heap of (time of the next check, lease id)
         for key, row in keyspace.rows.scan(b"l", b"m"):
             ttl_s, renewed_index = _ROW.unpack(row)
-            self.live[_KEY.unpack(key)[1]] = Lease(ttl_s, renewed_index, ttl_s, restarted=True)
+            self.live[_KEY.unpack(key)[1]] = Lease(ttl_s, renewed_index, 0.0, self._term, restarted=True)
         self._rebuild_queue()
 
     def _rebuild_queue(self) -> None:
@@ -54,8 +74,8 @@ class Leases:
             raise errors.LEASE_TTL_TOO_LARGE()
         if lease_id in self.live:
             raise errors.LEASE_EXISTS()
-        lease = self.live[lease_id] = Lease(max(ttl_s, TTL_S_MIN), index, 0.0)
-        self.renew(lease_id, index)
+        lease = self.live[lease_id] = Lease(max(ttl_s, TTL_S_MIN), index, self.now_s)
+        self._keyspace.rows.pending[_KEY.pack(b"l", lease_id)] = _ROW.pack(lease.ttl_s, index)
         heapq.heappush(self._queue, (lease.deadline_s, lease_id))
         return lease.ttl_s
 
@@ -64,9 +84,27 @@ class Leases:
         lease = self.live.get(lease_id)
         if lease is None:
             return 0
-        lease.renewed_index, lease.deadline_s, lease.restarted = index, self.now_s + lease.ttl_s, False
+        lease.renewed_s = max(self.now_s, lease.deadline_s - lease.ttl_s)
+        lease.renewed_index, lease.kept_in, lease.restarted = index, self._term, False
         self._keyspace.rows.pending[_KEY.pack(b"l", lease_id)] = _ROW.pack(lease.ttl_s, index)
         return lease.ttl_s
+
+    def is_kept_alive(self, lease_id: int) -> bool:
+        """Return True if a renewal of the lease has been applied in this term."""
+        lease = self.live.get(lease_id)
+        return lease is not None and lease.kept_in is self._term and not lease.restarted
+
+    def extend(self, lease_id: int) -> int:
+        """On the leader, renew a lease without the log and return its TTL. Return 0 if the log has to decide.
+
+        That is so after the deadline, when an expiry may have been proposed."""
+        if not self.is_kept_alive(lease_id) or (lease := self.live[lease_id]).deadline_s <= self.now_s:
+            return 0
+        lease.renewed_s = max(lease.renewed_s, self.now_s)
+        return lease.ttl_s
+
+    def end_term(self) -> None:
+        self._term.ended_s, self._term = self.now_s, _Term()
 
     def revoke(self, lease_id: int) -> Steps[None]:
         if lease_id not in self.live:

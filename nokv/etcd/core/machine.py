@@ -106,6 +106,7 @@ class Machine:
         applied = self.applied
         if term != applied.term:
             applied.sequences.clear()
+            self.leases.end_term()
         applied.index, applied.term = index, term
 
     def apply(self, proposal: Proposal, *, answers: bool) -> list[Outcome] | None:

@@ -106,7 +106,7 @@ class Membership:
         """
         driver = self._driver
         directory = "" if driver.may_have_original else driver.record.directory
-        return Introduction(self._id, self._peer_address, directory, driver.incarnation)
+        return Introduction(self._id, self._peer_address, directory, driver.incarnation, extends=True)
 
     def _local_member(self) -> LocalMember:
         me, directory = self._driver.identity(), self._node.directory
@@ -307,6 +307,7 @@ class Membership:
             self._peers.heard[asker.node_id] = asker.address
         if asker.node_id in self._peers.known():
             self._driver.met(asker.node_id, asker.directory, asker.incarnation)
+            self._peers.note(asker.node_id, extends=asker.extends)
         entries = {i: MemberEntry(i, one.peer_id, one.peer_address, one.directory) for i, one in roster.members.items()}
         # A removed member is announced only when Raft no longer needs its vote.
         entries |= {i: MemberEntry(i, peer, "", "") for i, peer in roster.removed.items() if peer not in raft.voters}
@@ -327,7 +328,8 @@ class Membership:
             matches={peer_id: one.match for peer_id, one in progress.items()},
             incarnations=self._driver.incarnations(),
         )
-        return MemberStatus(report, me.directory, roster.origin, node.machine.applied.index, node.config.token)
+        applied_index = node.machine.applied.index
+        return MemberStatus(report, me.directory, roster.origin, applied_index, node.config.token, extends=True)
 
     async def admit(self, asker: Introduction) -> Admission:
         """Give a peer id to a member that starts with an empty log."""

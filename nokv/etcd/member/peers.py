@@ -41,6 +41,8 @@ class Introduction:
     address: str
     directory: str
     incarnation: int = 0
+    extends: bool = False
+    """True if the member honours the renewals that a leader has not logged (core/leases.py)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +55,7 @@ class MemberStatus:
     applied_index: int
     token: str = ""
     """The member's --initial-cluster-token."""
+    extends: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,12 +74,20 @@ class Admission:
     refusal: str = ""
 
 
+_REQUESTS: dict[str, Any] = {"Ask": Introduction, "Join": Introduction, "Renew": list[int]}
+
+
 def serve_peers(server: Any, **methods: Callable[[Any], Awaitable[object]]) -> None:
     def handler(name: str, method: Callable[[Any], Awaitable[object]]) -> Any:
-        parse = partial(decode, kind=Introduction if name in ("Ask", "Join") else Question)
+        parse = partial(decode, kind=_REQUESTS.get(name, Question))
         return grpc.unary_unary_rpc_method_handler(lambda request, _: method(request), parse, encode)
 
     server.add_registered_method_handlers(SERVICE, {name: handler(name, method) for name, method in methods.items()})
+
+
+async def _unary(channel: Any, name: str, request: object, timeout_s: float) -> bytes:
+    call = channel.unary_unary(f"/{SERVICE}/{name}", request_serializer=encode, response_deserializer=bytes)
+    return bytes(await call(request, timeout=timeout_s))
 
 
 class PeerCalls:
@@ -122,13 +133,16 @@ class PeerCalls:
                 log.log(logging.INFO if away else logging.WARNING, "the member at %s: %s", address, error.details())
             return None
 
+    def _dial(self, address: str, tls: Tls | None) -> Any:
+        ports = self._ports
+        return (ports.dial if tls is ports.tls else with_cluster(dial_with(tls), ports.cluster))(address)
+
     async def _send(self, address: str, name: str, request: object, timeout_s: float) -> bytes:
-        ports, failures = self._ports, []
+        failures = []
         for tls in self._identities(address):
-            channel = (ports.dial if tls is ports.tls else with_cluster(dial_with(tls), ports.cluster))(address)
+            channel = self._dial(address, tls)
             try:
-                call = channel.unary_unary(f"/{SERVICE}/{name}", request_serializer=encode, response_deserializer=bytes)
-                return bytes(await call(request, timeout=timeout_s))
+                return await _unary(channel, name, request, timeout_s)
             except RpcError as error:
                 if error.code() is not StatusCode.UNAVAILABLE:
                     raise
@@ -142,7 +156,10 @@ class Peers(PeerCalls):
     def __init__(self, directory: Directory, config: EtcdConfig, ports: ServerPorts, ask_s: float) -> None:
         self.heard: dict[int, str] = {}
         """Addresses that members have announced. A member may have moved while there was no leader to record that."""
+        self.extending = {config.node_id}
+        """The members whose last introduction or status had `extends`."""
         super().__init__(ports, config.urls, ask_s)
+        self._to_leader: tuple[int, Any] | None = None  # the node id and the channel of the last `renew`
         self._directory = directory
         self._configured = config.peers
         self._dialled: Counter[int] = Counter()
@@ -174,10 +191,32 @@ class Peers(PeerCalls):
         for (node_id, _), answer in zip(targets, answers, strict=True):
             if answer is not None and answer.report.node_id == node_id:
                 found.setdefault(node_id, answer)
+                self.note(node_id, extends=answer.extends)
                 for other in answer.report.roots.values():
                     if other.address and not self.addresses(other.node_id):
                         self.heard[other.node_id] = other.address
         return list(found.values())
+
+    def note(self, node_id: int, *, extends: bool) -> None:
+        (self.extending.add if extends else self.extending.discard)(node_id)
+
+    async def renew(self, node_id: int, lease_ids: list[int], timeout_s: float) -> list[int]:
+        """Return the leader's answer to Renew, one call at a time. Raises RpcError. The connection stays open."""
+        if self._to_leader is None or self._to_leader[0] != node_id:
+            await self.close()
+            if (address := self.resolve(node_id)) is None:
+                return []
+            self._to_leader = node_id, self._dial(address, self.tls_for(address))
+        try:
+            return decode(await _unary(self._to_leader[1], "Renew", lease_ids, timeout_s), list[int])
+        except RpcError:
+            await self.close()
+            raise
+
+    async def close(self) -> None:
+        kept, self._to_leader = self._to_leader, None
+        if kept is not None:
+            await kept[1].close(None)
 
     async def join(self, node_id: int, me: Introduction) -> Admission:
         address = self.resolve(node_id) or ""

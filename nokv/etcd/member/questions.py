@@ -64,7 +64,7 @@ class Questions:
         self._node.read_clock()
         leases = self._node.machine.leases
         lease = leases.live.get(lease_id)
-        return NO_LEASE if lease is None else max(0, int(lease.deadline_s - leases.now_s))
+        return NO_LEASE if lease is None else min(max(0, int(lease.deadline_s - leases.now_s)), lease.ttl_s)
 
     async def compare_hashes(self) -> None:
         """Raise Corruption if a running member has different data at this member's revision."""

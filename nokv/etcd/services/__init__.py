@@ -12,6 +12,7 @@ from nokv.etcd.calls import Caller
 from nokv.etcd.member.membership import Membership
 from nokv.etcd.member.node import EtcdNode, replied
 from nokv.etcd.member.questions import Questions
+from nokv.etcd.member.renewals import Renewals
 from nokv.etcd.services.auth import AuthService
 from nokv.etcd.services.cluster import ClusterService
 from nokv.etcd.services.gate import Gate
@@ -26,14 +27,14 @@ __all__ = ["Services"]
 class Services:
     """All services of one member. `unary` and `streams` map gRPC paths to methods."""
 
-    def __init__(self, node: EtcdNode, membership: Membership, questions: Questions) -> None:
+    def __init__(self, node: EtcdNode, membership: Membership, questions: Questions, renewals: Renewals) -> None:
         self.membership = membership
         self.node = node
         self.gate = gate = Gate(node)
         self.unary, self.streams = gate.unary, gate.streams
         KvService(gate).register()
         WatchService(gate).register()
-        LeaseService(gate, questions).register()
+        LeaseService(gate, questions, renewals).register()
         ClusterService(gate, membership).register()
         MaintenanceService(gate, membership).register()
         AuthService(gate).register()

@@ -45,6 +45,10 @@ class Duplex:
     def wake(self) -> None:
         self._news.set()
 
+    @property
+    def is_reading(self) -> bool:
+        return not self._reader.done()
+
     def requests_ended(self) -> bool:
         """Return True if the client has ended its requests. Re-raises any exception from `handle`."""
         if self._reader.done():

@@ -12,6 +12,7 @@ from nokv.etcd.core.auth import READ
 from nokv.etcd.core.commands import Op, arguments
 from nokv.etcd.member.node import replied
 from nokv.etcd.member.questions import NO_LEASE, Questions
+from nokv.etcd.member.renewals import Renewals
 from nokv.etcd.services.duplex import Duplex
 from nokv.etcd.services.gate import Gate, require
 from nokv.pb import etcd_pb2 as pb
@@ -25,7 +26,8 @@ RENEWALS_MAX = 1024
 
 
 class LeaseService:
-    def __init__(self, gate: Gate, questions: Questions) -> None:
+    def __init__(self, gate: Gate, questions: Questions, renewals: Renewals) -> None:
+        self._renewals = renewals
         self._questions = questions
         self._gate = gate
         self._node = gate.node
@@ -79,13 +81,17 @@ class LeaseService:
         slots: deque[list[bytes | RpcError]] = deque()
 
         def fill(slot: list[bytes | RpcError], response: bytes | RpcError) -> None:
-            slot.append(response)
-            duplex.wake()
+            alone = len(slots) == 1 and duplex.is_reading
+            if alone and isinstance(response, bytes) and caller.push is not None and caller.push(response):
+                slots.clear()
+            else:
+                slot.append(response)
+                duplex.wake()
 
         async def renew(data: bytes) -> None:
             lease_id = self._gate.parse(pb.LeaseKeepAliveRequest, data).ID
             slots.append([])
-            self._node.submit(Op.RENEW, "", arguments(lease_id, 0), partial(fill, slots[-1]))
+            self._renewals.renew(lease_id, partial(fill, slots[-1]))
 
         duplex = Duplex(self._node, caller, requests, renew, lambda: len(slots) >= RENEWALS_MAX)
         with closing(duplex):
