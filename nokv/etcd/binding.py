@@ -80,9 +80,7 @@ def _serve_unary(unary: Unary, traffic: Traffic, request: bytes, call: UnaryCall
     unary(request, identify(call.invocation_metadata(), call.peer_certificate()), _Reply(traffic, call))
 
 
-async def _serve_stream(
-    stream: Stream, traffic: Traffic, requests: AsyncIterator[bytes], call: TaskCall
-) -> None:
+async def _serve_stream(stream: Stream, traffic: Traffic, requests: AsyncIterator[bytes], call: TaskCall) -> None:
     def push(response: bytes) -> bool:
         if sent := call.write_now(response, soon=True):
             traffic.sent_bytes += len(response)

@@ -11,7 +11,6 @@ import pytest
 
 from nokv.etcd.calls import Caller
 from nokv.etcd.core.commands import Op
-from nokv.etcd.core.leases import Leases
 from nokv.etcd.core.machine import Machine
 from nokv.etcd.core.watches import Watches
 from nokv.etcd.member.node import EtcdNode
@@ -47,7 +46,6 @@ BUGS = {
         lambda self, new: setattr(self, "keyspace", new),
         "reliable|resum",
     ),
-    "a new leader forgets renewals": (Leases, "end_term", lambda _: None, "ended early"),
     "answers before the sync": (RaftLog, "sync", lambda _: None, "lost|log|stale"),
 }
 

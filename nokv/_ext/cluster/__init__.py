@@ -1,4 +1,6 @@
 """The cluster's codecs and loops: commands, Raft's messages, log and cycle, versions and the sweep of old ones.
 
+`etcdwire.pyx` encodes the responses of the etcd server.
+
 Read `command.pyx` first.
 """

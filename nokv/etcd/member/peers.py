@@ -206,7 +206,7 @@ class Peers(PeerCalls):
             await self.close()
             if (address := self.resolve(node_id)) is None:
                 return []
-            self._to_leader = node_id, self._dial(address, self.tls_for(address))
+            self._to_leader = node_id, self._dial(address, self._identities(address)[0])
         try:
             return decode(await _unary(self._to_leader[1], "Renew", lease_ids, timeout_s), list[int])
         except RpcError:
