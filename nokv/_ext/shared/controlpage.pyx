@@ -84,12 +84,12 @@ cdef extern from *:
         return seen & 1 && __atomic_compare_exchange_n((uint32_t*)p, &seen, seen + 1, 0, __ATOMIC_SEQ_CST, __ATOMIC_RELAXED);
     }
     #ifdef __linux__
-    #include <linux/futex.h>
     #include <sys/syscall.h>
-    static void nokv_wake_all(void* p) { syscall(SYS_futex, p, FUTEX_WAKE, INT_MAX, NULL, NULL, 0); }
+    enum { NOKV_FUTEX_WAIT = 0, NOKV_FUTEX_WAKE = 1 };      /* a musl system may lack the headers of the kernel */
+    static void nokv_wake_all(void* p) { syscall(SYS_futex, p, NOKV_FUTEX_WAKE, INT_MAX, NULL, NULL, 0); }
     static void nokv_sleep_on(void* p, uint32_t ticket, double seconds) {
         struct timespec limit = {(time_t)seconds, (long)((seconds - (time_t)seconds) * 1e9)};
-        syscall(SYS_futex, p, FUTEX_WAIT, ticket, seconds < 0 ? NULL : &limit, NULL, 0);
+        syscall(SYS_futex, p, NOKV_FUTEX_WAIT, ticket, seconds < 0 ? NULL : &limit, NULL, 0);
     }
     #else
     static void nokv_wake_all(void* p) {}
