@@ -143,6 +143,7 @@ class SmallDisk(OsFiles):
 
     def __init__(self, path=None, capacity=0):
         self.path, self.capacity = path, capacity
+        self.spares_manifest = False
 
     def free_bytes(self, _directory=None):
         return self.capacity - disk_bytes(self.path)
@@ -162,7 +163,8 @@ class SmallDisk(OsFiles):
             sync, close = file.sync, file.close
 
             def write(self, data):
-                disk.take(memoryview(data).nbytes)
+                if not (disk.spares_manifest and "MANIFEST" in os.path.basename(path)):
+                    disk.take(memoryview(data).nbytes)
                 return file.write(data)
 
         return Counted()
@@ -170,15 +172,17 @@ class SmallDisk(OsFiles):
 
 def fill_the_disk(db, size):
     """Write until the disk is full to the last byte, and return the keys."""
-    keys = []
-    for capacity in (0, 1):
-        for executor in db._writable().threads:
-            executor.drain()  # a manifest that cannot be written would end all writes until the next open
-        db._files.capacity -= capacity * db._files.free_bytes()  # another program takes the rest
+    keys, disk = [], db._files
+    disk.spares_manifest = True  # a manifest that cannot be written would end all writes until the next open
+    for _ in range(2):
         with pytest.raises(nokv.ReadOnly, match="No space"):
             while True:
                 db.put(key := b"%06d" % len(keys), os.urandom(size))
                 keys.append(key)
+        for executor in db._writable().threads * 2:  # one thread's last task may start another's
+            executor.drain()
+        disk.capacity -= disk.free_bytes()  # another program takes the rest
+    disk.spares_manifest = False
     return keys
 
 
