@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
+from dataclasses import replace
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -61,7 +62,7 @@ class Session:
 
     def __init__(self, services: Services, caller: Caller) -> None:
         self._services = services
-        self._caller = caller
+        self._caller = replace(caller, push=None)  # The responses of its watches are not for the client.
 
     async def call(self, name: str, request: Any) -> Any:
         method = METHODS[name]

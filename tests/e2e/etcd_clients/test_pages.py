@@ -103,6 +103,19 @@ def test_a_waiter_whose_lease_has_ended_does_not_win(address: str) -> None:
         assert waiter.details() == "mutex: session is expired"
 
 
+def test_a_waiter_gets_only_the_answer_to_its_own_call(address: str) -> None:
+    with connected(address) as stub:
+        held = stub.Lock(pb.LockRequest(name=b"gate"))
+        for _ in range(20):
+            waiter = stub.Lock.future(pb.LockRequest(name=b"gate"), timeout=30)
+            wait_for_contenders(address, "gate", 2)
+            stub.Put(pb.PutRequest(key=held.key, ignore_lease=True))  # an event that does not end the wait
+            assert not waiter.done()
+            stub.Unlock(pb.UnlockRequest(key=held.key))
+            held = waiter.result()
+            assert held.key.startswith(b"gate/")
+
+
 async def test_the_role_of_a_certificate_holds_over_https(tmp_path: Path) -> None:
     now = datetime.datetime.now(datetime.UTC)
     init_ca(tmp_path / "ca", now=now)
