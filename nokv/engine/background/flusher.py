@@ -89,8 +89,8 @@ class Flusher:
         with self._access.flush:
             if not store._view.immutables:
                 return False
-            if not self._try_oldest(store):
-                self._compactor.drop_deleted(store)
+            # One memtable needs the least room, and its flush frees a part of the log for the next.
+            if not (self._try_oldest(store) or (self._compactor.drop_deleted(store) and self._try_oldest(store))):
                 if any(map(frees_space, store._view.immutables)):
                     self._wal.release_reserve()
                 self._help_offered = False
