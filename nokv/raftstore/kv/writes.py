@@ -372,6 +372,7 @@ class WriteQueue:
             proposal.reads = replies.expire(proposal.reads, now_ns, "the read was confirmed")
             for request in proposal.writes:
                 if request.deadline_ns <= now_ns and not request.answered:
-                    replies.send(request, Indeterminate("the deadline passed after the write was proposed"))
+                    cause = "the deadline passed" if leads else f"region {self._region_id} lost its leader"
+                    replies.send(request, Indeterminate(f"{cause} after the write was proposed"))
         if self._proposed and not leads and not replies.outstanding:
             self._proposed.clear()  # what another leader's log has replaced is never applied

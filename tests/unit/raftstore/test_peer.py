@@ -188,6 +188,7 @@ def test_a_write_that_no_successor_commits_is_indeterminate_soon(store: OneStore
     assert not proposed and store.peer.waited_for
     store.peer.expire(SUCCESSOR_NS)
     assert isinstance(proposed[0][0], Indeterminate) and isinstance(later[0][0], Indeterminate)
+    assert "lost its leader" in str(proposed[0][0])
     store.commit()
     assert len(proposed) == 1
 
