@@ -110,7 +110,8 @@ def test_a_rewritten_table_stays_above_older_entries(tmp_path: Path, older_in: s
 def test_linked_tables_are_refused_beside_any_entry(tmp_path: Path, history: str) -> None:
     groups, _ = export(tmp_path, random.Random(1))
     first = groups[0][0].table.properties["smallest"][1:]
-    with nokv.open(tmp_path / "target") as db:
+    executor = StepExecutor()  # A compaction would drop a delete that hides nothing.
+    with nokv.open(tmp_path / "target", executor=executor) as db:
         assert not db._has_entries(RANGE)
         getattr(db, history)(*{"put": (first, b""), "delete": (first,), "delete_range": (b"0", b"2")}[history])
         before = dict(db.scan())
