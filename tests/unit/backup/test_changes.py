@@ -14,6 +14,7 @@ from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
 from nokv.backup.storage import FolderStorage
 from nokv.transfer.directory import DirectoryRows
+from tests.counts import count
 
 
 def rows_of(db):
@@ -54,7 +55,11 @@ def change(db, rng):
             db.compact()
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 60))])
+MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.long) for seed in range(3, count(15, 60, 60))]
+
+
+@pytest.mark.counted
+@pytest.mark.parametrize("seed", [*range(3), *MORE_SEEDS])
 def test_every_backup_restores_to_its_rows(tmp_path, monkeypatch, seed):
     rng, place, moments = random.Random(seed), tmp_path / "place", {}
     for module, name, values in (

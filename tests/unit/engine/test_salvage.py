@@ -68,8 +68,18 @@ def flipped(data, at):
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-@pytest.mark.parametrize("step", [199, pytest.param(3, marks=pytest.mark.long)])
+@pytest.mark.parametrize("step", [199, pytest.param(37, marks=pytest.mark.long)])
 def test_one_flipped_bit_loses_at_most_one_group(encoding, step):
+    flip_bits(encoding, step)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_a_flipped_bit_in_every_third_byte(encoding):
+    flip_bits(encoding, 3)
+
+
+def flip_bits(encoding, step):
     files, path = make(encoding)
     data = files.read_file(path)
     filter_at, _, properties_at, _, index_at, _ = struct.unpack_from("<6Q", data, len(data) - 64)
