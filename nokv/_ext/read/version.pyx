@@ -193,9 +193,9 @@ cdef int copy_largest(Level* level) except -1:
     return 0
 
 
-cdef inline bint surely_absent(const TableData* t, uint64_t hash) noexcept nogil:
-    """Return True if the table's filter has been checked and excludes the key, and the table has no range deletes."""
-    return t.ranges == NULL and nokv_parts(&t.parts) & PART_FILTER and not filter_may_hold(t.filter, t.filter_lines, hash)
+cdef inline bint can_filter(const TableData* t) noexcept nogil:
+    """Return True if the filter alone can exclude a key: it has been checked, and the table has no range deletes."""
+    return t.ranges == NULL and nokv_parts(&t.parts) & PART_FILTER
 
 
 cdef inline TableData* table_in(const Level* level, const uint8_t* prefix, size_t size) noexcept nogil:
@@ -216,10 +216,9 @@ cdef inline void find_tables(Version version, const uint8_t* prefix, size_t size
     hint.count = 0
     hint.lead.table = NULL
     hint.lead.lines = 0
-    hint.next_level = 1
-    while hint.next_level < version.level_count and hint.count < SORTED_RUNS_MAX:
-        t = table_in(&version.data[hint.next_level], prefix, size)
-        hint.next_level += 1
+    hint.next_run = min(version.run_count, <int>SORTED_RUNS_MAX)
+    for i in range(hint.next_run):
+        t = table_in(version.runs[i], prefix, size)
         if t != NULL:
             filter_ask_for(t.filter, t.filter_lines, hash)
             hint.tables[hint.count] = t
@@ -234,17 +233,19 @@ cdef inline TableData* candidate(Version version, const Hint* hint, int i) noexc
 cdef inline int search(Version version, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence, Slice* value, int* kind,
                        CachedBlock** pin, const Hint* hint) noexcept nogil:
     cdef int i, found
+    cdef bint filtered
     cdef TableData* t
     for i in range(version.data[0].count + hint.count):
         t = candidate(version, hint, i)
-        if not surely_absent(t, hash):
-            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead)
+        filtered = can_filter(t)
+        if not filtered or filter_may_hold(t.filter, t.filter_lines, hash):
+            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead, filtered)
             if found != 0:
                 return found
-    for i in range(hint.next_level, version.level_count):
-        t = table_in(&version.data[i], prefix, size)
+    for i in range(hint.next_run, version.run_count):
+        t = table_in(version.runs[i], prefix, size)
         if t != NULL:
-            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead)
+            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead, False)
             if found != 0:
                 return found
     return 0
@@ -263,7 +264,8 @@ cdef class Version:
         self.levels = tuple(tuple(level) for level in levels)
         self.values = {} if values is None else values
         self.data = <Level*>calloc(len(self.levels) + 1, sizeof(Level))
-        if self.data == NULL:
+        self.runs = <Level**>calloc(len(self.levels) + 1, sizeof(Level*))
+        if self.data == NULL or self.runs == NULL:
             raise MemoryError
         self.level_count = <int>len(self.levels)
         for i in range(self.level_count):
@@ -281,6 +283,8 @@ cdef class Version:
                     raise InvariantError(f"level {i}: {tables[j - 1].path} and {table.path} overlap")
             if i and tables:
                 copy_largest(&self.data[i])
+                self.runs[self.run_count] = &self.data[i]
+                self.run_count += 1
         self._gather_ranges()
 
     cdef int _gather_ranges(self) except -1:
@@ -320,6 +324,7 @@ cdef class Version:
                 free(self.data[i].tables)
                 free(self.data[i].largest)
             free(self.data)
+        free(self.runs)
         free(self.range_lists)
         free(self.range_sources)
 
@@ -344,21 +349,17 @@ cdef class Version:
         find_tables(self, prefix, prefix_size, hash, hint)
 
     cdef TableData* find_lead(self, const uint8_t* prefix, size_t prefix_size, uint64_t hash, Hint* hint) noexcept nogil:
+        cdef TableData* t
         cdef int i
         for i in range(self.data[0].count + hint.count):
-            if not surely_absent(candidate(self, hint, i), hash):
-                find_place(candidate(self, hint, i), Slice(prefix, prefix_size), hash, &hint.lead)
-                return candidate(self, hint, i)
+            t = candidate(self, hint, i)
+            if not can_filter(t) or filter_may_hold(t.filter, t.filter_lines, hash):
+                find_place(t, Slice(prefix, prefix_size), hash, &hint.lead)
+                return t
         return NULL
 
     cdef int cursor_count(self) noexcept nogil:
-        cdef int i
-        cdef int n = 0
-        if self.level_count:
-            n = self.data[0].count
-        for i in range(1, self.level_count):
-            n += self.data[i].count > 0
-        return n
+        return self.data[0].count + self.run_count if self.level_count else 0
 
     cdef int add_cursors(self, Cursor** out, int max, bint cached) noexcept nogil:
         cdef int i
@@ -371,10 +372,8 @@ cdef class Version:
                 n += 1
                 if out[n - 1] == NULL:
                     return self._undo(out, n - 1)
-        for i in range(1, self.level_count):
-            if self.data[i].count == 0:
-                continue
-            out[n] = level_cursor(&self.data[i], cached)
+        for i in range(self.run_count):
+            out[n] = level_cursor(self.runs[i], cached)
             n += 1
             if out[n - 1] == NULL:
                 return self._undo(out, n - 1)

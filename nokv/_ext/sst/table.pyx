@@ -357,7 +357,7 @@ cdef class Table:
         cdef CachedBlock* pin = NULL
         cdef const uint8_t* p = <const uint8_t*><const char*>prefix
         cdef size_t n = len(prefix)
-        cdef int found = table_get(&self.t, p, n, filter_hash(p, n), sequence, &value, &kind, &pin, NULL)
+        cdef int found = table_get(&self.t, p, n, filter_hash(p, n), sequence, &value, &kind, &pin, NULL, False)
         if found < 0:
             self.raise_status(found)
         if found != 1:
