@@ -159,7 +159,9 @@ class World:
         await self.until(self.is_whole)
 
     def leader(self) -> int:
-        return next((i for i in self.ids if self.members[i].running and self.members[i].server.node.leads), self.ids[0])
+        """Return the leader of the newest term. A frozen member may still take itself for the leader."""
+        leaders = [i for i in self.ids if self.members[i].running and self.members[i].server.node.leads]
+        return max(leaders, key=lambda i: self.members[i].server.node.raft.status().term, default=self.ids[0])
 
     def isolate(self, node_id: int) -> None:
         self.network.partition([node_id], set(self.members) - {node_id})
