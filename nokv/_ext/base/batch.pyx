@@ -219,7 +219,7 @@ cdef class WriteBatch:
     cdef int add(self, int kind, int family, bytes key, bytes value) except -1:
         cdef uint64_t key_size = <uint64_t>PyBytes_GET_SIZE(key)
         cdef uint64_t value_size = 0 if value is None else <uint64_t>PyBytes_GET_SIZE(value)
-        cdef const uint8_t* value_data = NULL if value is None else <const uint8_t*>PyBytes_AS_STRING(value)
+        cdef const uint8_t* value_data = <const uint8_t*>NULL if value is None else <const uint8_t*>PyBytes_AS_STRING(value)
         cdef uint64_t need
         cdef size_t capacity
         cdef uint8_t* data

@@ -420,7 +420,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
 cdef const uint8_t* _stored_value(View view, const Reference* reference) noexcept with gil:
     """Return the address of a compressed value, which begins with its size, or NULL if the reference is wrong."""
     cdef ValueFile file = view.version.values.get(reference.number)
-    return NULL if file is None or reference.offset > file.size - 4 else file.base + reference.offset
+    return <const uint8_t*>NULL if file is None or reference.offset > file.size - 4 else file.base + reference.offset
 
 
 cdef uint64_t _value_size(View view, const Cursor* c, int kind) noexcept nogil:

@@ -242,7 +242,7 @@ cdef class Iterator:
     cdef int find_forward(self, bint skip) except -1:
         """Advance to the first visible entry within the bounds. With `skip`, pass the versions of the current key."""
         cdef Cursor* c = self.c
-        cdef const uint8_t* upper = NULL if self.upper is None else <const uint8_t*>PyBytes_AS_STRING(self.upper)
+        cdef const uint8_t* upper = <const uint8_t*>NULL if self.upper is None else <const uint8_t*>PyBytes_AS_STRING(self.upper)
         cdef size_t upper_size = 0 if self.upper is None else <size_t>len(self.upper)
         cdef const uint8_t* key
         cdef size_t size
