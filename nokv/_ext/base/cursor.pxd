@@ -91,7 +91,7 @@ cdef struct CursorOps:
     # Return an upper bound for the sequences of the entries with low <= family || user key < high, as of the time when
     # the cursor was made. May be NULL.
     uint64_t (*newest)(Cursor* self, Slice low, Slice high) noexcept nogil
-    void (*unpack)(Cursor* self) noexcept nogil                         # only for load_value
+    int (*unpack)(Cursor* self, Slice* value) noexcept nogil            # only for load_value; returns a CursorStatus
 
 cdef inline bint load_value(Cursor* c) noexcept nogil:
     """Make `value` readable. Return False if the cursor has failed.
@@ -100,9 +100,12 @@ cdef inline bint load_value(Cursor* c) noexcept nogil:
     cdef Cursor* table = c.packed_in
     if table == NULL:
         return True
-    table.ops.unpack(table)
-    c.valid, c.status, c.value, c.packed_in = table.valid, table.status, table.value, NULL
-    return c.valid
+    c.packed_in = NULL
+    cdef int status = table.ops.unpack(table, &c.value)
+    if status != CURSOR_OK:
+        c.valid = table.valid = False
+        c.status = table.status = status
+    return status == CURSOR_OK
 
 cdef inline int compare_bytes(const uint8_t* a, size_t a_size, const uint8_t* b, size_t b_size) noexcept nogil:
     cdef int order = memcmp(a, b, a_size if a_size < b_size else b_size)

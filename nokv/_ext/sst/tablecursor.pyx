@@ -366,12 +366,8 @@ cdef inline void show_record(TableCursor* tc, int status) noexcept nogil:
         fail(tc, status)
 
 
-cdef void records_unpack(Cursor* self) noexcept nogil:
-    cdef TableCursor* tc = <TableCursor*>self.impl
-    cdef int status = CURSOR_OK if self.packed_in == NULL else walk_value(&tc.walk, &self.value)
-    self.packed_in = NULL
-    if status != CURSOR_OK:
-        fail(tc, status)
+cdef int records_unpack(Cursor* self, Slice* value) noexcept nogil:
+    return walk_value(&(<TableCursor*>self.impl).walk, value)
 
 
 cdef inline bint stays_packed(TableCursor* tc) noexcept nogil:
