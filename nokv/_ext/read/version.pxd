@@ -19,7 +19,7 @@ cdef enum:
 
 cdef struct Hint:                       # the state of prefetching for one key
     int count
-    int next_run                        # the first of Version.runs that `tables` does not cover
+    int next_level                      # the first of Version.filled_levels that `tables` does not cover
     TableData* tables[SORTED_RUNS_MAX]  # the tables below level 0 whose range includes the key, from the top
     Lead lead
 
@@ -44,8 +44,8 @@ cdef class Version:
     cdef public dict families           # name -> id when this version was made, or None if unknown; never changed
     cdef Level* data
     cdef int level_count
-    cdef Level** runs                   # the levels below 0 that have tables, from the top
-    cdef int run_count
+    cdef Level** filled_levels          # the levels below 0 that have tables, from the top
+    cdef int filled_count
     cdef RangeSource* range_sources     # the range deletes: a source for each table of level 0 and each level below
     cdef int range_source_count
     cdef RangeList** range_lists

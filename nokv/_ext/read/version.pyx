@@ -194,7 +194,7 @@ cdef int copy_largest(Level* level) except -1:
 
 
 cdef inline bint can_filter(const TableData* t) noexcept nogil:
-    """Return True if the filter alone can exclude a key: it has been checked, and the table has no range deletes."""
+    """Return True if the filter alone can exclude a key: its checksum is verified, and the table has no range deletes."""
     return t.ranges == NULL and nokv_parts(&t.parts) & PART_FILTER
 
 
@@ -216,9 +216,9 @@ cdef inline void find_tables(Version version, const uint8_t* prefix, size_t size
     hint.count = 0
     hint.lead.table = NULL
     hint.lead.lines = 0
-    hint.next_run = min(version.run_count, <int>SORTED_RUNS_MAX)
-    for i in range(hint.next_run):
-        t = table_in(version.runs[i], prefix, size)
+    hint.next_level = min(version.filled_count, <int>SORTED_RUNS_MAX)
+    for i in range(hint.next_level):
+        t = table_in(version.filled_levels[i], prefix, size)
         if t != NULL:
             filter_ask_for(t.filter, t.filter_lines, hash)
             hint.tables[hint.count] = t
@@ -233,17 +233,17 @@ cdef inline TableData* candidate(Version version, const Hint* hint, int i) noexc
 cdef inline int search(Version version, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence, Slice* value, int* kind,
                        CachedBlock** pin, const Hint* hint) noexcept nogil:
     cdef int i, found
-    cdef bint filtered
+    cdef bint tested
     cdef TableData* t
     for i in range(version.data[0].count + hint.count):
         t = candidate(version, hint, i)
-        filtered = can_filter(t)
-        if not filtered or filter_may_hold(t.filter, t.filter_lines, hash):
-            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead, filtered)
+        tested = can_filter(t)
+        if not tested or filter_may_hold(t.filter, t.filter_lines, hash):
+            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead, tested)
             if found != 0:
                 return found
-    for i in range(hint.next_run, version.run_count):
-        t = table_in(version.runs[i], prefix, size)
+    for i in range(hint.next_level, version.filled_count):
+        t = table_in(version.filled_levels[i], prefix, size)
         if t != NULL:
             found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead, False)
             if found != 0:
@@ -264,8 +264,8 @@ cdef class Version:
         self.levels = tuple(tuple(level) for level in levels)
         self.values = {} if values is None else values
         self.data = <Level*>calloc(len(self.levels) + 1, sizeof(Level))
-        self.runs = <Level**>calloc(len(self.levels) + 1, sizeof(Level*))
-        if self.data == NULL or self.runs == NULL:
+        self.filled_levels = <Level**>calloc(len(self.levels) + 1, sizeof(Level*))
+        if self.data == NULL or self.filled_levels == NULL:
             raise MemoryError
         self.level_count = <int>len(self.levels)
         for i in range(self.level_count):
@@ -283,8 +283,8 @@ cdef class Version:
                     raise InvariantError(f"level {i}: {tables[j - 1].path} and {table.path} overlap")
             if i and tables:
                 copy_largest(&self.data[i])
-                self.runs[self.run_count] = &self.data[i]
-                self.run_count += 1
+                self.filled_levels[self.filled_count] = &self.data[i]
+                self.filled_count += 1
         self._gather_ranges()
 
     cdef int _gather_ranges(self) except -1:
@@ -324,7 +324,7 @@ cdef class Version:
                 free(self.data[i].tables)
                 free(self.data[i].largest)
             free(self.data)
-        free(self.runs)
+        free(self.filled_levels)
         free(self.range_lists)
         free(self.range_sources)
 
@@ -359,7 +359,7 @@ cdef class Version:
         return NULL
 
     cdef int cursor_count(self) noexcept nogil:
-        return self.data[0].count + self.run_count if self.level_count else 0
+        return self.data[0].count + self.filled_count if self.level_count else 0
 
     cdef int add_cursors(self, Cursor** out, int max, bint cached) noexcept nogil:
         cdef int i
@@ -372,8 +372,8 @@ cdef class Version:
                 n += 1
                 if out[n - 1] == NULL:
                     return self._undo(out, n - 1)
-        for i in range(self.run_count):
-            out[n] = level_cursor(self.runs[i], cached)
+        for i in range(self.filled_count):
+            out[n] = level_cursor(self.filled_levels[i], cached)
             n += 1
             if out[n - 1] == NULL:
                 return self._undo(out, n - 1)

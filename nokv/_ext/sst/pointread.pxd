@@ -17,9 +17,10 @@ cdef struct Lead:                       # where prefetching expects a key in a t
 # Find the newest entry of `prefix` (family || user key) with a sequence <= `sequence`. `hash` is filter_hash(prefix).
 # Return 1 if there is one, 0 if there is none, or a negative CursorStatus.
 # `value` points into the table's file or into *pin, which is borrowed and may be NULL. Copy the value before the GIL is
-# released or the next read is made, or call hold_block(*pin). `lead` may be NULL. `filtered` says that the key has passed the filter.
+# released or the next read is made, or call hold_block(*pin). `lead` may be NULL.
+# With `passed_filter`, the caller has already found the key in the Bloom filter.
 cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence,
-                   Slice* value, int* kind, CachedBlock** pin, const Lead* lead, bint filtered) noexcept nogil
+                   Slice* value, int* kind, CachedBlock** pin, const Lead* lead, bint passed_filter) noexcept nogil
 
 # Set `lead.next` to what table_get will read: first the slot of the hash index or else the directory of a block, and then the group.
 cdef void find_place(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil

@@ -88,14 +88,14 @@ cdef struct Get:
 
 
 cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence,
-                   Slice* value, int* kind, CachedBlock** pin, const Lead* lead, bint filtered) noexcept nogil:
+                   Slice* value, int* kind, CachedBlock** pin, const Lead* lead, bint passed_filter) noexcept nogil:
     cdef uint64_t deleted_at = 0 if t.ranges == NULL else ranges_cover(t.ranges, prefix, size, sequence)
     cdef Get get = Get(Slice(prefix, size), sequence, Slice(NULL, 0), 0, NULL)
-    cdef int found = CURSOR_OK if filtered else load(t, PART_FILTER)
+    cdef int found = CURSOR_OK if passed_filter else load(t, PART_FILTER)
     pin[0] = NULL
     if found != CURSOR_OK:
         return found
-    if (filtered or filter_may_hold(t.filter, t.filter_lines, hash)) and not (t.has_global_sequence and t.global_sequence > sequence):
+    if (passed_filter or filter_may_hold(t.filter, t.filter_lines, hash)) and not (t.has_global_sequence and t.global_sequence > sequence):
         found = get_record(t, &get, hash, lead) if t.has_records else get_from_block(t, &get)
     if found >= 0 and deleted_at > (get.version >> 8 if found else 0):
         value[0] = Slice(NULL, 0)
