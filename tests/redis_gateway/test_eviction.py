@@ -22,7 +22,7 @@ from nokv.redis.server.cluster import ClusterDatabase
 from nokv.redis.server.connection import Connection
 from nokv.redis.server.database import DirectoryDatabase, Job
 from nokv.redis.server.eviction import Eviction
-from nokv.redis.server.space import EVICTING_ROOM_SHARE_MIN
+from nokv.redis.server.space import CHECKS_PER_LIMIT, EVICTING_ROOM_SHARE_MIN
 from nokv.redis.storage.sizes import OUT_OF_MEMORY, Quota
 from tests.redis_gateway.test_rows import CountedSteps, command
 from tests.redis_gateway.wire import Wire, request
@@ -110,6 +110,8 @@ async def test_writers_go_on_at_a_limited_rate_while_space_is_reclaimed(tmp_path
             lambda share=share: database.state.throttled and sum(len(one.lines) for one in wires) > room * share * 0.8
         )
         assert sum(len(wire.lines) for wire in wires) < room * share + 100
+        overshoot = server.space._round.written_bytes - server.space._round.room_bytes * share
+        assert overshoot < 10_000_000 // CHECKS_PER_LIMIT + 8000  # one allowance, and a few commands
     assert all(wire.lines for wire in wires)
     reclaiming.cancel()
     await asyncio.wait([reclaiming])

@@ -406,7 +406,7 @@ cdef class FastPath:
             return False
         if self.pending_count >= (BATCH_REQUESTS_MAX if len(self.call.step.writes) > FEW_ROWS else FEW_ROWS_REQUESTS_MAX):
             return True
-        if self.pending_bytes > BATCH_BYTES_MAX:
+        if self.pending_bytes > min(<int64_t>BATCH_BYTES_MAX, self.call.state.room_bytes):
             return True
         return self.call.refusal is not None or self.is_observed()
 
