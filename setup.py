@@ -46,6 +46,8 @@ LEVELS = {
 
 # Cython marks the functions that initialize a module as small code. Clang has neither option.
 GCC_FLAGS = ['-DCYTHON_SMALL_CODE=__attribute__((cold,optimize("Og")))', "-ftrack-macro-expansion=0"]
+# With GCC's default limit, many `cdef inline` functions remain calls, which slows scans by a tenth.
+GCC_O2_FLAGS = ["--param=max-inline-insns-single=300"]
 
 # The Python code of the servers and of their client relies on the GIL, so importing one of these modules enables it.
 NEED_THE_GIL = ("cluster", "redis", "rpc")
@@ -86,7 +88,10 @@ def optimization(name: str, *, gcc: bool) -> list[str]:
         return ["-Og"]  # with the sanitizers, -O1 compiles twice as long
     _, _, group, module = name.split(".")
     levels = {entry: level for level, entries in LEVELS.items() for entry in entries.split()}
-    return [levels.get(f"{group}.{module}") or levels.get(f"{group}.*", "-O2"), *(GCC_FLAGS if gcc else ())]
+    level = levels.get(f"{group}.{module}") or levels.get(f"{group}.*", "-O2")
+    if not gcc:
+        return [level]
+    return [level, *GCC_FLAGS, *(GCC_O2_FLAGS if level == "-O2" else ())]
 
 
 def with_engine_lock(code: str) -> str:
