@@ -48,6 +48,7 @@ from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.memtable.skiplist cimport RECENT, Node, node_key, node_key_size
 from nokv._ext.read.version cimport Version
 from nokv._ext.read.view cimport Store, View
+from nokv._ext.sst.residency cimport read_clock
 
 from nokv.errors import Closed, Corruption, UsageError
 
@@ -201,6 +202,7 @@ cdef class Iterator:
 
     cdef inline int begin(self) except -1:
         self.busy = True
+        read_clock()
         if self.passage.seek_below != NULL:     # hidden entries are filtered out before they get here
             self.look_out()
         return 0

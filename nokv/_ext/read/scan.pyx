@@ -45,6 +45,7 @@ from nokv._ext.read.rangetombstones cimport use_skip_cache
 from nokv._ext.base.merge cimport merge_alone, merge_defer_values, merge_has_newer
 from nokv._ext.read.view cimport STATE_OPEN, Store, View, Walker
 from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, Reading, begin_reading, end_reading, lock_now, reader_number
+from nokv._ext.sst.residency cimport read_clock
 
 from nokv.errors import Corruption, UsageError
 
@@ -292,6 +293,7 @@ cdef class Scan:
         cdef uint64_t packed
         self.position = self.count = 0
         self.busy = True
+        read_clock()
         while count < want and chunk_bytes < CHUNK_BYTES_MAX:
             c.ops.next(c)
             self.due = False
@@ -416,8 +418,10 @@ cdef class Scan:
             if want > 0:
                 if self.walker == NULL:
                     self._start()
-                elif not self.walker.kept:      # its cursor passes hidden entries without calling `_pass`
-                    self._look_out()
+                else:
+                    read_clock()
+                    if not self.walker.kept:    # its cursor passes hidden entries without calling `_pass`
+                        self._look_out()
                 if self.reverse:
                     self._fill_reverse(want)
                 else:

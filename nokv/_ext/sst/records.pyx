@@ -256,11 +256,8 @@ cdef inline void prefetch_beyond(const Walk* w, uint32_t group, bint backward) n
 
 
 cdef inline int fetch_group(Walk* w, uint32_t group) noexcept nogil:
-    """The walk may have rested since it entered its block, for so long that the block has been evicted."""
-    if not w.holds_gil:
-        return CURSOR_OK
-    read_clock()
-    if is_known(w.table, w.offsets[group], w.offsets[group + 1] - w.offsets[group]):
+    """The walk may have rested until its block was evicted. Its owner calls read_clock after a rest, so that this notices."""
+    if not w.holds_gil or is_known(w.table, w.offsets[group], w.offsets[group + 1] - w.offsets[group]):
         return CURSOR_OK
     cdef int status = fetch_block(w.table, w.block, 0)
     return status if status == CURSOR_OK else stop(w, status)
