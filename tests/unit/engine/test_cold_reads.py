@@ -270,6 +270,17 @@ def test_an_iterator_that_has_rested_knows_that_its_block_was_evicted(cold, tmp_
 
 
 @linux
+@pytest.mark.parametrize("start", [0, 3])  # a chunk that ends with its block would prove nothing
+def test_a_scan_that_has_rested_between_two_chunks_knows_that_its_block_was_evicted(cold, tmp_path, start):
+    with cold.scan(KEYS[start]) as scan:
+        assert scan.fetch(scan.__length_hint__())  # exactly the first chunk
+        evict(tmp_path, 4 * PIECE_BYTES)
+        let_the_clock_tick()
+        assert outcome_without_waiting(scan.__next__) is NotInMemory
+        assert resident_pages(tmp_path, 4 * PIECE_BYTES) == 0
+
+
+@linux
 def test_reading_a_whole_table_does_not_take_its_pages_from_other_readers(cold):
     """A check and a compaction unmap the pages behind them, unless gets or scans use the table."""
 
