@@ -19,6 +19,7 @@ def sweep(
     plain_family: int = 0,
     keep: int = 0,
     skip: int = 0,
+    read_ahead: int = 0,
 ) -> tuple[bytes | None, int, int, int]: ...
 def find_larger(
     core: Store, sequence: int, *, key_max: int, value_max: int, limit: int, family: int = 0

@@ -236,6 +236,16 @@ cdef int _look_plain(Cursor* c, Sweep* s) noexcept nogil:
     return 1 if c.status == CURSOR_OK else BAD_CURSOR
 
 
+cdef int _read_ahead(Cursor* c, Cursor* plain, Sweep* s, uint64_t entries) noexcept nogil:
+    """Read about this many entries, and leave the counts of the sweep as they are. The result is that of `_look`."""
+    cdef uint64_t seen = s.seen, next_ms = s.next_ms
+    cdef int found = 1
+    while found == 1 and s.seen - seen < entries:
+        found = _look(c, plain, s)
+    s.seen, s.next_ms = seen, next_ms
+    return found
+
+
 cdef uint64_t _floor(Sweep* s) noexcept:
     """Return the timestamp below which readers would miss something once the current key's garbage is gone.
 
@@ -338,11 +348,12 @@ cdef int _drop(Run run, Sweep* s, bint locks) except -1:
 
 def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high not None, uint64_t safe, int write_family,
           int default_family, *, bint promoted, uint64_t limit, uint64_t now_ms=0, WriteBatch batch=None, bint locks=False,
-          uint64_t deleted_below=0, uint8_t plain_family=0, size_t keep=0, size_t skip=0):
+          uint64_t deleted_below=0, uint8_t plain_family=0, size_t keep=0, size_t skip=0, uint64_t read_ahead=0):
     """Find the garbage among the encoded keys [low, high) at `sequence`, and add its deletes to `batch`.
 
     An empty `high` means no bound. The sweep stops after about `limit` entries. Without a batch it only searches: it stops at the
-    first key that has garbage, and the next call begins with that key.
+    first key that has garbage, and the next call begins with that key. It then reads `read_ahead` more entries, so that the next
+    call finds them in memory.
 
     Values that have expired by `now_ms` are absent for every reader. A range tombstone has deleted the versions below
     `deleted_below`. `promoted` says that `plain_family` may hold promoted records, each under its key without the bytes
@@ -389,6 +400,8 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
             if drops and batch is None:
                 go_on = (<char*>s.key.data)[1:s.key.size]
                 floor = _floor(&s)
+                with nogil:
+                    found = _read_ahead(c, plain, &s, read_ahead)
                 break
             if broken or s.stays or not drops:
                 run.close()

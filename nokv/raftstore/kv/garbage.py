@@ -197,9 +197,7 @@ class GarbageCollector:
             if self._sweep is not None or not safe:
                 continue
             whole = stats.is_due(safe, now_ns)
-            if whole and _time_of(peer) < stats.expires_ms <= physical_ms(
-                safe
-            ):  # the region is idle: advance its time first
+            if whole and _time_of(peer) < stats.expires_ms <= physical_ms(safe):  # an idle region must advance its time
                 if peer.is_leader:
                     peer.requests.pass_time()
                     self._store.flush_soon(peer)
@@ -297,6 +295,7 @@ class GarbageCollector:
             plain_family=0 if segment.space is None else segment.space.id,
             keep=segment.keep,
             skip=segment.skip,
+            read_ahead=DELETE_ENTRIES,  # so that `_delete` waits for no disk
         )
 
     def _search(self, run: _Sweep, low: bytes) -> None:
@@ -305,10 +304,7 @@ class GarbageCollector:
 
         def work() -> tuple[bytes | None, int, int, int]:
             with snapshot:
-                found = self._step(run, snapshot.sequence, low, now_ms, None)
-                if found[0] is not None and found[1]:  # read what `_delete` will read, so that it waits for no disk
-                    self._step(run, snapshot.sequence, found[0], now_ms, WriteBatch())
-                return found
+                return self._step(run, snapshot.sequence, low, now_ms, None)
 
         def done(found: tuple[bytes | None, int, int, int] | None, error: BaseException | None) -> None:
             if found is None or not peer.hosted or peer.applier.view is not run.view:

@@ -46,7 +46,9 @@ class Versions:
         while go_on is not None:
             families = self.write.id, self.default.id
             how: Any = {"promoted": True, "limit": limit, "now_ms": safe >> 18}
-            found, timestamp, _, _ = sweep(self.db, self.db.sequence, go_on, high, safe, *families, **how)
+            search = (self.db, self.db.sequence, go_on, high, safe, *families)
+            found, timestamp, _, _ = result = sweep(*search, **how)
+            assert sweep(*search, **how, read_ahead=5) == result
             if found is not None and timestamp:
                 batch = WriteBatch()
                 found, timestamp, _, _ = sweep(
@@ -165,6 +167,16 @@ def test_a_damaged_record_is_corruption(versions: Versions) -> None:
     versions.write.put(versioned_key(b"k", 5), b"\x77" * 20)
     with pytest.raises(Corruption):
         versions.sweep(9)
+
+
+def test_a_search_reads_as_far_ahead_as_it_is_told(versions: Versions) -> None:
+    for number in range(100):
+        versions.mark(b"%03d" % number, 1, DELETE)
+    versions.write.put(versioned_key(b"last", 5), b"\x77" * 20)  # reading this record raises
+    search = (versions.db, versions.db.sequence, b"", b"", 9, versions.write.id, versions.default.id)
+    assert sweep(*search, promoted=False, limit=1000, read_ahead=50)[0] == encode_key(b"000")
+    with pytest.raises(Corruption):
+        sweep(*search, promoted=False, limit=1000, read_ahead=1000)
 
 
 @pytest.mark.parametrize("locks", [True, False])
