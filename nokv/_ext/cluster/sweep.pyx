@@ -237,7 +237,7 @@ cdef int _look_plain(Cursor* c, Sweep* s) noexcept nogil:
 
 
 cdef int _read_ahead(Cursor* c, Cursor* plain, Sweep* s, uint64_t entries) noexcept nogil:
-    """Read about this many entries, and leave the counts of the sweep as they are. The result is that of `_look`."""
+    """Bring about this many entries into memory. Keep `seen` and `next_ms` unchanged, and return the last result of `_look`."""
     cdef uint64_t seen = s.seen, next_ms = s.next_ms
     cdef int found = 1
     while found == 1 and s.seen - seen < entries:
@@ -352,8 +352,8 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     """Find the garbage among the encoded keys [low, high) at `sequence`, and add its deletes to `batch`.
 
     An empty `high` means no bound. The sweep stops after about `limit` entries. Without a batch it only searches: it stops at the
-    first key that has garbage, and the next call begins with that key. It then reads `read_ahead` more entries, so that the next
-    call finds them in memory.
+    first key that has garbage, and the next call begins with that key. Before it returns, a search reads about `read_ahead`
+    entries after that key, so that the next call finds them in memory.
 
     Values that have expired by `now_ms` are absent for every reader. A range tombstone has deleted the versions below
     `deleted_below`. `promoted` says that `plain_family` may hold promoted records, each under its key without the bytes

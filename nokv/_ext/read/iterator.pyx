@@ -202,7 +202,7 @@ cdef class Iterator:
 
     cdef inline int begin(self) except -1:
         self.busy = True
-        read_clock()
+        read_clock()                            # pages may have been evicted since the last call
         if self.passage.seek_below != NULL:     # hidden entries are filtered out before they get here
             self.look_out()
         return 0

@@ -419,7 +419,7 @@ cdef class Scan:
                 if self.walker == NULL:
                     self._start()
                 else:
-                    read_clock()
+                    read_clock()                # pages may have been evicted since the last chunk
                     if not self.walker.kept:    # its cursor passes hidden entries without calling `_pass`
                         self._look_out()
                 if self.reverse:

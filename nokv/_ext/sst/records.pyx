@@ -256,7 +256,7 @@ cdef inline void prefetch_beyond(const Walk* w, uint32_t group, bint backward) n
 
 
 cdef inline int fetch_group(Walk* w, uint32_t group) noexcept nogil:
-    """The walk may have rested until its block was evicted. Its owner calls read_clock after a rest, so that this notices."""
+    """Fetch the block again if it was evicted while the walk was paused. The owner must call read_clock after a pause."""
     if not w.holds_gil or is_known(w.table, w.offsets[group], w.offsets[group + 1] - w.offsets[group]):
         return CURSOR_OK
     cdef int status = fetch_block(w.table, w.block, 0)
