@@ -145,7 +145,9 @@ def test_web_workers_and_a_notebook_while_the_holder_is_killed(tmp_path, flags):
         for _ in range(count(3, 25, 500)):
             killed.append(site.kill_holder())
             goal = len(site.acknowledged) + count(150, 600, 600)
-            until(lambda goal=goal: len(site.acknowledged) > goal)
+            until(
+                lambda goal=goal: len(site.acknowledged) > goal or any(load.result() for load in loads if load.done())
+            )
             name = next(site.names)
             site.cell(f"assert b'order:{site.acknowledged[-1]}' in db; order('{name}')")
             site.acknowledged.append(name)

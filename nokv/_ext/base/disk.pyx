@@ -408,7 +408,10 @@ def sync_range(int fd, map not None, uint64_t start, uint64_t end):
 
 
 def zero(map not None, uint64_t size):
-    """Fill the first `size` bytes of a writable map with zeros. Raise OSError if the disk has no room for them."""
+    """Fill the first `size` bytes of a writable map with zeros. Raise OSError if the disk has no room for them.
+
+    The header, by which an open recognises the file, is cleared last, in case the process is killed in between."""
+    cdef size_t header = min(size, 64)
     cdef Py_buffer view
     cdef uint8_t* base
     PyObject_GetBuffer(map, &view, PyBUF_SIMPLE | PyBUF_WRITABLE)
@@ -418,8 +421,9 @@ def zero(map not None, uint64_t size):
         raise ValueError("the map is shorter")
     with nogil:
         gil_away()
-        memset(base, 0, <size_t>size)
+        memset(base + header, 0, <size_t>size - header)
         gil_back()
+    memset(base, 0, header)
     PyBuffer_Release(&view)
     if type(map) is LogMap:
         map.check_stored(0, size)

@@ -60,14 +60,24 @@ def segment_number(name: str) -> int | None:
 
 
 def is_log_file(files: Files, path: str) -> bool:
-    """Return True if NoKV has made `path`: a segment, a freed one, or one whose header a crash has left unfinished."""
+    """Return True if NoKV has made `path`: a segment, a freed one, or one that a crash has left unfinished."""
     if segment_number(path.rpartition("/")[2].replace(FREE_SUFFIX, SEGMENT_SUFFIX)) is None:
         return False
     head = read_part(files, path, 0, SECTOR_BYTES)
     if head is None:
         return False
     unfinished = not any(head[DATA_START:] if len(head) == SECTOR_BYTES else head)
-    return unfinished or head.startswith(MAGIC, HEADER_SIZE)
+    return unfinished or head.startswith(MAGIC, HEADER_SIZE) or _is_partial_copy(files, path, head)
+
+
+def _is_partial_copy(files: Files, path: str, head: bytes) -> bool:
+    """Return True if `path`, which begins with `head`, is an interrupted copy of a segment (see found.py).
+
+    A copy into a mapped file stores its bytes in any order, so any of them may still be zero."""
+    if not path.endswith(FREE_SUFFIX):
+        return False
+    original = read_part(files, path.removesuffix(FREE_SUFFIX) + SEGMENT_SUFFIX, 0, SECTOR_BYTES) or b""
+    return len(original) == len(head) and all(byte in (0, wanted) for byte, wanted in zip(head, original, strict=True))
 
 
 def encode_segment_header(capacity: int, previous: int) -> bytes:

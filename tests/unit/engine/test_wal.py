@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import mmap
 import os
 import random
 import resource
+import shutil
+import signal
 import struct
+import subprocess
+import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -668,3 +673,41 @@ def test_a_nearly_full_disk_gets_a_small_segment() -> None:
     wal.append(16, b"a little")
     wal.close()
     assert len(contents(Wal(files, "wal", 64 << 20))) == written // 10_000 + 1
+
+
+@pytest.mark.parametrize("durability", ["sync", "process"])
+def test_a_kill_while_a_segment_is_copied_leaves_any_part_of_it(tmp_path, durability):
+    """`memcpy` stores in any order. On x86-64, glibc stores the first bytes last."""
+    with nokv.open(tmp_path / "db", durability="process") as db:
+        db[b"key"] = value = random.Random(1).randbytes(1000)
+        shutil.copytree(tmp_path / "db", tmp_path / "killed")
+    (segment,) = (tmp_path / "killed" / "wal").iterdir()
+    data = segment.read_bytes()
+    for missing in itertools.combinations_with_replacement(range(0, 512, 128), 2):
+        path = shutil.copytree(tmp_path / "killed", tmp_path / str(missing))
+        part = bytearray(data)
+        part[missing[0] : missing[1] + 64] = bytes(missing[1] + 64 - missing[0])
+        (path / "wal" / segment.name).with_suffix(".free").write_bytes(part)
+        with nokv.open(path, durability=durability) as db:
+            db.put(b"later", b"", sync=True)
+            assert db[b"key"] == value
+        assert not list(path.glob("wal/*.free"))
+
+
+def test_a_kill_while_a_segment_is_zeroed_for_reuse_leaves_its_header(tmp_path):
+    """Without the header, the remaining records would look like a user's file. A short file causes the kill."""
+    wal = Wal(OsFiles(), str(tmp_path), 8192)
+    wal.append(16, b"x" * 5000)
+    wal.close()
+    program = """if True:
+        import mmap, sys
+        from nokv._ext.base.disk import zero
+        with open(sys.argv[1], "r+b") as file:
+            mapped = mmap.mmap(file.fileno(), 8192)
+            file.truncate(4096)
+            zero(mapped, 8192)
+    """
+    segment = tmp_path / segment_name(1)
+    header = segment.read_bytes()[:DATA_START]
+    assert subprocess.run([sys.executable, "-c", program, segment], check=False).returncode == -signal.SIGBUS
+    assert segment.read_bytes()[:DATA_START] == header
