@@ -33,8 +33,10 @@ if not SOURCES:
 # Cython generates this module. It holds the support code, such as memory views, that the others would each repeat.
 RUNTIME = "nokv._ext.runtime.utility"
 
-# The modules that get less than -O2. A module's own entry overrides that of its group.
+# The default is -O2. A module's own entry overrides that of its group.
 LEVELS = {
+    # Every pipelined Redis command passes through these.
+    "-O2": "redis.dispatch redis.keyspace redis.parser redis.ranks redis.replies redis.step",
     # These spend their time in the interpreter. -O2 would take 1.4 times as long to compile them.
     "-O1": """
         runtime.* cluster.* redis.* rpc.* threads.* base.fields base.prefault base.rows read.probe shared.controlpage

@@ -6,3 +6,6 @@ from nokv._ext.read.view cimport Store
 # `now_ms` is the time at which the scan judges expiry, or 0.
 cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_ms, start, end, prefix, bint reverse,
                      limit, bint keys, bint values)
+
+# Make a new scan without values leave out the first `size` bytes of each key. Return False if `scan` is another kind of iterator.
+cdef bint trim_keys(object scan, size_t size) noexcept

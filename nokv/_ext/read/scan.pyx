@@ -117,6 +117,13 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
     return scan
 
 
+cdef bint trim_keys(object scan, size_t size) noexcept:
+    if type(scan) is not Scan:
+        return False
+    (<Scan>scan).trimmed = size
+    return True
+
+
 cdef inline bint same(const uint8_t* a, const uint8_t* b, size_t size) noexcept nogil:
     """Return True if two keys are equal. Adjacent keys differ in their last bytes, so those are compared first."""
     if size >= 8 and nokv_load_big_endian(a + size - 8) != nokv_load_big_endian(b + size - 8):
@@ -139,6 +146,7 @@ cdef class Scan:
     cdef PyObject** items           # the chunk; the scan owns the items from `position` to `count`
     cdef Py_ssize_t position, count, room, chunk_size
     cdef size_t chunk_bytes         # of the values in it
+    cdef size_t trimmed             # a scan without values leaves out this many bytes at the start of each key
     cdef bint reverse, keys, values, held, moment_held, done, busy, ended
     cdef str failed                 # the error that ended the scan, or None
     cdef bint looked                # this chunk has skipped, or may skip, entries that are not values
@@ -493,6 +501,7 @@ cdef class Scan:
         cdef const uint8_t* key = c.key.data
         cdef object v
         cdef int live
+        cdef size_t start = min(1 + self.trimmed, size)
         if self.values or kind != KIND_PUT:
             self._load_value(c)
         cdef Slice value = c.value
@@ -503,7 +512,7 @@ cdef class Scan:
             if live == 0:
                 return None
         if not self.values:
-            return PyBytes_FromStringAndSize(<const char*>key + 1, <Py_ssize_t>size - 1)
+            return PyBytes_FromStringAndSize(<const char*>key + start, <Py_ssize_t>(size - start))
         v = self.core.user_value(self.view, kind, &value)
         self.chunk_bytes += <size_t>PyBytes_GET_SIZE(v)
         if not self.keys:

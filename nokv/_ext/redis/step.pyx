@@ -12,6 +12,7 @@ from hashlib import sha256
 cimport cython
 from libc.stdint cimport int64_t
 
+from nokv._ext.read.scan cimport trim_keys
 from nokv._ext.redis.rows cimport after, monotonic_ns
 
 from nokv._ext.sst.residency import NotInMemory
@@ -173,13 +174,18 @@ cdef class Step:
     cdef list scan_names(self, bytes start, bytes end, bint reverse, limit, Py_ssize_t skip):
         """Like `scan`, but return only the keys, without their first `skip` bytes."""
         cdef list names = []
-        cdef bytes key
+        cdef bytes name
+        cdef bint trimmed
         if self.scans_directly(start, end):
             try:
-                for key in self.source_scan(start, end, reverse=reverse, limit=limit, values=False):
-                    if len(key) >= KEY_BYTES_MAX:
+                scan = self.source_scan(start, end, reverse=reverse, limit=limit, values=False)
+                trimmed = trim_keys(scan, skip)
+                for name in scan:
+                    if not trimmed:
+                        name = after(name, skip)
+                    if skip + len(name) >= KEY_BYTES_MAX:
                         break
-                    names.append(after(key, skip))
+                    names.append(name)
                     self.count_rows(1)
                 else:
                     return names
