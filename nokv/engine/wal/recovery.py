@@ -77,7 +77,9 @@ def _is_partial_copy(files: Files, path: str, head: bytes) -> bool:
     if not path.endswith(FREE_SUFFIX):
         return False
     original = read_part(files, path.removesuffix(FREE_SUFFIX) + SEGMENT_SUFFIX, 0, SECTOR_BYTES) or b""
-    return len(original) == len(head) and all(byte in (0, wanted) for byte, wanted in zip(head, original, strict=True))
+    if len(original) != len(head) or not original.startswith(MAGIC, HEADER_SIZE):
+        return False
+    return all(byte in (0, wanted) for byte, wanted in zip(head, original, strict=True))
 
 
 def encode_segment_header(capacity: int, previous: int) -> bytes:
