@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass, field
+from operator import itemgetter
 
 from nokv._ext.base.crc32c import crc32c
 from nokv.errors import Corruption, NotFound, UsageError
@@ -116,6 +117,12 @@ class Keyspace:
         if self.id:
             return self.prefix + key
         return _ESCAPED + key[len(RESERVED) :] if key.startswith(RESERVED) else key
+
+    def wrap_pairs(self, pairs: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+        """Return the pairs with raw keys. That may be the same list."""
+        if not self.id and max(map(itemgetter(0), pairs), default=b"") < RESERVED:
+            return pairs
+        return [(self.wrap(key), value) for key, value in pairs]
 
     def unwrap(self, raw: bytes) -> bytes:
         """Return the key of which `raw` is the raw key."""

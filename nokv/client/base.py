@@ -159,12 +159,10 @@ class AsyncWrites(AsyncReads):
 
         With `atomic=False` the pairs are written in groups, which loads many regions faster. A server that cannot write
         them atomically writes them in groups after a RuntimeWarning."""
-        backend, wrap = self.backend, self._space.wrap
+        backend = self.backend
         if ttl is not None:
             expiry_after(0, ttl)  # raises for an invalid ttl
-        items = [
-            (wrap(key), value) for key, value in checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs)
-        ]
+        items = self._space.wrap_pairs(checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs))
         deadline = backend.deadlines.deadline(timeout_s)
         if backend.unfixed:
             await fix_read_points(backend)

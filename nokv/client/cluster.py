@@ -275,12 +275,8 @@ class ClusterBackend(Backend):
             await self.sender.write_group(route, [writes[at] for at in positions], deadline)
             done += len(positions)
 
-        def size(at: int) -> int:
-            key, value = writes[at]
-            return len(key) + len(value or b"")
-
         try:
-            await self.sender.everywhere(list(range(len(writes))), lambda at: writes[at][0], size, write, deadline)
+            await self.sender.everywhere(writes, write, deadline)
         except NoKVError as error:
             if len(writes) > 1:
                 error.args = (f"{error} ({done} of {len(writes)} writes are certain)", *error.args[1:])

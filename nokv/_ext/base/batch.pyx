@@ -45,6 +45,9 @@ cdef object _iterated(object pairs):
 
 cdef tuple _checked_pair(object pair, Py_ssize_t index):
     """Return (key, value) as bytes, or raise an error that names the pair's index."""
+    if type(pair) is tuple and len(<tuple>pair) == 2 and type((<tuple>pair)[0]) is bytes and type((<tuple>pair)[1]) is bytes:
+        if len(<bytes>(<tuple>pair)[0]) <= KEY_BYTES_MAX and len(<bytes>(<tuple>pair)[1]) <= VALUE_BYTES_MAX:
+            return <tuple>pair
     if isinstance(pair, (bytes, bytearray, memoryview, str)):
         raise BytesRequired(f"pair {index} is {type(pair).__name__}, not (key, value)", hint=PAIRS_HINT)
     try:

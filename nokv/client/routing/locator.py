@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Iterable, Sequence
 
+from nokv.client.arguments import Write
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.retry import Backoff
 from nokv.client.routing.routes import Route, RouteCache
@@ -30,29 +31,26 @@ class Locator:
         self._lookup = asyncio.Lock()
 
     async def partition(
-        self,
-        items: list[int],
-        key_of: Callable[[int], bytes],
-        size_of: Callable[[int], int],
-        deadline: float,
-        backoff: Backoff,
-        before: bytes | None,
+        self, items: Sequence[Write], positions: Iterable[int], deadline: float, backoff: Backoff, before: bytes | None
     ) -> list[tuple[Route, list[int]]]:
-        """Divide the items by region, into groups that fit into one message. See `Sender.everywhere` for `before`."""
+        """Divide the positions by region, into groups that fit into one message. See `Sender.everywhere`."""
         groups: list[tuple[Route, list[int]]] = []
-        open_group: dict[int, tuple[list[int], int]] = {}
-        for item in items:
-            key = key_of(item)
-            route = self._cache.find_before(before) if before is not None else self._cache.find(key)
+        parts: dict[int, list[int]] = {}  # by region id: its last group
+        room: dict[int, int] = {}  # by region id: the bytes that this group can still take
+        find = self._cache.find
+        for at in positions:
+            key, value = items[at]
+            route = find(key) if before is None else self._cache.find_before(before)
             if route is None:
                 route = await self._locate(key, before, deadline, backoff)
-            size = size_of(item)
-            part, used = open_group.get(route.region.region_id, ([], 0))
-            if not part or len(part) >= GROUP_COMMANDS_MAX or used + size > GROUP_BYTES_MAX:
-                part, used = [], 0
+            region_id, size = route.region.region_id, len(key) + len(value or b"")
+            part = parts.get(region_id)
+            if part is None or len(part) >= GROUP_COMMANDS_MAX or size > room[region_id]:
+                part = parts[region_id] = []
+                room[region_id] = GROUP_BYTES_MAX
                 groups.append((route, part))
-            part.append(item)
-            open_group[route.region.region_id] = (part, used + size)
+            part.append(at)
+            room[region_id] -= size
         return groups
 
     async def _locate(self, key: bytes, before: bytes | None, deadline: float, backoff: Backoff) -> Route:

@@ -84,24 +84,23 @@ class Sender:
 
     async def everywhere(
         self,
-        items: list[int],
-        key_of: Callable[[int], bytes],
-        size_of: Callable[[int], int],
+        items: Sequence[Write],
         act: Callable[[Route, list[int]], Awaitable[None]],
         deadline: float,
         *,
         before: bytes | None = None,
         read_ts: int = 0,
     ) -> None:
-        """Divide `items` by region, and repeat `act(route, items)` for each part until it succeeds or cannot.
+        """Divide `items` by region, and repeat `act(route, positions)` for each part until it succeeds or cannot.
 
-        A reverse scan passes `before`, and its one item goes to the region just below that key. `read_ts` is the
-        timestamp that `act` reads at.
+        An item is a key, and any bytes that are sent with it. A reverse scan passes `before`, and its one item goes to
+        the region just below that key. `read_ts` is the timestamp that `act` reads at.
         """
         await self.deadlines.on_loop()
         backoff = self.deadlines.backoff()
-        while items:
-            groups = await self._locator.partition(items, key_of, size_of, deadline, backoff, before)
+        left: Sequence[int] = range(len(items))
+        while left:
+            groups = await self._locator.partition(items, left, deadline, backoff, before)
             step = Round()
             if len(groups) == 1:
                 await step.run(act, *groups[0])
@@ -109,7 +108,7 @@ class Sender:
                 await asyncio.gather(*(step.run(act, route, part) for route, part in groups))
             if step.failures:
                 raise next((error for error in step.failures if isinstance(error, Indeterminate)), step.failures[0])
-            items = step.again
+            left = step.again
             if step.causes:
                 self.stats["retries"] += len(step.causes)
                 at_once = all(cause.at_once for cause in step.causes)
@@ -126,7 +125,7 @@ class Sender:
         async def once(route: Route, _: list[int]) -> None:
             results.append(await act(route))
 
-        await self.everywhere([0], lambda _: key, lambda _: 0, once, deadline, before=before, read_ts=read_ts)
+        await self.everywhere([(key, None)], once, deadline, before=before, read_ts=read_ts)
         return results[0]
 
     async def read(

@@ -167,7 +167,7 @@ class Committer:
 
         await self._sender.deadlines.on_loop()
         self._oracle.keep(self._commit.hold)
-        await self._steps.everywhere(keys, act, deadline)
+        await self._sender.everywhere(keys, act, deadline)
         return not divided
 
     # -- several regions, in parallel ---------------------------------------------------------------------------------
@@ -332,9 +332,9 @@ class Committer:
                 await act(route, positions)
 
         if not self._has_read and 0 not in locked:  # such writers queue at the primary key, holding no other lock
-            await self._steps.everywhere(self._writes, lock_primary, deadline)
+            await self._sender.everywhere(self._writes, lock_primary, deadline)
         rest = [at for at in range(len(self._writes)) if at not in locked]
-        await self._steps.everywhere(
+        await self._sender.everywhere(
             [self._writes[at] for at in rest], lambda route, part: act(route, [rest[at] for at in part]), deadline
         )
         return earliest
@@ -369,7 +369,7 @@ class Committer:
                 earliest = (await self._decide(route, step, deadline)).ts
             done.update(positions)
 
-        await self._steps.everywhere(self._writes, act, deadline)
+        await self._sender.everywhere(self._writes, act, deadline)
         return done
 
     async def _commit_timestamp(self, earliest: int, deadline: float) -> int:
@@ -454,7 +454,7 @@ class Committer:
             answers.append(await self._steps.ask(route, step, deadline))
 
         if keys:
-            await self._steps.everywhere(keys, act, deadline)
+            await self._sender.everywhere(keys, act, deadline)
         return all(answer.outcome is Outcome.DONE for answer in answers)
 
     async def _settle(self) -> None:
@@ -472,7 +472,7 @@ class Committer:
 
         if self._ranges is not None:
             await self._ranges.resolve(self._start_ts, 0, deadline)
-        await self._steps.everywhere(self._writes, act, deadline)
+        await self._sender.everywhere(self._writes, act, deadline)
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     def _ttl_ms(self) -> int:

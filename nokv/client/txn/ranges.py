@@ -85,10 +85,7 @@ async def _visit(sender: Sender, parts: list[KeyRange], act: RegionAction, deadl
         if end:
             beyond.extend(outside for part in mine if (outside := intersection(*part, end, b"")))
 
-    def size(at: int) -> int:
-        return len(parts[at][0]) + len(parts[at][1])
-
-    await sender.everywhere(list(range(len(parts))), lambda at: parts[at][0], size, visit, deadline)
+    await sender.everywhere(parts, visit, deadline)
     return beyond
 
 

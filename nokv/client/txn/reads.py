@@ -83,9 +83,7 @@ class Reader:
                 ts = reply.read_ts
                 done += len(results)
 
-        await self._sender.everywhere(
-            list(range(len(keys))), lambda at: keys[at], lambda _: 0, read, deadline, read_ts=read_ts
-        )
+        await self._sender.everywhere([(key, None) for key in keys], read, deadline, read_ts=read_ts)
         if needs_ts:
             hold = await self._oracle.hold(deadline)
             return await self._read_keys(keys, hold.timestamp, deadline, follower)

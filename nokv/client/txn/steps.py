@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from nokv._ext.cluster.command import WRITE_KEY_MAX
@@ -157,20 +157,6 @@ class Steps:
         answer = _decoded(step, result)
         return None if self._is_locked(step, answer) else answer
 
-    async def everywhere(
-        self,
-        mutations: Sequence[Mutation],
-        act: Callable[[Route, list[int]], Awaitable[None]],
-        deadline: float,
-    ) -> None:
-        """Call `act(route, positions)` for the mutations of each region, and retry until the deadline."""
-
-        def size(at: int) -> int:
-            key, value = mutations[at]
-            return len(key) + len(value or b"")
-
-        await self._sender.everywhere(list(range(len(mutations))), lambda at: mutations[at][0], size, act, deadline)
-
     async def one(self, key: bytes, step: Step, deadline: float) -> Answer:
         """Send a step to the region of `key`, and repeat it until it is answered."""
         return await self._sender.at(key, lambda route: self.ask(route, step, deadline), deadline)
@@ -198,7 +184,7 @@ class Steps:
             step = Step(StepKind.CHECK_KEYS, start_ts, [mutations[at] for at in positions], flag=expired)
             answers.append(await self.ask(route, step, deadline))
 
-        await self.everywhere(mutations, act, deadline)
+        await self._sender.everywhere(mutations, act, deadline)
         outcomes = [answer.outcome for answer in answers]
         if Outcome.COMMITTED in outcomes:  # a store may have committed another key before the primary
             commit_ts = answers[outcomes.index(Outcome.COMMITTED)].ts

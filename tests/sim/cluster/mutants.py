@@ -57,7 +57,7 @@ def _secondaries_first(original: Any) -> Any:
             keys = [others[at] for at in positions]
             await self._steps.ask(route, Step(StepKind.COMMIT, self._start_ts, keys, ts=commit_ts), deadline)
 
-        await self._steps.everywhere(others, act, deadline)
+        await self._sender.everywhere(others, act, deadline)
         done: set[int] = await original(self, commit_ts, deadline)
         return done
 
