@@ -1,4 +1,4 @@
-"""Keeps Python's cycle collector from slowing down the start of a process.
+"""Keeps Python's cycle collector from slowing down a process, above all its start.
 
 Importing the modules of a server creates more than 100,000 objects that live until the process ends. With the default
 threshold the collector walks them again and again, which takes about a fifth of the start-up time.
@@ -10,8 +10,8 @@ import gc
 
 __all__ = ["begin_startup", "end_startup"]
 
-_USUAL = gc.get_threshold()
 _STARTUP_THRESHOLD = 50_000
+_SERVING_THRESHOLD = 5_000  # One batch of requests exceeds Python's default, so its objects would all be walked.
 
 
 def begin_startup() -> None:
@@ -20,6 +20,6 @@ def begin_startup() -> None:
 
 
 def end_startup() -> None:
-    """Exempt all present objects from later collections, and collect at the usual rate again."""
+    """Exempt all present objects from later collections, and collect often enough for a server."""
     gc.freeze()
-    gc.set_threshold(*_USUAL)
+    gc.set_threshold(_SERVING_THRESHOLD)
