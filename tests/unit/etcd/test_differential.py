@@ -231,9 +231,14 @@ def test_limits_and_alarms(pair: Pair) -> None:
             pair.ask("Txn", success=puts[:1])
             pair.ask("DeleteRange", key=b"k")
             pair.ask("LeaseGrant", ID=1, TTL=100)
-    pair.ask("MemberRemove", ID=77)
-    pair.ask("MemberPromote", ID=77)
-    pair.ask("MemberUpdate", ID=77, peerURLs=["http://127.0.0.1:1"])
+    for method, fields in (
+        ("MemberRemove", {}),
+        ("MemberPromote", {}),
+        ("MemberUpdate", {"peerURLs": ["http://127.0.0.1:1"]}),
+    ):
+        pair.ask(method, ID=77, **fields)
+        # etcd 3.4 answers before its Raft node counts the change as applied, and drops another change until then.
+        pair.ask("Put", key=b"k")
     pair.ask("MemberAdd", peerURLs=["nonsense"])
     pair.ask("MoveLeader", targetID=77)
     pair.ask("HashKV", revision=10_000)
