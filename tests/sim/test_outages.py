@@ -11,6 +11,7 @@ import pytest
 from nokv.errors import Indeterminate, Unavailable
 from nokv.etcd.member import snapshots
 from nokv.pb.admin_pb2 import RemovePeerRequest
+from nokv.raft import Message, MessageType
 from nokv.rpc.http2.status import RpcError
 from nokv.testing.faults import FaultFiles
 from nokv.testing.network import SimNetwork
@@ -337,6 +338,33 @@ def test_a_store_that_missed_a_split_and_its_removal_keeps_its_vote_in_the_other
         await asyncio.sleep(20)
         (own,) = [each for each in late.hosted() if each.region.contains(b"0-a")]
         assert (own.peer_id == before.peer_id) != older_copy
+
+    in_cluster(script)
+
+
+def test_a_store_that_missed_a_split_and_its_removal_helps_to_elect_a_leader_for_the_other_half() -> None:
+    """It returns after that leader has failed, so only a candidate can tell it about its replica."""
+
+    async def script(sim: LivenessSim, db: Any) -> None:
+        leader, peer = next(pair for pair in sim.operator.leaders() if pair[1].region.contains(b"0-a"))
+        late = next(each for each in sim.stores if each is not leader and peer.region.peer_on(each.node_id))
+        late.kill()
+        await sim.operator.split(leader, peer.region, b"0-a")
+        removal = RemovePeerRequest(region_id=peer.region_id, peer_id=peer.region.peer_on(late.node_id).peer_id)
+        await sim.operator.call(leader, "RemovePeer", removal)
+        await db.put(b"0-a", b"2")
+        await asyncio.sleep(1)
+        next(store for store, each in sim.operator.leaders() if each.region.contains(b"0-a")).kill()
+        late.start()
+        assert await db.get(b"0-a", timeout_s=30) == b"2"
+        await db.put(b"0-a", b"3", timeout_s=30)
+
+        # In the half that it has hosted, an outdated candidate must not revive an earlier peer, which has lost its log.
+        store, earlier_id = late.node.store, 999
+        store.uninitialized.announced(peer.region_id, earlier_id)
+        request = Message(type=MessageType.PRE_VOTE, to=earlier_id, sender=peer.peer_id, term=99)
+        store.uninitialized.on_unknown_group(leader.node_id, peer.region_id, request)
+        assert store.router.find(peer.region_id) is None
 
     in_cluster(script)
 

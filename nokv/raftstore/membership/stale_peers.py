@@ -91,17 +91,17 @@ class StalePeerChecker:
                 logger.info("region %d was merged meanwhile, without its replica here", peer.region_id)
 
     # -- peers that were not announced --------------------------------------------------------------------------------
-    def on_unknown_peer(self, from_store: int, region_id: int, peer_id: int) -> None:
+    def on_unknown_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:
         if (region_id, peer_id) not in self._unknown_peers:
             self._unknown_peers.add((region_id, peer_id))
-            self._tasks.spawn(self._identify_peer(from_store, region_id, peer_id))
+            self._tasks.spawn(self._identify_peer(from_store, region_id, peer_id, by_leader))
 
-    async def _identify_peer(self, from_store: int, region_id: int, peer_id: int) -> None:
+    async def _identify_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:
         store = self._store
         try:
             region, _leader = await self._peers.leader_of(store.address_of(from_store), region_id)
             if region is not None:
-                store.uninitialized.introduced(region, peer_id)
+                store.uninitialized.introduced(region, peer_id, by_leader)
         except (NoKVError, ValueError) as error:
             logger.debug("store %d does not say what peer %d is: %s", from_store, peer_id, error)
         finally:

@@ -32,10 +32,10 @@ EMPTY_TICKS_MAX = 600
 
 class UninitializedPeers:
     def __init__(self, store: StoreContext, replicas: Replicas, children: Children) -> None:
-        self.on_unknown_peer: Callable[[int, int, int], None] | None = None
-        """Called with (from_store, region_id, peer_id) when a message arrives for a peer that was not announced.
+        self.on_unknown_peer: Callable[[int, int, int, bool], None] | None = None
+        """Called with (from_store, region_id, peer_id, by_leader) for a message to a peer that was not announced.
 
-        If this is None, such a peer is simply created.
+        If this is None, a leader's message simply creates such a peer.
         """
         self._store = store
         self._replicas = replicas
@@ -75,38 +75,47 @@ class UninitializedPeers:
         """Allow this peer to start with an empty log, because it is new and has never voted or acknowledged."""
         self._announced[region_id] = peer_id
 
-    def introduced(self, region: Region, peer_id: int) -> None:
+    def introduced(self, region: Region, peer_id: int, by_leader: bool) -> None:
         """Classify an unknown peer, given the descriptor of its region from the store that wrote to it.
 
         It may belong to a local region whose split has not been applied yet, and is then ignored. It may be new, and is
-        then announced. Otherwise it has voted and acknowledged entries before, and is recorded as lost.
+        then announced. Otherwise it has voted and acknowledged entries before, and is recorded as lost. A candidate
+        cannot prove that, because its descriptor may be long outdated.
         """
         store, peer = self._store, region.peer(peer_id)
         if peer is None or peer.store_id != store.store_id or store.router.find(region.region_id) is not None:
             return
         if store.router.overlapping(region):
             return
-        if peer.role is PeerRole.LEARNER or self._children.is_new(region):
+        if (by_leader and peer.role is PeerRole.LEARNER) or self._children.is_new(region):
             self.announced(region.region_id, peer_id)
-        else:
+        elif by_leader:
             replica = LostReplica(region.region_id, peer_id, LossReason.EMPTY)
             store.lost.add(replica)
             logger.warning("%s", replica.text)
 
     def on_unknown_group(self, from_node: int, region_id: int, message: Message) -> None:
-        """Handle a message for a replica that this store does not have. A leader's message may start an empty one."""
+        """Handle a message for a replica that this store does not have, and start an empty one if that is safe.
+
+        A candidate's message counts too, because a store that has missed a split may be needed to elect a leader.
+        """
         store, peer_id = self._store, message.to
+        by_leader = message.type in (MessageType.APP, MessageType.HEARTBEAT, MessageType.SNAP)
         if message.type in (MessageType.VOTE, MessageType.PRE_VOTE):
             self._children.vote_asked(region_id, message)
-        if message.type not in (MessageType.APP, MessageType.HEARTBEAT, MessageType.SNAP):
+            if store.meta.region(region_id) is not None or store.lost.find(region_id) is not None:
+                return  # an outdated candidate may mean an earlier peer, whose log is gone
+        elif not by_leader:
             return
         if not self._replicas.trusted or store.lost.is_lost(region_id, peer_id):
             return  # a peer that has lost its Raft state never answers again
         if store.removed.has(region_id, peer_id) or len(self._empty) >= EMPTY_MAX:
             return
-        if self.on_unknown_peer is not None and self._announced.get(region_id) != peer_id:
-            self.on_unknown_peer(from_node, region_id, peer_id)
-            return
+        if self._announced.get(region_id) != peer_id:
+            if self.on_unknown_peer is not None:
+                self.on_unknown_peer(from_node, region_id, peer_id, by_leader)
+            if self.on_unknown_peer is not None or not by_leader:
+                return
         try:
             self._replicas.add_empty_peer(region_id, peer_id)
         except Corruption:

@@ -96,13 +96,13 @@ class SimStore:
         self.alive = True
         self._tick(self.host)
 
-    def _on_unknown_peer(self, from_store: int, region_id: int, peer_id: int) -> None:
+    def _on_unknown_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:
         """Ask the sender about the unknown peer, as stale_peers.py does. The response arrives later."""
 
         def ask() -> None:
             other = self.sim.stores[from_store]
             if self.alive and other.alive and other.hosts(region_id):
-                self.store.uninitialized.introduced(other.peer(region_id).region, peer_id)
+                self.store.uninitialized.introduced(other.peer(region_id).region, peer_id, by_leader)
 
         self.sim.loop.call_later(0.02, ask)
 
