@@ -230,7 +230,7 @@ class RegionStore(StoreContext):
     def tick(self) -> None:
         """Do the periodic work. Call this about once per Raft tick. It costs nothing for an idle region."""
         self.expire_requests()
-        self.cleanup.flush()
+        self.cleanup.tick()
         self.watchers.tick()
         self._promises.tick()
         self.leaders.tick()

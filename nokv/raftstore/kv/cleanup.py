@@ -1,7 +1,7 @@
 """Removes the locks of the parallel commits whose regions this store leads, so that their clients need not.
 
 Once all its keys are locked, such a transaction is committed. The steps that are left are *riders*: they share the log
-entry of the next steps in their region, or go at the next tick. Each key is committed with an outcome of its own, so
+entry of the next steps in their region, or go after a few ticks. Each key is committed with an outcome of its own, so
 the keys need no order, and the outcomes are forgotten when all keys are committed. A request for a key that is still
 locked sends its riders at once, and waits for them.
 
@@ -29,6 +29,8 @@ logger = logging.getLogger("nokv.raftstore")
 SendStep = Callable[[Step], Awaitable[Answer]]
 """Sends a step to the region of its key, wherever that is led, and repeats it until it is answered."""
 
+RIDE_TICKS = 4
+"""Riders wait this many ticks. Each tick would cost a log entry in every region that is written now and then."""
 _COMMIT, _FORGET = StepKind.COMMIT, StepKind.FORGET
 
 
@@ -66,6 +68,7 @@ class CommitCleanup:
         self._submit = submit
         self._schedule = schedule
         self._riders: dict[int, list[Rider]] = {}  # by region id
+        self._waited: dict[int, int] = {}  # by region id: the ticks for which its oldest rider has waited
         self._under_way = 0
 
     # -- the life of a commit -----------------------------------------------------------------------------------------
@@ -159,6 +162,7 @@ class CommitCleanup:
     def take(self, region_id: int) -> list[Rider]:
         """Remove the riders of a region. The caller submits them, and passes their results to `answered`."""
         riders = self._riders.pop(region_id, [])
+        self._waited.pop(region_id, None)
         self._under_way += len(riders)
         return riders
 
@@ -175,6 +179,13 @@ class CommitCleanup:
                     self._committed(commit)
                 else:
                     self._refused(rider, decode_answer(result))
+
+    def tick(self) -> None:
+        """Send the riders that have waited long enough."""
+        for region_id in list(self._riders):
+            waited = self._waited[region_id] = self._waited.get(region_id, 0) + 1
+            if waited >= RIDE_TICKS:
+                self._send(region_id)
 
     def flush(self) -> bool:
         """Send all riders now. Return True if there is nothing left to do."""

@@ -16,7 +16,7 @@ from nokv.mvcc.steps import Answer, Outcome
 from nokv.mvcc.view import RegionView
 from nokv.raftstore.kv import reaper
 from nokv.raftstore.kv.calls import KvRequest
-from nokv.raftstore.kv.cleanup import CommitCleanup, LocalCommit
+from nokv.raftstore.kv.cleanup import RIDE_TICKS, CommitCleanup, LocalCommit
 from nokv.region import Region
 from tests.sim.control.host import VirtualLoop
 from tests.unit.mvcc.test_mvcc import DictView
@@ -65,6 +65,21 @@ def test_keys_are_committed_with_outcomes_that_go_when_all_are_committed():
     assert not store.cleanup.flush()
     assert store.answer() == [(1, "FORGET", b"a"), (2, "FORGET", b"z")]
     assert store.cleanup.flush()
+
+
+def test_riders_wait_a_few_ticks_from_the_oldest_one_of_their_region():
+    store = Store()
+    store.locked()
+    for _ in range(RIDE_TICKS - 1):
+        store.cleanup.tick()
+    assert store.sent == [] and len(store.cleanup.take(2)) == 1
+    store.locked(11, (b"b", b"y"))
+    store.cleanup.tick()
+    assert store.answer() == [(1, "COMMIT", b"a"), (1, "COMMIT", b"b")]
+    for _ in range(RIDE_TICKS - 1):
+        assert store.sent == []
+        store.cleanup.tick()
+    assert store.answer() == [(2, "COMMIT", b"y")]
 
 
 def test_a_request_waits_for_every_commit_that_holds_one_of_its_keys():
