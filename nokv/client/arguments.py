@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Literal
 
-from nokv._ext.cluster.command import VALUE_MAX, WRITE_KEY_MAX
+from nokv._ext.cluster.command import check_sizes
 from nokv.api.arguments import is_empty, scan_range
 from nokv.errors import UsageError
 
@@ -28,20 +28,6 @@ SMALL_KEYS_MAX, SMALL_BYTES_MAX = 64, 32 << 10
 ReadFrom = Literal["leader", "follower"]
 Versions = Literal["counted", "unique"]
 Write = tuple[bytes, bytes | None]  # a value of None deletes the key
-
-
-def check_sizes(writes: Sequence[Write]) -> None:
-    """Raise UsageError if a key or value is too long for a cluster."""
-    for key, value in writes:
-        if len(key) > WRITE_KEY_MAX:
-            raise UsageError(
-                f"a key has at most {WRITE_KEY_MAX:,} bytes in a cluster, not {len(key):,}: {key[:40]!r}..."
-            )
-        if value is not None and len(value) > VALUE_MAX:
-            raise UsageError(
-                f"a value has at most {VALUE_MAX >> 20} MiB in a cluster, not {len(value):,} bytes: key {key[:40]!r}",
-                hint="split it over several keys",
-            )
 
 
 def check_step_sizes(writes: Sequence[Write]) -> None:

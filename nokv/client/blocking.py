@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, overload
 
 from nokv._ext.base.batch import checked_pairs
-from nokv.api.buffer import PAUSE
 from nokv.api.derived import MISSING, TransactionMethods, update_batches
 from nokv.api.scans import WrappedScan
 from nokv.api.typed_method import blocking_typed
@@ -90,14 +89,8 @@ def _attribute(name: str, doc: str | None) -> Any:
 
 
 def _rows(live: Callable[[], LoopThread], scan: AsyncClusterScan) -> WrappedScan[Any]:
-    def generate() -> Iterator[Any]:
-        for item in scan.items:
-            if item is PAUSE:
-                live().run(scan.pages.load())
-            else:
-                yield item
-
-    return WrappedScan(generate(), scan.pages)
+    scan.pages.run = lambda load: live().run(load())
+    return WrappedScan(scan.items, scan.pages)
 
 
 class ClusterIterator(Wrapper):

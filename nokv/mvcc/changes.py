@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from typing import Any, NamedTuple
 
-from nokv._ext.cluster.command import pack_results, unpack_results
+from nokv._ext.cluster.command import PackedPairs, pack_results, unpack_results
 from nokv.errors import Corruption, KeyLocked, UsageError
 
 __all__ = ["SCAN_CHANGES", "ChangePage", "RawChange", "decode_page", "encode_page"]
@@ -47,7 +47,7 @@ def encode_page(page: ChangePage) -> bytes:
         else (key, _HEAD.pack(_DELETE if value is None else _PUT, commit_ts) + (value or b""))
         for commit_ts, key, value, end in page.changes
     ]
-    return pack_results([(pairs, False, False), page.end, page.resolved_ts, page.lock])
+    return pack_results([(PackedPairs(pairs), False), page.end, page.resolved_ts, page.lock])
 
 
 def decode_page(packed: bytes) -> ChangePage:

@@ -16,7 +16,9 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 from itertools import chain
+from typing import Any
 
+from nokv._ext.cluster.command import PackedPairs
 from nokv._ext.cluster.mvcc import (
     TS_MAX,
     Budget,
@@ -172,7 +174,12 @@ class MvccReader:
                 break
         return out
 
-    def scan(
+    def scan(self, start: bytes = b"", end: bytes = b"", ts: int = TS_MAX, **options: Any) -> tuple[list[Pair], bool]:
+        """Like `scan_packed`, but return a list."""
+        pairs, more = self.scan_packed(start, end, ts, **options)
+        return pairs.unpacked(), more
+
+    def scan_packed(
         self,
         start: bytes = b"",
         end: bytes = b"",
@@ -187,7 +194,7 @@ class MvccReader:
         families: bool = False,
         lifetimes: Lifetimes | None = None,
         budget: Budget | None = None,
-    ) -> tuple[list[Pair], bool]:
+    ) -> tuple[PackedPairs, bool]:
         """Return the pairs of [start, end) at `ts`, and whether more are left. An empty `end` means no bound.
 
         `limit` and `bytes_max` stop the scan early, unless they are 0. The keys of named families are left out unless
@@ -202,38 +209,30 @@ class MvccReader:
         if families and not committed_only:
             self._ranges.check_not_dropped((start,), ts)
         spans = _spans(start, end, families=families)
-        pairs: list[Pair] = []
-        found: list[Pair] = []
-        size, more, stop = 0, False, None
+        pairs, more, stop = PackedPairs(keys_only=keys_only), False, None
         for low, high, floor in self._pieces(spans, ts, reverse):
-            size += sum(map(len, chain.from_iterable(found)))
-            full = 0 < limit <= len(pairs) or 0 < bytes_max <= size  # then only find out whether anything is left
-            found, more = scan_visible(
+            more = scan_visible(
+                pairs,
                 self._commits(low, high, floor, reverse),
                 () if floor else self._promoted.scan(low, high, reverse=reverse),
                 self._default.get,
                 ts,
                 lifetimes,
                 reverse=reverse,
-                limit=1 if full else limit and limit - len(pairs),
-                bytes_max=0 if full else bytes_max and bytes_max - size,
-                keys_only=keys_only or full,
+                limit=limit,
+                bytes_max=bytes_max,
                 floor=floor,
                 budget=budget,
             )
-            if full:
-                more = more or bool(found)
-            else:
-                pairs += found
             if budget is not None and not pairs and (stop := budget.stopped_at) is not None:
                 decided, value = self._committed(stop, ts, lifetimes)  # This seeks, however many versions the key has.
                 if (value := value if decided else self._promoted.get(stop)) is not None:
-                    pairs.append((stop, b"" if keys_only else value))
+                    pairs.append(stop, value)
             if more:
                 break
         if not committed_only and (self._locked_keys or self._ranges.locks):
             if more:
-                last = pairs[-1][0] if stop is None else stop
+                last = pairs.last if stop is None else stop
                 start, end = (last, end) if reverse else (start, last + b"\0")
             for low, high in _spans(start, end, families=families):
                 self._check_range(low, high, ts, passing)

@@ -68,8 +68,8 @@ def commands() -> list[bytes]:
         command.pack_gets([b"a", b"", b"c" * 200]),
         command.pack_scan(b"a", b"q", 7, reverse=True),
         command.pack_reads([b"k", (b"a", b"", 0, 3)]),
-        command.pack_results([None, b"value", 7, ([(b"k", b"v"), (b"l", b"")], True, False), lock]),
-        command.pack_results([([(b"k", b""), (b"l", b"")], False, True)]),
+        command.pack_results([None, b"value", 7, (command.PackedPairs([(b"k", b"v"), (b"l", b"")]), True), lock]),
+        command.pack_results([(command.PackedPairs([(b"k", b""), (b"l", b"")], keys_only=True), False)]),
         command.pack_batch(9, 100, [(5, groups[4]), (6, groups[1])]),
         command.pack_batch(1, 0, []),
         *command.pack_parts(9, 100, 5, groups[4], 100),
@@ -282,7 +282,8 @@ def parse_versions(data: memoryview) -> tuple[Any, ...]:
         answer = None
     for reverse in (False, True):
         try:
-            rows, _ = mvcc.scan_visible(
+            mvcc.scan_visible(
+                rows := command.PackedPairs(),
                 iter(pairs[::-1] if reverse else pairs),
                 iter(()),
                 long.get,
@@ -293,7 +294,7 @@ def parse_versions(data: memoryview) -> tuple[Any, ...]:
         except Corruption:
             continue
         if answer is not None:
-            assert rows == ([(b"k", answer[1])] if answer[1] is not None else [])
+            assert rows.unpacked() == ([(b"k", answer[1])] if answer[1] is not None else [])
     return (decoded, answer)
 
 

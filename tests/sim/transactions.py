@@ -224,10 +224,10 @@ class World:
                 continue
             start, end, limit, flags = command
             try:
-                found = reader.scan(
+                found = reader.scan_packed(
                     start, end, read_ts or TS_MAX, limit=min(limit or 5, 5), reverse=bool(flags & 1), passing=passing
                 )
-                results.append((*found, False))  # type: ignore[arg-type]
+                results.append(found)
             except KeyLocked as error:
                 results.append(error)
         return pack_results(results)

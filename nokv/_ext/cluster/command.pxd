@@ -71,6 +71,13 @@ cdef class Packer:
     cdef bytes seal(self)               # appends the checksum and returns all bytes
     cdef bytes take_bytes(self)
 
+cdef class PackedPairs(Packer):
+    cdef readonly bint keys_only
+    cdef readonly bytes last
+    cdef readonly Py_ssize_t total
+    cdef Py_ssize_t count
+    cdef int add(self, bytes key, const uint8_t* value, size_t size) except -1
+
 # Open a packed message. On success, return 1 with `kind` set and `r` covering the body, which is after the two header
 # bytes and before the checksum. open_packed returns 0 if the bytes are not a valid message.
 # open_checked is for a message whose checksum has already been verified.

@@ -18,6 +18,8 @@ from nokv._ext.base.crc32c cimport crc32c
 
 from nokv.errors import BytesRequired, KeyLocked, KeyNotInRegion, UsageError
 
+cdef extern from "Python.h":
+    void PyObject_GC_UnTrack(void* item)
 
 VALUE_MAX = VALUE_BYTES_MAX
 WRITE_KEY_MAX = WRITE_KEY_BYTES_MAX
@@ -80,6 +82,60 @@ cdef class Packer:
         return PyBytes_FromStringAndSize(<const char*>self.data, <Py_ssize_t>self.size)
 
 
+cdef class PackedPairs(Packer):
+    """The pairs of a scan, encoded as in its result, so that a store needs no objects for them.
+
+    `last` is the last key, and `total` the size of all keys and values. With `keys_only` the values are left out.
+    """
+
+    def __init__(self, pairs=(), *, bint keys_only=False):
+        cdef bytes key, value
+        self.keys_only = keys_only
+        for key, value in pairs:
+            self.append(key, value)
+
+    def __len__(self):
+        return self.count
+
+    def append(self, bytes key, bytes value):
+        if key is None or value is None:
+            raise BytesRequired("a pair must be bytes, not None")
+        self.add(key, <const uint8_t*>PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value))
+
+    cdef int add(self, bytes key, const uint8_t* value, size_t size) except -1:
+        self.sized(<const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key))
+        if not self.keys_only:
+            self.sized(value, size)
+            self.total += size
+        if self.failed:
+            raise MemoryError("packing a message")
+        self.last = key
+        self.count += 1
+        self.total += PyBytes_GET_SIZE(key)
+        return 0
+
+    def unpacked(self):
+        """Return a list of (key, value). With `keys_only` the values are empty."""
+        if not self.count:
+            return []
+        cdef Reader r = reader(self.data, self.size)
+        return read_pairs(&r, self.count, self.keys_only)
+
+
+cdef list read_pairs(Reader* r, uint64_t count, bint keys_only):
+    cdef const uint8_t* key = NULL
+    cdef const uint8_t* value = NULL
+    cdef size_t key_size = 0, value_size = 0
+    cdef list pairs = []
+    for _ in range(count):
+        if not read_bytes(r, &key, &key_size) or not (keys_only or read_bytes(r, &value, &value_size)):
+            raise _malformed("results")
+        pair = (key[:key_size], value[:value_size] if value_size else b"")
+        PyObject_GC_UnTrack(<void*>pair)    # Bytes form no cycle, and the collector need not find that out.
+        pairs.append(pair)
+    return pairs
+
+
 cdef Packer new_packer(uint8_t kind):
     cdef Packer packer = Packer()
     packer.byte(COMMAND_VERSION)
@@ -113,6 +169,18 @@ cdef inline void pack_bytes(Packer packer, bytes data) except *:
     if data is None:
         raise BytesRequired("bytes are needed here, not None")
     packer.sized(<const uint8_t*>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
+
+
+def check_sizes(writes not None):
+    """Raise UsageError if a key or value of these (key, value or None) is too long for a cluster."""
+    for key, value in writes:
+        if len(key) > WRITE_KEY_BYTES_MAX:
+            raise UsageError(f"a key has at most {WRITE_KEY_MAX:,} bytes in a cluster, not {len(key):,}: {key[:40]!r}...")
+        if value is not None and len(value) > VALUE_BYTES_MAX:
+            raise UsageError(
+                f"a value has at most {VALUE_MAX >> 20} MiB in a cluster, not {len(value):,} bytes: key {key[:40]!r}",
+                hint="split it over several keys",
+            )
 
 
 def pack_writes(operations not None):
@@ -306,12 +374,12 @@ def unpack_reads(bytes group not None, bytes start not None, bytes end not None)
 def pack_results(results not None):
     """Pack results in the order of their commands.
 
-    Each is None (absent), bytes (a value), an int (the number of writes done), (pairs, more, keys_only) for a scan, or a KeyLocked
+    Each is None (absent), bytes (a value), an int (the number of writes done), (PackedPairs, more) for a scan, or a KeyLocked
     whose `lock` is (key, lock record).
     """
     cdef Packer packer = new_packer(GROUP_RESULTS)
     cdef bytes key, value
-    cdef bint keys_only
+    cdef PackedPairs pairs
     packer.varint(len(results))
     for result in results:
         if result is None:
@@ -323,14 +391,14 @@ def pack_results(results not None):
             packer.byte(RESULT_DONE)
             packer.varint(result)
         elif type(result) is tuple:
-            pairs, more, keys_only = result
+            pairs, more = result
+            if pairs is None:
+                raise TypeError("the result of a scan has no pairs")
             packer.byte(RESULT_PAIRS)
-            packer.byte((PAIRS_MORE if more else 0) | (PAIRS_KEYS_ONLY if keys_only else 0))
-            packer.varint(len(pairs))
-            for key, value in pairs:
-                pack_bytes(packer, key)
-                if not keys_only:
-                    pack_bytes(packer, value)
+            packer.byte((PAIRS_MORE if more else 0) | (PAIRS_KEYS_ONLY if pairs.keys_only else 0))
+            packer.varint(pairs.count)
+            if pairs.size:
+                packer.raw(pairs.data, pairs.size)
         elif isinstance(result, KeyLocked):
             key, value = result.lock
             packer.byte(RESULT_LOCKED)
@@ -359,12 +427,11 @@ def unpack_results(bytes data not None):
     """
     cdef Reader r
     cdef uint8_t kind = 0, result = 0, flags = 0
-    cdef uint64_t count = 0, n = 0, i, j
+    cdef uint64_t count = 0, n = 0, i
     cdef const uint8_t* key = NULL
     cdef const uint8_t* value = NULL
     cdef size_t key_size = 0, value_size = 0
     cdef list out = []
-    cdef list pairs
     if not open_packed(<const uint8_t*>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), &r, &kind):
         raise _malformed("results")
     if kind != GROUP_RESULTS or not read_varint(&r, &count) or count > left(&r):
@@ -385,15 +452,7 @@ def unpack_results(bytes data not None):
         elif result == RESULT_PAIRS:
             if not read_byte(&r, &flags) or not read_varint(&r, &n) or n > left(&r):
                 raise _malformed("results")
-            pairs = []
-            for j in range(n):
-                if not read_bytes(&r, &key, &key_size):
-                    raise _malformed("results")
-                value_size = 0
-                if not flags & PAIRS_KEYS_ONLY and not read_bytes(&r, &value, &value_size):
-                    raise _malformed("results")
-                pairs.append((key[:key_size], value[:value_size] if value_size else b""))
-            out.append((pairs, bool(flags & PAIRS_MORE)))
+            out.append((read_pairs(&r, n, flags & PAIRS_KEYS_ONLY), bool(flags & PAIRS_MORE)))
         elif result == RESULT_LOCKED:
             if not (read_bytes(&r, &key, &key_size) and read_bytes(&r, &value, &value_size)):
                 raise _malformed("results")

@@ -2,6 +2,7 @@ from collections.abc import Callable, Iterable
 from typing import final
 
 from nokv._ext.base.batch import WriteBatch
+from nokv._ext.cluster.command import PackedPairs
 from nokv._ext.read.view import Store
 
 TS_MAX: int
@@ -43,6 +44,7 @@ class VisibleKeys:
     ) -> None: ...
 
 def scan_visible(
+    out: PackedPairs,
     write_pairs: Iterable[tuple[bytes, bytes]],
     plain_pairs: Iterable[tuple[bytes, bytes]],
     default_get: Callable[[bytes], bytes | None],
@@ -52,11 +54,9 @@ def scan_visible(
     reverse: bool = False,
     limit: int = 0,
     bytes_max: int = 0,
-    keys_only: bool = False,
-    locks: dict[bytes, bytes] | None = None,
     floor: int = 0,
     budget: Budget | None = None,
-) -> tuple[list[tuple[bytes, bytes]], bool]: ...
+) -> bool: ...
 def committed_many(
     core: Store,
     sequence: int,

@@ -13,15 +13,15 @@ from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp, memcpy, memset
 
 from nokv._ext.cluster.command cimport (
-    BATCH_WRITE, COMMAND_DELETE, COMMAND_PUT, COMMANDS_MAX, GROUP_WRITES, VALUE_BYTES_MAX, WRITE_KEY_BYTES_MAX, open_checked,
-    open_packed,
+    BATCH_WRITE, COMMAND_DELETE, COMMAND_PUT, COMMANDS_MAX, GROUP_WRITES, VALUE_BYTES_MAX, WRITE_KEY_BYTES_MAX, PackedPairs,
+    open_checked, open_packed,
 )
 from nokv._ext.base.batch cimport WriteBatch
 from nokv._ext.base.codec cimport Reader, left, read_byte, read_bytes, read_fixed64, read_varint
 from nokv._ext.base.cursor cimport KIND_PUT, TRAILER_SIZE, Cursor, Slice, put_trailer, read_trailer
 from nokv._ext.read.view cimport Store, View, Walker
 
-from nokv.errors import BytesRequired, Corruption, KeyLocked
+from nokv.errors import BytesRequired, Corruption
 
 TS_MAX = 0xFFFFFFFFFFFFFFFF
 SHORT_VALUE_MAX = SHORT_VALUE_BYTES_MAX
@@ -340,27 +340,28 @@ cdef class VisibleKeys:
             ):
                 return 0
 
-    cdef object value(self, object default_get):
-        value = _inline_value(self.record)
-        return _long_value(default_get, self.key, self.start_ts) if value is None else value
+    cdef int add_to(self, PackedPairs out, object default_get) except -1:
+        """Add the current key, which has a put, with its value."""
+        cdef const uint8_t* record = <const uint8_t*>PyBytes_AS_STRING(self.record)
+        cdef size_t header = write_header_size(record)
+        if out.keys_only or record[1] & WRITE_INLINE:
+            return out.add(self.key, record + header, PyBytes_GET_SIZE(self.record) - header)
+        out.append(self.key, _long_value(default_get, self.key, self.start_ts))
+        return 0
 
 
-def scan_visible(write_pairs, plain_pairs, default_get, uint64_t ts, Lifetimes lifetimes not None, *, bint reverse=False,
-                 Py_ssize_t limit=0, Py_ssize_t bytes_max=0, bint keys_only=False, dict locks=None, uint64_t floor=0,
-                 Budget budget=None):
-    """Merge commit records and plain records into what a reader at `ts` sees: ([(key, value)], more).
+def scan_visible(PackedPairs out not None, write_pairs, plain_pairs, default_get, uint64_t ts, Lifetimes lifetimes not None, *,
+                 bint reverse=False, Py_ssize_t limit=0, Py_ssize_t bytes_max=0, uint64_t floor=0, Budget budget=None):
+    """Merge commit records and plain records into what a reader at `ts` sees, and add that to `out`.
 
     Both sources are iterators in the direction of the scan, `write_pairs` over versioned keys. A plain record counts as
-    committed before every timestamp: it shows where no commit record is visible. `locks` maps keys to lock records the
-    reader must not pass. A range tombstone at `floor` hides the commits below it; the caller then passes no plain records.
-    `limit` and `bytes_max` of 0 mean no limit. `more` is True if one of them stopped the scan and something is left,
-    or if the `budget` did.
+    committed before every timestamp: it shows where no commit record is visible. A range tombstone at `floor` hides the
+    commits below it; the caller then passes no plain records. `limit` and `bytes_max` bound all of `out`, unless they are 0.
+    Return True if one of them stopped the scan and something is left, or if the `budget` did.
     """
     cdef VisibleKeys committed = VisibleKeys(write_pairs, ts, reverse, budget)
-    cdef list out = []
-    cdef Py_ssize_t total = 0, n = 0
-    cdef bytes key, value, plain_key
-    cdef bint from_plain, from_committed
+    cdef bytes key, plain_key
+    cdef bint from_plain, from_committed, decided, visible
     plain = iter(plain_pairs)
     pair = next(plain, None)
     committed.step()
@@ -381,30 +382,25 @@ def scan_visible(write_pairs, plain_pairs, default_get, uint64_t ts, Lifetimes l
             budget.rows -= from_plain
             if budget.rows < 0:
                 budget.stopped_at = key
-                return out, True
-        if locks is not None and key in locks:
-            raise KeyLocked("the key is locked by a transaction", lock=(key, locks[key]))
-        value = None
-        if from_committed and committed.record is not None:
-            if (
-                committed.kind == WRITE_PUT
-                and committed.commit_ts >= floor
-                and not lifetimes.over(<const uint8_t*>PyBytes_AS_STRING(committed.record))
-            ):
-                value = b"" if keys_only else committed.value(default_get)
-        elif from_plain:
-            value = b"" if keys_only else pair[1]
-        if value is not None:
-            if (limit and n >= limit) or (bytes_max and n and total >= bytes_max):
-                return out, True
-            out.append((key, value))
-            n += 1
-            total += PyBytes_GET_SIZE(key) + PyBytes_GET_SIZE(value)
+                return True
+        decided = from_committed and committed.record is not None
+        visible = from_plain if not decided else (
+            committed.kind == WRITE_PUT
+            and committed.commit_ts >= floor
+            and not lifetimes.over(<const uint8_t*>PyBytes_AS_STRING(committed.record))
+        )
+        if visible:
+            if 0 < limit <= out.count or 0 < bytes_max <= out.total:
+                return True
+            if decided:
+                committed.add_to(out, default_get)
+            else:
+                out.append(key, pair[1])
         if from_plain:
             pair = next(plain, None)
         if from_committed:
             committed.step()
-    return out, False
+    return False
 
 
 def committed_many(Store core not None, uint64_t sequence, keys not None, uint64_t ts, uint8_t write_family,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 
+from nokv._ext.cluster.routing import Partition
 from nokv.client.arguments import Write
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.retry import Backoff
@@ -34,24 +35,11 @@ class Locator:
         self, items: Sequence[Write], positions: Iterable[int], deadline: float, backoff: Backoff, before: bytes | None
     ) -> list[tuple[Route, list[int]]]:
         """Divide the positions by region, into groups that fit into one message. See `Sender.everywhere`."""
-        groups: list[tuple[Route, list[int]]] = []
-        parts: dict[int, list[int]] = {}  # by region id: its last group
-        room: dict[int, int] = {}  # by region id: the bytes that this group can still take
-        find = self._cache.find
-        for at in positions:
-            key, value = items[at]
-            route = find(key) if before is None else self._cache.find_before(before)
-            if route is None:
-                route = await self._locate(key, before, deadline, backoff)
-            region_id, size = route.region.region_id, len(key) + len(value or b"")
-            part = parts.get(region_id)
-            if part is None or len(part) >= GROUP_COMMANDS_MAX or size > room[region_id]:
-                part = parts[region_id] = []
-                room[region_id] = GROUP_BYTES_MAX
-                groups.append((route, part))
-            part.append(at)
-            room[region_id] -= size
-        return groups
+        partition, cache = Partition(items, positions, GROUP_COMMANDS_MAX, GROUP_BYTES_MAX), self._cache
+        while (key := partition.next_unrouted()) is not None:
+            route = cache.find(key) if before is None else cache.find_before(before)
+            partition.route(route or await self._locate(key, before, deadline, backoff))
+        return partition.groups
 
     async def _locate(self, key: bytes, before: bytes | None, deadline: float, backoff: Backoff) -> Route:
         cause: NoKVError | None = None

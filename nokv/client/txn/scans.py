@@ -7,7 +7,8 @@ needs the next page. The asyncio and the blocking scan therefore share it, and a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
+from itertools import chain
 from operator import itemgetter
 from typing import Any, Self
 
@@ -35,6 +36,9 @@ class Pages:
     `options` gives the direction and the limit; its bounds are ignored. With `grows` the limit is only the size of the
     first request. Pairs that are consumed are recorded in `reads`. `lookup` finds the family, in place of the catalog
     at the scan's timestamp. Without a `point`, the scan shows the data of its creation."""
+
+    run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None] | None = None
+    """A blocking caller sets this to a function that runs `load` to its end. `pairs` then never pauses."""
 
     def __init__(
         self,
@@ -122,20 +126,28 @@ class Pages:
 
     def pairs(self) -> Iterator[Pair]:
         """Yield the pairs, and PAUSE whenever `load` must be awaited first."""
+        return chain.from_iterable(self._pages())
+
+    def _pages(self) -> Iterator[Iterable[Pair]]:
         while self._page is not None or self._point is not None:
             page, self._page = self._page, None
-            if page is None:
-                yield PAUSE
+            if page is None and self.run is not None:
+                self.run(self.load)
+            elif page is None:
+                yield (PAUSE,)
             elif self._read is not None:
-                for key, value in page:
-                    self._read.add(key, value)
-                    yield self._space.unwrap(key), value
+                yield self._recorded(page, self._read)
             elif page and (self._space.id or max(page[0][0], page[-1][0]) >= RESERVED):
-                yield from [(self._space.unwrap(key), value) for key, value in page]
+                yield [(self._space.unwrap(key), value) for key, value in page]
             else:
-                yield from page
+                yield page
         if self._read is not None:
             self._read.complete = self._whole
+
+    def _recorded(self, page: list[Pair], read: RangeRead) -> Iterator[Pair]:
+        for key, value in page:
+            read.add(key, value)
+            yield self._space.unwrap(key), value
 
     def close(self) -> None:
         self._point = self._source = self._page = None

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING
 
+from nokv._ext.cluster.command import PackedPairs
 from nokv._ext.cluster.mvcc import Budget
 from nokv.errors import KeyLocked
 from nokv.mvcc.counting import present_version
@@ -54,7 +55,7 @@ def run_scan(
     while True:
         budget = Budget(ROWS_PER_STEP)
         try:
-            pairs, more = reader.scan(
+            pairs, more = reader.scan_packed(
                 start,
                 end,
                 ts,
@@ -72,23 +73,23 @@ def run_scan(
         if (stop := budget.stopped_at) is None:
             break
         start, end = (start, stop) if reverse else (stop + b"\0", end)
-        if (end or reverse) and start >= end and (not pairs or pairs[-1][0] == stop):
+        if (end or reverse) and start >= end and (not pairs or pairs.last == stop):
             more = False
         if pairs or not more:
             break
         yield
     if flags & VERSIONS:
         now_ms = lifetimes.now_ms
-        pairs = [(key, present_version(view, key, now_ms, ts).to_bytes(8, "big") + value) for key, value in pairs]
-    return pairs, more, keys_only
+        found, pairs = pairs.unpacked(), PackedPairs(keys_only=keys_only)
+        for key, value in found:
+            pairs.append(key, present_version(view, key, now_ms, ts).to_bytes(8, "big") + value)
+    return pairs, more
 
 
 def _locks(view: ReadView, start: bytes, end: bytes, limit: int) -> PackedResult:
-    pairs: list[tuple[bytes, bytes]] = []
-    size = 0
+    pairs = PackedPairs()
     for key, lock in () if end and start >= end else scan_locks(view, start, end):
-        if 0 < limit <= len(pairs) or size >= ANSWER_BYTES_MAX:
-            return pairs, True, False
-        pairs.append((key, encode_lock(lock)))
-        size += len(key) + len(pairs[-1][1])
-    return pairs, False, False
+        if 0 < limit <= len(pairs) or pairs.total >= ANSWER_BYTES_MAX:
+            return pairs, True
+        pairs.append(key, encode_lock(lock))
+    return pairs, False

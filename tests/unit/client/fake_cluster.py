@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from nokv._ext.cluster.command import pack_done, pack_results, unpack_reads, unpack_writes
+from nokv._ext.cluster.command import PackedPairs, pack_done, pack_results, unpack_reads, unpack_writes
 from nokv._ext.cluster.mvcc import (
     decode_write,
     encode_key,
@@ -273,7 +273,7 @@ class FakeStore(kv_pb2_grpc.KvServicer):
             if flags & 4:
                 versions = [present_version(self.cluster.records, key, 0) for key in shown]
                 pairs = [(key, n.to_bytes(8, "big") + value) for (key, value), n in zip(pairs, versions, strict=True)]
-            results.append((pairs, len(shown) < len(keys), bool(flags & 2)))
+            results.append((PackedPairs(pairs, keys_only=bool(flags & 2)), len(shown) < len(keys)))
         return pack_results(results)
 
 

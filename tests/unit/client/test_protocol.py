@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nokv._ext.cluster.command import WRITE_KEY_MAX, pack_results
+from nokv._ext.cluster.command import WRITE_KEY_MAX, PackedPairs, pack_results
 from nokv.client.routing.attempt import Again
 from nokv.client.txn.locks import scan_locks
 from nokv.client.txn.transaction import REREAD_BYTES_MAX, REREAD_KEYS_MAX
@@ -611,14 +611,14 @@ async def errors_of_steps(t):
 @script
 async def results_of_the_wrong_kind(t):
     snapshot = await t.db.snapshot()
-    for result in (7, ([], True, False)):
+    for result in (7, (PackedPairs(), True)):
         t.once("scan", answers(pack_results([result])))
         await t.call(snapshot.count())
         t.once("locks", answers(pack_results([result])))
         await t.call(scan_locks(t.db.backend.sender, 9))
     t.once("get", answers(pack_results([7])))
     await t.call(snapshot.get(b"a"))
-    for result in (7, ([(b"a", bytes(7))], False, False), ([(b"a", bytes(7) + b"\3")], False, False)):
+    for result in (7, (PackedPairs([(b"a", bytes(7))]), False), (PackedPairs([(b"a", bytes(7) + b"\3")]), False)):
         t.once("versions", answers(pack_results([result])))
         await t.call(t.db.get_versioned(b"a"))
 

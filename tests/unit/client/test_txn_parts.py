@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import nokv
+from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn import timestamps
 from nokv.client.txn.contention import STALL_S, KeyQueues
@@ -341,7 +342,7 @@ async def test_families_in_a_transaction(t):
         assert await snapshot.family("users").contains(b"a") and not await snapshot.contains(b"a")
     with pytest.raises(nokv.UsageError):
         async with t.db.transaction() as txn:
-            txn.put(bytes(nokv.client.arguments.WRITE_KEY_MAX), b"", users)
+            txn.put(bytes(WRITE_KEY_MAX), b"", users)
     txn = t.db.transaction()
     txn.put(b"k", b"", users)
     await t.db.drop_family("users")
@@ -505,5 +506,5 @@ async def test_locks_are_listed_over_several_answers(t):
 @on_a_cluster
 async def test_a_bound_of_a_deleted_range_may_be_as_long_as_a_key(t):
     await t.write({b"a": b"", b"c": b""})
-    await t.db.delete_range(b"a", b"b" * nokv.client.arguments.WRITE_KEY_MAX)
+    await t.db.delete_range(b"a", b"b" * WRITE_KEY_MAX)
     assert [key async for key in t.db] == [b"c"]

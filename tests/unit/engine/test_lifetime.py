@@ -76,12 +76,12 @@ def test_get_many_of_a_list_that_shrinks_meanwhile(tmp_path: Path) -> None:
         lambda: command.pack_deletes([None]),
         lambda: command.pack_puts([(None, b"v")]),
         lambda: command.pack_batch(1, 1, [(1, None)]),
-        lambda: command.pack_results([([(None, b"")], False, False)]),
-        lambda: command.pack_results([([(b"k", None)], False, False)]),
+        lambda: command.PackedPairs([(None, b"")]),
+        lambda: command.PackedPairs([(b"k", None)]),
         lambda: mvcc.pack_pairs_for_digest([(None, b"v")]),
         lambda: mvcc.resolve(b"k", [(b"k", None)], lambda key: None, mvcc.Lifetimes(0)),
-        lambda: mvcc.scan_visible(iter([]), iter([(None, b"v")]), None, 1, mvcc.Lifetimes(0)),
-        lambda: mvcc.scan_visible(iter([(None, b"v")]), iter([]), None, 1, mvcc.Lifetimes(0)),
+        lambda: mvcc.scan_visible(command.PackedPairs(), iter([]), iter([(None, b"v")]), None, 1, mvcc.Lifetimes(0)),
+        lambda: mvcc.scan_visible(command.PackedPairs(), iter([(None, b"v")]), iter([]), None, 1, mvcc.Lifetimes(0)),
     ],
 )
 def test_none_is_no_bytes(call) -> None:  # type: ignore[no-untyped-def]
@@ -144,7 +144,7 @@ def test_hostile_bytes_end_in_typed_errors(seed: int) -> None:
     good = {
         decode_batch: batch.payload(1),
         command.unpack_writes: group,
-        command.unpack_results: command.pack_results([None, b"v", 3, ([(b"k", b"v")], True, False)]),
+        command.unpack_results: command.pack_results([None, b"v", 3, (command.PackedPairs([(b"k", b"v")]), True)]),
         command.unpack_batch: command.pack_batch(1, 2, [(3, group)]),
         mvcc.decode_key: mvcc.encode_key(b"some key"),
         mvcc.split_versioned_key: mvcc.versioned_key(b"some key", 5),

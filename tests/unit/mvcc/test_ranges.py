@@ -111,7 +111,8 @@ def in_steps(view: RegionView, low: bytes, high: bytes, limit: int, flags: int, 
             with pytest.raises(StopIteration) as end:
                 while True:
                     next(steps)
-            pairs, more, _ = end.value.value
+            packed, more = end.value.value
+            pairs = packed.unpacked()
             assert len(pairs) <= limit and (pairs or not more)
             found += pairs
             if more:

@@ -53,12 +53,13 @@ def test_scan_is_clipped_to_the_region() -> None:
 @given(st.lists(RESULTS, max_size=10))
 def test_results_round_trip(results: list) -> None:
     expected = [r[:2] if isinstance(r, tuple) else r for r in results]
-    assert command.unpack_results(command.pack_results(results)) == expected
+    packable = [(command.PackedPairs(r[0]), r[1]) if isinstance(r, tuple) else r for r in results]
+    assert command.unpack_results(command.pack_results(packable)) == expected
 
 
 def test_results_keys_only_locked_done() -> None:
     lock = KeyLocked("locked", lock=(b"k", b"record"))
-    packed = command.pack_results([([(b"a", b""), (b"b", b"")], True, True), lock])
+    packed = command.pack_results([(command.PackedPairs([(b"a", b""), (b"b", b"")], keys_only=True), True), lock])
     pairs, locked = command.unpack_results(packed)
     assert pairs == ([(b"a", b""), (b"b", b"")], True)
     assert isinstance(locked, KeyLocked) and locked.lock == (b"k", b"record")

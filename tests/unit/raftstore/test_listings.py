@@ -110,8 +110,8 @@ def test_locks_are_listed_up_to_a_number_and_a_size(db, monkeypatch):
     def locks(low, high, limit):
         with pytest.raises(StopIteration) as end:
             next(scans.run_scan(db, MvccReader(db), (low, high, limit, scans.LOCKS), TS_MAX, (), Lifetimes(0)))
-        pairs, more, keys_only = end.value.value
-        return b"".join(key for key, _ in pairs), more, keys_only
+        pairs, more = end.value.value
+        return b"".join(key for key, _ in pairs.unpacked()), more, pairs.keys_only
 
     for key in (b"a", b"b", b"c"):
         lock(db, key, 5, 6)

@@ -35,7 +35,7 @@ def failing(error: Exception):
 )
 def test_an_error_fails_only_its_own_read(sim: Sim, monkeypatch, caplog, error, reported) -> None:
     store = sim.leader()
-    monkeypatch.setattr(MvccReader, "scan", failing(error))
+    monkeypatch.setattr(MvccReader, "scan_packed", failing(error))
     scan = sim.submit(store, write=False, commands=command.pack_scan(b"", b"", 0))
     assert sim.get([b"k"]) == [b"v"]  # in the same round
     ((found, _, _),) = scan
@@ -49,7 +49,7 @@ def test_an_error_fails_only_its_own_read(sim: Sim, monkeypatch, caplog, error, 
 def test_a_broken_invariant_ends_the_store(sim: Sim, monkeypatch) -> None:
     store = sim.leader()
     store.may_die = True
-    monkeypatch.setattr(MvccReader, "scan", failing(InvariantError("tables overlap")))
+    monkeypatch.setattr(MvccReader, "scan_packed", failing(InvariantError("tables overlap")))
     sim.submit(store, write=False, commands=command.pack_scan(b"", b"", 0))
     sim.loop.run_until(lambda: store.fatal is not None)
     assert "tables overlap" in str(store.fatal)

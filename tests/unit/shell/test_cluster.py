@@ -18,7 +18,7 @@ from prompt_toolkit.history import InMemoryHistory
 from prompt_toolkit.input import create_pipe_input
 from prompt_toolkit.output import DummyOutput
 
-from nokv._ext.cluster.command import pack_done, pack_results, unpack_reads, unpack_writes
+from nokv._ext.cluster.command import PackedPairs, pack_done, pack_results, unpack_reads, unpack_writes
 from nokv.cli.main import run as nokv_run
 from nokv.pb import (
     admin_pb2,
@@ -114,7 +114,8 @@ class FakePlanes(
                 start, end, limit, flags = command
                 keys = sorted((k for k in self.data if start <= k and (not end or k < end)), reverse=bool(flags & 1))
                 shown = keys[: limit or None]
-                results.append(([(k, self.data[k]) for k in shown], len(shown) < len(keys), bool(flags & 2)))
+                pairs = PackedPairs([(k, self.data[k]) for k in shown], keys_only=bool(flags & 2))
+                results.append((pairs, len(shown) < len(keys)))
         return pack_results(results)
 
 
