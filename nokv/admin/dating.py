@@ -23,6 +23,8 @@ They are thus also above the writes that another store has dated just above an e
 """
 LEASE_ROUND_TRIPS = 8
 """A store asks for a lease of this many round trips, so that the next one arrives before it ends."""
+LEASE_MS_MIN = 80
+"""A store asks for at least this much. Renewing a lease of 20 ms took 4 % of a core on the two servers together."""
 
 _RELEASE = pb.DateWritesRequest(released=True)
 
@@ -61,7 +63,8 @@ class DatingStream:
         finally:
             timer.cancel()
         trip_s = loop.time() - sent_s
-        self._ask.lease_ms = int(min(trip_s, self._last_trip_s) * LEASE_ROUND_TRIPS * 1000)  # one delay is no distance
+        distance_s = min(trip_s, self._last_trip_s)  # one delay is no distance
+        self._ask.lease_ms = max(LEASE_MS_MIN, int(distance_s * LEASE_ROUND_TRIPS * 1000))
         self._last_trip_s = trip_s
         return first + WRITE_TIMESTAMPS // 2, lease_ms
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 __all__ = ["LONG_LEASE_WAIT_NS", "WRITE_LEASE_MS", "WRITE_LEASE_WAIT_NS", "Lessee", "WriteLeases"]
 
 WRITE_LEASE_MS = 20
-"""The length of a lease, counted from the store's request. A distant store asks for a longer one."""
+"""The shortest lease, counted from the store's request. A store may ask for a longer one."""
 LONG_LEASE_MS_MAX = 1_200
 _WAIT_NS_PER_MS = 1_250_000
 WRITE_LEASE_WAIT_NS = WRITE_LEASE_MS * _WAIT_NS_PER_MS
