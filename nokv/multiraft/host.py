@@ -65,7 +65,7 @@ logger = logging.getLogger("nokv.raft")
 
 EXIT_STATUS_FATAL = 70
 PULSE_S = 0.002
-PULSE_GROUPS_MAX = 5
+PULSE_S_MAX = 0.01
 """The pulse interval is multiplied by the number of groups in the last sync, which takes longer, up to this limit."""
 # A module global is faster to look up than an enum member.
 _APP, _HEARTBEAT, _AWAKE = MessageType.APP, MessageType.HEARTBEAT, Activity.AWAKE
@@ -135,6 +135,7 @@ class MultiRaftHost(ReadyLoop):
         beat_ticks: int = 2,
         lease_clock: Callable[[], int] = lambda: 0,
         shared_checks: bool = False,
+        pulse_s: float = PULSE_S,
     ) -> None:
         """Create a host without groups.
 
@@ -145,7 +146,7 @@ class MultiRaftHost(ReadyLoop):
         If a process is silent for `silent_ticks` (an election timeout), the quiet groups that it leads wake up. Store
         heartbeats are sent every `beat_ticks`. `lease_clock` is needed for read leases, and returns nanoseconds that
         keep counting while the machine is suspended. With `shared_checks`, the reads of all groups share their
-        leadership checks (`checks.py`).
+        leadership checks (`checks.py`). `pulse_s` is the interval of `RawNode.pulse`.
         """
         if tick_interval_s <= 0:
             raise UsageError("tick_interval_s must be positive")
@@ -161,6 +162,7 @@ class MultiRaftHost(ReadyLoop):
         self._pacer = ElectionPacer(self._awake, silent_ticks)
         self._liveness = StoreLiveness(silent_ticks=silent_ticks, beat_ticks=beat_ticks)
         self._shared_checks = shared_checks
+        self._pulse_s = pulse_s
         self._synced_groups = 1  # the number of groups in the last cycle that synced
         self._timer: TimerHandle | None = None
         self.ticks = 0
@@ -232,7 +234,7 @@ class MultiRaftHost(ReadyLoop):
             self._start_pulses()
 
     def _start_pulses(self) -> None:
-        self._scheduler.call_later(PULSE_S * min(self._synced_groups, PULSE_GROUPS_MAX), self._guarded, self._pulse)
+        self._scheduler.call_later(min(self._pulse_s * self._synced_groups, PULSE_S_MAX), self._guarded, self._pulse)
 
     # -- quiet groups -------------------------------------------------------------------------------------------------
     def _wake(self, group: Group) -> None:

@@ -95,6 +95,8 @@ class RaftConfig:
     If it is 0, this member never goes quiet, even when its leader does.
     """
     logger: RaftLogger | None = None
+    held_pulses_max: int = 3
+    """With `thrifty`, the number of pulses with proposals after which every member gets the held-back entries."""
 
     def validate(self) -> None:
         if self.id == NO_NODE:

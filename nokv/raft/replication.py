@@ -203,7 +203,11 @@ class Replication:
             return self._snapshots.send(to, progress)
         if not entries and not even_if_empty:
             return False
-        progress.sent_commit = committed = log.committed
+        committed, thrift = log.committed, self.thrift
+        is_awaited = progress.awaited > progress.sent_commit or state.config.tell_commit_in_pauses
+        if thrift.spared and entries and not is_awaited:
+            committed = min(committed, max(thrift.released, progress.sent_commit))  # so that it applies in batches too
+        progress.sent_commit = committed
         state.messages.append(Message(_APP, to, state.id, state.term, previous_term, first - 1, entries, committed))
         if pipelined:
             if entries:

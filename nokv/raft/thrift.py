@@ -15,13 +15,12 @@ __all__ = ["Thrift"]
 
 _REPLICATE = ProgressState.REPLICATE
 
-PULSES_MAX = 3
 HELD_BYTES_MAX = 128 << 10
-"""After this many pulses or this much data, the next entry and all held-back ones are sent to every member."""
+"""After this much data, the next entry and all held-back ones are sent to every member."""
 
 
 class Thrift:
-    __slots__ = ("_held_bytes", "_proposed", "_pulses", "_state", "busy", "released", "spared")
+    __slots__ = ("_held_bytes", "_proposed", "_pulsed_index", "_pulses", "_state", "busy", "released", "spared")
 
     def __init__(self, state: MemberState) -> None:
         self._state = state
@@ -32,6 +31,7 @@ class Thrift:
         self.busy = False
         """True from a proposal until the next pause in proposals."""
         self._proposed = False  # True if there was a proposal since the last pulse
+        self._pulsed_index = 0  # the last index at the last pulse
         self._pulses = self._held_bytes = 0
 
     def reset(self) -> None:
@@ -42,7 +42,7 @@ class Thrift:
         state = self._state
         was_busy, self.busy, self._proposed = self.busy, True, True
         self._held_bytes += size_bytes
-        due = self._pulses >= PULSES_MAX or self._held_bytes > HELD_BYTES_MAX
+        due = self._pulses >= state.config.held_pulses_max or self._held_bytes > HELD_BYTES_MAX
         if due or not was_busy or state.pending_conf_index > state.log.applied:
             self.release()
             return ()
@@ -71,11 +71,13 @@ class Thrift:
         """Count one pulse, and return True if the proposals have paused.
 
         With many groups, each one's proposals are rare even on a busy driver. A group therefore stays busy with the
-        others, unless it waits for a commit, which a member that was spared could complete.
+        others, unless it waits for a commit, which a member that was spared could complete. A commit
+        that takes a whole pulse also ends the holding back, at the next proposal.
         """
+        state = self._state
+        stalled, self._pulsed_index = state.log.committed < self._pulsed_index, state.log.last_index()
         if self._proposed:
             self._proposed = False
-            self._pulses += 1
+            self._pulses = state.config.held_pulses_max if stalled else self._pulses + 1
             return False
-        log = self._state.log
-        return not (others_busy and log.committed == log.last_index())
+        return stalled or not others_busy

@@ -71,6 +71,8 @@ PROBLEMS_SHOWN_MAX = 5
 HAND_OVER_S = 1.5
 FINISH_WRITES_S = 1.5
 CLEANUP_S = 0.2
+PULSE_S = 0.005
+"""A client that writes one key after another keeps its leader busy, and so spares a replica (docs/raft.md)."""
 
 T = TypeVar("T")
 
@@ -338,6 +340,7 @@ class StoreNode:
             beat_ticks=max(options.heartbeat_ticks, options.election_ticks // 3),
             lease_clock=self._ports.lease_clock,
             shared_checks=True,
+            pulse_s=PULSE_S,
         )
         self._closing.append(transport.close)
         transport.attach(host, store.snapshots)

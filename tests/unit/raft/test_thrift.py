@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nokv.raft import ConfChange, ConfChangeKind
-from nokv.raft.thrift import HELD_BYTES_MAX, PULSES_MAX
+from nokv.raft.thrift import HELD_BYTES_MAX
 from tests.unit.raft.test_commit_index import count
 
 
@@ -49,13 +49,28 @@ def test_only_a_quorum_hears_until_the_pause(busy, size, lag):
     assert not any(missing(cluster))
 
 
-def test_the_lag_is_bounded_without_a_pause(busy):
-    cluster, lags = busy(), []
+@pytest.mark.parametrize("pulses", [3, 10])
+def test_the_lag_is_bounded_without_a_pause(busy, pulses):
+    cluster, lags = busy(held_pulses_max=pulses), []
     for _ in range(20):
         assert cluster[1].raw.pulse()
         cluster.propose(b"a")
         lags.append(max(missing(cluster)))
-    assert max(lags) == PULSES_MAX - 1
+    assert max(lags) == pulses - 1
+
+
+def test_a_member_of_the_quorum_applies_in_batches_unless_a_caller_waits_there(busy):
+    cluster = busy()
+    for data in (b"a", b"b", b"c"):
+        cluster.propose(data)
+    assert missing(cluster) == [0, 3] and cluster[2].data == [b"first"]
+    cluster[2].raw.read_index(b"read")
+    cluster.settle()
+    assert cluster[2].data == [b"first", b"a", b"b", b"c"]
+    cluster.propose(b"d")
+    pause(cluster)
+    cluster.tick()
+    assert cluster[2].data == cluster[3].data == cluster[1].data
 
 
 @pytest.mark.parametrize(
@@ -85,6 +100,16 @@ def test_a_member_of_the_quorum_dies_and_only_one_write_waits(busy):
     for data in (b"a", b"b", b"c", b"d"):
         assert cluster[1].data[-1] == data
         cluster.propose(bytes([data[0] + 1]))
+
+
+def test_a_member_of_the_quorum_that_stalls_under_steady_proposals_is_replaced_after_one_whole_pulse(busy):
+    cluster = busy(held_pulses_max=100)
+    cluster.crash(2)
+    for data in (b"a", b"b"):
+        cluster.propose(data)
+        assert cluster[1].data == [b"first"] and cluster[1].raw.pulse()
+    cluster.propose(b"c")
+    assert cluster[1].data == [b"first", b"a", b"b", b"c"]
 
 
 @pytest.mark.parametrize(("size", "lag"), [(3, [1, 0]), (5, [0, 0, 2, 0])])
