@@ -24,7 +24,7 @@ They are thus also above the writes that another store has dated just above an e
 LEASE_ROUND_TRIPS = 8
 """A store asks for a lease of this many round trips, so that the next one arrives before it ends."""
 LEASE_MS_MIN = 80
-"""A store asks for at least this much. Renewing a lease of 20 ms took 4 % of a core on the two servers together."""
+"""The shortest lease that a store asks for. A longer one needs fewer renewals, but delays clients if the store dies."""
 
 _RELEASE = pb.DateWritesRequest(released=True)
 
@@ -63,7 +63,7 @@ class DatingStream:
         finally:
             timer.cancel()
         trip_s = loop.time() - sent_s
-        distance_s = min(trip_s, self._last_trip_s)  # one delay is no distance
+        distance_s = min(trip_s, self._last_trip_s)  # A single slow answer must not lengthen the lease.
         self._ask.lease_ms = max(LEASE_MS_MIN, int(distance_s * LEASE_ROUND_TRIPS * 1000))
         self._last_trip_s = trip_s
         return first + WRITE_TIMESTAMPS // 2, lease_ms

@@ -206,7 +206,8 @@ class Replication:
         committed, thrift = log.committed, self.thrift
         is_awaited = progress.awaited > progress.sent_commit or state.config.tell_commit_in_pauses
         if thrift.spared and entries and not is_awaited:
-            committed = min(committed, max(thrift.released, progress.sent_commit))  # so that it applies in batches too
+            # The commit index advances only with each release, so a member of the quorum applies entries in batches.
+            committed = min(committed, max(thrift.released, progress.sent_commit))
         progress.sent_commit = committed
         state.messages.append(Message(_APP, to, state.id, state.term, previous_term, first - 1, entries, committed))
         if pipelined:

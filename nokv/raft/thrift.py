@@ -71,8 +71,9 @@ class Thrift:
         """Count one pulse, and return True if the proposals have paused.
 
         With many groups, each one's proposals are rare even on a busy driver. A group therefore stays busy with the
-        others, unless it waits for a commit, which a member that was spared could complete. A commit
-        that takes a whole pulse also ends the holding back, at the next proposal.
+        others, unless it waits for a commit, which a member that was spared could complete.
+
+        If a commit has taken a whole pulse, the next proposal is sent to every member.
         """
         state = self._state
         stalled, self._pulsed_index = state.log.committed < self._pulsed_index, state.log.last_index()

@@ -72,7 +72,7 @@ HAND_OVER_S = 1.5
 FINISH_WRITES_S = 1.5
 CLEANUP_S = 0.2
 PULSE_S = 0.005
-"""A client that writes one key after another keeps its leader busy, and so spares a replica (docs/raft.md)."""
+"""The pulse interval (docs/raft.md). It is longer than a commit, so that one steady writer keeps a leader busy."""
 
 T = TypeVar("T")
 

@@ -353,7 +353,7 @@ def test_a_store_that_missed_a_split_and_its_removal_helps_to_elect_a_leader_for
         removal = RemovePeerRequest(region_id=peer.region_id, peer_id=peer.region.peer_on(late.node_id).peer_id)
         await sim.operator.call(leader, "RemovePeer", removal)
         await db.put(b"0-a", b"2")
-        await asyncio.sleep(1)
+        await asyncio.sleep(1)  # This is virtual time, in which the other follower applies the split.
         next(store for store, each in sim.operator.leaders() if each.region.contains(b"0-a")).kill()
         late.start()
         assert await db.get(b"0-a", timeout_s=30) == b"2"

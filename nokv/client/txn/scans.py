@@ -1,7 +1,8 @@
 """Scans and iterators of a client.
 
 Only the fetching of a page waits for the network. Everything else is a plain iterator, which yields `PAUSE` when it
-needs the next page. The asyncio and the blocking scan therefore share it, and a cancelled step loses nothing.
+needs the next page, so that a cancelled step loses nothing. A blocking scan sets `Pages.run`, and the same iterator
+then waits for the page instead.
 """
 
 from __future__ import annotations

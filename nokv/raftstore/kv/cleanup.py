@@ -30,7 +30,7 @@ SendStep = Callable[[Step], Awaitable[Answer]]
 """Sends a step to the region of its key, wherever that is led, and repeats it until it is answered."""
 
 RIDE_TICKS = 4
-"""Riders wait this many ticks. Each tick would cost a log entry in every region that is written now and then."""
+"""Riders wait this many ticks for another entry to share. Sending them sooner adds entries to rarely written logs."""
 _COMMIT, _FORGET = StepKind.COMMIT, StepKind.FORGET
 
 
