@@ -48,6 +48,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # With either variable, pytest explains a failed comparison with a full diff. For large values that takes minutes,
+    # so a timeout hides the failure, and tests that expect the failure time out.
+    for name in ("CI", "BUILD_NUMBER"):
+        os.environ.pop(name, None)
     if config.getoption("strict_skips"):
         config.pluginmanager.register(StrictSkips())
     if config.getoption("late_file"):

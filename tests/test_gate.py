@@ -26,6 +26,14 @@ def test_an_unlisted_skip_fails(pytester, source):
     assert run(pytester, source, "--strict-skips").ret in (pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.INTERRUPTED)
 
 
+@pytest.mark.parametrize("variable", ["CI", "BUILD_NUMBER"])
+def test_a_failed_comparison_is_not_diffed_on_a_ci_service(pytester, monkeypatch, variable):
+    monkeypatch.setenv(variable, "true")
+    result = run(pytester, "def test_it():\n    assert {1: 'a', 2: 'b'} == {1: 'a', 2: 'c'}")
+    result.stdout.fnmatch_lines(["*{2: 'b'} != {2: 'c'}*"])
+    result.stdout.no_fnmatch_line("*Full diff*")
+
+
 def test_a_timeout_of_a_real_process_may_be_retried(pytester):
     assert run(pytester, LATE, "--late-file=late").ret == pytest.ExitCode.TESTS_FAILED
     assert (pytester.path / "late").read_text() == "test_case.py::test_late\n"

@@ -51,7 +51,8 @@ class Expected:
                 number += 1
             missing = {place: state[place][:20] for place in state.keys() - found.keys()}
             others = {place: found[place][:20] for place in found if state.get(place) != found[place]}
-            assert found == after, f"thread {me} before {self.next[me]}: missing {missing}, other {others}"
+            if found != after:  # With -v, an assert statement would spend minutes on a diff of the two.
+                raise AssertionError(f"thread {me} before {self.next[me]}: missing {missing}, other {others}")
             self.states[me], self.next[me] = after, number
 
     def check_all(self, path: str, options: dict[str, object]) -> None:
