@@ -11,13 +11,13 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from nokv._ext.base.batch import expiry_after
+from nokv._ext.cluster.calls import ALONE, TOGETHER_KEYS_MAX, Call, CallKind, read_call
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts
 from nokv.api.types import Ttl
 from nokv.client.arguments import SMALL_BYTES_MAX, STEP_VALUE_MAX, Write, check_sizes, coordinator_addresses, is_small
 from nokv.client.backend import Backend, Commit, Pair, Scan
 from nokv.client.families import add_family, read_catalog, remove_family
-from nokv.client.routing.calls import ALONE, Call, CallKind
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
@@ -54,8 +54,6 @@ __all__ = ["ClusterBackend"]
 
 TOGETHER_BYTES_MAX = 64 << 10
 """A larger value is not grouped with the writes of other callers."""
-TOGETHER_KEYS_MAX = 512
-"""Maximum number of keys in a read that is grouped with other reads. A scan with a larger limit counts as long."""
 LONG_SCANS = 16
 """After a scan has needed several answers, this many long scans get a timestamp before their first request."""
 SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_FAMILIES = 1, 2, 16  # docs/formats/command.md
@@ -101,6 +99,7 @@ class ClusterBackend(Backend):
         control = control or Coordinators(list(addresses), tls, cluster)
         self.sender = Sender(self.deadlines, control, StorePool(tls, cluster), self.stats)
         self.sender.resolver = self
+        self._find = self.sender.cache.find
         self.waves = Waves(self.sender)
         self.oracle = Oracle(self.sender)
         self.reader = Reader(self.sender, self.oracle)
@@ -154,16 +153,15 @@ class ClusterBackend(Backend):
 
     # -- reads --------------------------------------------------------------------------------------------------------
     async def get(self, key: bytes, timeout_s: float | None, follower: bool) -> bytes | None:
-        deadline, keys, route = self.deadlines.deadline(timeout_s), [key], self.sender.cache.find(key)
-        if route is not None and len(key) <= WRITE_KEY_MAX and (address := route.leader_address()):
-            call = Call(_FOLLOWER_READ if follower else _READ, route, address, keys, len(key), deadline)
-            if (values := await self.waves.send(call)) is not ALONE:
-                return values[0]  # type: ignore[no-any-return]
+        deadline, keys = self.deadlines.deadline(timeout_s), [key]
+        call = read_call(_FOLLOWER_READ if follower else _READ, self._find, keys, deadline)
+        if call is not None and (values := await self.waves.send(call)) is not ALONE:
+            return values[0]  # type: ignore[no-any-return]
         return (await self.reader.read_keys(keys, 0, deadline, follower))[0]
 
     async def read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
         if not read_ts:
-            call = self._read_call(keys, deadline, CallKind.FOLLOWER_READ if follower else CallKind.READ)
+            call = read_call(_FOLLOWER_READ if follower else _READ, self._find, keys, deadline)
             if call is not None and (values := await self.waves.send(call)) is not ALONE:
                 return values  # type: ignore[no-any-return]
         return await self.reader.read_keys(keys, read_ts, deadline, follower)
@@ -324,10 +322,10 @@ class ClusterBackend(Backend):
 
     # -- calls that share a request -----------------------------------------------------------------------------------
     async def write_one(self, key: bytes, value: bytes | None, timeout_s: float | None) -> None:
-        deadline, size, route = self.deadlines.deadline(timeout_s), len(key), self.sender.cache.find(key)
-        if route is not None and size <= WRITE_KEY_MAX and (address := route.leader_address()):
+        deadline, size, route = self.deadlines.deadline(timeout_s), len(key), self._find(key)
+        if route is not None and size <= WRITE_KEY_MAX and route.leader_address:
             size += len(value or b"")
-            call = Call(_WRITE, route, address, (key, value), size, deadline)
+            call = Call(_WRITE, route, (key, value), size, deadline)
             if size <= TOGETHER_BYTES_MAX and await self.waves.send(call) is not ALONE:
                 return
         await self.write([(key, value)], deadline)
@@ -353,37 +351,17 @@ class ClusterBackend(Backend):
         return True
 
     async def read_newest(self, keys: list[bytes], deadline: float) -> list[bytes | None] | None:
-        call = self._read_call(keys, deadline, CallKind.READ)
+        call = read_call(_READ, self._find, keys, deadline)
         values: Any = ALONE if call is None else await self.waves.send(call)
         return None if values is ALONE else values
-
-    def _read_call(self, keys: list[bytes], deadline: float, kind: CallKind) -> Call | None:
-        """Return the call that reads `keys`, or None unless one request to a known store can do that."""
-        find, size = self.sender.cache.find, sum(map(len, keys))
-        if not 0 < len(keys) <= TOGETHER_KEYS_MAX or size > WRITE_KEY_MAX:
-            return None
-        first = find(keys[0])
-        if first is None or not (address := first.leader_address()):
-            return None
-        call = Call(kind, first, address, keys, size, deadline)
-        if len(keys) == 1 or (first.region.contains(min(keys)) and first.region.contains(max(keys))):
-            return call
-        if kind is not CallKind.READ:
-            return None
-        call.key_regions = []
-        for route in map(find, keys):
-            if route is None or route.leader_address() != address:
-                return None
-            call.key_regions.append(route.region.region_id)
-        return call
 
     async def scan_newest(self, scan: Scan, deadline: float) -> list[Pair] | None:
         low, high, reverse, limit, values, follower = scan
         short = limit is not None and limit <= TOGETHER_KEYS_MAX
         if follower or not (short or high):
             return None
-        route, size = self.sender.cache.find(low), len(low) + len(high)
-        if route is None or size > WRITE_KEY_MAX or not (address := route.leader_address()):
+        route, size = self._find(low), len(low) + len(high)
+        if route is None or size > WRITE_KEY_MAX or not route.leader_address:
             return None
         end = route.region.end_key
         inside = not end or b"" < high <= end
@@ -396,7 +374,7 @@ class ClusterBackend(Backend):
             return None
         flags = SCAN_REVERSE * reverse | SCAN_KEYS_ONLY * (not values) | SCAN_FAMILIES * in_area(low)
         command = (low, high, min(limit or 0, sys.maxsize), flags)
-        found = await self.waves.send(Call(CallKind.SCAN, route, address, command, size, deadline))
+        found = await self.waves.send(Call(CallKind.SCAN, route, command, size, deadline))
         if found is ALONE:
             return None
         pairs, more = found

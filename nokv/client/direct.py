@@ -16,17 +16,17 @@ from collections import deque
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from nokv._ext.cluster.protowire import RegionReply, decode_response, encode_request
+from nokv._ext.cluster.calls import ALONE, Call, Request, Wave, may_share_deadline
+from nokv._ext.cluster.protowire import RegionReply
 from nokv.client.cluster import ClusterBackend
 from nokv.client.loop_thread import LoopThread
 from nokv.client.routing.attempt import error_of, unanswered
-from nokv.client.routing.calls import ALONE, SLACK_S, SLACK_SHARE, Call, Request, requests_of
 from nokv.client.routing.retry import judge
-from nokv.client.routing.sender import SILENCE_S
+from nokv.client.routing.sender import ANSWER_BYTES, SILENCE_S
 from nokv.client.routing.succession import WRITE_DOUBT_S
 from nokv.client.routing.waves import NOT_SENT
 from nokv.client.transport import BATCH_PATH, CONNECT_TIMEOUT_S, HANGS_S, IDLE_S, LAST_READ, MESSAGE_BYTES_MAX
-from nokv.errors import Closed, Corruption
+from nokv.errors import Closed
 from nokv.rpc.cluster import CLUSTER_KEY
 from nokv.rpc.http2.blocking_stream import BlockingStream, StreamBroken
 from nokv.rpc.http2.metadata import Metadata
@@ -91,21 +91,32 @@ class DirectCalls:
 
     def send(self, call: Call) -> Any:
         """Make one attempt. Return the call's result, an exception to raise, or NOT_SENT."""
-        if self._before < CALLS_BEFORE:
-            self._before += 1
-            return NOT_SENT
-        lane = self._lanes.get(call.lane) or self._lanes.setdefault(call.lane, _Lane())
-        if lane.lock.locked() and time.monotonic() - lane.used_s > WAIT_S:
+        lane = self._lanes.get(call.lane)
+        if lane is None:
+            if self._before < CALLS_BEFORE:
+                self._before += 1
+                return NOT_SENT
+            lane = self._lanes.setdefault(call.lane, _Lane())
+        if not lane.lock.acquire(False):
+            return self._wait(lane, call)
+        try:
+            return self._send_wave(lane, call)
+        finally:
+            self._leave(lane)
+
+    def _wait(self, lane: _Lane, call: Call) -> Any:
+        """Queue the call until another thread has sent it, or the connection is free."""
+        if time.monotonic() - lane.used_s > WAIT_S:
             return NOT_SENT
         inbox: SimpleQueue[Any] = SimpleQueue()
         call.waiter, timeout_s = inbox, WAIT_S
         try:
             lane.queue.append(call)
             while True:
-                if lane.lock.acquire(blocking=False):
+                if lane.lock.acquire(False):
                     try:
                         if lane.take(call):
-                            self._send_wave(lane, call)
+                            return self._send_wave(lane, call)
                     finally:
                         self._leave(lane)
                 try:
@@ -129,28 +140,31 @@ class DirectCalls:
             with contextlib.suppress(IndexError):  # another thread has taken the calls meanwhile
                 lane.queue[0].waiter.put(_SEND)
 
-    def _send_wave(self, lane: _Lane, own: Call) -> None:
-        """Send `own` and other waiting calls, and give each its result."""
-        now = time.monotonic()
-        idle_s, lane.used_s = now - lane.used_s, now
+    def _send_wave(self, lane: _Lane, own: Call) -> Any:
+        """Send `own` and other waiting calls in one message. Give those their results, and return that of `own`."""
+        now, stream, sender = time.monotonic(), lane.stream, self._sender
         address, write = own.lane
-        if lane.stream is not None and (idle_s > IDLE_S or (write and not lane.stream.is_usable())):
+        idle_s, lane.used_s = now - lane.used_s, now
+        if stream is None or idle_s > IDLE_S or (write and not stream.is_usable()):
             lane.hang_up()
-        stream = lane.stream = lane.stream or self._dial(address, own.deadline - now)
-        if stream is None or self._closed or own.deadline <= time.monotonic():
-            own.waiter.put(NOT_SENT)
-            return
-        waiting: dict[int, Request] = {}
+            stream = lane.stream = self._dial(address, own.deadline - now)
+            now = time.monotonic()
+        if stream is None or self._closed or own.deadline <= now:
+            return NOT_SENT
+        wave = Wave(self._with_queued(lane, own, now) if lane.queue else [own], lane.last_id, now)
+        lane.last_id, deadline, waiting = wave.last_id, wave.deadline, wave.waiting
         try:
-            if lane.queue:
-                calls = [own, *self._take_queued(lane, own, now)]
-                requests = requests_of(calls, now)
-            else:
-                requests = [Request(own)]
-            for request in requests:
-                lane.last_id += 1
-                waiting[lane.last_id] = request
-            self._exchange(stream, waiting, now)
+            stream.send(wave.message(now, sender.seen_ts if write else 0, ANSWER_BYTES), deadline)
+            while waiting:
+                until = time.monotonic() + (WRITE_DOUBT_S if write else SILENCE_S)
+                try:
+                    message = stream.receive(until if until < deadline else deadline)
+                except TimeoutError:
+                    if not write:
+                        raise
+                    message = self._receive_overdue(stream, list(waiting.values()), deadline)
+                if not wave.take(message, sender, _refusal_of):
+                    raise StreamBroken("the store runs an earlier release")  # `Sender` reports that
         except BaseException as error:  # an interrupt may leave a partial message on the connection
             lane.hang_up()
             try:
@@ -158,63 +172,22 @@ class DirectCalls:
                     self._thread.run(self._avoid(own))
             finally:
                 for number, request in waiting.items():
-                    _deliver(request, self._unanswered(request, error, number))
+                    request.deliver(self._unanswered(request, error, number))
             if not isinstance(error, (OSError, StreamBroken)):
                 raise
+        self.done += wave.done
+        return own.result
 
-    def _take_queued(self, lane: _Lane, own: Call, now: float) -> list[Call]:
-        """Take the waiting calls that can share the deadline of `own`."""
+    def _with_queued(self, lane: _Lane, own: Call, now: float) -> list[Call]:
+        """Return `own`, and the waiting calls that can share its deadline. These leave the queue."""
+        size, calls = own.size, [own]
         if threading.current_thread() is threading.main_thread():
-            return []  # a signal may interrupt this thread, which must not leave the writes of others in doubt
-        slack_s, size, calls = min(SLACK_S, SLACK_SHARE * (own.deadline - now)), own.size, []
+            return calls  # a signal may interrupt this thread, which must not leave the writes of others in doubt
         for call in lane.queue.copy():
-            if size < WAVE_BYTES_MAX and abs(call.deadline - own.deadline) <= slack_s and lane.take(call):
+            if size < WAVE_BYTES_MAX and may_share_deadline(own.deadline, call.deadline, now) and lane.take(call):
                 calls.append(call)
                 size += call.size
         return calls
-
-    def _exchange(self, stream: BlockingStream, waiting: dict[int, Request], now: float) -> None:
-        """Send the requests in one message, and remove each from `waiting` when it is answered."""
-        sender, groups, deadline, write = self._sender, [], now, False
-        for number, request in waiting.items():
-            route, write = request.route, request.write
-            assert route.leader is not None
-            if request.deadline > deadline:
-                deadline = request.deadline
-            group = sender.group(
-                route,
-                route.leader.store_id,
-                request.commands(),
-                write=write,
-                read_ts=sender.seen_ts if write else 0,
-                left_s=request.deadline - now,
-                key_regions=request.key_regions(),
-            )
-            group.request_id = number
-            groups.append(group)
-        stream.send(encode_request(groups), deadline)
-        pieces: dict[int, list[bytes]] = {}
-        while waiting:
-            until = min(deadline, time.monotonic() + (WRITE_DOUBT_S if write else SILENCE_S))
-            try:
-                message = stream.receive(until)
-            except TimeoutError:
-                if not write:
-                    raise
-                message = self._receive_overdue(stream, list(waiting.values()), deadline)
-            replies, cluster_v3 = decode_response(message)
-            if not (cluster_v3 or write):
-                raise StreamBroken("the store runs an earlier release")  # `Sender` reports that
-            for reply in replies:
-                number, packed = reply.request_id, reply.results
-                if reply.more or number in pieces:
-                    pieces.setdefault(number, []).append(packed)
-                    if reply.more:
-                        continue
-                    packed = b"".join(pieces.pop(number))
-                if number in waiting:
-                    _deliver(waiting[number], self._results(waiting[number], reply, packed))
-                    del waiting[number]
 
     def _receive_overdue(self, stream: BlockingStream, requests: list[Request], deadline: float) -> bytes:
         """Go on waiting for a silent store. Raise TimeoutError at the deadline, or when it has lost these regions."""
@@ -231,17 +204,6 @@ class DirectCalls:
         asked = {ask(one.route, one.route.leader.store_id) for one in requests if one.route.leader is not None}
         await asyncio.wait(asked, timeout=left_s)
         return all(task.done() and not task.cancelled() and task.result() for task in asked)
-
-    def _results(self, request: Request, reply: RegionReply, packed: bytes) -> list[Any]:
-        if reply.error and (refusal := error_of(reply)):  # the next attempt of each caller corrects the route
-            return request.failed(judge(refusal.kind, refusal.message, write=request.write).error)
-        self.done += 1
-        if request.write:
-            self._sender.seen_ts = reply.commit_ts
-        try:
-            return request.results(packed, partial=reply.read_ts != 0)
-        except Corruption as error:
-            return request.failed(error)
 
     def _unanswered(self, request: Request, error: BaseException, number: int) -> list[Any]:
         if self._closed:
@@ -292,9 +254,10 @@ class DirectCalls:
                 self._leave(lane)
 
 
-def _deliver(request: Request, results: list[Any]) -> None:
-    for at, call in enumerate(request.calls):
-        call.waiter.put(results[at])
+def _refusal_of(request: Request, reply: RegionReply) -> Exception | None:
+    """Return the error of a reply, if it has one. The next attempt of each caller corrects the route."""
+    refusal = error_of(reply)
+    return None if refusal is None else judge(refusal.kind, refusal.message, write=request.write).error
 
 
 def _was_unread(error: BaseException, number: int) -> bool:

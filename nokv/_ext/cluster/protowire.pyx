@@ -26,12 +26,6 @@ cdef enum:      # wire types
 cdef class RegionCommands:
     """The message of the same name. The fields of its context and epoch are attributes of its own."""
 
-    cdef public uint64_t request_id, region_id, store_id, conf_version, version, read_ts
-    cdef public uint32_t deadline_ms, answer_bytes_max
-    cdef public bint write, more, follower, ts_reached
-    cdef public bytes commands
-    cdef public tuple passing, key_regions
-
     def __cinit__(self):
         self.commands, self.passing, self.key_regions = b"", (), ()
 
@@ -46,10 +40,6 @@ cdef class RegionCommands:
 @cython.no_gc
 cdef class RegionReply:
     """The message of the same name. `error` is an encoded RegionError, and empty after a success."""
-
-    cdef public uint64_t request_id, commit_ts, read_ts
-    cdef public bint more
-    cdef public bytes results, error
 
     def __cinit__(self):
         self.results = self.error = b""

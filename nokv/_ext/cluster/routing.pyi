@@ -1,6 +1,15 @@
 from collections.abc import Iterable, Sequence
 from typing import Any, final
 
+from nokv.client.routing.routes import Route
+
+class SortedRoutes:
+    @property
+    def _starts(self) -> list[bytes]: ...
+    @property
+    def _routes(self) -> list[Route]: ...
+    def find(self, key: bytes) -> Route | None: ...
+
 @final
 class Partition:
     @property

@@ -1,4 +1,4 @@
-"""Divides the keys of a client's call by region. nokv/client/routing/locator.py finds the routes. Pure."""
+"""Finds the region of a key, and divides the keys of a client's call by region. nokv/client/routing keeps the routes. Pure."""
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
@@ -20,6 +20,31 @@ cdef class _Target:
 cdef inline bint below(bytes key, bytes bound) noexcept:
     return compare_bytes(<const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key),
                          <const uint8_t*>PyBytes_AS_STRING(bound), PyBytes_GET_SIZE(bound)) < 0
+
+
+cdef class SortedRoutes:
+    """The base class of `RouteCache`. `_starts` has the start key of each of the `_routes`, in ascending order."""
+
+    cdef readonly list _starts, _routes
+
+    def __cinit__(self):
+        self._starts, self._routes = [], []
+
+    def find(self, bytes key not None):
+        """Return the route of `key`, or None."""
+        cdef Py_ssize_t low = 0, high = min(len(self._starts), len(self._routes)), middle
+        while low < high:
+            middle = (low + high) // 2
+            if below(key, <bytes?>self._starts[middle]):
+                high = middle
+            else:
+                low = middle + 1
+        if low == 0:
+            return None
+        route = self._routes[low - 1]
+        region = route.region       # Both bounds are checked, because another thread may be changing the lists.
+        cdef bytes end = <bytes?>region.end_key
+        return None if below(key, <bytes?>region.start_key) or (end and not below(key, end)) else route
 
 
 @cython.final

@@ -6,17 +6,15 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from nokv._ext.cluster.command import unpack_results
+from nokv._ext.cluster.calls import unpacked
 from nokv._ext.cluster.protowire import RegionReply
 from nokv.client.routing.routes import Route
-from nokv.errors import Conflict, Corruption, Indeterminate, KeyLocked, NoKVError, UsageError
+from nokv.errors import Conflict, Indeterminate, KeyLocked, NoKVError
 from nokv.pb import kv_pb2
 
-__all__ = ["Again", "Doubt", "Overtaking", "Round", "error_of", "results_of", "timeout_ms", "unanswered", "unpacked"]
+__all__ = ["Again", "Doubt", "Overtaking", "Round", "error_of", "results_of", "unanswered"]
 
 GROUPS_UNDER_WAY_MAX = 16  # the limit for one call
-LEFT_S_MAX = 4_000_000
-"""The longest timeout in a request, whose field holds milliseconds in 32 bits."""
 
 
 class Again(Exception):
@@ -93,13 +91,6 @@ class Overtaking:
         return self._first.setdefault(key, start_ts) != start_ts
 
 
-def timeout_ms(left_s: float) -> int:
-    """Return the `deadline_ms` of a request that has this much time left."""
-    if 0.001 < left_s < LEFT_S_MAX:
-        return int(left_s * 1000)
-    return 1 if left_s < 1 else LEFT_S_MAX * 1000
-
-
 def error_of(reply: RegionReply) -> kv_pb2.RegionError | None:
     """Return the error of a reply, or None if it reports a success."""
     error = kv_pb2.RegionError.FromString(reply.error)
@@ -108,18 +99,8 @@ def error_of(reply: RegionReply) -> kv_pb2.RegionError | None:
 
 def results_of(data: bytes, count: int, *, partial: bool = False) -> list[Any]:
     """Decode the `count` results of a reply, or at least one if `partial`. Raise Again for a locked key."""
-    results = unpacked(data, count, partial=partial)
+    results = unpacked(data, count, partial)
     for result in results:
         if isinstance(result, KeyLocked):
             raise Again(result)
-    return results
-
-
-def unpacked(data: bytes, count: int, *, partial: bool) -> list[Any]:
-    try:
-        results = unpack_results(data)
-    except UsageError as error:
-        raise Corruption(f"a store's answer is malformed: {error}") from error
-    if len(results) != count and not (partial and 0 < len(results) < count):
-        raise Corruption("a store's answer has another number of results", expected=count, found=len(results))
     return results

@@ -7,8 +7,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from nokv._ext.cluster.protowire import RegionCommands
-from nokv.client.routing.attempt import error_of, timeout_ms
+from nokv._ext.cluster.calls import commands_to
+from nokv.client.routing.attempt import error_of
 from nokv.client.routing.routes import Route
 from nokv.client.transport import Reply, Silent, StorePool, StreamBroken
 from nokv.errors import Busy
@@ -60,8 +60,8 @@ class FollowerReads:
         store_id, address = replica
         region = route.region
         left = deadline - asyncio.get_running_loop().time()
-        group = RegionCommands(commands, region.region_id, store_id, region.epoch.conf_version, region.epoch.version)
-        group.deadline_ms, group.answer_bytes_max, group.follower = timeout_ms(left), answer_bytes, True
+        group = commands_to(region, store_id, commands, left)
+        group.answer_bytes_max, group.follower = answer_bytes, True
         group.read_ts, group.ts_reached = read_ts, read_ts != 0  # the leader has already served this timestamp
         stream = self._pool.stream(address)
         place = region.region_id, store_id

@@ -8,6 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field, replace
 
+from nokv._ext.cluster.routing import SortedRoutes
 from nokv.region import Peer, PeerRole, Region
 
 __all__ = ["Route", "RouteCache"]
@@ -22,10 +23,12 @@ class Route:
     region: Region
     leader: Peer | None = None
     addresses: dict[int, str] = field(default_factory=dict)
+    leader_address: str = field(init=False, compare=False, repr=False)
+    """The address of the leader, or "" if that is not known."""
 
-    def leader_address(self) -> str:
-        """Return the address of the leader, or "" if that is not known."""
-        return "" if self.leader is None else self.addresses.get(self.leader.store_id, "")
+    def __post_init__(self) -> None:
+        address = "" if self.leader is None else self.addresses.get(self.leader.store_id, "")
+        object.__setattr__(self, "leader_address", address)
 
     def candidates(self) -> list[tuple[int, str]]:
         """Return (store id, address) of the voters whose address is known, with the leader first."""
@@ -37,23 +40,11 @@ class Route:
         return [(peer.store_id, self.addresses[peer.store_id]) for peer in peers if self.addresses.get(peer.store_id)]
 
 
-class RouteCache:
+class RouteCache(SortedRoutes):
     """Routes that do not overlap, sorted by start key. The cache is emptied when it reaches `ROUTES_MAX`."""
-
-    def __init__(self) -> None:
-        self._starts: list[bytes] = []
-        self._routes: list[Route] = []
 
     def __len__(self) -> int:
         return len(self._routes)
-
-    def find(self, key: bytes) -> Route | None:
-        try:
-            route = self._routes[bisect_right(self._starts, key) - 1]
-        except IndexError:
-            return None
-        region = route.region  # both bounds are checked, because another thread may be changing the lists
-        return route if region.start_key <= key and (not region.end_key or key < region.end_key) else None
 
     def find_before(self, end: bytes) -> Route | None:
         """Return the route of the keys just below `end`, or of the last keys if `end` is empty."""

@@ -11,10 +11,11 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol, TypeVar
 
+from nokv._ext.cluster.calls import commands_to
 from nokv._ext.cluster.command import pack_writes
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv.client.arguments import Write
-from nokv.client.routing.attempt import Again, Round, error_of, results_of, timeout_ms, unanswered
+from nokv.client.routing.attempt import Again, Round, error_of, results_of, unanswered
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.followers import FollowerReads, Replica
 from nokv.client.routing.locator import Locator
@@ -166,10 +167,8 @@ class Sender:
         left_s: float,
         key_regions: Sequence[int] = (),
     ) -> RegionCommands:
-        """Return the request that carries these commands. Any thread may call this."""
-        region = route.region
-        group = RegionCommands(commands, region.region_id, store_id, region.epoch.conf_version, region.epoch.version)
-        group.deadline_ms = timeout_ms(left_s)
+        """Return the request that carries these commands."""
+        group = commands_to(route.region, store_id, commands, left_s)
         if write:
             group.write = True
         else:
@@ -199,7 +198,7 @@ class Sender:
         """
         self.deadlines.check_open()
         region = route.region
-        if route.leader is not None and (address := route.leader_address()):
+        if route.leader is not None and (address := route.leader_address):
             store_id = route.leader.store_id
         elif candidates := route.candidates():
             tried = 0 if route.leader is not None else self._next_voter.get(region.region_id, 0)

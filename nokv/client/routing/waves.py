@@ -1,7 +1,7 @@
 """Sends the calls of an event loop in waves: one message to a store for all its regions, and one at a time.
 
 Calls that begin while a wave is under way gather for the next one. They would otherwise wait at the store, and each
-message costs the cluster a round of consensus. Reads and writes have separate lanes. `calls.py` packs a wave.
+message costs the cluster a round of consensus. Reads and writes have separate lanes. `calls.pyx` packs a wave.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from nokv._ext.cluster.calls import ALONE, CALLS_MAX, Call, CallKind, Request, requests_of
 from nokv.client.routing.attempt import Again
-from nokv.client.routing.calls import ALONE, CALLS_MAX, Call, CallKind, Request, requests_of
 from nokv.client.routing.sender import Sender
 from nokv.errors import NoKVError
 
@@ -197,7 +197,7 @@ class Waves:
             )
         if request.write:
             sender.seen_ts = reply.commit_ts
-        return request.results(packed, partial=reply.read_ts != 0)
+        return request.results(packed, reply.read_ts != 0)
 
     def _after(self, request: Request, again: Again) -> list[Any]:
         """Return the results after an attempt without effect. A caller without time for another learns the cause."""

@@ -15,10 +15,10 @@ from collections.abc import Coroutine, Sequence
 from functools import partial
 from typing import Any
 
+from nokv._ext.cluster.calls import UNSURE
 from nokv.client.arguments import is_small
 from nokv.client.backend import RUN_AGAIN, Commit, Scan, conflict_on
 from nokv.client.routing.attempt import Again, Doubt, Overtaking
-from nokv.client.routing.calls import UNSURE
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.finishing import Finishing

@@ -11,12 +11,12 @@ import contextlib
 from collections.abc import Sequence
 from typing import Any
 
+from nokv._ext.cluster.calls import ALONE, UNSURE, Call, CallKind
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts, pack_step
 from nokv.client.arguments import is_small
 from nokv.client.backend import Commit, conflict_on
 from nokv.client.routing.attempt import Again, Doubt, unanswered
-from nokv.client.routing.calls import ALONE, UNSURE, Call, CallKind
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.routing.waves import Waves
@@ -96,7 +96,7 @@ class Steps:
 
     # -- a first attempt that shares its request with other callers ---------------------------------------------------
     def on_one_store(self, parts: Sequence[tuple[Route, object]]) -> bool:
-        return len({route.leader_address() for route, _ in parts}) == 1
+        return len({route.leader_address for route, _ in parts}) == 1
 
     def divide(self, mutations: Sequence[Mutation]) -> list[tuple[Route, list[int]]] | None:
         """Divide small mutations by their cached routes. Return None if they cannot share a request with others."""
@@ -105,7 +105,7 @@ class Steps:
         parts: dict[int, tuple[Route, list[int]]] = {}
         for at, (key, _) in enumerate(mutations):
             route = self._sender.cache.find(key)
-            if route is None or not route.leader_address():
+            if route is None or not route.leader_address:
                 return None
             parts.setdefault(route.region.region_id, (route, []))[1].append(at)
         return list(parts.values())
@@ -116,7 +116,7 @@ class Steps:
         This is the step of `Committer._at_once`, without the objects that only a second attempt needs."""
         writes = commit.writes
         route = self._sender.cache.find(writes[0][0]) if writes and not commit.expiries else None
-        if route is None or not (address := route.leader_address()) or not is_small(writes):
+        if route is None or not route.leader_address or not is_small(writes):
             return None
         if len(writes) > 1 and not route.region.contains(writes[-1][0]):
             return None
@@ -124,7 +124,7 @@ class Steps:
         for key, value in (commit.values or {}).items():
             checks[key] = digest_of(value)
         packed = pack_step(_AT_ONCE, True, commit.hold.timestamp, commit.ttl_ms, after_ts, 0, b"", writes, {}, checks)
-        return Call(CallKind.STEP, route, address, (writes[0][0], packed), len(packed), deadline)
+        return Call(CallKind.STEP, route, (writes[0][0], packed), len(packed), deadline)
 
     async def once(self, route: Route, step: Step, deadline: float, doubt: Doubt) -> Answer | None:
         """Send a step in the next wave, on a route from `divide`. Return None if it must be sent again with `ask`."""
@@ -135,7 +135,7 @@ class Steps:
         route, step = parts[0]
         commands = [(step.mutations[0][0], encode_step(step)) for _, step in parts]
         size = sum([len(packed) for _, packed in commands])
-        call = Call(_kind_of(step), route, route.leader_address(), commands, size, deadline)
+        call = Call(_kind_of(step), route, commands, size, deadline)
         call.key_regions = [route.region.region_id for route, _ in parts]
         results = await self._waves.send(call)
         return results if type(results) is list else [results] * len(parts)
@@ -308,7 +308,7 @@ def commit_ts_of(answer: Answer) -> int:
 
 def _call(route: Route, step: Step, deadline: float) -> Call:
     packed = encode_step(step)
-    return Call(_kind_of(step), route, route.leader_address(), (step.mutations[0][0], packed), len(packed), deadline)
+    return Call(_kind_of(step), route, (step.mutations[0][0], packed), len(packed), deadline)
 
 
 def _kind_of(step: Step) -> CallKind:

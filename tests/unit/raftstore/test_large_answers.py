@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from nokv._ext.cluster.calls import SCANS_MAX
 from nokv._ext.cluster.command import pack_gets, pack_reads, unpack_results
-from nokv.client.routing.calls import SCANS_MAX
 from nokv.errors import KeyLocked, UsageError
 from nokv.mvcc.requests import Step, StepKind, encode_step
 from nokv.raftstore.kv.scans import ANSWER_BYTES_MAX

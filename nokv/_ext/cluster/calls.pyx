@@ -1,0 +1,368 @@
+"""Packs the small calls of a client's callers into a few requests, and divides the replies among them again. Pure.
+
+A call gets one attempt in this way. If that has no effect, or its answer is unusual, the result is ALONE and the caller continues
+by itself through `Sender`, which retries. nokv/client/routing/waves.py sends the requests on an event loop, and
+nokv/client/direct.py on a caller's thread.
+"""
+
+cimport cython
+from libc.stdint cimport uint32_t, uint64_t
+
+from nokv._ext.cluster.protowire cimport RegionCommands, RegionReply
+
+from copy import copy
+from enum import Enum, IntEnum
+
+from nokv._ext.cluster.command import WRITE_KEY_MAX, pack_gets, pack_reads, pack_writes, unpack_results
+from nokv._ext.cluster.protowire import decode_response, encode_request
+from nokv._ext.cluster.transaction import pack_step
+from nokv.errors import Corruption, Indeterminate, KeyLocked, UsageError
+
+cdef enum:
+    READ, FOLLOWER_READ, SCAN, WRITE, STEP, LONE_STEP
+
+cdef enum:
+    BYTES_MAX = 256 << 10       # of a request
+    STEP_GROUP = 11             # `StepKind.GROUP`; most programs never load the module that defines it
+    LEFT_S_MAX = 4000000        # the longest timeout of a request, whose field holds milliseconds in 32 bits
+
+CALLS_MAX = 128                 # More callers form several requests, so that the store works on one while the client wakes others.
+SCANS_MAX = 8
+TOGETHER_KEYS_MAX = 512         # in a read that is grouped with other reads
+
+
+class Marker(Enum):
+    ALONE = "the attempt had no effect"
+    UNSURE = "the step may have taken effect"
+
+
+ALONE, UNSURE = Marker
+
+# The commands and results of each kind:
+#   READ           a list of keys -> their newest values, all from one instant
+#   FOLLOWER_READ  the same from a follower
+#   SCAN           (start, end, limit, flags) -> (pairs, more) of the newest data
+#   WRITE          (key, value or None) -> None
+#   STEP           (first key, packed step) -> the packed answer; with `key_regions`, a list of each
+#   LONE_STEP      the same for steps that may wait for a lock, and must not hold up those of other callers
+CallKind = IntEnum("CallKind", "READ FOLLOWER_READ SCAN WRITE STEP LONE_STEP", start=READ, module=__name__)
+
+
+@cython.final
+cdef class Call:
+    """One caller's command for the leader of `route`. `size` is its length in bytes."""
+
+    cdef readonly object kind, route, command
+    cdef readonly tuple lane        # the store's address, and whether the call writes; reads do not wait for the syncs of writes
+    cdef readonly Py_ssize_t size
+    cdef public double deadline
+    cdef public list key_regions    # the region of each key or step, for a call that spans several
+    cdef public object waiter       # a future, the queue on which a thread waits, or None for the thread that sends the call
+    cdef readonly object result     # what a `Wave` has delivered
+    cdef int code
+
+    def __cinit__(self, kind, route, command, Py_ssize_t size, double deadline):
+        self.kind, self.code, self.route, self.command, self.size, self.deadline = kind, kind, route, command, size, deadline
+        self.lane = (route.leader_address, self.code >= WRITE)
+
+
+def read_call(kind, find, list keys not None, double deadline):
+    """Return the call that reads `keys`, or None unless one request to a known store can do that. `find` returns a key's route."""
+    cdef Py_ssize_t size = 0
+    cdef bint spans = False
+    cdef list routes = []
+    for key in keys:
+        size += len(key)
+    if not 0 < len(keys) <= TOGETHER_KEYS_MAX or size > WRITE_KEY_MAX:
+        return None
+    first = find(keys[0])
+    if first is None or not (address := first.leader_address):
+        return None
+    cdef Call call = Call.__new__(Call, kind, first, keys, size, deadline)
+    if len(keys) == 1:
+        return call
+    for key in keys:
+        route = find(key)
+        if route is not first:
+            if route is None or route.leader_address != address or call.code != READ:
+                return None
+            spans = True
+        routes.append(route)
+    if spans:
+        call.key_regions = [route.region.region_id for route in routes]
+    return call
+
+
+cpdef bint may_share_deadline(double deadline, double other, double now) noexcept:
+    """Return True if a call may share a request whose deadline is `other`: they differ by at most 50 ms and 5 % of what is left."""
+    cdef double apart_s = deadline - other if deadline > other else other - deadline
+    return apart_s <= 0.05 and apart_s <= 0.05 * (deadline - now)
+
+
+cpdef uint32_t timeout_ms(double left_s) noexcept:
+    """Return the `deadline_ms` of a request that has this much time left."""
+    if 0.001 < left_s < LEFT_S_MAX:
+        return <uint32_t>(left_s * 1000)
+    return 1 if left_s < 1 else <uint32_t>LEFT_S_MAX * 1000
+
+
+cpdef RegionCommands commands_to(region, uint64_t store_id, bytes commands, double left_s):
+    """Return the message that carries `commands` to the replica of `region` on this store."""
+    cdef RegionCommands group = RegionCommands.__new__(RegionCommands)
+    epoch = region.epoch
+    group.commands, group.store_id, group.deadline_ms = commands, store_id, timeout_ms(left_s)
+    group.region_id, group.conf_version, group.version = region.region_id, epoch.conf_version, epoch.version
+    return group
+
+
+cpdef list unpacked(data, Py_ssize_t count, bint partial):
+    """Decode the `count` results of a reply, or at least one if `partial`. Raise Corruption if it has others."""
+    cdef list results
+    try:
+        results = unpack_results(data)
+    except UsageError as error:
+        raise Corruption(f"a store's answer is malformed: {error}") from error
+    if len(results) != count and not (partial and 0 < len(results) < count):
+        raise Corruption("a store's answer has another number of results", expected=count, found=len(results))
+    return results
+
+
+@cython.final
+cdef class Request:
+    """Calls of one kind that travel as one group of commands."""
+
+    cdef readonly list calls
+    cdef readonly object kind, route
+    cdef readonly bint write
+    cdef readonly double deadline
+    cdef int code
+    cdef Py_ssize_t size
+    cdef bint spans
+    cdef set keys                   # of plain writes, once there are several
+
+    def __cinit__(self, Call first not None):
+        self.calls, self.kind, self.code, self.route = [first], first.kind, first.code, first.route
+        self.write, self.spans = first.code >= WRITE, first.key_regions is not None
+        self.deadline, self.size = first.deadline, first.size
+
+    cdef bint add(self, Call call, double now) except -1:
+        """Add a call of the same kind, and return False if it does not fit."""
+        if not may_share_deadline(call.deadline, self.deadline, now):
+            return False
+        if self.code == WRITE:
+            if self.keys is None:
+                self.keys = {(<Call>self.calls[0]).command[0]}
+            if call.command[0] in self.keys:    # each write must become a version, for watchers
+                return False
+            self.keys.add(call.command[0])
+        self.calls.append(call)
+        self.size += call.size
+        self.deadline = min(self.deadline, call.deadline)
+        if call.key_regions is not None:
+            self.spans = True
+        elif not self.spans and call.route is not self.route:
+            self.spans = call.route.region.region_id != self.route.region.region_id
+        return True
+
+    cpdef bytes commands(self):
+        cdef Call call
+        cdef list commands = []
+        for call in self.calls:
+            if self.code <= FOLLOWER_READ or call.key_regions:
+                commands += call.command
+            else:
+                commands.append(call.command)
+        if self.code <= FOLLOWER_READ:
+            return pack_gets(commands)
+        if self.code == WRITE:
+            return pack_writes(commands)
+        if self.code == SCAN:
+            return pack_reads(commands)
+        if len(commands) == 1 and not self.spans:
+            return commands[0][1]
+        return pack_step(STEP_GROUP, False, 1, 0, 0, 0, b"", commands, {})
+
+    cpdef tuple key_regions(self):
+        """Return the region of each key or step if the request spans several, or else nothing."""
+        if not self.spans:
+            return ()
+        cdef Call call
+        cdef list regions = []
+        for call in self.calls:
+            regions += call.key_regions or [call.route.region.region_id] * (1 if self.write else len(call.command))
+        return tuple(regions)
+
+    cpdef list results(self, packed, bint partial):
+        """Return the result of each call from a reply. Raise Corruption if the reply is malformed."""
+        if self.code <= FOLLOWER_READ:
+            return self.values(packed, partial)
+        if self.code == SCAN:
+            return self.pages(packed)
+        if self.code != WRITE:
+            return self.answers(packed) if self.spans or len(self.calls) > 1 else [packed]
+        done = unpacked(packed, 1, False)[0]
+        if done == len(self.calls):
+            return [None] * len(self.calls)
+        if not isinstance(done, KeyLocked):
+            raise Corruption(f"{len(self.calls)} writes were answered with {done!r}")
+        return [ALONE] * len(self.calls)
+
+    cdef list values(self, packed, bint partial):
+        cdef Call call
+        cdef Py_ssize_t count = 0, at = 0
+        cdef list share, results = []
+        cdef bint whole
+        for call in self.calls:
+            count += len(call.command)
+        cdef list found = unpacked(packed, count, partial)
+        for call in self.calls:
+            count = len(call.command)
+            share = found[at:at + count]
+            at += count
+            whole = len(share) == count
+            for value in share:
+                whole = whole and (value is None or type(value) is bytes)
+            results.append(share if whole else ALONE)
+        return results
+
+    cdef list pages(self, packed):
+        cdef Py_ssize_t at
+        cdef list found = unpacked(packed, len(self.calls), False)
+        version = self.route.region.epoch.version   # the store clips a scan to this range, which its caller must know
+        for at in range(len(found)):
+            if type(found[at]) is not tuple or (<Call>self.calls[at]).route.region.epoch.version != version:
+                found[at] = ALONE
+        return found
+
+    cdef list answers(self, packed):
+        cdef Call call
+        cdef Py_ssize_t count = 0, at = 0
+        cdef list results = []
+        for call in self.calls:
+            count += len(call.key_regions) if call.key_regions else 1
+        cdef list found = [
+            one if type(one) is bytes else ALONE if one is None or not self.spans else UNSURE for one in unpacked(packed, count, False)
+        ]
+        for call in self.calls:
+            count = len(call.key_regions) if call.key_regions else 1
+            results.append(found[at:at + count] if call.key_regions else found[at])
+            at += count
+        return results
+
+    def failed(self, error):
+        """Return the result of each call after `error`. An exception among them is for the caller to raise."""
+        if not self.write or not isinstance(error, (Indeterminate, Corruption)):
+            return [ALONE] * len(self.calls)        # one caller's mistake must not fail the others
+        if self.code == WRITE:
+            return [copy(error) for _ in self.calls]    # each caller adds a traceback
+        return [UNSURE] * len(self.calls)
+
+    cpdef deliver(self, list results):
+        """Give blocking callers their results."""
+        cdef Call call
+        cdef Py_ssize_t at
+        if len(results) != len(self.calls):
+            raise ValueError(f"{len(results)} results for {len(self.calls)} calls")
+        for at in range(len(self.calls)):
+            call = self.calls[at]
+            call.result = results[at]
+            if call.waiter is not None:
+                call.waiter.put(call.result)
+
+
+cpdef list requests_of(list calls, double now):
+    """Combine the calls of one lane: one request for each kind and region, or for all regions of a kind that spans."""
+    cdef Call call
+    cdef Request request
+    cdef list candidates, requests = []
+    cdef dict with_room = {}
+    for call in calls:
+        key = call.kind if call.code == READ or call.code == STEP else (call.kind, call.route.region.region_id)
+        candidates = with_room.get(key)
+        if candidates is None:
+            candidates = with_room[key] = []
+        for request in candidates:
+            if request.add(call, now):
+                if len(request.calls) >= (SCANS_MAX if call.code == SCAN else CALLS_MAX) or request.size >= BYTES_MAX:
+                    candidates.remove(request)
+                break
+        else:
+            request = Request.__new__(Request, call)
+            requests.append(request)
+            if call.code != LONE_STEP:
+                candidates.append(request)
+                if len(candidates) > 8:     # callers with many different deadlines must not make the search long
+                    del candidates[0]
+    return requests
+
+
+@cython.final
+cdef class Wave:
+    """The calls of blocking callers that travel in one message. Their requests are numbered from `last_id` + 1 on."""
+
+    cdef readonly dict waiting      # the unanswered requests by their number
+    cdef readonly uint64_t last_id
+    cdef readonly double deadline   # the latest one
+    cdef readonly Py_ssize_t done   # the number of requests that were answered without an error
+    cdef bint write
+    cdef dict pieces
+
+    def __cinit__(self, list calls not None, uint64_t last_id, double now):
+        cdef Request request
+        self.waiting, self.last_id, self.deadline = {}, last_id, now
+        for request in [Request.__new__(Request, calls[0])] if len(calls) == 1 else requests_of(calls, now):
+            self.last_id += 1
+            self.waiting[self.last_id] = request
+            self.write, self.deadline = request.write, max(self.deadline, request.deadline)
+
+    def message(self, double now, uint64_t after_ts, uint32_t answer_bytes_max):
+        """Return the KvBatchRequest. Writes commit above `after_ts`, which the cluster has reached."""
+        cdef Request request
+        cdef RegionCommands group
+        cdef list groups = []
+        for number, request in self.waiting.items():
+            group = commands_to(request.route.region, request.route.leader.store_id, request.commands(), request.deadline - now)
+            group.request_id, group.key_regions = number, request.key_regions()
+            if self.write:
+                group.write, group.read_ts, group.ts_reached = True, after_ts, after_ts != 0
+            else:
+                group.answer_bytes_max = answer_bytes_max
+            groups.append(group)
+        return encode_request(groups)
+
+    def take(self, message, sender, refusal_of):
+        """Deliver the replies of a KvBatchResponse. Return False if they are reads from a store without cluster-v3.
+
+        `sender.seen_ts` learns the commit timestamps first. `refusal_of(request, reply)` returns the error of a reply, or None."""
+        cdef list replies, results
+        cdef RegionReply reply
+        cdef Request request
+        replies, cluster_v3 = decode_response(message)
+        if not (cluster_v3 or self.write):
+            return False
+        for reply in replies:
+            number = <object>reply.request_id
+            packed = self.joined(reply) if reply.more or self.pieces else reply.results
+            request = self.waiting.get(number)
+            if reply.more or request is None:
+                continue
+            if reply.error and (refusal := refusal_of(request, reply)) is not None:
+                results = request.failed(refusal)
+            else:
+                self.done += 1
+                if self.write:
+                    sender.seen_ts = reply.commit_ts
+                try:
+                    results = request.results(packed, reply.read_ts != 0)
+                except Corruption as error:
+                    results = request.failed(error)
+            request.deliver(results)
+            del self.waiting[number]
+        return True
+
+    cdef bytes joined(self, RegionReply reply):
+        """Keep a piece of a reply. Return the whole results if it is the last one."""
+        if self.pieces is None:
+            self.pieces = {}
+        self.pieces.setdefault(reply.request_id, []).append(reply.results)
+        return b"" if reply.more else b"".join(self.pieces.pop(reply.request_id))
