@@ -258,27 +258,43 @@ class ReadQueue:
         self._replies.send(request, error)
 
     def _load(self, request: KvRequest) -> None:
-        """Repeat the read on another thread, which brings its data into memory, and then run it again."""
+        """Repeat the read on another thread, from a snapshot of the current state, which brings its data into memory.
+
+        That answers a scan. Gets are cheap, and run once more afterwards.
+        """
         store, ts = self._store, request.read_ts or TS_MAX
         snapshot = store.db.snapshot()
         view = self._applier.view.at(snapshot)
         reader = MvccReader(view, LockedKeys(store.locked_keys))
         lifetimes = Lifetimes(physical_ms(request.read_ts or self._applier.state.max_ts))
+        results = b""
 
         def read() -> None:
+            nonlocal results
             with snapshot:
-                if request.deadline_ns <= store.now_ns():
-                    return
-                if request.all_gets:
+                if not request.all_gets:
+                    steps = _run_commands(view, reader, request, lifetimes)
+                    try:
+                        while store.now_ns() < request.deadline_ns:
+                            next(steps)
+                    except StopIteration as end:
+                        results = end.value
+                elif store.now_ns() < request.deadline_ns:
                     keys = cast("Sequence[bytes]", request.reads)
                     reader.get_many(keys, ts, bytes_max=_answer_bytes_max(request), lifetimes=lifetimes)
-                    return
-                for _ in _run_commands(view, reader, request, lifetimes):
-                    if request.deadline_ns <= store.now_ns():
-                        return
+
+        def loaded() -> None:
+            is_full = request.outlet is not None and request.outlet.full
+            if not results or is_full or self.closed or request.deadline_ns <= store.now_ns():
+                return self._retry(request)
+            try:
+                self._check(request)  # a long scan may have missed after the region had changed
+            except NoKVError as error:
+                return self._failed(request, error)
+            self._send(request, results, lifetimes)
 
         request.missed = True
-        store.load_pages(read, partial(self._retry, request))
+        store.load_pages(read, loaded)
 
     def _begin_long(self, request: KvRequest, lifetimes: Lifetimes) -> None:
         """Read again in steps, from a snapshot of the current state, which later changes of the region do not touch."""

@@ -13,6 +13,7 @@ from functools import partial
 from random import Random
 from threading import Event
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -26,6 +27,7 @@ from nokv.mvcc.requests import StepKind
 from nokv.mvcc.steps import Outcome
 from nokv.pb import etcd_pb2 as pb
 from nokv.raftstore.checked_reads import CheckedReads
+from nokv.raftstore.kv import reads
 from nokv.redis.core.settings import Settings
 from nokv.redis.server import database
 from nokv.redis.server.database import DirectoryDatabase
@@ -160,8 +162,8 @@ def finish_load(leader):
     assert len(leader.loads) == 1 and not leader.db.snapshot_sequences()
 
 
-@pytest.mark.parametrize("then", ["nothing", "deadline", "removed"])
-def test_a_scan_of_a_region_runs_again_after_its_load(leader, then):
+@pytest.mark.parametrize("then", ["nothing", "deadline", "removed", "split"])
+def test_a_scan_of_a_region_is_answered_after_its_load(leader, then):
     scan = leader.scan(b"a", b"z")
     leader.settle()
     assert scan.reply.outcome is None and leader.queue.outstanding == 1
@@ -169,23 +171,40 @@ def test_a_scan_of_a_region_runs_again_after_its_load(leader, then):
         leader.expire(scan.deadline_ns)
     elif then == "removed":
         leader.queue.close("removed")
+    elif then == "split":
+        scan.range_version += 1
     finish_load(leader)
     if then == "nothing":
         assert scan.reply.outcome[0][0] == [(b"a", b"v"), (b"b", b"v")]
     else:
-        assert scan.reply.outcome is (
-            nokv.errors.DeadlineExceeded if then == "deadline" else nokv.errors.RegionNotFound
-        )
+        errors = {"deadline": "DeadlineExceeded", "removed": "RegionNotFound", "split": "EpochNotMatch"}
+        assert scan.reply.outcome is getattr(nokv.errors, errors[then])
     assert leader.queue.outstanding == 0
 
 
+@pytest.mark.parametrize(("full", "scans"), [(False, 1), (True, 2)])
+def test_a_cold_scan_is_repeated_only_for_a_client_that_has_fallen_behind(leader, monkeypatch, full, scans):
+    scan, held = leader.scan(b"a", b"z"), []
+    scan.outlet = SimpleNamespace(full=False, hold=lambda _request, resume: held.append(resume))
+    leader.settle()
+    run_scan = Mock(wraps=reads.run_scan)
+    monkeypatch.setattr(reads, "run_scan", run_scan)
+    scan.outlet.full = full
+    finish_load(leader)
+    if full:
+        assert scan.reply.outcome is None
+        held.pop()()
+    assert scan.reply.outcome[0][0] == [(b"a", b"v"), (b"b", b"v")]
+    assert run_scan.call_count == scans and leader.queue.outstanding == 0
+
+
 def test_a_get_beside_the_leadership_check_leaves_the_disk_to_the_queue(leader):
-    reads, peer = CheckedReads(leader), SimpleNamespace(applier=leader.applier, requests=leader.queue)
-    assert reads.values([peer], [b"a"], 1000) == []
+    checked, peer = CheckedReads(leader), SimpleNamespace(applier=leader.applier, requests=leader.queue)
+    assert checked.values([peer], [b"a"], 1000) == []
     get = leader.get(b"a")
     leader.settle()
     finish_load(leader)
-    assert get.reply.outcome == reads.values([peer], [b"a"], 1000) == [b"v"]
+    assert get.reply.outcome == checked.values([peer], [b"a"], 1000) == [b"v"]
 
 
 def test_only_writes_of_the_same_key_wait_for_a_step_that_needs_the_disk(leader):
