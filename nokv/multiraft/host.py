@@ -41,9 +41,9 @@ from functools import partial
 from time import perf_counter
 from typing import Protocol
 
+from nokv._ext.cluster.checks import ANSWER, QUESTION, LeaderChecks, answer_check
 from nokv._ext.cluster.cycle import Group, ReadyLoop
 from nokv.errors import Corruption, InvariantError, UsageError
-from nokv.multiraft.checks import ANSWER, QUESTION, LeaderChecks, answer_check
 from nokv.multiraft.elections import ElectionPacer
 from nokv.multiraft.liveness import BEAT_GROUP_ID, StoreLiveness, decode_beat
 from nokv.multiraft.ports import GroupCallbacks, Network, Scheduler, TimerHandle
@@ -146,11 +146,11 @@ class MultiRaftHost(ReadyLoop):
         If a process is silent for `silent_ticks` (an election timeout), the quiet groups that it leads wake up. Store
         heartbeats are sent every `beat_ticks`. `lease_clock` is needed for read leases, and returns nanoseconds that
         keep counting while the machine is suspended. With `shared_checks`, the reads of all groups share their
-        leadership checks (`checks.py`). `pulse_s` is the interval of `RawNode.pulse`.
+        leadership checks (`checks.pyx`). `pulse_s` is the interval of `RawNode.pulse`.
         """
         if tick_interval_s <= 0:
             raise UsageError("tick_interval_s must be positive")
-        self._checks: LeaderChecks[_Read] = LeaderChecks(self._process_of)
+        self._checks = LeaderChecks(self._process_of)
         node_of = node_of if node_of is not None else lambda group_id, peer_id: peer_id
         super().__init__(raftlog, network, scheduler, node_of, lease_clock, self._checks, COMMITS.observe)
         self.tracers: Sequence[SaveTracer] = ()

@@ -1,7 +1,7 @@
 """Reads the newest values of keys while a quorum confirms the leader, instead of afterwards.
 
-At the end of an event-loop iteration, the store asks for the confirmation (`nokv/multiraft/checks.py`), and reads at
-once. Nothing is applied in between, so a confirmation proves that the store led the regions at the instant that it
+At the end of an event-loop iteration, the store asks for the confirmation (`nokv/_ext/cluster/checks.pyx`), and reads
+at once. Nothing is applied in between, so a confirmation proves that the store led the regions at the instant that it
 read. This needs keys that no write in flight touches. Every other read, and every read whose confirmation fails, takes
 the queue of its region (kv/reads.py). One thread.
 """

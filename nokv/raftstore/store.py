@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from nokv._ext.cluster.metering import Meter
 from nokv.env import Files
 from nokv.errors import PreconditionFailed, ReadOnly
 from nokv.raftstore.admission import Admission
@@ -34,7 +35,6 @@ from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.peer import StorePeer
 from nokv.raftstore.promises import VotePromises
 from nokv.raftstore.replicas import Replicas
-from nokv.raftstore.service.meter import Meter
 from nokv.raftstore.snapshot import RegionSnapshots
 from nokv.raftstore.split.apply import Children
 from nokv.raftstore.split.sizes import RegionSizes

@@ -12,9 +12,9 @@ from typing import Any
 from nokv._ext.base.batch import WriteBatch, decode_batch
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster import command, mvcc, protowire, transaction
+from nokv._ext.cluster.checks import QUESTION, answer_check
 from nokv._ext.cluster.raftcodec import OP_CHECKPOINT, OP_COMPACTED, OP_RESET
 from nokv.errors import Corruption, KeyLocked, NoKVError, UsageError
-from nokv.multiraft.checks import QUESTION, answer_check
 from nokv.multiraft.liveness import BUCKETS, Beat, decode_beat, encode_beat
 from nokv.multiraft.wire import CODEC, decode_messages, encode_messages
 from nokv.mvcc.changes import decode_page, encode_page

@@ -9,6 +9,7 @@ format cannot hold raises ValueError.
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.object cimport Py_TYPE
 from cpython.ref cimport PyObject, Py_XDECREF
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
@@ -17,6 +18,8 @@ from nokv._ext.base.codec cimport (
     VARINT_SIZE_MAX, Reader, get_fixed32, left, put_fixed32, put_varint, read_byte, read_bytes, read_varint, reader,
 )
 from nokv._ext.base.crc32c cimport crc32c
+
+from types import MemberDescriptorType
 
 from nokv.errors import Corruption
 
@@ -274,20 +277,44 @@ cdef class Input:
         return tuple(found)
 
 
+@cython.final
+cdef class _Slotted:
+    """Creates instances of a dataclass with slots. Its own `__init__` would cost a Python call for each message and entry."""
+
+    cdef object cls, allocate
+    cdef list slots
+
+    def __cinit__(self, cls):
+        self.cls, self.allocate, self.slots = cls, cls.__new__, [getattr(cls, name) for name in cls.__slots__]
+        for slot in self.slots:
+            if not isinstance(slot, MemberDescriptorType):
+                raise TypeError(f"{slot!r} is not a slot of {cls.__name__}")
+
+    cdef object new(self, tuple values):
+        if len(values) != len(self.slots):
+            raise TypeError(f"{self.cls.__name__} has {len(self.slots)} fields, not {len(values)}")
+        made = self.allocate(self.cls)
+        for at in range(len(values)):
+            slot = self.slots[at]
+            Py_TYPE(slot).tp_descr_set(slot, made, values[at])
+        return made
+
+
 cdef class RaftCodec:
     """Encodes and decodes the given value classes. It keeps no state between calls, so any thread may use it.
 
     `message_types` and `entry_kinds` are indexed by wire number; None marks a number that must not be sent.
     """
 
-    cdef object message_class, entry_class, snapshot_class, metadata_class, conf_state_class, hard_state_class
+    cdef _Slotted message_class, entry_class
+    cdef object snapshot_class, metadata_class, conf_state_class, hard_state_class
     cdef tuple message_types, entry_kinds
 
     def __init__(
         self, *, message, entry, snapshot, metadata, conf_state, hard_state, tuple message_types, tuple entry_kinds
     ):
-        self.message_class = message
-        self.entry_class = entry
+        self.message_class = _Slotted(message)
+        self.entry_class = _Slotted(entry)
         self.snapshot_class = snapshot
         self.metadata_class = metadata
         self.conf_state_class = conf_state
@@ -411,10 +438,10 @@ cdef class RaftCodec:
         cdef list entries = []
         if flags & FLAG_ENTRIES:
             entries = self._entries(source, entries_total)
-        return group_id, self.message_class(
+        return group_id, self.message_class.new((
             message_type, to, sender, term, log_term, index, entries, commit, vote, snapshot,
-            bool(flags & FLAG_REJECT), reject_hint, context,
-        )
+            bool(flags & FLAG_REJECT), reject_hint, context, [],
+        ))
 
     cdef list _entries(self, Input source, uint64_t* total):
         cdef uint64_t n = source.count(ENTRIES_MAX - total[0], 4, "entry count")
@@ -428,7 +455,7 @@ cdef class RaftCodec:
             kind = source.byte("entry.kind")
             if kind >= len(self.entry_kinds) or self.entry_kinds[kind] is None:
                 raise source.error(f"entry.kind {kind}")
-            found.append(self.entry_class(term, index, self.entry_kinds[kind], source.data(DATA_MAX, "entry.data")))
+            found.append(self.entry_class.new((term, index, self.entry_kinds[kind], source.data(DATA_MAX, "entry.data"))))
         return found
 
     cdef object _metadata(self, Input source):

@@ -23,6 +23,7 @@ import grpc
 
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster.command import pack_gets
+from nokv._ext.cluster.metering import TimedReply
 from nokv._ext.cluster.protowire import RegionCommands, decode_request, encode_response
 from nokv.errors import DeadlineExceeded, NoKVError, NotLeader, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv.mvcc import TS_MAX
@@ -84,8 +85,6 @@ MEASURE_S_MAX = 60.0
 T = TypeVar("T")
 _Batch = tuple[list[RegionCommands], list[int]]
 """A decoded KvBatchRequest: its groups, and the ids of the requests that the client has dropped."""
-_PATHS = ("/nokv.v1.Kv/read", "/nokv.v1.Kv/write")
-_SLOW = tuple(f"the request {path}" for path in _PATHS)
 _Submit = Callable[[RegionCommands, Outbox], None]
 
 
@@ -227,16 +226,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         outbox.unanswered += 1
         if group.request_id > outbox.last_read:  # a group in pieces may end after a later one
             outbox.last_read = group.request_id
-        began_s = time.perf_counter()
-
-        def timed_reply(request: KvRequest, error: NoKVError | None, results: bytes, commit_ts: int) -> None:
-            took_s = time.perf_counter() - began_s
-            outbox.reply(request, error, results, commit_ts)
-            if not request.watches:  # a watcher waits on purpose
-                REQUESTS[_PATHS[request.write]].observe(took_s, _SLOW[request.write])
-                if error is None:
-                    self._store.meter.count(request, took_s)
-
+        timed_reply = TimedReply(outbox.reply, self._store.meter, REQUESTS)
         if group.key_regions:
             deadline_ms = group.deadline_ms or self._store.options.deadline_ms_default
             deadline_ns = self._store.now_ns() + deadline_ms * 1_000_000

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
+from nokv._ext.cluster.metering import Meter
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv.client import transport
 from nokv.client.transport import Silent, StoreStream, StreamBroken
 from nokv.errors import Busy
 from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.service.handlers import KvService
-from nokv.raftstore.service.meter import Meter
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server
 from nokv.rpc.transport import open_channel

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv._ext.cluster.metering import bucket_of
 from nokv.dashboard.events import Event
 from nokv.dashboard.migration import LINGER_MS, Migration
 from nokv.dashboard.model import SNAPSHOTS_MAX, Cursor, Model
@@ -14,7 +15,6 @@ from nokv.dashboard.regions import UNCLAIMED_MS
 from nokv.dashboard.samples import Sampler
 from nokv.migrate.init import init
 from nokv.pb import admin_pb2
-from nokv.raftstore.service.meter import bucket_of
 from tests.unit.dashboard.scenes import healthy
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from nokv._ext.cluster.checks import ANSWER, ITEMS_MAX, QUESTION, answer_check, decode_check
 from nokv.errors import Corruption
-from nokv.multiraft.checks import ANSWER, ITEMS_MAX, QUESTION, answer_check, decode_check
 from tests.unit.multiraft.cluster import TICK_S, Cluster
 
 

@@ -10,111 +10,129 @@ Only processes that have answered an empty check, a *probe*, are asked, in the o
 nearest quorum. docs/formats/raft_message.md has the layout.
 """
 
-from __future__ import annotations
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from libc.stdint cimport uint8_t, uint64_t
+from libc.string cimport memcpy
 
-import struct
-from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from nokv._ext.base.codec cimport get_fixed64, put_fixed64
 
 from nokv.errors import Corruption
-from nokv.raft.quorum import Configuration
-from nokv.raft.state import MemberState
 
-__all__ = ["ANSWER", "QUESTION", "LeaderChecks", "answer_check", "decode_check"]
+QUESTION, ANSWER = b"\x02", b"\x03"     # The first byte of a check. A store heartbeat begins with 1.
+ITEMS_MAX = 2048                        # Further reads go into another check.
 
-QUESTION, ANSWER = b"\x02", b"\x03"
-"""The first byte of a check. A store heartbeat begins with 1."""
-ITEMS_MAX = 2048
-"""Maximum number of items in one check. Further reads go into another one."""
-PROBE_TICKS = 20
-"""The processes are ranked again after this many ticks, if there are reads."""
-OVERDUE_TICKS = 2
-"""A check is given up at its second tick, so that it has had at least one whole tick."""
-
-_HEAD = struct.Struct("<cQ")
-_ITEM = struct.Struct("<QQQ")
-_PROBE = _HEAD.pack(QUESTION, 0)
-
-Read = TypeVar("Read")
+cdef enum:
+    PROBE_TICKS = 20                    # The processes are ranked again after this many ticks, if there are reads.
+    OVERDUE_TICKS = 2                   # A check is given up at its second tick, so that it has had at least one whole tick.
+    HEAD_BYTES = 9                      # the kind and the number
+    ITEM_BYTES = 24                     # group, member and term
 
 
-def decode_check(data: bytes) -> tuple[int, bytes]:
+cdef bytes pack_check(bytes kind, uint64_t number, bytes items):
+    cdef bytes data = PyBytes_FromStringAndSize(NULL, HEAD_BYTES + len(items))
+    cdef uint8_t* p = <uint8_t*>PyBytes_AS_STRING(data)
+    p[0] = kind[0]
+    put_fixed64(p + 1, number)
+    memcpy(p + HEAD_BYTES, PyBytes_AS_STRING(items), len(items))
+    return data
+
+
+cdef bytes pack_item(uint64_t group_id, uint64_t member_id, uint64_t term):
+    cdef uint8_t[ITEM_BYTES] item
+    put_fixed64(item, group_id)
+    put_fixed64(item + 8, member_id)
+    put_fixed64(item + 16, term)
+    return item[:ITEM_BYTES]
+
+
+cpdef tuple decode_check(bytes data):
     """Return the number and the packed items of a question or an answer. Raises Corruption."""
-    count, rest = divmod(len(data) - _HEAD.size, _ITEM.size)
-    if rest or not 0 <= count <= ITEMS_MAX or data[:1] not in (QUESTION, ANSWER):
+    cdef Py_ssize_t size = len(data) - HEAD_BYTES
+    if size < 0 or size % ITEM_BYTES or size // ITEM_BYTES > ITEMS_MAX or data[:1] not in (QUESTION, ANSWER):
         raise Corruption(f"leadership check: {len(data)} bytes that begin with {data[:1]!r}")
-    return _HEAD.unpack_from(data)[1], data[_HEAD.size :]
+    return get_fixed64(<const uint8_t*>data + 1), data[HEAD_BYTES:]
 
 
-def answer_check(question: bytes, is_in_term: Callable[[int, int, int], bool]) -> bytes:
+def answer_check(bytes question not None, is_in_term):
     """Return the answer that lists the items for which `is_in_term(group, member, term)` holds. Raises Corruption."""
+    cdef bytes items
+    cdef list kept = []
+    cdef const uint8_t* item
+    cdef Py_ssize_t at
     number, items = decode_check(question)
-    kept = [item for item in _ITEM.iter_unpack(items) if is_in_term(*item)]
-    if len(kept) * _ITEM.size != len(items):
-        items = b"".join([_ITEM.pack(*item) for item in kept])
-    return _HEAD.pack(ANSWER, number) + items
+    for at in range(len(items) // ITEM_BYTES):
+        item = <const uint8_t*>items + at * ITEM_BYTES
+        if is_in_term(get_fixed64(item), get_fixed64(item + 8), get_fixed64(item + 16)):
+            kept.append(item[:ITEM_BYTES])
+    return pack_check(ANSWER, number, b"".join(kept))
 
 
-@dataclass(slots=True)
-class _Plan:
+@cython.final
+cdef class _Plan:
     """The processes that complete a quorum of one group, and the item for each. Both are empty if there are too few."""
 
-    membership: Configuration
-    term: int
-    processes: tuple[int, ...] = ()
-    items: tuple[bytes, ...] = ()
+    cdef object membership, term
+    cdef tuple processes, items
+
+    def __cinit__(self, membership, term, tuple processes=(), tuple items=()):
+        self.membership, self.term, self.processes, self.items = membership, term, processes, items
 
 
-@dataclass(slots=True)
-class _Check(Generic[Read]):
+@cython.final
+cdef class _Check:
     """The reads of one cycle that ask the same processes."""
 
-    processes: tuple[int, ...]
-    tick: int
-    reads: list[Read] = field(default_factory=list)
-    items: list[tuple[bytes, ...]] = field(default_factory=list)
-    unanswered: dict[int, bytes] = field(default_factory=dict)
-    """The packed items that were sent to each process that has not answered yet."""
+    cdef tuple processes
+    cdef uint64_t tick
+    cdef list reads, items
+    cdef dict unanswered                # the packed items that were sent to each process that has not answered yet
+
+    def __cinit__(self, tuple processes, uint64_t tick):
+        self.processes, self.tick, self.reads, self.items, self.unanswered = processes, tick, [], [], {}
 
 
-class LeaderChecks(Generic[Read]):
-    """The checks that one process asks. A `Read` is opaque, and is returned exactly once, as confirmed or not.
+@cython.final
+cdef class LeaderChecks:
+    """The checks that one process asks. A read is opaque, and is returned exactly once, as confirmed or not.
 
     `process_of(group_id, member_id)` returns the process that hosts a member, or None if it is unknown.
     """
 
-    def __init__(self, process_of: Callable[[int, int], int | None]) -> None:
-        self.has_questions = False
-        self._process_of = process_of
-        self._now = 0
-        self._number = 0
-        self._ranked: list[int] = []  # the processes that answer, the fastest first
-        self._probed: set[int] = set()
-        self._probes: list[int] = []  # the processes whose probe is not sent yet
-        self._probes_answered = 0
-        self._plans: dict[int, _Plan] = {}
-        self._open: dict[tuple[int, ...], _Check[Read]] = {}
-        self._unsent: list[_Check[Read]] = []
-        self._sent: dict[int, _Check[Read]] = {}
+    cdef readonly bint has_questions
+    cdef object _process_of
+    cdef uint64_t _now, _number
+    cdef list _ranked                   # the processes that answer, the fastest first
+    cdef set _probed
+    cdef list _probes                   # the processes whose probe is not sent yet
+    cdef Py_ssize_t _probes_answered
+    cdef dict _plans                    # by group
+    cdef dict _open                     # the check that takes the next read, by its processes
+    cdef list _unsent
+    cdef dict _sent                     # by number
 
-    def add(self, group_id: int, leader: MemberState, read: Read) -> bool:
-        """Add a read to the next check. Return False if it needs Raft's own round."""
-        plan = self._plans.get(group_id)
+    def __cinit__(self, process_of):
+        self._process_of = process_of
+        self._ranked, self._probed, self._probes, self._plans = [], set(), [], {}
+        self._open, self._unsent, self._sent = {}, [], {}
+
+    def add(self, group_id, leader, read):
+        """Add a read to the next check. `leader` is a MemberState. Return False if the read needs Raft's own round."""
+        cdef _Plan plan = self._plans.get(group_id)
         if plan is None or plan.term != leader.term or plan.membership is not leader.membership:
             plan = self._plans[group_id] = self._plan(group_id, leader)
         if not plan.processes:
             return False
-        check = self._open.get(plan.processes)
+        cdef _Check check = self._open.get(plan.processes)
         if check is None or len(check.reads) == ITEMS_MAX:
-            check = self._open[plan.processes] = _Check(plan.processes, self._now)
+            check = self._open[plan.processes] = _Check.__new__(_Check, plan.processes, self._now)
             self._unsent.append(check)
             self.has_questions = True
         check.reads.append(read)
         check.items.append(plan.items)
         return True
 
-    def _plan(self, group_id: int, leader: MemberState) -> _Plan:
+    cdef _Plan _plan(self, group_id, leader):
         membership, term = leader.membership, leader.term
         if membership.is_joint or leader.id not in membership.incoming:
             return _Plan(membership, term)
@@ -128,21 +146,23 @@ class LeaderChecks(Generic[Read]):
         asked = sorted([process for process in self._ranked if process in members][:needed])
         if len(asked) < needed:
             return _Plan(membership, term)
-        return _Plan(membership, term, tuple(asked), tuple(_ITEM.pack(group_id, members[one], term) for one in asked))
+        return _Plan(membership, term, tuple(asked), tuple([pack_item(group_id, members[one], term) for one in asked]))
 
-    def take_questions(self) -> list[tuple[int, bytes]]:
+    def take_questions(self):
         """Return (process, question) for everything that must be sent now. Later reads go into new checks."""
-        questions = [(process, _PROBE) for process in self._probes]
+        cdef _Check check
+        cdef Py_ssize_t column
+        cdef list questions = [(process, pack_check(QUESTION, 0, b"")) for process in self._probes]
         for check in self._unsent:
             self._number += 1
             self._sent[self._number] = check
-            for process, column in zip(check.processes, zip(*check.items, strict=True), strict=True):
-                items = check.unanswered[process] = b"".join(column)
-                questions.append((process, _HEAD.pack(QUESTION, self._number) + items))
+            for column, process in enumerate(check.processes):
+                items = check.unanswered[process] = b"".join([asked[column] for asked in check.items])
+                questions.append((process, pack_check(QUESTION, self._number, items)))
         self.has_questions, self._probes, self._unsent, self._open = False, [], [], {}
         return questions
 
-    def answered(self, process: int, answer: bytes) -> tuple[list[Read], list[Read]]:
+    def answered(self, process, bytes answer not None):
         """Handle an answer, and return the reads that are now confirmed and those that are refused.
 
         Numbers begin again after a restart. An answer from before confirms nothing, because its terms are older.
@@ -150,7 +170,7 @@ class LeaderChecks(Generic[Read]):
         number, items = decode_check(answer)
         if not number:
             self._rank(process)
-        check = self._sent.get(number)
+        cdef _Check check = self._sent.get(number)
         if check is None or process not in check.unanswered:
             return [], []
         refused = [] if check.unanswered.pop(process) == items else self._take_refused(check, process, items)
@@ -159,14 +179,14 @@ class LeaderChecks(Generic[Read]):
         del self._sent[number]
         return check.reads, refused
 
-    def _take_refused(self, check: _Check[Read], process: int, items: bytes) -> list[Read]:
-        agreed = {items[at : at + _ITEM.size] for at in range(0, len(items), _ITEM.size)}
+    cdef list _take_refused(self, _Check check, process, items):
+        agreed = {items[at:at + ITEM_BYTES] for at in range(0, len(items), ITEM_BYTES)}
         column, pairs = check.processes.index(process), list(zip(check.reads, check.items, strict=True))
         check.reads = [read for read, asked in pairs if asked[column] in agreed]
         check.items = [asked for _, asked in pairs if asked[column] in agreed]
         return [read for read, asked in pairs if asked[column] not in agreed]
 
-    def _rank(self, process: int) -> None:
+    cdef _rank(self, process):
         ranked = [other for other in self._ranked if other != process]
         ranked.insert(self._probes_answered, process)
         self._probes_answered += 1
@@ -174,22 +194,25 @@ class LeaderChecks(Generic[Read]):
             self._ranked = ranked
             self._plans.clear()
 
-    def give_up(self, process: int) -> list[Read]:
+    def give_up(self, process):
         """Stop asking a process until it answers a probe, and return the reads that were waiting for it."""
+        cdef _Check check
         if process in self._ranked:
             self._ranked.remove(process)
             self._plans.clear()
         numbers = [number for number, check in self._sent.items() if process in check.unanswered]
-        return [read for number in numbers for read in self._sent.pop(number).reads]
+        return [read for number in numbers for read in (<_Check>self._sent.pop(number)).reads]
 
-    def give_up_all(self) -> list[Read]:
+    def give_up_all(self):
         """Return the reads of all checks, whether or not these were sent."""
+        cdef _Check check
         checks = [*self._sent.values(), *self._unsent]
         self._sent, self._unsent, self._open = {}, [], {}
         return [read for check in checks for read in check.reads]
 
-    def tick(self) -> list[Read]:
+    def tick(self):
         """Advance the time, and return the reads whose check is overdue."""
+        cdef _Check check
         self._now += 1
         if self._now % PROBE_TICKS == 0:
             self._plans.clear()

@@ -1,0 +1,32 @@
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any, final
+
+BOUNDS_S: tuple[float, ...]
+SLOW_S: float
+
+@final
+class Histogram:
+    @property
+    def counts(self) -> list[int]: ...
+    @property
+    def sum_s(self) -> float: ...
+    def observe(self, seconds: float, what: str = "") -> None: ...
+
+def bucket_of(microseconds: int) -> int: ...
+
+@final
+class Meter:
+    @property
+    def reads(self) -> int: ...
+    @property
+    def writes(self) -> int: ...
+    @property
+    def latencies_us(self) -> Counter[int]: ...
+
+@final
+class TimedReply:
+    def __new__(
+        cls, reply: Callable[[Any, Any, bytes, int], None], meter: Meter, histograms: Mapping[str, Histogram]
+    ) -> TimedReply: ...
+    def __call__(self, request: Any, error: Exception | None, results: bytes, commit_ts: int) -> None: ...
