@@ -54,11 +54,14 @@ class Wrapper:
         self._live = live
         self._inner = inner
 
-    def _here(self, start: Callable[..., Coroutine[Any, Any, _T]], /, *args: Any, **options: Any) -> _T:
-        """Wait for `start(...)`, one of the calls that begin on the caller's thread if the server is a NoKV cluster."""
-        thread = self._live()
-        run = thread.start_here if self._inner.backend.deadlines.loop_thread else thread.run
-        return run(start(*args, **options))
+    def _here(self, call: Coroutine[Any, Any, _T]) -> _T:
+        """Wait for one of the calls that begin on the caller's thread if the server is a NoKV cluster."""
+        try:
+            thread = self._live()
+        except BaseException:
+            call.close()
+            raise
+        return thread.start_here(call) if self._inner.backend.deadlines.loop_thread else thread.run(call)
 
 
 def blocking(
@@ -69,7 +72,7 @@ def blocking(
     @functools.wraps(method)
     def call(self: Wrapper, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         if here:
-            return self._here(method, self._inner, *args, **kwargs)
+            return self._here(method(self._inner, *args, **kwargs))
         return self._live().run(method(self._inner, *args, **kwargs))
 
     return call
@@ -132,7 +135,7 @@ class BlockingReads(Wrapper, ReadMapping):
             await scan.pages.load()
             return scan
 
-        return _rows(self._live, self._here(self._inner._unambiguous, begin, options.get("timeout_s")))
+        return _rows(self._live, self._here(self._inner._unambiguous(begin, options.get("timeout_s"))))
 
     def iterator(
         self,
@@ -161,13 +164,13 @@ class BlockingReads(Wrapper, ReadMapping):
         self, key: Buffer, default: Any = None, *, timeout_s: float | None = None, read: ReadFrom | None = None
     ) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
-        return self._here(self._inner.get, key, default, timeout_s=timeout_s, read=read)
+        return self._here(self._inner.get(key, default, timeout_s=timeout_s, read=read))
 
     def get_many(
         self, keys: Iterable[Buffer], *, timeout_s: float | None = None, read: ReadFrom | None = None
     ) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
-        return self._here(self._inner.get_many, list(keys), timeout_s=timeout_s, read=read)
+        return self._here(self._inner.get_many(list(keys), timeout_s=timeout_s, read=read))
 
     scan = _scanning(AsyncReads.scan)
     count = blocking(AsyncReads.count)
@@ -189,7 +192,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
         return self._run(lambda txn: step(txn, self._inner), ATTEMPTS_MAX, None, None)
 
     def _begun(self, inner: AsyncClusterTransaction) -> ClusterTransaction:
-        self._here(inner.begin)
+        self._here(inner.begin())
         return ClusterTransaction(self._live, inner)
 
     def _run(
@@ -229,7 +232,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
         `ttl`, in milliseconds or as a `timedelta`, makes the key expire. With `expect`, raise Conflict unless the key
         has that version (0 for a missing key), and return the new version."""
-        return self._here(self._inner.put, key, value, ttl=ttl, expect=expect, sync=sync, timeout_s=timeout_s)
+        return self._here(self._inner.put(key, value, ttl=ttl, expect=expect, sync=sync, timeout_s=timeout_s))
 
     def put_many(
         self, pairs: Pairs, *, ttl: Ttl = None, atomic: bool = True, sync: object = None, timeout_s: float | None = None
@@ -362,11 +365,11 @@ class ClusterTransaction(Wrapper, TransactionMethods):
     def get(self, key: Buffer, default: _D, *, family: FamilyLike = None) -> bytes | _D: ...
     def get(self, key: Buffer, default: Any = None, *, family: FamilyLike = None) -> Any:
         """Return the value of `key` as this transaction sees it, or `default`."""
-        return self._here(self._inner.get, key, default, family=family)
+        return self._here(self._inner.get(key, default, family=family))
 
     def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key."""
-        return self._here(self._inner.get_many, list(keys), family=family)
+        return self._here(self._inner.get_many(list(keys), family=family))
 
     scan = _scanning(AsyncClusterTransaction.scan)
     ttl = blocking(AsyncClusterTransaction.ttl)

@@ -302,7 +302,7 @@ def blocking(path: str, declared: Method) -> list[str]:
         wrapper = "_scanning" if declared.is_scan else "_collecting"
     elif method.overloads or method.takes_iterable:  # `blocking` would lose overloads, and pass an iterable on
         function, passed = f"self._inner.{method.name}", _arguments(method.whole, _consumed)
-        call = _call("self._here", function, passed) if here else f"self._live().run({function}({passed}))"
+        call = _call("self._here" if here else "self._live().run", _call(function, passed))
         return ["", *_define(method, ["return " * (method.returns != "None") + call], awaited=False)]
     else:
         wrapper = "blocking"

@@ -25,6 +25,7 @@ RIDE_S = 0.1
 """A call that is in no hurry waits this long for another call to its region."""
 NOT_SENT: Any = object()
 """The result of a call that a blocking caller leaves to the event loop."""
+_FOLLOWER_READ = CallKind.FOLLOWER_READ  # faster to look up
 
 
 class _Lane:
@@ -58,7 +59,7 @@ class Waves:
     async def send(self, call: Call) -> Any:
         """Make one attempt, and return the result of the call, ALONE or UNSURE."""
         if self._deadlines.loop_thread and self._deadlines.off_loop():
-            result = NOT_SENT if call.kind is CallKind.FOLLOWER_READ else self.direct(call)
+            result = NOT_SENT if call.kind is _FOLLOWER_READ else self.direct(call)
             if isinstance(result, Exception):
                 raise result
             if result is not NOT_SENT:
@@ -75,9 +76,8 @@ class Waves:
 
     def submit(self, call: Call, *, unlocks: bool = False) -> asyncio.Future[Any]:
         """Add a call to the next wave, and return the future of its result. `unlocks` says that it releases locks."""
-        loop = asyncio.get_running_loop()
-        waiter = call.waiter = loop.create_future()
-        lane = self._lanes.get(call.lane)
+        waiter: asyncio.Future[Any] = asyncio.Future()
+        call.waiter, lane = waiter, self._lanes.get(call.lane)
         if lane is None:
             lane = self._lanes[call.lane] = _Lane()
         lane.queue.append(call)
@@ -86,15 +86,16 @@ class Waves:
                 rider.deadline = call.deadline
                 lane.queue.append(rider)
         if not lane.due:
+            now = self._deadlines.now()
             if unlocks:  # a request that is under way may be waiting for these locks
-                waits, until_s = lane.busy and not lane.running, loop.time() + LINGER_S
+                waits, until_s = lane.busy and not lane.running, now + LINGER_S
             else:
-                lane.busy = loop.time() - lane.answered_s < LINGER_S
+                lane.busy = now - lane.answered_s < LINGER_S
                 waits, until_s = bool(lane.under_way), lane.sent_s + WAIT_S
             if not waits or len(lane.queue) >= CALLS_MAX:
                 self._flush_soon(lane)
             elif lane.timer is None:
-                lane.timer = loop.call_at(until_s, self._flush, lane)
+                lane.timer = waiter.get_loop().call_at(until_s, self._flush, lane)
         return waiter
 
     def unlock_now(self) -> None:
@@ -182,7 +183,7 @@ class Waves:
 
     async def _attempt(self, request: Request, more: bool) -> list[Any]:
         sender, route, deadline = self._sender, request.route, request.deadline
-        if request.kind is CallKind.FOLLOWER_READ:
+        if request.kind is _FOLLOWER_READ:
             replica = sender.followers.choose(route, 0)
             reply, packed = await sender.read(replica, route, request.commands(), read_ts=0, deadline=deadline)
         else:

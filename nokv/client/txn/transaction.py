@@ -368,11 +368,13 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         point, deadline = self._check(), self._deadline()
         pending, reads = self._writes, self._reads
         self.forget()
-        spaces = {}
-        for name in pending:
+        spaces, has_writes = {}, False
+        for name, own in pending.items():
             space = self._spaces[name]
             spaces[name] = space if isinstance(space, Keyspace) else await resolve(self.backend, space, deadline)
-        if not any(own.values or own.erased for own in pending.values()):
+            if own.values or own.erased:
+                has_writes = True
+        if not has_writes:
             return
         if self.backend.unfixed:
             await fix_read_points(self.backend)
@@ -510,14 +512,17 @@ def _raw(
     writes: dict[bytes, bytes | None] = {}
     expiries: dict[bytes, int] = {}
     cleared: list[KeyRange] = []
+    has_prefixes = False
     for name, own in pending.items():
         space = spaces[name]
+        if space.id:
+            has_prefixes = True
         for key, value in own.values.items():
             writes[space.wrap(key)] = value
         for key, expiry in own.expiries.items():
             expiries[space.wrap(key)] = expiry if expiry > 0 else min(created_ms - expiry, EXPIRY_MS_LIMIT)
         if own.erased:
             cleared += filter(None, (raw_range(space, keys) for keys in own.erased))
-    if any(space.id for space in spaces.values()):
+    if has_prefixes:
         check_step_sizes(list(writes.items()))  # a family's prefix makes its keys longer
     return writes, expiries, cleared

@@ -126,8 +126,7 @@ class Replies:
 
     def expire(self, waiting: list[KvRequest], now_ns: int, before: str) -> list[KvRequest]:
         """Refuse the requests whose deadline has passed, and return the others."""
-        late = [request for request in waiting if request.deadline_ns <= now_ns]
-        if not late:
+        if not waiting or not (late := [request for request in waiting if request.deadline_ns <= now_ns]):
             return waiting
         self.refuse(late, DeadlineExceeded(f"the deadline passed before {before}"))
         return [request for request in waiting if request.deadline_ns > now_ns]
