@@ -9,7 +9,6 @@ import dataclasses
 
 from nokv._ext.cluster import raftcodec
 from nokv._ext.cluster.raftcodec import BATCH_BYTES_MAX, RaftCodec
-from nokv.env.ports import Buffer
 from nokv.raft.types import (
     ConfState,
     Entry,
@@ -96,9 +95,8 @@ def encode_messages(messages: list[GroupMessage]) -> bytes:
     return CODEC.encode_messages(messages)
 
 
-def decode_messages(payload: Buffer) -> list[GroupMessage]:
-    """Decode the output of `encode_messages`. Anything else raises Corruption, which names the offset and the field."""
-    return CODEC.decode_messages(payload)
+decode_messages = CODEC.decode_messages
+"""Decodes the output of `encode_messages`. Anything else raises Corruption, which names the offset and the field."""
 
 
 def message_bytes(message: Message) -> int:

@@ -32,9 +32,8 @@ __all__ = ["BlockingStream", "StreamBroken"]
 READ_BYTES = 96 << 10
 """The buffer size of one read. From 128 KiB on, malloc would map and unmap memory for each read."""
 SLICE_S = CHECK_S / 2
-"""The usual timeout of the socket. Changing it costs a system call, so a longer wait consists of several."""
-SMALL_BYTES = 4096
-"""A message of this size fits into the socket's buffer."""
+"""A longer wait for an answer is interrupted this often, to check that the other machine is still there."""
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class StreamBroken(Exception):
@@ -94,10 +93,11 @@ class BlockingStream:
             watch(self._socket)
             if context is not None:
                 self._socket = context().wrap_socket(self._socket, server_hostname=name)
+            self._socket.setblocking(False)  # With a timeout, Python would poll before each read and write.
             self._readable = select.poll()
             self._readable.register(self._socket, select.POLLIN)
             self._stream = self._core.begin(self, headers)
-            self._flush()
+            self._write(self._core.take(), deadline)
             while not self._core.settings_received:
                 self._read(deadline)
         except BaseException:
@@ -106,11 +106,8 @@ class BlockingStream:
 
     def send(self, message: bytes, deadline: float, *, last: bool = False) -> None:
         """Send a message. `deadline` is a value of `time.monotonic`."""
-        left = deadline - time.monotonic()
-        if left < SLICE_S or len(message) > SMALL_BYTES or self._socket.timeout != SLICE_S:
-            self._socket.settimeout(max(left, 0.001))
         sent = self._core.send_message(self._stream, message, last=last)
-        self._flush()
+        self._write(self._core.take(), deadline)
         while not sent:
             self._read(deadline)
             sent = not self._stream.pending
@@ -127,11 +124,10 @@ class BlockingStream:
         """Return True if the stream is still usable, after processing any pending input such as a GOAWAY."""
         if not self._readable.poll(0):  # TLS buffers nothing either, because a read takes a whole record.
             return self._broken is None and not self._core.closing
-        self._socket.settimeout(0)
         try:
             while True:
-                self._take(self._socket.recv(READ_BYTES))
-        except (BlockingIOError, ssl.SSLWantReadError):
+                self._take(self._socket.recv(READ_BYTES), time.monotonic())
+        except _WOULD_BLOCK:
             return self._broken is None and not self._core.closing
         except (OSError, StreamBroken):
             return False
@@ -152,30 +148,40 @@ class BlockingStream:
         left = deadline - time.monotonic()
         if left <= 0:
             raise TimeoutError("no answer")
-        if left < SLICE_S or self._socket.timeout != SLICE_S:
-            self._socket.settimeout(min(left, SLICE_S))
+        if not self._readable.poll(1000 * (left if left < SLICE_S else SLICE_S)):
+            if is_unreachable(self._socket):
+                raise StreamBroken("the other machine acknowledges nothing")
+            return  # The caller retries until the deadline.
         try:
             data = self._socket.recv(READ_BYTES)
-        except TimeoutError:  # The caller retries until the deadline.
-            if is_unreachable(self._socket):
-                raise StreamBroken("the other machine acknowledges nothing") from None
+        except _WOULD_BLOCK:  # Only a part of a TLS record has arrived, or a record without data.
             return
-        self._take(data)
+        self._take(data, deadline)
 
-    def _take(self, data: bytes) -> None:
+    def _take(self, data: bytes, deadline: float) -> None:
         if not data:
             self._core.lost("the other side closed the connection")
             raise self._broken or StreamBroken("the connection was closed")
         self._core.receive(data)
-        self._flush()
+        if out := self._core.take():
+            self._write(out, deadline)
 
-    def _flush(self) -> None:
-        out = self._core.take()
-        if out and not self._reset:
+    def _write(self, out: bytes, deadline: float) -> None:
+        if not out or self._reset:
+            return
+        try:
             try:
-                self._socket.sendall(out)
-            except (ConnectionError, ssl.SSLEOFError):
-                self._reset = True  # The server may have answered before it closed. Reads return that, and then fail.
+                sent = self._socket.send(out)
+            except _WOULD_BLOCK:
+                sent = 0
+            if sent < len(out):
+                self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
+                try:
+                    self._socket.sendall(memoryview(out)[sent:])
+                finally:
+                    self._socket.setblocking(False)
+        except (ConnectionError, ssl.SSLEOFError):
+            self._reset = True  # The server may have answered before it closed. Reads return that, and then fail.
 
     # -- stream callbacks ----------------------------------------------------------------------------------------------
     def on_headers(self, headers: Headers) -> None:
