@@ -9,7 +9,7 @@ the queue of its region (kv/reads.py). One thread.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol, cast
+from typing import Protocol
 
 from nokv._ext.cluster.command import pack_results
 from nokv._ext.cluster.mvcc import Lifetimes
@@ -104,19 +104,20 @@ class CheckedReads:
 class RegionRead:
     """An admitted request for keys of one region. `otherwise()` admits it again, into the region's queue."""
 
-    __slots__ = ("_otherwise", "_peer", "_request", "_results", "_store")
+    __slots__ = ("_keys", "_otherwise", "_peer", "_request", "_results", "_store")
 
     def __init__(self, store: StoreContext, peer: StorePeer, request: KvRequest, otherwise: Callable[[], None]) -> None:
         self._store = store
         self._peer = peer
         self._request = request
+        self._keys: Sequence[bytes] = request.reads  # type: ignore[assignment]  # They are all gets.
         self._otherwise: Callable[[], None] | None = otherwise  # None once the request has left
         self._results = b""
 
     def ask(self, reads: CheckedReads) -> None:
         peer, request = self._peer, self._request
         if not (
-            reads.may_read(peer, cast("Sequence[bytes]", request.reads))
+            reads.may_read(peer, self._keys)
             and peer.region.epoch.version == request.range_version
             and self._store.host.check_leader(peer.region_id, self._checked)
         ):
@@ -127,7 +128,7 @@ class RegionRead:
         if self._otherwise is None or (outlet is not None and outlet.full):
             self._give_up()
             return
-        keys = cast("Sequence[bytes]", request.reads)
+        keys = self._keys
         values = reads.values((self._peer,), keys, min(request.answer_bytes_max, ANSWER_BYTES_MAX) or ANSWER_BYTES_MAX)
         if len(values) < len(keys):
             self._give_up()

@@ -63,6 +63,7 @@ class StoreContext:
 
     def __post_init__(self) -> None:
         db, clock, store_id = self.db, self.clock, self.store_id
+        self.now_ns = clock.monotonic_ns
         self.tracers: list[Tracer] = []
         self.gate: TimestampGate | None = None
         """The gate that gets timestamps for writes, or None if there is no control plane."""
@@ -145,9 +146,6 @@ class StoreContext:
     def new_id(self) -> int:
         self._id += 1
         return self._id & ((1 << 64) - 1)
-
-    def now_ns(self) -> int:
-        return self.clock.monotonic_ns()
 
     @property
     def newest_timestamp(self) -> int:

@@ -156,7 +156,7 @@ class StorePeer(GroupCallbacks):
         self.peer_id = peer_id
         self.raw = raw
         self.log = log
-        self.removed = False
+        self.removed = self.is_leader = False
         self.leader_commit = 0
         """The answer to the first ReadIndex request of this replica, or 0."""
         self.applier = Applier(
@@ -198,10 +198,6 @@ class StorePeer(GroupCallbacks):
         return self.applier.state.index
 
     @property
-    def is_leader(self) -> bool:
-        return self._soft.role is _LEADER and not self.removed
-
-    @property
     def leader(self) -> Peer | None:
         region = self.applier.region
         return region.peer(self._soft.leader) if region is not None and self._soft.leader else None
@@ -229,7 +225,7 @@ class StorePeer(GroupCallbacks):
     @property
     def serves_own_term(self) -> bool:
         """True if this is a leader that has applied an entry of its own term, and so knows all committed entries."""
-        return self._soft.role is _LEADER and not self.removed and self.applier.state.term == self.raw.state.term
+        return self.is_leader and self.applier.state.term == self.raw.state.term
 
     @property
     def waited_for(self) -> bool:
@@ -271,6 +267,9 @@ class StorePeer(GroupCallbacks):
             self._store.flush_soon(self)
         if self._change is not None and self._change.deadline_ns <= now_ns:
             self._finish_change(Indeterminate("the deadline passed after the change was proposed"), None)
+
+    def mark_removed(self) -> None:
+        self.removed, self.is_leader = True, False
 
     def close(self, why: str) -> None:
         """Answer every pending request and change, because the replica is removed or the store stops."""
@@ -316,7 +315,7 @@ class StorePeer(GroupCallbacks):
             entries = [*done.rest, *later]
         if not self.removed:
             requests.reads.run_confirmed()
-            if self._soft.role is _LEADER and requests.wants_flush:
+            if self.is_leader and requests.wants_flush:
                 store.flush_soon(self)
 
     def apply_early(self, entries: list[Entry]) -> bool:
@@ -356,7 +355,7 @@ class StorePeer(GroupCallbacks):
 
     def on_soft_state(self, state: SoftState) -> None:
         was_leader, leader = self.is_leader, self._soft.leader
-        self._soft = state
+        self._soft, self.is_leader = state, state.role is _LEADER and not self.removed
         if was_leader and not self.is_leader:
             self.requests.fail("leadership moved", stays=not self.removed)
             self._lose_change("leadership moved")

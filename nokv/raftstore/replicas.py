@@ -130,7 +130,7 @@ class Replicas:
 
     def stop_peer(self, peer: StorePeer, why: str) -> None:
         """Stop a replica and answer its pending requests. Its data is kept, but no longer served."""
-        peer.removed = True
+        peer.mark_removed()
         peer.close(why)
         self._store.router.remove(peer.region_id)
         self._owner.peer_stopped(peer)
@@ -142,7 +142,7 @@ class Replicas:
         The tombstone is made durable first, and then the log is removed. The data is deleted later, in small batches.
         """
         self._owner.keep_changes(peer.region_id)
-        peer.removed = True
+        peer.mark_removed()
         self._store.removed.add(region, peer.peer_id)
         peer.close("the peer was removed")
         self._store.host.remove_group(peer.region_id)
@@ -154,7 +154,7 @@ class Replicas:
         """Drop a replica that has received no snapshot. Its hard state is kept, in case the leader tries again."""
         peer = self._store.router.find(region_id)
         if peer is not None and not peer.hosted:
-            peer.removed = True
+            peer.mark_removed()
             self._store.host.remove_group(region_id)
             self._store.router.remove(region_id)
 

@@ -1,5 +1,6 @@
+import asyncio
 from collections.abc import Callable, Sized
-from typing import final
+from typing import Any, final
 
 from nokv.rpc.http2.core import Handler, Headers
 
@@ -49,3 +50,25 @@ class Core:
     def go_away(self, code: int = 0, why: str = "") -> None: ...
     def lost(self, why: str) -> None: ...
     def receive(self, data: bytes) -> None: ...
+
+class Pump:
+    full: bool
+    _transport: asyncio.Transport | None
+    _otherwise: Callable[[Any], asyncio.Protocol] | None
+    _checking: asyncio.TimerHandle | None
+    _receiving: bool
+    _silent_checks: int
+    _pinged_at_s: float
+    @property
+    def core(self) -> Core: ...
+    def __init__(self, core: Core) -> None: ...
+    def data_received(self, data: bytes) -> None: ...
+    def flush(self) -> None: ...
+
+class RequestTaker:
+    _core: Core
+    _stream: Stream
+    _take: Callable[[Any], bool] | None
+    _deserialize: Callable[[bytes], Any]
+    _waiter: asyncio.Future[None] | None
+    def on_message(self, message: bytes) -> None: ...

@@ -223,10 +223,14 @@ cdef class Core:
 
     def consumed(self, Stream stream not None, int64_t size):
         """Report that the application has read a message of `size` bytes, which may reopen the windows."""
+        self._consumed(stream, size)
+
+    cdef int _consumed(self, Stream stream, int64_t size) except -1:
         if stream.open:
             stream.unread -= size
             self._unread -= size
             self._update_windows(stream)
+        return 0
 
     def resume_burst(self):
         """Frame the next burst of the messages that were throttled."""
@@ -451,8 +455,10 @@ cdef class Core:
         return 0
 
     # -- input ---------------------------------------------------------------------------------------------------------
-    def receive(self, bytes data not None):
+    cpdef receive(self, bytes data):
         """Process incoming bytes. Afterwards, `broken` is set if the connection must be closed."""
+        if data is None:
+            raise TypeError("receive takes bytes, not None")
         if self.broken:
             return
         self._last_before = self._last
@@ -743,3 +749,73 @@ cdef class Core:
                 if stream.open and stream.number > _get32(payload.pos) & INT31_MAX:
                     self._forget(stream).on_failure(REFUSED_STREAM, "the server is going away")
         return 0
+
+
+# -- the steps of every message in the core's owners ---------------------------------------------------------------------
+cdef class Pump:
+    """Moves bytes between `core` and an asyncio transport. It is the base class of `Connection`, which handles all that is rare."""
+
+    cdef readonly Core core
+    cdef public object _transport, _otherwise, _checking
+    cdef public bint full, _receiving
+    cdef public int64_t _silent_checks
+    cdef public double _pinged_at_s
+
+    def __init__(self, Core core not None):
+        self.core = core
+
+    def data_received(self, data):
+        cdef Core core = <Core?>self.core
+        if self._otherwise is not None:
+            self._detect_protocol(data, self._otherwise)
+            return
+        if core.near_flood_limit:
+            self._forget_old_flood()
+        self._receiving, self._silent_checks = True, 0
+        try:
+            core.receive(data)
+        finally:
+            self._receiving = False
+        self._flush()
+        if core.changed or (self._pinged_at_s and not core.pinging):
+            self._report_control_frames()
+
+    def flush(self):
+        """Write the pending output. Output that is produced while input is processed is written together afterwards."""
+        self._flush()
+
+    cdef int _flush(self) except -1:
+        cdef Core core = <Core?>self.core
+        transport = self._transport
+        if self._receiving or transport is None or self._otherwise is not None:
+            return 0
+        if core._out.size:
+            out = _drain(&core._out)
+            if self.full and self._overflows(len(out)):
+                return 0
+            transport.write(out)
+            if self._checking is None or core.throttled:
+                self._follow_write()
+        if core.broken:
+            transport.close()
+        return 0
+
+
+cdef class RequestTaker:
+    """The base class of `TaskCall`. While the service waits for a request, it passes a message straight to `_take`."""
+
+    cdef public Core _core
+    cdef public Stream _stream
+    cdef public object _take, _deserialize, _waiter
+
+    def on_message(self, message):
+        if self._take is not None and self._waiter is not None and not self._waiter.done():
+            try:
+                taken = self._take(self._deserialize(message))
+            except Exception as error:
+                self._take_failed(error)
+                return
+            if taken:
+                (<Core?>self._core)._consumed(<Stream?>self._stream, len(message))
+                return
+        self._queue_request(message)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from time import perf_counter
 from typing import Any, NoReturn, Protocol
 
+from nokv._ext.rpc.http2 import RequestTaker
 from nokv.rpc.http2.connection import Connection
 from nokv.rpc.http2.core import Headers, Stream, encode_headers
 from nokv.rpc.http2.metadata import Metadata, list_bytes, status_headers, to_headers
@@ -231,7 +232,7 @@ class _Requests:
             raise _Abort(StatusCode.INTERNAL, f"the request cannot be read: {error}", ()) from None
 
 
-class TaskCall(Call):
+class TaskCall(RequestTaker, Call):
     """A call that is served by its own task. It is also the context object that the service receives."""
 
     def __init__(self, server: CallOwner, conn: Connection, stream: Stream, metadata: Metadata) -> None:
@@ -239,13 +240,11 @@ class TaskCall(Call):
         self._core = conn.core
         self._requests: deque[bytes] = deque()
         self._complete = False  # True once the client has ended its side
-        self._waiter: asyncio.Future[None] | None = None
         self._drained: asyncio.Future[None] | None = None
         self._trailers: Metadata = ()
         self._deadline: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
-        self._take: Callable[[Any], bool] | None = None
 
     def begin(self, method: Method, path: str, timeout_s: float | None) -> None:
         loop = asyncio.get_running_loop()
@@ -332,17 +331,11 @@ class TaskCall(Call):
             self._task.cancel()
 
     # -- stream callbacks ----------------------------------------------------------------------------------------------
-    def on_message(self, message: bytes) -> None:
-        if self._take is not None and self._waiter is not None and not self._waiter.done():
-            try:
-                taken = self._take(self._deserialize(message))
-            except Exception as error:
-                logger.exception("a request failed")
-                self.abandon(StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")
-                return
-            if taken:
-                self._core.consumed(self._stream, len(message))
-                return
+    def _take_failed(self, error: Exception) -> None:
+        logger.error("a request failed", exc_info=error)
+        self.abandon(StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")
+
+    def _queue_request(self, message: bytes) -> None:
         self._requests.append(message)
         self._wake()
 

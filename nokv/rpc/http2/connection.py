@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, cast
 
+from nokv._ext.rpc.http2 import Pump
 from nokv.rpc.http2.core import PREFACE, Core
 from nokv.rpc.http2.keepalive import CHECK_S, has_unacknowledged_data, is_unreachable, watch
 
@@ -28,7 +29,7 @@ OVERFLOW_BYTES_MAX = 32 << 20
 """Maximum bytes of headers and control frames that a server queues on a full socket before it disconnects."""
 
 
-class Connection(asyncio.Protocol):
+class Connection(Pump, asyncio.Protocol):
     """An HTTP/2 connection. `on_lost(conn)` is called once, when it has closed.
 
     If the peer does not start with the HTTP/2 preface, `otherwise(conn)` returns the protocol to use instead of `core`.
@@ -40,26 +41,21 @@ class Connection(asyncio.Protocol):
         on_lost: Callable[[Connection], None],
         otherwise: Callable[[Connection], asyncio.Protocol] | None = None,
     ) -> None:
-        self.core = core
+        super().__init__(core)
         self.other: asyncio.Protocol | None = None
         self.peer_certificate: dict[str, Any] = {}
         self.peer = ""
-        self.full = False  # not a property, because it is read for each event of each watcher
         self.on_change: Callable[[Connection], None] | None = None
         """Called when the peer has sent SETTINGS or GOAWAY, and when this side retires the connection."""
         self.ping_s: float | None = None
         """A client's ping interval. A server sends no pings, so that a paused client keeps its connection."""
         self.on_round_trip: Callable[[float], None] | None = None
         """If set, a client with open calls pings every `ping_s` and passes the round-trip time in seconds to this."""
-        self._pinged_at_s = 0.0
         self._checks = 0
         self._on_lost = on_lost
         self._socket: Any = None
-        self._checking: asyncio.TimerHandle | None = None
-        self._silent_checks = 0
         self._overflow = 0
-        self._transport: asyncio.Transport | None = None
-        self._receiving = self._lent = False
+        self._lent = False
         self._room: asyncio.Future[None] | None = None
         self._otherwise = otherwise  # None once the connection is known to be HTTP/2
         self._first = b""
@@ -80,20 +76,12 @@ class Connection(asyncio.Protocol):
             watch(self._socket)
         self.flush()
 
-    def data_received(self, data: bytes) -> None:
-        if self._otherwise is not None:
-            self._detect_protocol(data, self._otherwise)
-            return
-        if self.core.near_flood_limit and self._loop.time() > self._flood_reset_at + FLOOD_WINDOW_S:
+    def _forget_old_flood(self) -> None:
+        if self._loop.time() > self._flood_reset_at + FLOOD_WINDOW_S:
             self._flood_reset_at = self._loop.time()
             self.core.reset_flood_counters()
-        self._receiving = True
-        self._silent_checks = 0
-        try:
-            self.core.receive(data)
-        finally:
-            self._receiving = False
-        self.flush()
+
+    def _report_control_frames(self) -> None:
         if self._pinged_at_s and not self.core.pinging:
             if self.on_round_trip is not None:
                 self.on_round_trip(time.perf_counter() - self._pinged_at_s)
@@ -202,26 +190,21 @@ class Connection(asyncio.Protocol):
         while self._room is not None:
             await asyncio.shield(self._room)
 
-    def flush(self) -> None:
-        """Write the pending output. Output that is produced while input is processed is written together afterwards."""
-        transport = self._transport
-        if self._receiving or transport is None or self._otherwise is not None:
-            return
-        out = self.core.take()
-        if out:
-            if self.full and self.ping_s is None:
-                self._overflow += len(out)
-                if self._overflow > OVERFLOW_BYTES_MAX:
-                    self.abort()
-                    return
-            transport.write(out)
-            if self._checking is None:
-                self._checking = self._loop.call_later(CHECK_S, self._check)
-            if self.core.throttled and not self._burst_planned:
-                self._burst_planned = True
-                self._loop.call_soon(self._next_burst)
-        if self.core.broken:
-            transport.close()
+    def _overflows(self, size: int) -> bool:
+        """Count output for a full socket. A server that has queued too much disconnects, and returns True."""
+        if self.ping_s is None:
+            self._overflow += size
+            if self._overflow > OVERFLOW_BYTES_MAX:
+                self.abort()
+                return True
+        return False
+
+    def _follow_write(self) -> None:
+        if self._checking is None:
+            self._checking = self._loop.call_later(CHECK_S, self._check)
+        if self.core.throttled and not self._burst_planned:
+            self._burst_planned = True
+            self._loop.call_soon(self._next_burst)
 
     def _next_burst(self) -> None:
         self._burst_planned = False
