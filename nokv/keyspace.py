@@ -81,6 +81,8 @@ def intersection(low: bytes, high: bytes, start: bytes, end: bytes) -> KeyRange 
 
 def outside_area(low: bytes, high: bytes) -> list[KeyRange]:
     """Return the parts of the raw range [low, high) that hold plain keys, in order. There are at most two."""
+    if low < high <= AREA_START:
+        return [(low, high)]
     parts = intersection(low, high, b"", AREA_START), intersection(low, high, AREA_END, b"")
     return [part for part in parts if part is not None]
 
@@ -117,6 +119,10 @@ class Keyspace:
         if self.id:
             return self.prefix + key
         return _ESCAPED + key[len(RESERVED) :] if key.startswith(RESERVED) else key
+
+    def wrap_keys(self, keys: list[bytes]) -> list[bytes]:
+        """Return the raw keys. That may be the same list."""
+        return keys if not self.id and keys and max(keys) < RESERVED else list(map(self.wrap, keys))
 
     def wrap_pairs(self, pairs: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
         """Return the pairs with raw keys. That may be the same list."""

@@ -118,7 +118,9 @@ class AsyncWrites(AsyncReads):
 
         `ttl`, in milliseconds or as a `timedelta`, makes the key expire. With `expect`, raise Conflict unless the key
         has that version (0 for a missing key), and return the new version."""
-        backend, raw, value = self.backend, self._space.wrap(as_bytes(key)), as_bytes(value, "value")
+        if type(key) is not bytes or type(value) is not bytes:
+            key, value = as_bytes(key), as_bytes(value, "value")
+        backend, raw = self.backend, self._space.wrap(key)
         if backend.unfixed:
             await fix_read_points(backend)
         if expect is not None:

@@ -103,6 +103,7 @@ class RawNode:
     __slots__ = (
         "_applying",
         "_async",
+        "_committed_term",
         "_on_advance",
         "_own_appends",
         "_previous_hard_state",
@@ -129,6 +130,7 @@ class RawNode:
         self.state = state = self.core.state
         """The member's state. Callers may read it but must not modify it."""
         self._async = config.async_storage_writes
+        self._committed_term = 0  # the term of the newest committed entry when `read_point` last looked
         self._previous_leader = state.leader
         self._previous_role = state.role
         self._previous_hard_state = state.hard_state()
@@ -258,7 +260,9 @@ class RawNode:
         log = state.log
         if state.role is not _LEADER or state.pending_conf_index > log.applied or state.config.read_mode is _LEASE:
             return 0
-        return log.committed if log.term_or_zero(log.committed) == state.term else 0
+        if self._committed_term != state.term:
+            self._committed_term = log.term_or_zero(log.committed)
+        return log.committed if self._committed_term == state.term else 0
 
     def transfer_leader(self, target: int) -> None:
         """Ask the leader to transfer leadership to `target`. It rejects proposals for up to one election timeout."""

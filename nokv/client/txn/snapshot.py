@@ -58,11 +58,11 @@ class AsyncReads:
     ) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
         point, follower = self._fixed_point(), from_follower(read, self.reads_from_follower)
-        wanted = [as_bytes(key) for key in keys]
+        wanted = [key if type(key) is bytes else as_bytes(key) for key in keys]
         deadline = self.backend.deadlines.deadline(timeout_s)
         read_ts = 0 if point is None else (await point.hold()).timestamp
         space = self._space = await resolve(self.backend, self._space, deadline, read_ts)
-        return await self.backend.read_keys(list(map(space.wrap, wanted)), read_ts, deadline, follower)
+        return await self.backend.read_keys(space.wrap_keys(wanted), read_ts, deadline, follower)
 
     async def contains(self, key: Buffer, *, timeout_s: float | None = None, read: ReadFrom | None = None) -> bool:
         """Return True if `key` has a value."""

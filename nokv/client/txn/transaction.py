@@ -153,7 +153,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             missing = [key for key, value in found.items() if value is ABSENT]
         if missing:
             self._has_read = True
-            raw = list(map(space.wrap, missing))
+            raw = space.wrap_keys(missing)
             values = await self._read_lazily(raw) if self._lazy and self._reads is not None else None
             if values is None:
                 hold = await point.hold()

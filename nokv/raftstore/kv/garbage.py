@@ -380,8 +380,8 @@ def _has_old_tombstone(peer: StorePeer, safe: int) -> bool:
 
     It is the oldest, unless they were just loaded.
     """
-    first = next(iter(peer.applier.view.ranges.tombstones.values()), None)
-    return first is not None and first.commit_ts <= safe
+    tombstones = peer.applier.view.ranges.tombstones
+    return bool(tombstones) and next(iter(tombstones.values())).commit_ts <= safe
 
 
 def _time_of(peer: StorePeer) -> int:

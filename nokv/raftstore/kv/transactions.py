@@ -52,6 +52,7 @@ LOCK_WAIT_NS = 200_000_000
 PUSHES_MAX = 2
 """Maximum number of times that readers can push a commit. Later readers wait for it, so that it cannot starve."""
 PUSHED_MAX = 1024
+_ARRIVAL = attrgetter("arrival")
 
 
 @dataclass(slots=True)
@@ -129,7 +130,7 @@ class StepQueue:
     def release(self) -> list[KvRequest]:
         """Remove and return the held plain writes, so that they try again."""
         held, self.held = self.held, []
-        return sorted(held, key=attrgetter("arrival"))
+        return sorted(held, key=_ARRIVAL) if held else held
 
     def take_all(self) -> list[KvRequest]:
         requests = list(self.requests())
@@ -163,7 +164,7 @@ class StepQueue:
 
         `in_log` are the writes that are proposed and not applied, and `plain` the plain writes that are not proposed.
         """
-        waiting, self.waiting = sorted(self.waiting, key=attrgetter("arrival")), []
+        waiting, self.waiting = sorted(self.waiting, key=_ARRIVAL), []
         in_flight: set[bytes] = set().union(*self._taken.values())
         for each in in_log:
             if each.step is None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
+from operator import attrgetter
 
 from nokv._ext.cluster.command import batch_proposal_id, pack_batch, pack_done
 from nokv._ext.cluster.transaction import COUNTS_VERSIONS, pack_records
@@ -37,6 +38,7 @@ SUCCESSOR_NS = 1_000_000_000
 CLOSE_PAUSE_NS = 50_000_000
 """The pause after Raft has dropped the entry that closes a span. A later request causes the next attempt."""
 UNPROPOSED = "anything was proposed"
+_READ_TS = attrgetter("read_ts")
 
 
 @dataclass(slots=True)
@@ -192,8 +194,8 @@ class WriteQueue:
         """Propose the steps that may go, and keep back the plain writes that must not go beside them."""
         steps, now_ns = self.steps, self._store.now_ns()
         self._plain = steps.release() + self._plain
-        seen = max((request.read_ts for request in steps.waiting), default=0)
-        decided = Decisions(max(self.newest_ts, self._store.newest_timestamp, seen), self._store.time_ms())
+        newest_ts = max(self.newest_ts, self._store.newest_timestamp, *map(_READ_TS, steps.waiting))
+        decided = Decisions(newest_ts, self._store.time_ms())
         if steps.waiting:
             steps.run(self.in_log(), self._plain, decided, now_ns)
         for write in decided.writes:

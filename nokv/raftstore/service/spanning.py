@@ -8,6 +8,7 @@ docs/transactions.md has the argument. One thread.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, cast
@@ -83,16 +84,12 @@ class SpanningRead:
         store, all_keys = self._store, cast("list[bytes]", self._request.reads)
         if self._outbox.full or store.gate is None or store.admission.closed:
             return  # Without a gate, writes in flight are not tracked.
-        by_region: dict[int, tuple[list[bytes], list[int]]] = {}
+        by_region: defaultdict[int, list[int]] = defaultdict(list)
         for at, region_id in enumerate(self._key_regions):
-            if region_id in by_region:
-                by_region[region_id][0].append(all_keys[at])
-                by_region[region_id][1].append(at)
-            else:
-                by_region[region_id] = ([all_keys[at]], [at])
-        host = store.host
-        for region_id, (keys, positions) in by_region.items():
-            peer = store.router.find(region_id)
+            by_region[region_id].append(at)
+        host, find, key_at = store.host, store.router.find, all_keys.__getitem__
+        for region_id, positions in by_region.items():
+            peer, keys = find(region_id), list(map(key_at, positions))
             if peer is None or not reads.may_read(peer, keys):
                 continue
             region = peer.region
