@@ -232,7 +232,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
         `ttl`, in milliseconds or as a `timedelta`, makes the key expire. With `expect`, raise Conflict unless the key
         has that version (0 for a missing key), and return the new version."""
-        return self._here(self._inner.put(key, value, ttl=ttl, expect=expect, sync=sync, timeout_s=timeout_s))
+        return self._here(self._inner.put(key, value, ttl=ttl, expect=expect, sync=sync, timeout_s=timeout_s))  # type: ignore[arg-type, misc]
 
     def put_many(
         self, pairs: Pairs, *, ttl: Ttl = None, atomic: bool = True, sync: object = None, timeout_s: float | None = None

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from nokv._ext.cluster.metering import Meter
+from nokv._ext.rpc.metering import Meter
 from nokv.env import Files
 from nokv.errors import PreconditionFailed, ReadOnly
 from nokv.raftstore.admission import Admission

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 
-from nokv._ext.cluster.metering import BOUNDS_S, SLOW_S, Histogram
+from nokv._ext.rpc.metering import BOUNDS_S, SLOW_S, Histogram
 
 __all__ = ["BOUNDS_S", "COMMITS", "FSYNCS", "PEER_ROUND_TRIPS", "REQUESTS", "Histogram", "request_ended"]
 

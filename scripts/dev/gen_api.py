@@ -303,6 +303,8 @@ def blocking(path: str, declared: Method) -> list[str]:
     elif method.overloads or method.takes_iterable:  # `blocking` would lose overloads, and pass an iterable on
         function, passed = f"self._inner.{method.name}", _arguments(method.whole, _consumed)
         call = _call("self._here" if here else "self._live().run", _call(function, passed))
+        if "expect=" in passed:  # no single overload takes both an int and None
+            call += "  # type: ignore[arg-type, misc]"
         return ["", *_define(method, ["return " * (method.returns != "None") + call], awaited=False)]
     else:
         wrapper = "blocking"

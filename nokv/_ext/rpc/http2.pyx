@@ -2,7 +2,8 @@
 
 It implements framing, flow control in both directions, and the limits that protect this side (docs/formats/http2.md).
 The owner passes incoming bytes to `receive` and gets outgoing bytes from `take`. Events are reported through the
-`Handler` callbacks in nokv/rpc/http2/core.py. It is not thread-safe.
+`Handler` callbacks in nokv/rpc/http2/core.py. It is not thread-safe. The two classes at the end are the parts of its asyncio
+owners that every message passes through.
 
 Each message has a five-byte prefix with a compression flag and its length. Compressed messages are accepted but never
 sent. Messages that the application has not read count against the flow-control windows, which bounds the memory that a
@@ -751,7 +752,7 @@ cdef class Core:
         return 0
 
 
-# -- the steps of every message in the core's owners ---------------------------------------------------------------------
+# -- base classes of the core's owners ----------------------------------------------------------------------------------
 cdef class Pump:
     """Moves bytes between `core` and an asyncio transport. It is the base class of `Connection`, which handles all that is rare."""
 

@@ -33,16 +33,16 @@ class Deadlines:
         self.servers = servers
         self.loop_thread = 0
         """The id of the event loop's thread if calls may begin on other threads, or else 0."""
-        self.now: Callable[[], float] = self._loop_time
-        """Return the time of the event loop, on any thread that may begin a call."""
+        self._is_monotonic = False  # The event loop's time is known to be `time.monotonic`.
         self._hint = hint
         self.timeout(timeout_s)
 
-    def _loop_time(self) -> float:
-        if not self.loop_thread and type(loop := asyncio.get_running_loop()).time is not asyncio.BaseEventLoop.time:
-            return loop.time()
-        self.now = time.monotonic  # This is asyncio's own clock. Finding the loop costs a system call in Python 3.11.
-        return time.monotonic()
+    def now(self) -> float:
+        if self._is_monotonic or self.loop_thread:
+            return time.monotonic()
+        clock = asyncio.get_running_loop().time  # Finding the loop costs a system call in Python 3.11.
+        self._is_monotonic = getattr(clock, "__func__", None) is asyncio.BaseEventLoop.time
+        return clock()
 
     def off_loop(self) -> bool:
         """Return True on the thread of a blocking caller."""

@@ -23,8 +23,8 @@ import grpc
 
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster.command import pack_gets
-from nokv._ext.cluster.metering import TimedReply
 from nokv._ext.cluster.protowire import RegionCommands, decode_request, encode_response
+from nokv._ext.rpc.metering import TimedReply
 from nokv.errors import DeadlineExceeded, NoKVError, NotLeader, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv.mvcc import TS_MAX
 from nokv.mvcc.locks import decode_lock, lock_key

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from nokv._ext.cluster.metering import Meter
 from nokv._ext.cluster.protowire import RegionCommands
+from nokv._ext.rpc.metering import Meter
 from nokv.client import transport
 from nokv.client.transport import Silent, StoreStream, StreamBroken
 from nokv.errors import Busy

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv._ext.cluster.metering import bucket_of
+from nokv._ext.rpc.metering import bucket_of
 from nokv.dashboard.events import Event
 from nokv.dashboard.migration import LINGER_MS, Migration
 from nokv.dashboard.model import SNAPSHOTS_MAX, Cursor, Model
