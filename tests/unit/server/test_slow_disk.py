@@ -406,7 +406,7 @@ async def test_a_woken_client_waits_for_the_disk_beside_others_and_keeps_its_tur
     await asyncio.to_thread(other, "RPUSH target old")
     moved = asyncio.ensure_future(asyncio.to_thread(blocked, "BLMOVE queue target LEFT LEFT 0"))
     await async_until(lambda: server.waiting.queues)
-    db, rival = server.database.db, []
+    db, rival, pushed = server.database.db, [], asyncio.Event()
     others = [(row, value) for row, value in db.scan() if b"target" not in row]
     rewrite(db)
     db.put_many(others)  # only the target of the move is left on the disk
@@ -414,9 +414,11 @@ async def test_a_woken_client_waits_for_the_disk_beside_others_and_keeps_its_tur
 
     async def push():
         assert await asyncio.to_thread(other, "RPUSH queue job") == 1
+        pushed.set()
         return await moved
 
     async def meanwhile():
+        await pushed.wait()  # two threads that read from one connection can lose a reply
         assert await asyncio.to_thread(other, "GET n") == b"5"
         rival.append(asyncio.ensure_future(asyncio.to_thread(other, "LPOP queue")))
         await async_until(lambda: server.database._behind_long_write)
