@@ -10,9 +10,14 @@ from threading import get_ident
 from typing import TypeVar
 
 from nokv.client.routing.retry import Backoff
-from nokv.errors import Closed, DeadlineExceeded, KeyLocked, NoKVError, UsageError
+from nokv.errors import Closed, DeadlineExceeded, KeyLocked, NoKVError, Unavailable, UsageError
 
 __all__ = ["Deadlines"]
+
+RETRY_S_MIN = 0.1
+"""A retry needs this much time, or as much as its pause if that is less. Without an answer, a write stays in doubt."""
+TIMER_SLACK_S = 0.01
+"""Timeouts are rounded on the wire, so an attempt can time out this long before its deadline."""
 
 _T = TypeVar("_T")
 
@@ -81,11 +86,16 @@ class Deadlines:
     async def pause(self, backoff: Backoff, deadline: float, cause: NoKVError, *, at_once: bool = False) -> None:
         """Wait before the next attempt. Raise an error that names `cause` if that attempt would come too late."""
         self.check_open()
+        earlier, backoff.cause = backoff.cause, cause
+        # An attempt that our own deadline has cut short says less than the answer before it.
+        if earlier is not None and isinstance(cause, Unavailable) and self.now() >= deadline - TIMER_SLACK_S:
+            raise earlier if isinstance(earlier, KeyLocked) else self.too_late(cause, earlier) from cause
         pause_s = 0.0 if at_once else backoff.next_s()
-        if self.now() + pause_s < deadline:
+        latest = deadline - min(pause_s, RETRY_S_MIN)
+        if self.now() + pause_s < latest:
             await self.on_loop()
             await asyncio.sleep(pause_s)
-            if self.now() < deadline:  # a busy event loop may wake the caller late
+            if self.now() < latest:  # a busy event loop may wake the caller late
                 return
         if isinstance(cause, KeyLocked):
             raise cause
@@ -101,9 +111,12 @@ class Deadlines:
                 backoff = backoff or self.backoff()
                 await self.pause(backoff, deadline, error)
 
-    def too_late(self, cause: NoKVError) -> DeadlineExceeded:
-        """Return the error of a call whose attempts have all failed, the last one with `cause`."""
-        return DeadlineExceeded(f"the deadline passed; the last attempt said: {cause}", hint=cause.hint or self._hint)
+    def too_late(self, cause: NoKVError, earlier: NoKVError | None = None) -> DeadlineExceeded:
+        """Return the error of a call whose last attempt has failed with `cause`, and the one before with `earlier`."""
+        message = f"the deadline passed; the last attempt said: {cause}"
+        if earlier is not None and str(earlier) != str(cause):
+            message += f"; the one before it said: {earlier}"
+        return DeadlineExceeded(message, hint=(earlier and earlier.hint) or cause.hint or self._hint)
 
     def check_open(self) -> None:
         if self.closed:

@@ -11,14 +11,12 @@ from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.retry import Backoff
 from nokv.client.routing.routes import Route, RouteCache
 from nokv.client.transport import Coordinators
-from nokv.errors import Corruption, DeadlineExceeded, NoKVError, NotTrusted, Unavailable
+from nokv.errors import Corruption, DeadlineExceeded, NotTrusted, Unavailable
 
 __all__ = ["Locator"]
 
 GROUP_BYTES_MAX = 1 << 20
 GROUP_COMMANDS_MAX = 4096
-TIMER_SLACK_S = 0.01
-"""Timeouts are rounded on the wire, so a call can time out this long before its deadline."""
 
 
 class Locator:
@@ -42,7 +40,6 @@ class Locator:
         return partition.groups
 
     async def _locate(self, key: bytes, before: bytes | None, deadline: float, backoff: Backoff) -> Route:
-        cause: NoKVError | None = None
         while True:
             try:
                 if before is not None:
@@ -52,16 +49,12 @@ class Locator:
                 if route is not None:
                     return route
                 cause = Unavailable("no region serves this key yet")
-            except DeadlineExceeded as error:
-                if cause is None:
-                    raise
-                raise self._deadlines.too_late(cause) from error  # the cause tells more than the lack of time
             except NotTrusted:
                 raise
             except Unavailable as error:
-                # An attempt that our own deadline cut short says less than the answer before it.
-                if cause is None or asyncio.get_running_loop().time() < deadline - TIMER_SLACK_S:
-                    cause = error
+                if isinstance(error, DeadlineExceeded) and backoff.cause is None:
+                    raise
+                cause = error
             await self._deadlines.pause(backoff, deadline, cause)
 
     async def _look_up(self, key: bytes, deadline: float) -> Route | None:

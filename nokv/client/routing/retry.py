@@ -65,6 +65,8 @@ class Backoff:
 
     def __init__(self, randrange: Callable[[int], int], *, base_ms: int = 8, cap_ms: int = 400) -> None:
         assert 0 < base_ms <= cap_ms
+        self.cause: NoKVError | None = None
+        """Why the latest attempt has failed."""
         self._randrange = randrange
         self._limit_ms = base_ms
         self._cap_ms = cap_ms

@@ -95,9 +95,11 @@ class Oracle:
         while True:
             try:
                 return await ask(self._deadlines.left(deadline))
-            except (DeadlineExceeded, NotTrusted):
+            except NotTrusted:
                 raise
             except Unavailable as error:
+                if isinstance(error, DeadlineExceeded) and backoff.cause is None:
+                    raise
                 await self._deadlines.pause(backoff, deadline, error)
 
     def keep(self, hold: Hold) -> None:

@@ -275,7 +275,7 @@ async def test_a_silent_leader(cluster: Any, db: AsyncClusterClient) -> None:
 async def test_no_leader_until_the_deadline(cluster: Any, db: AsyncClusterClient) -> None:
     cluster.leaders[1] = None
     pauses = iter([0.001] * 5 + [600.0])  # a deadline that passed during an attempt would leave the write in doubt
-    db.backend.deadlines.backoff = lambda: SimpleNamespace(next_s=pauses.__next__)
+    db.backend.deadlines.backoff = lambda: SimpleNamespace(next_s=pauses.__next__, cause=None)
     with pytest.raises(errors.DeadlineExceeded, match="last attempt") as caught:
         await db.put(b"k", b"v", timeout_s=60)
     assert not isinstance(caught.value, errors.Indeterminate)
