@@ -279,7 +279,7 @@ cdef class Input:
 
 @cython.final
 cdef class _Slotted:
-    """Creates instances of a dataclass with slots. Its own `__init__` would cost a Python call for each message and entry."""
+    """Creates instances of a dataclass by filling their slots, which saves a Python call of `__init__` for each message and entry."""
 
     cdef object cls, allocate
     cdef list slots

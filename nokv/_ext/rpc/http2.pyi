@@ -51,7 +51,7 @@ class Core:
     def lost(self, why: str) -> None: ...
     def receive(self, data: bytes) -> None: ...
 
-class Pump:
+class ConnectionBase:
     full: bool
     _transport: asyncio.Transport | None
     _otherwise: Callable[[Any], asyncio.Protocol] | None

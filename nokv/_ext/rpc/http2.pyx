@@ -753,8 +753,8 @@ cdef class Core:
 
 
 # -- base classes of the core's owners ----------------------------------------------------------------------------------
-cdef class Pump:
-    """Moves bytes between `core` and an asyncio transport. It is the base class of `Connection`, which handles all that is rare."""
+cdef class ConnectionBase:
+    """Moves bytes between `core` and an asyncio transport. Its subclass `Connection` handles the rare cases."""
 
     cdef readonly Core core
     cdef public object _transport, _otherwise, _checking
@@ -796,7 +796,7 @@ cdef class Pump:
                 return 0
             transport.write(out)
             if self._checking is None or core.throttled:
-                self._follow_write()
+                self._schedule_after_write()
         if core.broken:
             transport.close()
         return 0

@@ -258,9 +258,9 @@ class ReadQueue:
         self._replies.send(request, error)
 
     def _load(self, request: KvRequest) -> None:
-        """Repeat the read on another thread, from a snapshot of the current state, which brings its data into memory.
+        """Run a read that needs the disk on another thread, from a snapshot of the current state.
 
-        That answers a scan. Gets are cheap, and run once more afterwards.
+        A scan is answered with that result. Gets only load their pages there, and then run again on the event loop.
         """
         store, ts = self._store, request.read_ts or TS_MAX
         snapshot = store.db.snapshot()

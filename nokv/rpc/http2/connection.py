@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, cast
 
-from nokv._ext.rpc.http2 import Pump
+from nokv._ext.rpc.http2 import ConnectionBase
 from nokv.rpc.http2.core import PREFACE, Core
 from nokv.rpc.http2.keepalive import CHECK_S, has_unacknowledged_data, is_unreachable, watch
 
@@ -29,7 +29,7 @@ OVERFLOW_BYTES_MAX = 32 << 20
 """Maximum bytes of headers and control frames that a server queues on a full socket before it disconnects."""
 
 
-class Connection(Pump, asyncio.Protocol):
+class Connection(ConnectionBase, asyncio.Protocol):
     """An HTTP/2 connection. `on_lost(conn)` is called once, when it has closed.
 
     If the peer does not start with the HTTP/2 preface, `otherwise(conn)` returns the protocol to use instead of `core`.
@@ -199,7 +199,7 @@ class Connection(Pump, asyncio.Protocol):
                 return True
         return False
 
-    def _follow_write(self) -> None:
+    def _schedule_after_write(self) -> None:
         if self._checking is None:
             self._checking = self._loop.call_later(CHECK_S, self._check)
         if self.core.throttled and not self._burst_planned:
