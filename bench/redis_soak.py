@@ -6,8 +6,9 @@ A directory has `maxmemory` of that size with allkeys-lru, and is offered four t
 one store and no limit, and its keys add up to that size. The store is filled before the clock starts.
 
 Four writers each keep a pipeline of 16 commands under way. A wait is the processor time that the gateway has used, with
-all its threads, between a request and its last reply, so a busy machine does not lengthen it. "With the store" is the
-longest wait of any client in the time of both processes, and the share of a core also counts both.
+all its threads, between a request and its last reply. A busy machine lengthens it when the event loop waits for a core
+while a compaction runs on another. "With the store" is the longest wait of any client in the time of both processes,
+and the share of a core also counts both.
 
 A reader sends a STRLEN 2 ms after each reply. Without that pause it would keep the gateway busy whenever writers wait
 for the disk or another process, and their waits would measure the machine.
