@@ -15,7 +15,9 @@ from nokv.errors import Closed, DeadlineExceeded, KeyLocked, NoKVError, Unavaila
 __all__ = ["Deadlines"]
 
 RETRY_S_MIN = 0.1
-"""A retry needs this much time, or as much as its pause if that is less. Without an answer, a write stays in doubt."""
+"""A retry begins only if this much time is left, because a write that gets no answer raises Indeterminate.
+
+After a shorter pause, the length of that pause is enough."""
 TIMER_SLACK_S = 0.01
 """Timeouts are rounded on the wire, so an attempt can time out this long before its deadline."""
 

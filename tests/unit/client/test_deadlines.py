@@ -19,6 +19,7 @@ class Refuser(Deadlines):
     def __init__(self, monkeypatch, seed, answer_s, refusal):
         super().__init__(10, random.Random(seed).randrange, ("server",), "")
         self.time_s, self.answer_s, self.refusal, self.cut_short = 0.0, answer_s, refusal, False
+        # A pause advances the simulated clock, so the tests do not depend on the machine's speed.
         monkeypatch.setattr(deadlines_module, "asyncio", SimpleNamespace(sleep=self.sleep))
 
     def now(self):
