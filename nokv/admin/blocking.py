@@ -148,6 +148,7 @@ class CoordinatorAdmin(_BlockingClient[CoordinatorCalls]):
     stores = _blocking(CoordinatorCalls.stores_message)
     publish = _blocking(CoordinatorCalls.publish)
     alloc_id = _blocking(CoordinatorCalls.alloc_id)
+    tso = _blocking(CoordinatorCalls.tso)
 
     def route(self, key: bytes) -> tuple[Region, str]:
         """Return the region of `key` and its leader's address, or any of its stores' if the leader is unknown."""

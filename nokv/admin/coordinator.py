@@ -343,9 +343,12 @@ class CoordinatorCalls:
         )
         return response.first
 
-    async def tso(self, count: int = 1, *, timeout_s: float | None = None) -> int:
-        """Allocate `count` consecutive timestamps, and return the first."""
-        request = pb.TsoRequest(count=count)
+    async def tso(self, count: int = 1, *, timeout_s: float | None = None, hold_ms: int = 0) -> int:
+        """Allocate `count` consecutive timestamps, and return the first.
+
+        The versions that are visible at it are kept for `hold_ms`, or for ten minutes if that is 0.
+        """
+        request = pb.TsoRequest(count=count, hold_ms=hold_ms)
         response: pb.TsoResponse = await self._coordinators.call(
             lambda stub, limit: stub.GetTimestamp(request, timeout=limit), timeout_s
         )

@@ -13,7 +13,7 @@ from typing import Any
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.admin.store import RegionStatus
 from nokv.control import FORMAT_V2, FORMAT_V3, FORMATS, Release, no_rolling_upgrade
-from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, UsageError
+from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, Unavailable, UsageError
 from nokv.operator.facts import Facts, gather
 from nokv.operator.health import disruptions, judge
 from nokv.operator.leader import Waiter
@@ -28,6 +28,8 @@ __all__ = ["Upgrade"]
 
 SETTLE_S = 1.0
 """After a leader transfer, active clients find the new leader within this time."""
+RESUME_S = 2.0
+"""Once timestamps are handed out again, the calls that have waited for them finish within this time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,8 +93,10 @@ class Upgrade:
         waiter.until(lambda: _obstacle(self._facts()))
 
     def prepare(self, name: str, waiter: Waiter) -> list[str]:
-        """Wait until the process `name` may be stopped: the cluster is healthy and, for a store, its leaders have
-        moved.
+        """Wait until the process `name` may be stopped, and move the leaders away if it is a store.
+
+        The cluster must be healthy and hand out timestamps. A new lease holder has none for up to three seconds, and
+        two such pauses in a row would outlast the deadline of a call.
 
         Returns a warning for whatever will still pause, because the cluster has too few processes to continue without
         it.
@@ -102,7 +106,8 @@ class Upgrade:
         def waits_for() -> str:
             processes = self.status()["processes"]
             _refuse_earlier(processes)
-            if obstacle := _obstacle(self._facts()):
+            facts = self._facts()
+            if obstacle := _obstacle(facts) or self._timestamp_obstacle(facts):
                 return obstacle
             roles.update({one["name"]: one["role"] for one in processes})
             silent = name.startswith("meta-root-") and "meta-root" not in roles.values()
@@ -113,8 +118,21 @@ class Upgrade:
             raise NotFound(f"no process {name!r} is known", hint=f"one of: {', '.join(roles)}")
         if roles[name] == "store":
             return self._hand_over(int(name.removeprefix("store-")), waiter)
+        waiter.sleep(RESUME_S)
         enough = list(roles.values()).count(roles[name]) >= (2 if roles[name] == "coordinator" else 3)
         return [] if enough else [f"scans, snapshots and new clients may wait while {name} is down"]
+
+    def _timestamp_obstacle(self, facts: Facts) -> str:
+        """Return why the lease holder gives clients no timestamp, or "" if it does."""
+        holders = [one.address for one in facts.coordinators if one.holds]
+        holders += [one.holder_address for one in facts.coordinators if one.holder_address]
+        try:
+            if holders:
+                with CoordinatorAdmin(holders[0], tls=self.tls) as holder:
+                    holder.tso(hold_ms=1)
+        except (RetryError, Unavailable) as error:
+            return f"no timestamps are handed out yet: {error}"
+        return ""
 
     def _hand_over(self, store_id: int, waiter: Waiter) -> list[str]:
         facts = self._facts()

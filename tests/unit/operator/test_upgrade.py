@@ -9,7 +9,7 @@ import pytest
 
 import nokv
 from nokv.operator import upgrade
-from nokv.operator.facts import Facts, RootFacts, StoreFacts
+from nokv.operator.facts import CoordinatorFacts, Facts, RootFacts, StoreFacts
 from nokv.operator.leader import Waiter
 from nokv.pb.admin_pb2 import ExecutionStatusResponse, StoreFigures
 from nokv.pb.meta_pb2 import Release
@@ -89,6 +89,30 @@ def test_prepare_waits_for_meta_roots_that_are_silent_for_a_moment(cluster, monk
     monkeypatch.setattr(upgrade, "_obstacle", lambda _facts: "")
     monkeypatch.setattr(upgrade.Upgrade, "status", lambda _self: {"processes": answers.pop(0)})
     assert cluster().prepare("meta-root-2", Waiter(sleep=lambda _: None)) == []
+
+
+@pytest.mark.parametrize("role", ["coordinator", "meta-root"])
+@pytest.mark.parametrize(
+    "refusal", [nokv.errors.DeadlineExceeded("no window"), nokv.errors.NotLeader("not the holder")]
+)
+def test_prepare_lets_the_calls_finish_that_have_waited_for_a_new_lease_holder(monkeypatch, role, refusal):
+    events, refusals = [], [refusal] * 2
+    processes = [{"name": f"{role}-{n}", "role": role, "release": "9", "formats_enabled": []} for n in (1, 2, 3)]
+    standby = CoordinatorFacts("standby", holder="coordinator-2", holder_address="holder")
+
+    def coordinator(address, tls):
+        def tso(hold_ms):
+            if refusals:
+                raise refusals.pop()
+            events.append(f"a timestamp from the {address}")
+
+        return nullcontext(SimpleNamespace(tso=tso))
+
+    monkeypatch.setattr(upgrade, "CoordinatorAdmin", coordinator)
+    monkeypatch.setattr(upgrade, "gather", lambda *_, **__: Facts(0, [standby], [], {}, []))
+    monkeypatch.setattr(upgrade.Upgrade, "status", lambda _self: {"processes": processes})
+    assert upgrade.Upgrade([]).prepare(f"{role}-1", Waiter(poll_interval_s=0.1, sleep=events.append)) == []
+    assert events == [0.1, 0.1, "a timestamp from the holder", upgrade.RESUME_S]
 
 
 @pytest.mark.parametrize("earlier", [FIRST, SECOND_ON, reporting("0.3.0.dev0", BOTH, ["cluster-v2"])])
