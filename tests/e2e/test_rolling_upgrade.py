@@ -31,7 +31,8 @@ from nokv.rpc.tls import load_tls
 from tests.e2e.commands import ROOT, call, ok
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1200)]
+# The clients must see no error within their default deadline, and no leader may miss an election timeout.
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(1200)]
 
 BROKEN_STREAM = re.compile(r"Indeterminate\(.the connection broke while a write was under way")
 RELEASES = {"0.1.0": "803c394", "0.2.0": "48beb85", "0.3.0": "a534cec"}
