@@ -29,6 +29,7 @@ from nokv.server.cold_reads import ColdReads
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
+    from nokv.engine.handles import Snapshot
 
 _T = TypeVar("_T")
 
@@ -60,6 +61,8 @@ class Job:
     """The job is one command and no script, so it can run beside other jobs while it holds its keys."""
     likely_keys: Callable[[], list[bytes]] = list
     """Returns keys that a directory should load together with the first row that the job misses."""
+    is_background: bool = False
+    """The job is the gateway's own work. It may need rows in many places, so a directory finds them in a dry run."""
 
 
 class SnapshotReader(Protocol):
@@ -93,14 +96,17 @@ class Database(ABC):
 
         await self.run(check)
 
-    async def run(self, function: Callable[[Call], _T], *, db: int = 0, writes: bool = True) -> _T:
+    async def run(
+        self, function: Callable[[Call], _T], *, db: int = 0, writes: bool = True, likely_keys: Sequence[bytes] = ()
+    ) -> _T:
+        """Run a job of the gateway itself, and return its result."""
         future: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
 
         def done(result: Any, _db: int) -> None:
             if not future.cancelled():
                 (future.set_exception if isinstance(result, Exception) else future.set_result)(result)
 
-        self.submit(Job(function, db, writes, (), done))
+        self.submit(Job(function, db, writes, (), done, likely_keys=partial(list, likely_keys), is_background=True))
         return await future
 
     async def run_all(self, functions: Sequence[Callable[[Call], _T]], *, db: int) -> list[_T]:
@@ -142,7 +148,8 @@ class Database(ABC):
                 else:
                     self.submit(waiting)
 
-        step = Job(lambda call: call.remove_overdue([backlog.key]), backlog.db, True, [backlog.key], go_on)
+        keys = [backlog.key]
+        step = Job(lambda call: call.remove_overdue(keys), backlog.db, True, keys, go_on, is_background=True)
         (jobs := self._put_off_jobs.setdefault((backlog.db, backlog.key), [])).append(job)
         if len(jobs) == 1:
             go_on(True, backlog.db)
@@ -193,7 +200,7 @@ class DirectoryDatabase(Database):
         try:
             result = without_waiting(job.function, call)
         except NotInMemory:
-            if job.loads_left and (call.step.missed_rows or call.step.missed_scan):
+            if job.loads_left and (job.is_background or call.step.missed_rows or call.step.missed_scan):
                 self._load(job, call)
             else:
                 self._leave_loop(job, LongCommand() if job.is_plain else NeedsThread())
@@ -221,6 +228,9 @@ class DirectoryDatabase(Database):
         """Read what the job has missed on another thread, and then submit it again."""
         job.loads_left -= 1
         self._loading += 1
+        if job.is_background:
+            self._cold_reads.load(partial(self._dry_run, job), partial(self._retry, [job]))
+            return
         if call.step.missed_scan is not None:
             self._cold_reads.load(partial(self._load_range, *call.step.missed_scan), partial(self._retry, [job]))
             return
@@ -241,6 +251,21 @@ class DirectoryDatabase(Database):
 
     def _load_range(self, start: bytes, end: bytes, reverse: bool, limit: int | None) -> None:
         Step(self.db, 0).scan(start, end, reverse, limit)  # a step also loads the parts of large values
+
+    def _dry_run(self, job: Job) -> None:
+        """Run a job on a snapshot and discard its writes. That brings everything which it reads into memory."""
+        with self.db.snapshot() as snapshot:
+            call = self._snapshot_call(snapshot, job.db)
+            self._load_rows([call.space.heads + key for key in job.likely_keys()])
+            job.function(call)
+
+    def _snapshot_call(self, snapshot: Snapshot, db: int) -> Call:
+        """Return a call that runs beside other jobs. It notes the heads that it reads, and ignores held keys."""
+        call = Call(self.state, Step(snapshot, time.time_ns() // 1000))
+        call.heads_read = {layout.CATALOG: snapshot.get(layout.CATALOG)}
+        call.spaces = layout.decode_catalog(call.heads_read[layout.CATALOG])
+        call.select(db)
+        return call
 
     def _retry(self, jobs: list[Job]) -> None:
         for job in jobs:
@@ -294,10 +319,7 @@ class DirectoryDatabase(Database):
     async def _run_beside(self, job: Job) -> None:
         try:
             with self.db.snapshot() as snapshot:
-                call = Call(self.state, Step(snapshot, time.time_ns() // 1000))
-                call.heads_read = {layout.CATALOG: snapshot.get(layout.CATALOG)}
-                call.spaces = layout.decode_catalog(call.heads_read[layout.CATALOG])
-                call.select(job.db)
+                call = self._snapshot_call(snapshot, job.db)
                 result, batch = await asyncio.to_thread(_run_into_batch, job, call)
                 is_valid = job.writes and self._rebase(call, batch)
         except Exception as error:  # the submitter of the job gets it

@@ -63,7 +63,7 @@ class Sweeper:
         for db, keys in overdue.items():
             try:
                 remove = partial(Call.remove_overdue, keys=keys, collections_max=EXPIRED_COLLECTIONS_MAX)
-                more |= await self._database.run(remove, db=db)
+                more |= await self._database.run(remove, db=db, likely_keys=keys)
             except (UsageError, NotSupported):  # etcd takes only small transactions
                 if len(keys) == 1:
                     raise
@@ -94,8 +94,7 @@ class Sweeper:
         """Remove the parts of large values that were overwritten or deleted."""
 
         def unused(call: Call, page: list[Pair]) -> list[bytes]:
-            call.step.missed_rows.extend(owners := [owner for _, owner in page])  # in case they are on the disk
-            values = call.step.source.get_many(owners)
+            values = call.step.source.get_many([owner for _, owner in page])
             pairs = zip(page, values, strict=True)
             return [row for (row, _), value in pairs if not points_to(value, row.removeprefix(PART_OWNERS))]
 

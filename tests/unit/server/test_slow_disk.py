@@ -7,6 +7,7 @@ the thread that takes over such a read.
 from __future__ import annotations
 
 import asyncio
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
@@ -32,6 +33,7 @@ from nokv.redis.core.settings import Settings
 from nokv.redis.server import database
 from nokv.redis.server.database import DirectoryDatabase
 from nokv.redis.server.listener import RedisServer
+from nokv.redis.server.sweeper import Sweeper
 from nokv.server import cold_reads
 from tests.etcd_peer import connected
 from tests.redis_gateway.wire import Wire
@@ -424,6 +426,36 @@ async def test_a_woken_client_waits_for_the_disk_beside_others_and_keeps_its_tur
         await async_until(lambda: server.database._behind_long_write)
 
     assert await disk.stall(push(), meanwhile) == b"job" and await rival[0] == "$-1"
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [["SET {} v EX 3600"], ["HSET {} f v", "EXPIRE {} 3600"], ["HSETEX {} EX 3600 FIELDS 1 f v"]],
+    ids=["strings", "hashes", "fields"],
+)
+async def test_redis_expiry_stops_nobody_however_many_rows_it_misses(redis, disk, monkeypatch, requests):
+    server, client, other = redis
+    noise, count = Random(2), database.LOADS_MAX + 8
+    for name in (f"doomed{number:03}" for number in range(count)):
+        # These rows keep the doomed keys so far apart in the tables that no read from the disk brings in two of them.
+        padding = [word for number in range(300) for word in (f"{name}:{number}", noise.randbytes(2000))]
+        fill = [*(request.format(name) for request in requests), ["MSET", *padding], ["HSET", f"{name}:", *padding]]
+        await asyncio.to_thread(client.many, *fill)
+    keys = await asyncio.to_thread(client, "DBSIZE")
+    monkeypatch.setattr(server.database, "_run_on_thread", alone := Mock(wraps=server.database._run_on_thread))
+    rewrite(server.database.db)
+
+    async def sweep():
+        while await Sweeper(server.database).remove_expired():
+            pass
+
+    async def meanwhile():
+        assert await asyncio.to_thread(other, "SET n 6") == "+OK"
+
+    with monkeypatch.context() as later:
+        later.setattr(database, "time", SimpleNamespace(time_ns=lambda: time.time_ns() + 7200 * 10**9))
+        await disk.stall(sweep(), meanwhile)
+    assert not alone.called and await asyncio.to_thread(client, "DBSIZE") == keys - count
 
 
 async def test_redis_finishes_a_waiting_write_before_it_stops(redis, disk, tmp_path):
