@@ -704,7 +704,13 @@ cdef class FileMap:
 
     def __dealloc__(self):
         unguard(self.guarded)
-        nokv_unmap_file(self.base, self.size)
+        if self.size < PIECE:           # waiting for the GIL afterwards would take longer
+            nokv_unmap_file(self.base, self.size)
+            return
+        with nogil:                     # this takes about 0.3 ms per MiB, and also frees the file if it has been removed
+            gil_away()
+            nokv_unmap_file(self.base, self.size)
+            gil_back()
 
     def __getbuffer__(self, Py_buffer* view, int flags):
         PyBuffer_FillInfo(view, self, self.base if self.size else <void*>&self.size, <Py_ssize_t>self.size, True, flags)

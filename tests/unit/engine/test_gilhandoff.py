@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv._ext.base.disk import FileMap
 from nokv._ext.threads import gilhandoff
 from nokv.env.executor import ThreadExecutor
 
@@ -178,3 +179,27 @@ gilhandoff.end()
 sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) or gilhandoff.needed())
 """
     assert subprocess.run([sys.executable, "-c", program], timeout=WAIT_S, check=False).returncode == 0
+
+
+def test_other_threads_run_while_a_large_file_is_unmapped(tmp_path, no_switching) -> None:
+    (path := tmp_path / "table").write_bytes(bytes(16 << 20))
+    go, done, turns = threading.Semaphore(0), threading.Event(), []
+
+    def take_turns() -> None:
+        while go.acquire() and not done.is_set():
+            turns.append(None)
+
+    (thread := threading.Thread(target=take_turns)).start()
+    try:
+        for _ in range(500):  # On a busy machine, the other thread often gets no processor in time.
+            mapped, before = FileMap(str(path)), len(turns)
+            go.release()
+            assert not any(memoryview(mapped)[::4096])
+            del mapped
+            if len(turns) > before:
+                return
+        pytest.fail("the GIL was held")
+    finally:
+        done.set()
+        go.release()
+        thread.join()
