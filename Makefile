@@ -167,7 +167,8 @@ endif
 # Build a copy of the tree with the sanitizers, so that the ordinary build is unchanged. Every process, including the
 # tests' subprocesses, is checked for leaks in the engine when it exits (set ASAN_LEAKS=0 where ptrace is forbidden).
 # Standard error is not captured, so that reports are visible. ASan does not handle SIGBUS, because the tests cover the
-# engine's own handler. This takes about ten minutes on two cores.
+# engine's own handler. Nor does it intercept `__tls_get_addr`: up to GCC 13 it can misjudge the bounds of thread-local
+# storage there, and the leak check then crashes. This takes about ten minutes on two cores.
 ASAN_LEAKS ?= 1
 ASAN_TESTS ?= tests/model tests/crash tests/fuzz $(addprefix tests/unit/,engine mvcc raftstore/test_command.py)
 # These tests run without leak detection, because they fork or load grpc, OpenSSL or LevelDB, which leak. The tests that
@@ -182,7 +183,7 @@ test-asan: $(VENV)/.test
 	cp -R nokv shell bench tests docs proto README.md pyproject.toml setup.py build/asan/
 	rm -f build/asan/nokv/_ext/*/*.so build/asan/nokv/_ext/*/*.c   # the copies look up to date, so force a full build
 	cd build/asan && NOKV_DEBUG_EXT=1 NOKV_SANITIZE=1 ../../$(PY) setup.py --quiet build_ext --inplace --parallel $(JOBS)
-	cd build/asan && ASAN_OPTIONS=handle_sigbus=0:detect_leaks=$(ASAN_LEAKS) $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS)
+	cd build/asan && ASAN_OPTIONS=handle_sigbus=0:intercept_tls_get_addr=0:detect_leaks=$(ASAN_LEAKS) $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS)
 	cd build/asan && ASAN_OPTIONS=handle_sigbus=0:detect_leaks=0 $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS_BESIDE) -k "not curl"
 
 clean:
