@@ -14,6 +14,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -43,17 +44,29 @@ LARGE = os.urandom(6 << 20)  # a store cuts it into parts
 
 
 @pytest.fixture(scope="module")
-def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a virtual environment with the release that the test names."""
-    commit = RELEASES[request.param]
+def releases(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """Return a virtual environment for each release that a selected test names. They are built side by side."""
+    tests = [item for item in request.session.items if item.path == request.path and "old" in item.fixturenames]
+    versions = sorted({item.callspec.params["old"] for item in tests})
     if given := os.environ.get("NOKV_RELEASES"):
-        return Path(given, request.param).absolute()
-    top = tmp_path_factory.mktemp("old")
+        return {version: Path(given, version).absolute() for version in versions}
+    folders = [tmp_path_factory.mktemp("old") for _ in versions]
+    with ThreadPoolExecutor() as threads:
+        return dict(zip(versions, threads.map(install_release, versions, folders), strict=True))
+
+
+@pytest.fixture
+def old(request: pytest.FixtureRequest, releases: dict[str, Path]) -> Path:
+    return releases[request.param]
+
+
+def install_release(version: str, top: Path) -> Path:
+    commit = RELEASES[version]
     if subprocess.run(["git", "archive", "--prefix=nokv/", "-o", top / "old.tar", commit], cwd=ROOT).returncode:
         pytest.skip(f"needs commit {commit} in git history, or NOKV_RELEASES")
     subprocess.run(["tar", "xf", "old.tar"], cwd=top, check=True)
     replace_text(top / "nokv/setup.py", '"-O2"', '"-O0"')  # The optimizer would take longer than the test.
-    if request.param == "0.1.0":
+    if version == "0.1.0":
         # That release gives grpcio new TLS credentials at each handshake. grpcio then frees the previous ones while a
         # concurrent handshake may use them, and the server crashes. No certificate is renewed here, so they can stay.
         replace_text(top / "nokv/nokv/rpc/transport.py", "(), configuration, require", "(), lambda: None, require")
