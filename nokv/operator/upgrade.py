@@ -95,7 +95,7 @@ class Upgrade:
     def prepare(self, name: str, waiter: Waiter) -> list[str]:
         """Wait until the process `name` may be stopped, and move the leaders away if it is a store.
 
-        The cluster must be healthy and hand out timestamps. A new lease holder has none for up to three seconds, and
+        The cluster must be healthy and hand out timestamps. A new lease holder has none for about three seconds, and
         two such pauses in a row would outlast the deadline of a call.
 
         Returns a warning for whatever will still pause, because the cluster has too few processes to continue without
@@ -118,12 +118,16 @@ class Upgrade:
             raise NotFound(f"no process {name!r} is known", hint=f"one of: {', '.join(roles)}")
         if roles[name] == "store":
             return self._hand_over(int(name.removeprefix("store-")), waiter)
-        waiter.sleep(RESUME_S)
+        waiter.sleep(RESUME_S)  # The calls wait in other programs, so their end cannot be observed.
         enough = list(roles.values()).count(roles[name]) >= (2 if roles[name] == "coordinator" else 3)
         return [] if enough else [f"scans, snapshots and new clients may wait while {name} is down"]
 
     def _timestamp_obstacle(self, facts: Facts) -> str:
-        """Return why the lease holder gives clients no timestamp, or "" if it does."""
+        """Return why the lease holder gives clients no timestamp, or "" if it does.
+
+        `_obstacle` reports a cluster without a holder. The caller's address for the holder is preferred, because the
+        advertised one may not be reachable from here.
+        """
         holders = [one.address for one in facts.coordinators if one.holds]
         holders += [one.holder_address for one in facts.coordinators if one.holder_address]
         try:

@@ -704,10 +704,10 @@ cdef class FileMap:
 
     def __dealloc__(self):
         unguard(self.guarded)
-        if self.size < PIECE:           # waiting for the GIL afterwards would take longer
+        if self.size < PIECE:           # for a small file, getting the GIL back could take longer than unmapping
             nokv_unmap_file(self.base, self.size)
             return
-        with nogil:                     # this takes about 0.3 ms per MiB, and also frees the file if it has been removed
+        with nogil:                     # unmapping takes up to 0.3 ms per MiB, and also frees a file that has been removed
             gil_away()
             nokv_unmap_file(self.base, self.size)
             gil_back()

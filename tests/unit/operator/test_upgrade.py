@@ -96,6 +96,7 @@ def test_prepare_waits_for_meta_roots_that_are_silent_for_a_moment(cluster, monk
     "refusal", [nokv.errors.DeadlineExceeded("no window"), nokv.errors.NotLeader("not the holder")]
 )
 def test_prepare_lets_the_calls_finish_that_have_waited_for_a_new_lease_holder(monkeypatch, role, refusal):
+    """The servers are fakes, so that the order of events is exact. test_rolling_upgrade.py uses real ones."""
     events, refusals = [], [refusal] * 2
     processes = [{"name": f"{role}-{n}", "role": role, "release": "9", "formats_enabled": []} for n in (1, 2, 3)]
     standby = CoordinatorFacts("standby", holder="coordinator-2", holder_address="holder")

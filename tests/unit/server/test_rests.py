@@ -17,7 +17,7 @@ ITERATIONS_MAX = 20_000
 
 @pytest.fixture
 async def waits(monkeypatch):
-    """Return a list that receives the timeout of each call of the loop's selector."""
+    """Return a list that receives the timeout of each call of the loop's selector, which still does its work."""
     selector, found = asyncio.get_running_loop()._selector, []
     select = selector.select
     monkeypatch.setattr(selector, "select", lambda timeout: (found.append(timeout), select(timeout))[1])
@@ -35,7 +35,7 @@ async def test_redis_background_work(tmp_path, waits, kind):
     async with database.snapshot() as read:
         for _ in until_idle(waits):
             await (database.run if kind == "jobs" else read)(lambda call: call.version())
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # The gateway's loops yield like this, which alone never leaves the loop idle.
     assert any(waits)
     await database.close()
 
@@ -46,6 +46,6 @@ async def test_a_long_read_of_etcd(waits, monkeypatch):
             yield long_reads.SLICE_COST
         return []
 
-    monkeypatch.setattr(long_reads, "is_abandoned", lambda _reply: False)
+    monkeypatch.setattr(long_reads, "is_abandoned", lambda _reply: False)  # This read has no connection.
     assert await long_reads.LongReads(ColdReads()).finish(b"header", steps(), steps, None) == b"header"
     assert any(waits)

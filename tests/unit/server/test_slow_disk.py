@@ -442,6 +442,7 @@ async def test_redis_expiry_stops_nobody_however_many_rows_it_misses(redis, disk
         fill = [*(request.format(name) for request in requests), ["MSET", *padding], ["HSET", f"{name}:", *padding]]
         await asyncio.to_thread(client.many, *fill)
     keys = await asyncio.to_thread(client, "DBSIZE")
+    # This only records the calls of the method that holds all clients back.
     monkeypatch.setattr(server.database, "_run_on_thread", alone := Mock(wraps=server.database._run_on_thread))
     rewrite(server.database.db)
 
@@ -452,7 +453,7 @@ async def test_redis_expiry_stops_nobody_however_many_rows_it_misses(redis, disk
     async def meanwhile():
         assert await asyncio.to_thread(other, "SET n 6") == "+OK"
 
-    with monkeypatch.context() as later:
+    with monkeypatch.context() as later:  # Only the sweep runs two hours later, so DBSIZE shows what it has removed.
         later.setattr(database, "time", SimpleNamespace(time_ns=lambda: time.time_ns() + 7200 * 10**9))
         await disk.stall(sweep(), meanwhile)
     assert not alone.called and await asyncio.to_thread(client, "DBSIZE") == keys - count
