@@ -14,6 +14,7 @@ from bench import takeover
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.options import EngineOptions
 from nokv.engine.shared.folder import Word
+from nokv.engine.shared.holder import Holder
 from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.tree.versions import VersionSet
@@ -123,6 +124,22 @@ def test_a_new_holder_lends_the_log_first_and_flushes_it_in_pieces(start, join, 
     flushes.opened.set()
     db.flush()
     assert len(db) == 1001 and db.stats()["wal"]["segments"] <= 2
+
+
+def test_the_first_segment_after_a_takeover_does_not_wait_for_the_replay(start, join, monkeypatch):
+    """Otherwise a writer's wait could last across several holders, if each is killed before its replay ends."""
+    leave_a_long_log(start, 1000)
+    flushes = Gate(monkeypatch, "write_level0")
+    monkeypatch.setattr(Holder, "tick", lambda _: True)  # its first sync would begin that segment, too
+    db = join(**SMALL)
+    assert flushes.reached.wait(30)
+    with ThreadPoolExecutor() as pool:
+        try:
+            pool.submit(db._ask, "room", db._page[Word.EPOCH], 0).result(20)
+            assert db._member.holder._wal.is_far_ahead()  # the next segment does wait
+        finally:
+            flushes.opened.set()
+    assert len(db) == 1000
 
 
 def test_a_takeover_leaves_the_members_a_whole_segment(start, join):

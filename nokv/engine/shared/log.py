@@ -211,8 +211,11 @@ class LentWal(Wal):
         return -(-(self._segment_bytes + extra) // PAGE) * PAGE
 
     def is_far_ahead(self) -> bool:
-        """Whether the engine has yet to read a segment before the active one."""
-        return self._read_to[0] != self._named
+        """Whether the next segment must wait, because the engine has yet to read one before the active segment.
+
+        The first one after a takeover does not wait. The next sync begins it anyway, and members that waited for the
+        replay would not notice that."""
+        return self._named not in (self._read_to[0], self._found)
 
     def is_nearly_full(self) -> bool:
         end, capacity = self.page[Word.END], self.page[Word.CAPACITY]
