@@ -150,6 +150,11 @@ cdef class Table:
             PyBuffer_Release(self.view)     # does nothing if the buffer was never acquired
             free(self.view)
 
+    @property
+    def mapping(self):
+        """The object that keeps the file mapped, or None. Holding it does not keep this table alive."""
+        return getattr(<object>self.view.obj, "obj", None) if self.t.mapped else None
+
     cdef _damaged(self, uint64_t offset, str reason, expected=None, found=None):
         if offset < self.t.size:
             check_read(self.t.base + offset, self.t.size - offset)

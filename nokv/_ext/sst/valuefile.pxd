@@ -47,6 +47,7 @@ cdef class ValueFile:
     cdef readonly uint64_t size
     cdef readonly uint64_t number
     cdef readonly str path
+    cdef readonly object mapping        # the FileMap, or None
     cdef uint8_t form                   # of the values in it that are not plain
     cdef PageRun* runs                  # NULL if it is not mapped
     cdef object __weakref__

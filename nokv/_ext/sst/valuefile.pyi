@@ -13,6 +13,7 @@ class ValueFile:
     path: str
     number: int
     size: int
+    mapping: object
     @property
     def compression(self) -> str: ...
     def __init__(self, buffer: Buffer, path: str, number: int | None = None, size: int | None = None) -> None: ...

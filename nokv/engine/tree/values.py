@@ -9,11 +9,10 @@ Until then it is in the write-ahead log, so value files need no log of their own
   edit.
 - A file with too much garbage is rewritten by a compaction of the tables that refer to it. A very small file is also
   rewritten when a compaction meets it, and the worst file when an idle database has too much garbage in all.
-- A file is removed by the edit that removes the last table that refers to it.
+- A file is dropped by the edit that drops the last table that refers to it, and removed when no reader holds it.
 
-The files that a table refers to are among its properties, so removal never depends on the counters. A reader keeps the
-files of its Version mapped, so they stay readable. `_ext/sst/valuefile.pyx` handles the bytes. The rules for threads
-are those of VersionSet.
+The files that a table refers to are among its properties, so removal never depends on the counters.
+`_ext/sst/valuefile.pyx` handles the bytes. The rules for threads are those of VersionSet.
 """
 
 from __future__ import annotations
@@ -118,12 +117,12 @@ class ValueFiles:
                 opened[number] = self._open(meta)
         return opened
 
-    def install(self, edit: VersionEdit, opened: dict[int, ValueFile]) -> list[str]:
-        """Apply an edit that has become durable, and return the paths of the files that can be removed."""
+    def install(self, edit: VersionEdit, opened: dict[int, ValueFile]) -> dict[str, ValueFile | None]:
+        """Apply an edit that has become durable. Return the dropped files by path, with None if one was never open."""
         self.fold(edit, self.path)
-        self.opened = opened
+        before, self.opened = self.opened, opened
         self.removed += len(edit.values_removed)
-        return [self._path(number) for number in edit.values_removed]
+        return {self._path(number): before.get(number) for number in edit.values_removed}
 
     # -- writing ------------------------------------------------------------------------------------------------------
     def _compression(self, table_format: int) -> str:

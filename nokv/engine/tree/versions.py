@@ -4,7 +4,8 @@ Any thread may read `current` at any time, because it is replaced and never chan
 which takes the lock. One flush and one compaction may run at the same time, and any thread may ingest tables or add
 families meanwhile. That is safe because those only add to level 0, and a compaction removes only its own inputs.
 
-A table's file is removed once the edit that dropped it is durable and no Version, cursor or reader holds the table.
+A table or value file is removed once the edit that dropped it is durable and no Version, cursor or reader holds it. It
+stays mapped until then, so that its last reader, which may be an event loop, does not pay for unmapping and freeing it.
 After a failed write or sync of the manifest, every change raises ReadOnly, because the state on disk is unknown.
 """
 
@@ -13,7 +14,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from nokv._ext.base.merge import OwnedCursor
@@ -21,7 +22,7 @@ from nokv._ext.base.ranges import Ranges
 from nokv._ext.read.version import Version
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import FORMAT_VERSION, Table
-from nokv._ext.sst.valuefile import ValueSink
+from nokv._ext.sst.valuefile import ValueFile, ValueSink
 from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.engine.compaction import survey
 from nokv.engine.compaction.garbage import tables_garbage
@@ -119,9 +120,10 @@ class VersionSet:
         self._manifest_name = ""
         self.on_durable: Callable[[bytes], None] | None = None  # see nokv.engine.wal.log.Companion
         self._sure = False  # the manifest that was found is known to be durable
-        self._obsolete: dict[int, weakref.ref[Table]] = {}  # dropped tables that may still have readers
-        self._unwanted: list[str] = []  # files to remove
-        self._removing = 0  # the files that `remove_inputs` has taken from that list
+        # Dropped files that may still have readers, and files to remove. Both are by path, and hold the mapping.
+        self._obsolete: dict[str, tuple[weakref.ref[Table | ValueFile], object]] = {}
+        self._unwanted: dict[str, object] = {}
+        self._removing = 0  # the files that `remove_inputs` has taken from `_unwanted`
         self._leftovers: list[str] = []  # files that an earlier process has left
         self.remove_error = ""
         self.sinking: set[int] = set()  # the ingested tables that may leave level 0 without a merge
@@ -354,14 +356,19 @@ class VersionSet:
                 self.failure = f"{type(error).__name__}: {error}"
                 raise
             self._take_numbers(edit)
-            for number in edit.removed:
-                if number not in metas:
-                    self._obsolete[number] = weakref.ref(opened[number])
-            self._unwanted += self.values.install(edit, values)
+            self._retire({opened[n].path: opened[n] for n in edit.removed if n not in metas})
+            self._retire(self.values.install(edit, values))
             version.families = self.families
             self.current = version
             del opened, tables
         self.remove_obsolete()
+
+    def _retire(self, dropped: Mapping[str, Table | ValueFile | None]) -> None:
+        for path, file in dropped.items():
+            if file is None:
+                self._unwanted[path] = None
+            else:
+                self._obsolete[path] = weakref.ref(file), file.mapping
 
     def _may_append(self) -> bool:
         """Return False if the manifest is too long, or has a second hard link, which means that a backup shares it."""
@@ -393,10 +400,10 @@ class VersionSet:
             self._manifest.close()
         self._manifest = writer
         if old:
-            self._unwanted.append(join(self.path, old))
+            self._unwanted[join(self.path, old)] = None
 
     def remove_obsolete(self) -> int:
-        """Remove the files of dropped tables that have no readers, and return the number that are left.
+        """Remove the dropped files that have no readers, and return the number that are left.
 
         If a file cannot be removed, the error goes to `stats()["remove_error"]`, and the next call or open retries."""
         with self.lock:
@@ -414,22 +421,22 @@ class VersionSet:
         finally:
             self._removing = 0
 
-    def _take_unwanted(self) -> list[str]:
+    def _take_unwanted(self) -> dict[str, object]:
         with self.lock:
-            for number in [n for n, ref in self._obsolete.items() if ref() is None]:
-                del self._obsolete[number]
-                self._unwanted.append(join(self.path, table_name(number)))
-            paths, self._unwanted = self._unwanted, []
+            for path in [path for path, (file, _) in self._obsolete.items() if file() is None]:
+                self._unwanted[path] = self._obsolete.pop(path)[1]
+            paths, self._unwanted = self._unwanted, {}
             return paths
 
-    def _remove(self, paths: list[str]) -> None:
-        for path in paths:
+    def _remove(self, paths: dict[str, object]) -> None:
+        for path in list(paths):
+            del paths[path]  # this unmaps the file
             try:
                 self.files.remove(path)
             except OSError as error:
                 with self.lock:
                     self.remove_error = f"{path}: {error}"
-                    self._unwanted.append(path)
+                    self._unwanted[path] = None
 
     def add_family(self, name: str) -> int:
         """Return the family's id, after creating the family durably if it does not exist."""
@@ -773,7 +780,7 @@ class VersionSet:
         return self._clock.time_ms() if self._clock is not None else 0
 
     def close(self) -> None:
-        """Release the tables. This is idempotent. The next open removes dropped tables that still have readers."""
+        """Release the tables. This is idempotent. The next open removes dropped files that still have readers."""
         with self.lock:
             if not self.failure and not self.read_only:
                 self.remove_obsolete()
@@ -782,4 +789,4 @@ class VersionSet:
                 self._manifest = None
             self.failure = self.failure or "closed"
             self.current = Version([[] for _ in range(self.options.levels_max)])
-            self.values.opened = {}
+            self.values.opened, self._obsolete = {}, {}

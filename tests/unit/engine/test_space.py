@@ -4,6 +4,8 @@ import contextlib
 import errno
 import os
 import random
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -290,3 +292,26 @@ def test_a_clear_frees_the_full_disk_of_a_shared_directory(tmp_path, monkeypatch
         db.clear()
         db.compact()
         assert not list(db) and not db.table_bytes()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_the_last_reader_leaves_the_freeing_of_dropped_files_to_the_engine(tmp_path):
+    """That reader may be an event loop, and a file system can take 60 ms to free one file."""
+
+    def mapped():
+        lines = Path("/proc/self/maps").read_text().splitlines()
+        return {line.split(maxsplit=5)[5] for line in lines if str(tmp_path) in line and ".wal" not in line}
+
+    with nokv.open(tmp_path) as db:
+        db.put(b"a", os.urandom(1 << 20))
+        db.flush()
+        old, view = mapped(), db._view
+        assert {Path(name).suffix for name in old} == {".sst", ".val"}
+        db.put(b"a", b"small")
+        db.compact()
+        with db._versions.lock:  # this keeps the engine's own threads from removing them meanwhile
+            del view
+            assert old <= mapped()
+        db.compact()
+        until(lambda: not old & mapped() and not any(map(os.path.exists, old)))
+        assert not any("deleted" in name for name in mapped())
