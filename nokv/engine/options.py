@@ -65,6 +65,7 @@ class Options(TypedDict, total=False):
     value_file_threshold: int
     value_file_bytes: int
     value_garbage_percent: int
+    file_sync_bytes: int
 
 
 DEFAULTS = (EngineOptions(), LsmOptions())

@@ -30,6 +30,7 @@ class TableBuilder:
         queue: PackQueue | None = None,
         deltas: bool = False,
         zstd_dictionary: bytes = b"",
+        sync_bytes: int = 0,
     ) -> None: ...
     def fill(
         self, source: OwnedCursor, versions: VersionFilter, table_bytes: int, end: bytes | None = None

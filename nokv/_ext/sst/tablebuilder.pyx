@@ -159,7 +159,7 @@ cdef class TableBuilder:
     def __init__(self, file, *, str compression="none", int level=1, size_t block_bytes=4096, int restart_interval=16,
                  int bloom_bits=10, uint64_t created_ms=0, bint external=False, bytes families=b"", ValueSink sink=None,
                  int version=2, Dictionary dictionary=None, PackQueue queue=None, bint deltas=False,
-                 bytes zstd_dictionary not None=b""):
+                 bytes zstd_dictionary not None=b"", uint64_t sync_bytes=0):
         if not FORMAT_VERSION_BLOCKS <= version <= FORMAT_VERSION:
             raise UsageError(f"unknown table format {version}")
         if compression not in ("none", "lz4", "zstd"):
@@ -177,7 +177,7 @@ cdef class TableBuilder:
         if queue is not None and (compression != "symbols" or queue.dictionary is not dictionary or queue.version != version):
             raise InvariantError("the queue packs values in another way than the table")
         self.queue = queue
-        self.file = TableFile(file)
+        self.file = TableFile(file, sync_bytes)
         if version >= FORMAT_VERSION_RECORDS:
             has_format_4 = version >= 4
             packer = ValuePacker(dictionary, has_format_4) if compression == "symbols" else None
@@ -371,7 +371,7 @@ cdef class TableBuilder:
         cdef int status = CURSOR_OK
         if not self.zstd:                   # else the frames are made by a Python call
             status = self.assemble(NULL)
-            if status == CURSOR_OK and self.file.fd >= 0:
+            if status == CURSOR_OK and not self.file.needs_gil():
                 return self.file.write_gathered()
         if status != CURSOR_OK:
             return status

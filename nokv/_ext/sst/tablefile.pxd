@@ -10,8 +10,10 @@ cdef class TableFile:
     cdef Buffer gathered                # finished blocks that have not been written yet
     cdef uint64_t written
     cdef uint64_t started               # writeback has been started up to this offset
+    cdef uint64_t sync_bytes, synced    # the distance between two syncs, or 0 for none, and the offset of the last one
     cdef int failed                     # errno of a write without the GIL
     cdef uint32_t crc                   # of everything that was written
+    cdef bint needs_gil(self) noexcept nogil            # the gathered blocks must go through `write_out`
     cdef int write_gathered(self) noexcept nogil        # needs `fd`; sets `failed` if it returns CURSOR_IO
     cdef write_out(self)                                # the same for any file, with the GIL; raises
     cdef write(self, bytes data)

@@ -35,8 +35,9 @@ cdef enum:
 
 
 cdef class TableFile:
-    def __cinit__(self, file):
+    def __cinit__(self, file, uint64_t sync_bytes=0):
         self.file = file
+        self.sync_bytes = sync_bytes
         self.fd = getattr(file, "descriptor", -1)
 
     def __dealloc__(self):
@@ -44,6 +45,9 @@ cdef class TableFile:
             gil_away()
             free(self.gathered.data)
             gil_back()
+
+    cdef bint needs_gil(self) noexcept nogil:
+        return self.fd < 0 or 0 < self.sync_bytes <= self.written - self.synced
 
     cdef int write_gathered(self) noexcept nogil:
         cdef size_t done = 0
@@ -67,6 +71,9 @@ cdef class TableFile:
     cdef write_out(self):
         if self.gathered.size == 0:
             return
+        if 0 < self.sync_bytes <= self.written - self.synced:
+            self.file.sync()
+            self.synced = self.written
         if self.fd >= 0:
             with nogil:
                 gil_away()

@@ -63,7 +63,7 @@ cdef struct Source:
 cdef class ValueSink:
     cdef readonly uint64_t threshold
     cdef bint inlines                   # external tables: references become the values themselves
-    cdef uint64_t file_bytes_max
+    cdef uint64_t file_bytes_max, sync_bytes
     cdef dict values
     cdef Source* sources
     cdef size_t source_count, source_last

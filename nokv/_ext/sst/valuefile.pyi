@@ -33,6 +33,7 @@ class ValueSink:
         rewrite: Collection[int] = (),
         inlines: bool = False,
         file_bytes_max: int = ...,
+        sync_bytes: int = 0,
         create: Callable[[], tuple[int, str, WritableFile]] | None = None,
         remove: Callable[[str], None] | None = None,
     ) -> None: ...

@@ -406,6 +406,7 @@ cdef class ValueSink:
     values      the files that the step's input may refer to
     rewrite     numbers of those whose values move to a new file
     inlines     references become the values themselves (external tables)
+    sync_bytes  a file is synced each time it has grown by this much; 0 syncs it only at its end
     create      () -> (number, path, file): begin a value file
     remove      path -> None: after `abort`
     """
@@ -416,7 +417,7 @@ cdef class ValueSink:
         self.dead.items = NULL
 
     def __init__(self, dict values, *, uint64_t threshold=0, str compression="none", int level=1, rewrite=(),
-                 bint inlines=False, uint64_t file_bytes_max=1 << 28, create=None, remove=None):
+                 bint inlines=False, uint64_t file_bytes_max=1 << 28, uint64_t sync_bytes=0, create=None, remove=None):
         cdef ValueFile file
         cdef size_t i = 0
         self.values = {} if values is None else values
@@ -425,6 +426,7 @@ cdef class ValueSink:
         self.compressor = ZstdCompressor(level) if self.form == FORM_ZSTD else None
         self.inlines = inlines
         self.file_bytes_max = file_bytes_max
+        self.sync_bytes = sync_bytes
         self.create = create
         self.remove = remove
         self.finished = []
@@ -671,10 +673,12 @@ cdef class ValueSink:
             self.pending_size = 0
             self._write(more, more_size)
             descriptor = getattr(self.file, "descriptor", -1)
-            if descriptor >= 0:         # otherwise the disk would be idle until the final sync
+            if self.sync_bytes and self.started // self.sync_bytes < self.written // self.sync_bytes:
+                self.file.sync()
+            elif descriptor >= 0:       # otherwise the disk would be idle until the final sync
                 with nogil:
                     nokv_start_writing(descriptor, <int64_t>self.started, <int64_t>(self.written - self.started))
-                self.started = self.written
+            self.started = self.written
             return CURSOR_OK
         except BaseException as error:  # raised again as soon as the C loop has stopped
             self.error = error

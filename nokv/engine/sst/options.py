@@ -26,6 +26,7 @@ BOUNDS = {
     "value_file_threshold": (0, 1 << 30),
     "value_file_bytes": (1024, 1 << 40),
     "value_garbage_percent": (1, 100),
+    "file_sync_bytes": (0, 1 << 40),
 }
 
 
@@ -55,6 +56,7 @@ class LsmOptions(NamedTuple):
     value_file_threshold: int = 64 << 10  # values this large are stored in value files; 0 disables that
     value_file_bytes: int = 256 << 20  # the approximate size of a value file
     value_garbage_percent: int = 50  # a value file with more garbage than this is rewritten
+    file_sync_bytes: int = 0  # tables and value files are synced in pieces of this size; 0 means only at their end
 
     def check(self) -> None:
         """Raise UsageError if an option has a bad value."""

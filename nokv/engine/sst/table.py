@@ -109,6 +109,7 @@ def new_builder(
         queue=encoding.queue,
         deltas=encoding.deltas,
         zstd_dictionary=encoding.zstd_dictionary,
+        sync_bytes=options.file_sync_bytes,
     )
 
 

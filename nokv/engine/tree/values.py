@@ -147,6 +147,7 @@ class ValueFiles:
             level=self.options.zstd_level,
             rewrite=frozenset(rewrite),
             file_bytes_max=self.options.value_file_bytes,
+            sync_bytes=self.options.file_sync_bytes,
             create=create,
             remove=self.files.remove,
         )

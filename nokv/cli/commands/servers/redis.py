@@ -242,6 +242,7 @@ def open_database(target: Target, *, tls_dir: str | None = None, cache_mib: int 
         block_cache_bytes=cache_mib << 20,
         compression="lz4",  # matters only for table format 2, where a get unpacks 48 KiB of zstd
         bloom_bits=24,  # so only the newest version of a key is fetched from the disk
+        file_sync_bytes=4 << 20,  # a client's read can wait at the disk behind a whole sync
         # A write reads first and asks each table of level 0, so these are few and large. On a small disk, both sizes
         # shrink to fit into the reserve for a full disk.
         write_buffer_bytes=min(max(disk_bytes // 16, 1 << 20), 48 << 20) if disk_bytes else 48 << 20,
