@@ -3,7 +3,7 @@
 `--strict-skips` fails a skipped test unless `ALLOWED_SKIPS` lists it.
 `--late-file` names the tests that may run once more because they only waited too long for real processes.
 `--no-processes` skips a test as soon as it tries to start a process.
-`--long-in-ci` selects the long tests that CI runs: those that docs/guarantees.md cites, and those marked `ci=True`.
+`--long-in-ci` selects the long tests that CI runs: those that docs/guarantees.md cites, unless `ci=` in a mark decides.
 """
 
 from __future__ import annotations
@@ -68,7 +68,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     def selected(item: pytest.Item) -> bool:
         marks = list(item.iter_markers("long"))
         names = {item.nodeid.partition("[")[0], item.nodeid.partition("::")[0]}
-        return bool(marks) and (bool(cited & names) or any(mark.kwargs.get("ci") for mark in marks))
+        choices = [mark.kwargs["ci"] for mark in marks if "ci" in mark.kwargs]
+        return bool(marks) and (choices[0] if choices else bool(cited & names))
 
     items[:] = filter(selected, items)
 

@@ -55,11 +55,12 @@ def test_nothing_is_retried_after_any_other_failure(pytester, other):
 
 
 def test_ci_runs_the_cited_and_the_marked_long_tests(pytester):
-    (pytester.mkdir("docs") / "guarantees.md").write_text("| promise | `tests/test_a.py::test_cited` |")
+    (pytester.mkdir("docs") / "guarantees.md").write_text("`tests/test_a.py::test_cited` `tests/test_a.py::test_slow`")
     (pytester.mkdir("tests") / "test_a.py").write_text(
         "import pytest\n"
         "@pytest.mark.long\ndef test_cited(): pass\n"
         "@pytest.mark.long(ci=True)\ndef test_marked(): pass\n"
+        "@pytest.mark.long(ci=False)\ndef test_slow(): assert False\n"
         "@pytest.mark.long\ndef test_nightly(): assert False\n"
     )
     run(pytester, LATE, "--long-in-ci", "--import-mode=importlib").assert_outcomes(passed=2)

@@ -273,6 +273,7 @@ def load(old: Path, coordinators: list[str], tls_dir: str = "", *options: str) -
             assert db.get_many([b"a counter", b"z counter"]) == [b"%d" % increments] * 2
 
 
+@pytest.mark.long(ci=False)  # It builds two more releases.
 @pytest.mark.parametrize("old", ["0.1.0", "0.2.0"], indirect=True)
 def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped(machines: Machines, old: Path) -> None:
     (settings, _), (link, prepare, *_) = blocks("A rolling upgrade")
