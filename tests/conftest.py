@@ -7,11 +7,14 @@ seeds, and the larger counts use random ones.
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import logging
+import os
 import shutil
 import signal
 import tempfile
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -37,6 +40,15 @@ settings.load_profile("nokv")
 # default handler, because some tests interrupt themselves.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def _collect_dead_grpcio_objects() -> None:
+    """The finalizer of the last grpc.aio server or channel joins grpcio's thread, which in a child never ends."""
+    if any("_poll_wrapper" in thread.name for thread in threading.enumerate()):
+        gc.collect()
+
+
+os.register_at_fork(before=_collect_dead_grpcio_objects)
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m looks at the marks
