@@ -192,7 +192,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_engine_lsm_levels_bytes": (GAUGE, "Size of the level."),
         "nokv_engine_lsm_levels_entries": (GAUGE, "Entries of the level."),
         "nokv_engine_lsm_l0_files": (GAUGE, "Tables in level 0. Writers are slowed down when there are many."),
-        "nokv_engine_lsm_obsolete_files": (GAUGE, "Replaced tables that readers still use."),
+        "nokv_engine_lsm_obsolete_files": (GAUGE, "Replaced files that are not removed yet."),
         "nokv_engine_lsm_next_file_number": (GAUGE, "The number that the next file gets."),
         "nokv_engine_lsm_log_number": (GAUGE, "The oldest log segment that recovery needs."),
         "nokv_engine_lsm_last_sequence": (GAUGE, "The last sequence number that the manifest records."),

@@ -130,7 +130,8 @@ def test_the_first_segment_after_a_takeover_does_not_wait_for_the_replay(start, 
     """Otherwise a writer's wait could last across several holders, if each is killed before its replay ends."""
     leave_a_long_log(start, 1000)
     flushes = Gate(monkeypatch, "write_level0")
-    monkeypatch.setattr(Holder, "tick", lambda _: True)  # its first sync would begin that segment, too
+    # The holder's first periodic sync also begins a segment, and would let this test pass without the request.
+    monkeypatch.setattr(Holder, "tick", lambda _: True)
     db = join(**SMALL)
     assert flushes.reached.wait(30)
     with ThreadPoolExecutor() as pool:

@@ -242,7 +242,7 @@ class Holder:
         with self._rotating:
             if self._page[Word.EPOCH] != epoch:
                 return
-            if self._wal.is_far_ahead():  # members are at most two segments ahead of the engine
+            if self._wal.is_far_ahead():  # this bounds the log that the engine has yet to replay
                 self._read_log(sealed_only=True)
             try:
                 self._wal.move_on(epoch, size)

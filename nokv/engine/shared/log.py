@@ -211,10 +211,10 @@ class LentWal(Wal):
         return -(-(self._segment_bytes + extra) // PAGE) * PAGE
 
     def is_far_ahead(self) -> bool:
-        """Whether the next segment must wait, because the engine has yet to read one before the active segment.
+        """Return True if the engine must replay the sealed segments before members get a new one.
 
-        The first one after a takeover does not wait. The next sync begins it anyway, and members that waited for the
-        replay would not notice that."""
+        The first new segment after a takeover is exempt. The next sync creates it anyway, so members would wait for the
+        replay although they have room."""
         return self._named not in (self._read_to[0], self._found)
 
     def is_nearly_full(self) -> bool:

@@ -294,7 +294,7 @@ def test_a_clear_frees_the_full_disk_of_a_shared_directory(tmp_path, monkeypatch
         assert not list(db) and not db.table_bytes()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists the mapped files in /proc/self/maps")
 def test_the_last_reader_leaves_the_freeing_of_dropped_files_to_the_engine(tmp_path):
     """That reader may be an event loop, and a file system can take 60 ms to free one file."""
 
