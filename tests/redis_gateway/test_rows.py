@@ -395,6 +395,21 @@ async def test_the_parts_of_a_large_value_are_removed_only_after_the_value(steps
     assert set(steps.db) == {layout.CATALOG, Space(0).counters + b"\0"}
 
 
+@pytest.mark.parametrize("direct", [True, False], ids=["from a scan", "from a list"])
+@pytest.mark.parametrize("size", [1, 32, 33, 256, 257, 700])
+async def test_ranges_are_whole_across_chunks_and_beside_an_oversized_row(steps, size, direct):
+    database = DirectoryDatabase(steps.db) if direct else steps
+    members = [f"{number:04}" for number in range(size)]
+    await command(database, "ZADD z " + " ".join(f"0 {m}" for m in members), "RPUSH l " + " ".join(members))
+    expected = [member.encode() for member in members]
+    assert await command(database, "ZRANGE z 0 -1") == await command(database, "LRANGE l 0 -1") == expected
+    assert await command(database, "ZRANGE z 0 -1 REV") == expected[::-1]
+    member, value = "m" * 60_000, "v" * 8_000_001
+    await command(database, f"ZADD z 0 {member} 0 z", f"RPUSH l {value} z")
+    assert await command(database, "ZRANGE z 0 -1") == [*expected, member.encode(), b"z"]
+    assert await command(database, "LRANGE l 0 -1") == [*expected, value.encode(), b"z"]
+
+
 async def test_hash_fields_expire_and_leave_no_rows(steps):
     async def after(ms, *lines):
         steps.now_ms += ms

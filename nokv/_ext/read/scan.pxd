@@ -9,3 +9,6 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
 
 # Make a new scan without values leave out the first `size` bytes of each key. Return False if `scan` is another kind of iterator.
 cdef bint trim_keys(object scan, size_t size) noexcept
+
+# Return the next items of a Scan or of another iterator, a few hundred at most. Return None at the end.
+cdef list next_chunk(object scan)

@@ -5,9 +5,12 @@ A scan with a limit of at most CHUNK_MAX is a single chunk. `list` asks for the 
 iterator.pyx has the cursor that the user moves step by step.
 """
 
+from itertools import islice
+
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.exc cimport PyErr_Clear
+from cpython.list cimport PyList_New
 from cpython.object cimport PyObject
 from cpython.ref cimport Py_INCREF
 from libc.stdint cimport int64_t, uint8_t, uint64_t
@@ -60,6 +63,7 @@ cdef extern from "pairs.h":
 cdef extern from "Python.h":
     PyObject* PyTuple_GET_ITEM(object pair, Py_ssize_t at)
     Py_ssize_t PyNumber_AsSsize_t(object number, PyObject* overflow) except? -1
+    void PyList_SET_ITEM(object items, Py_ssize_t at, PyObject* item)
     object PyTuple_New(Py_ssize_t size)
     void PyTuple_SET_ITEM(object pair, Py_ssize_t at, object item)
 
@@ -122,6 +126,12 @@ cdef bint trim_keys(object scan, size_t size) noexcept:
         return False
     (<Scan>scan).trimmed = size
     return True
+
+
+cdef list next_chunk(object scan):
+    if type(scan) is Scan:
+        return (<Scan>scan).take_chunk()
+    return list(islice(scan, CHUNK_MAX)) or None
 
 
 cdef inline bint same(const uint8_t* a, const uint8_t* b, size_t size) noexcept nogil:
@@ -245,6 +255,10 @@ cdef class Scan:
 
     def __length_hint__(self):
         """Return a lower bound for the number of remaining items."""
+        return self._ready()
+
+    cdef Py_ssize_t _ready(self) except -1:
+        """Return the number of items that are left in the chunk, after producing a new chunk if there were none."""
         self.check()
         if self.position == self.count:
             if not self.done:
@@ -252,6 +266,16 @@ cdef class Scan:
             elif self.failed is not None:
                 self._fail_again()
         return self.count - self.position
+
+    cdef list take_chunk(self):
+        cdef Py_ssize_t at, count = self._ready()
+        if count == 0:
+            return None
+        cdef list items = PyList_New(count)
+        for at in range(count):
+            PyList_SET_ITEM(items, at, self.items[self.position + at])
+        self.position += count
+        return items
 
     def __next__(self):
         cdef PyObject* item = self._next_unlocked() if SIDE_BY_SIDE else NULL

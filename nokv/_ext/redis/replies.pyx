@@ -51,6 +51,15 @@ class Verbatim(bytes):
 NULL_ARRAY = object()
 
 
+cdef inline size_t write_header(char* out, char kind, int64_t number) noexcept nogil:
+    """Write a line with a number, and return its size."""
+    cdef size_t size = 1 + (number < 0)
+    out[0], out[1] = kind, c'-'
+    size += write_decimal(out + size, 0 - <uint64_t>number if number < 0 else <uint64_t>number)
+    memcpy(out + size, b"\r\n", 2)
+    return size + 2
+
+
 @cython.final
 cdef class Output:
     """The replies of one connection that were not sent yet."""
@@ -90,22 +99,17 @@ cdef class Output:
     cdef int header(self, char kind, int64_t number) except -1:
         if not reserve(&self.buffer, HEADER_BYTES_MAX):
             raise MemoryError()
-        cdef char* out = <char*>self.buffer.data + self.buffer.size
-        cdef int size = 1 + (number < 0)
-        out[0], out[1] = kind, c'-'
-        size += write_decimal(out + size, 0 - <uint64_t>number if number < 0 else <uint64_t>number)
-        out[size], out[size + 1] = c'\r', c'\n'
-        self.buffer.size += size + 2
+        self.buffer.size += write_header(<char*>self.buffer.data + self.buffer.size, kind, number)
         return 0
 
     cdef int bulk(self, char kind, const char* data, size_t size) except -1:
         if self.buffer.size + size > OUTPUT_BYTES_MAX or not reserve(&self.buffer, HEADER_BYTES_MAX + size + 2):
             raise MemoryError()
-        self.header(kind, size)
-        cdef uint8_t* out = self.buffer.data + self.buffer.size
-        memcpy(out, data, size)
-        out[size], out[size + 1] = c'\r', c'\n'
-        self.buffer.size += size + 2
+        cdef char* out = <char*>self.buffer.data + self.buffer.size
+        cdef size_t at = write_header(out, kind, size)
+        self.buffer.size += at + size + 2
+        memcpy(out + at, data, size)
+        memcpy(out + at + size, b"\r\n", 2)
         return 0
 
     cdef int line(self, bytes kind, bytes text) except -1:

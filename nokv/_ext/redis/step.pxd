@@ -27,6 +27,7 @@ cdef class Step:
     cpdef list get_many(self, keys)
     cpdef list scan(self, bytes start, bytes end, bint reverse=*, limit=*)
     cdef list scan_names(self, bytes start, bytes end, bint reverse, limit, Py_ssize_t skip)
+    cdef list stored_names(self, scan, Py_ssize_t skip)
     cdef list scan_values(self, bytes start, bytes end)
     cdef bint scans_directly(self, bytes start, bytes end) except -1
     cpdef int put(self, bytes key, bytes value) except -1

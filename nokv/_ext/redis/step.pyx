@@ -12,7 +12,7 @@ from hashlib import sha256
 cimport cython
 from libc.stdint cimport int64_t
 
-from nokv._ext.read.scan cimport trim_keys
+from nokv._ext.read.scan cimport next_chunk, trim_keys
 from nokv._ext.redis.rows cimport after, monotonic_ns
 
 from nokv._ext.sst.residency import NotInMemory
@@ -173,38 +173,51 @@ cdef class Step:
 
     cdef list scan_names(self, bytes start, bytes end, bint reverse, limit, Py_ssize_t skip):
         """Like `scan`, but return only the keys, without their first `skip` bytes."""
-        cdef list names = []
-        cdef bytes name
-        cdef bint trimmed
+        cdef list names
         if self.scans_directly(start, end):
             try:
-                scan = self.source_scan(start, end, reverse=reverse, limit=limit, values=False)
-                trimmed = trim_keys(scan, skip)
-                for name in scan:
-                    if not trimmed:
-                        name = after(name, skip)
-                    if skip + len(name) >= KEY_BYTES_MAX:
-                        break
-                    names.append(name)
-                    self.count_rows(1)
-                else:
-                    return names
+                scan = iter(self.source_scan(start, end, reverse=reverse, limit=limit, values=False))
+                names = self.stored_names(scan, skip)
             except NotInMemory:
                 self.missed_scan = start, end, reverse, limit
                 raise
+            if names is not None:
+                return names
         return [after((<tuple?>pair)[0], skip) for pair in self.scan(start, end, reverse, limit)]
+
+    cdef list stored_names(self, scan, Py_ssize_t skip):
+        """Return the keys of a scan of the source without their first `skip` bytes, or None if one may be oversized."""
+        cdef bint trimmed = trim_keys(scan, skip)
+        cdef list chunk, names = None
+        while (chunk := next_chunk(scan)) is not None:
+            if not trimmed:
+                chunk = [after(name, skip) for name in chunk]
+            for name in chunk:
+                if skip + len(<bytes>name) >= KEY_BYTES_MAX:
+                    return None
+            self.count_rows(len(chunk))
+            if names is None:
+                names = chunk
+            else:
+                names += chunk
+        return [] if names is None else names
 
     cdef list scan_values(self, bytes start, bytes end):
         """Like `scan`, but return only the values. The range must not have oversized keys."""
-        cdef list values = []
+        cdef list chunk, values = []
         cdef bytes value
+        cdef Py_ssize_t at
         if not self.scans_directly(start, end):
             return [(<tuple?>pair)[1] for pair in self.scan(start, end)]
         try:
-            for value in self.source_scan(start, end, keys=False):
-                values.append(value := self.decoded(value))
-                self.count_bytes(len(value))
-                self.count_rows(1)
+            scan = iter(self.source_scan(start, end, keys=False))
+            while (chunk := next_chunk(scan)) is not None:
+                for at in range(len(chunk)):
+                    if is_pointer(value := chunk[at]):
+                        chunk[at] = value = self.decoded(value)
+                    self.count_bytes(len(value))
+                self.count_rows(len(chunk))
+                values += chunk
         except NotInMemory:
             self.missed_scan = start, end, False, None
             raise
