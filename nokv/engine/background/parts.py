@@ -20,8 +20,7 @@ from nokv.engine.access import Access
 from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.flusher import Flusher
 from nokv.engine.background.reclaim import Reclaimer
-from nokv.engine.compaction import survey
-from nokv.engine.compaction.survey import stored_bytes
+from nokv.engine.compaction.survey import is_worth_a_survey
 from nokv.engine.directory.recovery import ENGINE, recover
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
@@ -134,7 +133,7 @@ class Background:
     def _may_hold_garbage(self) -> bool:
         version = self.versions.current
         runs = len(version.levels[0]) + sum(map(bool, version.levels[1:]))
-        if (runs > 1 or version.values) and stored_bytes(version) >= survey.STORED_BYTES_MIN:
+        if (runs > 1 or version.values) and is_worth_a_survey(version):
             return True
         tables = (table.properties for level in version.levels for table in level)
         return any(each["deletes"] or each["range_deletes"] or each["expiring"] for each in tables)

@@ -17,7 +17,7 @@ urgent, `pick_oversized` therefore sizes them from the bottom, each at a `level_
 
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from nokv.engine.manifest.edit import FileMeta
@@ -40,12 +40,14 @@ __all__ = [
     "pick_oversized",
     "pick_range",
     "pick_sinking",
+    "read_weight",
     "touching",
 ]
 
 Levels = Sequence[Sequence[FileMeta]]
 
-IDLE_BYTES_MIN = 8 << 20  # a smaller level 0 stays in the processor's caches, and its tables cost a reader little
+IDLE_BYTES_MIN = 8 << 20  # the tables of a level 0 with a smaller `read_weight` cost a reader little
+ENTRY_WEIGHT_MIN = 64  # bytes
 IDLE_REWRITE_MAX = 8  # bytes of level 1 that an idle merge may rewrite for each byte of level 0
 DEEP_REWRITE_MAX = 2  # bytes of other levels that a merge past level 1 may rewrite for each byte of level 0
 HIDDEN = "deleted, overwritten or expired"
@@ -80,6 +82,11 @@ NONE = Garbage()
 
 def level_bytes_max(level: int, options: LsmOptions) -> int:
     return int(options.level_base_bytes * options.level_growth ** (level - 1))
+
+
+def read_weight(files: Iterable[FileMeta]) -> int:
+    """Return the size of tables, but at least ENTRY_WEIGHT_MIN per entry, because a scan pays for each small one."""
+    return sum(max(f.size, ENTRY_WEIGHT_MIN * f.entries) for f in files)
 
 
 def overlapping(files: Sequence[FileMeta], smallest: bytes, largest: bytes) -> Sequence[FileMeta]:
@@ -211,7 +218,7 @@ def pick_around(levels: Levels, options: LsmOptions, damaged: Container[int]) ->
 def pick_idle(levels: Levels) -> Compaction | None:
     """Return a merge of level 0 that is worth doing while little is written, because each seek visits every table."""
     size = sum(f.size for f in levels[0])
-    if len(levels[0]) < 2 or size < IDLE_BYTES_MIN:
+    if len(levels[0]) < 2 or read_weight(levels[0]) < IDLE_BYTES_MIN:
         return None
     step = _merge(levels, levels[0], 1, "idle")
     return step if sum(f.size for f in step.inputs) - size <= IDLE_REWRITE_MAX * size else None
@@ -227,7 +234,7 @@ def pick_for_scans(levels: Levels) -> Compaction | None:
         return pick_idle(levels)
     while inputs and inputs[-1].size > 2 * sum(f.size for f in inputs[:-1]):
         inputs.pop()
-    if sum(f.size for f in inputs) < IDLE_BYTES_MIN:
+    if read_weight(inputs) < IDLE_BYTES_MIN:
         return None
     return Compaction(tuple(inputs), 0, False, False, False, "scanned")
 
@@ -259,16 +266,19 @@ def due_bytes(levels: Levels, options: LsmOptions) -> float:
 
 
 def pick_garbage(
-    levels: Levels, options: LsmOptions, found: Mapping[int, Garbage], oldest: int | None = None
+    levels: Levels, options: LsmOptions, found: Mapping[int, Garbage], oldest: int | None = None, share: float = 1
 ) -> Compaction | None:
     """Return a step that would drop more than `table_garbage_percent` of its input, trying the upper levels first.
 
-    `found` has the garbage by table number, and `oldest` is the sequence of the oldest live snapshot."""
+    `found` has the garbage by table number, and `oldest` is the sequence of the oldest live snapshot. A `share` below 1
+    lowers that percentage."""
+    percent = options.table_garbage_percent * share
     for level, files in enumerate(levels):
         candidates = [files] if level == 0 else [[f] for f in files if f.number in found]
         for upper in candidates:
             if any(f.number in found for f in upper):
-                step = _collect(levels, level, upper, [found.get(f.number, NONE) for f in upper], options, oldest)
+                garbage = [found.get(f.number, NONE) for f in upper]
+                step = _collect(levels, level, upper, garbage, options, oldest, percent)
                 if step is not None:
                     return step
     return None
@@ -281,10 +291,11 @@ def _collect(
     garbage: Sequence[Garbage],
     options: LsmOptions,
     oldest: int | None,
+    percent: float,
 ) -> Compaction | None:
     def worth_it(gone: int, inputs: Sequence[FileMeta]) -> bool:
         total = sum(f.entries for f in inputs)
-        return min(gone, total) * 100 > total * options.table_garbage_percent
+        return min(gone, total) * 100 > total * percent
 
     deletes = sum(g.deletes for g in garbage)
     expired = sum(g.expired for g in garbage)

@@ -18,9 +18,10 @@ from nokv._ext.read.version import Version
 from nokv._ext.read.view import SEQUENCE_MAX
 from nokv._ext.sst.sample import sample_ranges, sample_references, seek_each
 from nokv._ext.sst.table import Table
+from nokv.engine.compaction.picker import read_weight
 from nokv.errors import Corruption
 
-__all__ = ["Survey", "stored_bytes"]
+__all__ = ["Survey", "is_worth_a_survey", "stored_bytes"]
 
 SAMPLES = 256  # a share of 15 % is then measured with a standard error of about 2 %
 STORED_BYTES_MIN = 8 << 20  # the garbage of a smaller database is not worth a survey
@@ -35,6 +36,12 @@ def stored_bytes(version: Version) -> int:
     """Return the size of the tables and value files."""
     tables = sum(int(table.meta.size) for level in version.levels for table in level)
     return tables + sum(int(value.size) for value in version.values.values())
+
+
+def is_worth_a_survey(version: Version) -> bool:
+    """Return True if the database is so large that its garbage could waste much space, or slow down scans."""
+    weight = read_weight(meta for level in version.files() for meta in level)
+    return max(stored_bytes(version), weight) >= STORED_BYTES_MIN
 
 
 class _Result(NamedTuple):
@@ -89,10 +96,9 @@ class Survey:
 
     def _draw(self, version: Version) -> tuple[int, list[tuple[int, Entry]]]:
         """Return the bytes that each sample stands for, and the samples with the numbers of their tables."""
-        total = stored_bytes(version)
-        if total < STORED_BYTES_MIN:
+        if not is_worth_a_survey(version):
             return 0, []
-        step = max(total // SAMPLES, 1)
+        step = max(stored_bytes(version) // SAMPLES, 1)
         samples: list[tuple[int, Entry]] = []
         passed, known, kept = step // 2, self._references, {}
         earlier = self._drawn

@@ -541,12 +541,7 @@ class VersionSet:
             pick_sinking(levels, self.sinking)
             or (pick_for_scans(levels) if scanned and loaded is None else None)
             or pick_compaction(levels, self.options, loaded)
-        )
-        if compaction is None:
-            garbage = tables_garbage(self.current, expired_ms)
-            compaction = pick_garbage(levels, self.options, garbage, min(snapshots, default=None)) if garbage else None
-        compaction = (
-            compaction
+            or self._pick_by_counts(min(snapshots, default=None), expired_ms, idle=idle)
             or self.values.pick(self.current)
             or (pick_idle(levels) if idle or scanned else None)
             or pick_oversized(levels, self.options)
@@ -557,6 +552,14 @@ class VersionSet:
         if compaction is not None and any(meta.number in self._damaged for meta in compaction.inputs):
             return pick_around(levels, self.options, self._damaged)
         return compaction
+
+    def _pick_by_counts(self, oldest: int | None, expired_ms: int, *, idle: bool) -> Compaction | None:
+        """Return a step if too many of its entries are garbage. Scans step over those, even if they take few bytes."""
+        version, options = self.current, self.options
+        if not (garbage := tables_garbage(version, expired_ms)):
+            return None
+        strict = idle and options.table_garbage_percent < 100 and survey.is_worth_a_survey(version)
+        return pick_garbage(version.files(), options, garbage, oldest, IDLE_GARBAGE_SHARE if strict else 1)
 
     def _pick_by_survey(self, oldest: int | None, expired_ms: int, *, idle: bool) -> Compaction | None:
         """Return a step if too many of the stored bytes are garbage.

@@ -82,6 +82,28 @@ def test_overwritten_small_values_go_when_the_database_is_idle():
     assert at_rest <= 1.3 * store.size() < busy
 
 
+@pytest.mark.parametrize("flushed", [False, True], ids=["in memory", "in level 0"])
+@pytest.mark.parametrize("compacted", [False, True], ids=["over level 0", "over level 1"])
+def test_scans_stop_paying_for_many_small_dead_entries_when_the_database_is_idle(compacted, flushed):
+    """A fifth of the rows of an index have moved. All of it compresses to far less than 8 MiB."""
+    executor, keys = StepExecutor(), [b"rank:%08d" % number for number in range(200_000)]
+    with nokv.open("db", files=CrashFiles(), executor=executor) as db:
+        db.put_many(dict.fromkeys(keys, b""))
+        db.compact() if compacted else db.flush()
+        for key in keys[::5]:
+            db.delete(key)
+            db.put(key + b"+", b"")
+        if flushed:
+            db.flush()
+        expected = list(db.scan(limit=1000))
+        assert db.passed >= 400
+        db.reclaim()
+        executor.drain()
+        before = db.passed
+        assert list(db.scan(limit=1000)) == expected
+        assert db.passed == before
+
+
 @pytest.mark.usefixtures("small_surveys")
 def test_nothing_is_rewritten_for_little_garbage_or_for_what_a_snapshot_sees():
     store, names = with_files(30_000)
