@@ -75,6 +75,17 @@ async def command(database, *lines):
     return (await database.run(lambda call: [call.run(*line.encode().split()) for line in lines]))[-1]
 
 
+def submitted(database, *lines):
+    """Submit the lines at once, as a client's request is. `command` is background work, which may rest first."""
+    done = asyncio.get_running_loop().create_future()
+
+    def run(call):
+        return [call.run(*line.encode().split()) for line in lines][-1]
+
+    database.submit(Job(run, 0, True, (), lambda reply, _db: done.set_result(reply)))
+    return done
+
+
 async def filled(steps, size):
     database = steps
     database.state.random.seed(1)
@@ -514,10 +525,8 @@ async def test_fields_that_expire_together_are_removed_in_small_steps(tmp_path, 
     database.committed = lambda call: sizes.append(len(call.step.writes))
     with mock.patch("nokv.redis.server.database.time", SimpleNamespace(time_ns=lambda: (now_ms + 1) * 10**6)):
         if line:
-            assert await asyncio.gather(command(database, line), command(database, "SET other 1", "DEL other")) == [
-                reply,
-                1,
-            ]
+            first, other = submitted(database, line), submitted(database, "SET other 1", "DEL other")
+            assert await asyncio.gather(first, other) == [reply, 1]
             assert sizes[0] < 10  # The other key did not wait.
         while await Sweeper(database).remove_expired():
             pass
