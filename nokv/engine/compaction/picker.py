@@ -46,8 +46,8 @@ __all__ = [
 
 Levels = Sequence[Sequence[FileMeta]]
 
-IDLE_BYTES_MIN = 8 << 20  # the tables of a level 0 with a smaller `read_weight` cost a reader little
-ENTRY_WEIGHT_MIN = 64  # bytes
+IDLE_BYTES_MIN = 8 << 20  # a level 0 with a smaller `read_weight` costs readers too little to be worth a merge
+ENTRY_WEIGHT_MIN = 64  # the bytes that `read_weight` counts for an entry, even if it is stored in fewer
 IDLE_REWRITE_MAX = 8  # bytes of level 1 that an idle merge may rewrite for each byte of level 0
 DEEP_REWRITE_MAX = 2  # bytes of other levels that a merge past level 1 may rewrite for each byte of level 0
 HIDDEN = "deleted, overwritten or expired"

@@ -24,7 +24,7 @@ from nokv.errors import Corruption
 __all__ = ["Survey", "is_worth_a_survey", "stored_bytes"]
 
 SAMPLES = 256  # a share of 15 % is then measured with a standard error of about 2 %
-STORED_BYTES_MIN = 8 << 20  # the garbage of a smaller database is not worth a survey
+STORED_BYTES_MIN = 8 << 20  # a survey needs this many stored bytes, or tables with this `read_weight`
 BLOCKS_MAX = 4096  # a table with more blocks is sampled in pieces of several
 READ_TIMES_MAX = 8  # a table is searched for references only if it is at most this many times as large as their values
 GOLDEN_RATIO = (1 + math.sqrt(5)) / 2  # the fractions of its multiples are spread evenly
