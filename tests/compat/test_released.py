@@ -12,8 +12,10 @@ import tarfile
 import tomllib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -97,6 +99,21 @@ def test_a_backup_is_verified_and_restored(release: Path, name: str, want: dict[
     ok("backup", "restore", path, "--workdir", tmp_path / "restored")
     with nokv.open(tmp_path / "restored") as db:
         assert digest(db.scan()) == want["plain"]
+        if "users" in want:
+            assert digest(db.family("users").scan()) == want["users"]
+
+
+@pytest.mark.parametrize(("release", "name", "want"), [case for case in CASES if case.values[2]["shape"] == "typed"])
+def test_typed_keys_are_found_in_their_order(release: Path, name: str, want: dict[str, Any], tmp_path: Path) -> None:
+    def key(n: int) -> tuple[Any, ...]:
+        day, hour = date(2020, 1, 9 + n), datetime(2020, 1, 1, 9 + n, tzinfo=UTC)
+        return f"a\0{n}", n**21, n / 3, day, hour, UUID(int=n + 9), n > 0, b"\0\xff"
+
+    pairs = sorted((key(n), [str(n)]) for n in range(-8, 9))
+    with nokv.open(unpack(release, name, tmp_path)) as db:
+        view = db.family("typed").typed(key=(str, int, float, date, datetime, UUID, bool, bytes), value=list[str])
+        assert list(view.scan()) == pairs
+        assert [(key, view[key]) for key, _ in pairs] == pairs
 
 
 @pytest.mark.parametrize(("release", "name", "want"), [case for case in CASES if case.values[2]["shape"] == "cache"])

@@ -26,7 +26,7 @@ from nokv.local.cluster import free_ports
 from tests.compat.test_released import CASES, unpack
 
 pytestmark = pytest.mark.e2e
-TABLE_VERSIONS = {"48beb85": 2, "a534cec": 3}
+TABLE_VERSIONS = {"48beb85": 2, "a534cec": 3, "df4a954": 4}
 
 
 def cases(shape: str) -> pytest.MarkDecorator:
