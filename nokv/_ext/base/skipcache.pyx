@@ -17,10 +17,12 @@ from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, TRAILER_SIZE, Cu
 cdef enum:
     RUNS_MAX = 256
     KEY_MAX = 1024                  # the longest key of a run, which bounds its memory
-    RUN_ENTRIES_MIN = 16            # the minimum number of entries that a run must save
-    GROWTH = 8                      # a known run is recorded again if it has grown by this many entries
     CREDIT_STEPS = 8
     CREDIT_MAX = 16384
+
+cdef uint64_t RUN_ENTRIES_MIN = 16  # the minimum number of entries that a run must save
+cdef uint64_t GROWTH = 8            # a known run is recorded again if it has grown by this many entries
+_KNOBS = {"RUN_ENTRIES_MIN": <size_t>&RUN_ENTRIES_MIN, "GROWTH": <size_t>&GROWTH}
 
 
 # -- the list ---------------------------------------------------------------------------------------------------------

@@ -22,9 +22,11 @@ cdef enum:
     READ, FOLLOWER_READ, SCAN, WRITE, STEP, LONE_STEP
 
 cdef enum:
-    BYTES_MAX = 256 << 10       # of a request
     STEP_GROUP = 11             # `StepKind.GROUP`; most programs never load the module that defines it
     LEFT_S_MAX = 4000000        # the longest timeout of a request, whose field holds milliseconds in 32 bits
+
+cdef Py_ssize_t BYTES_MAX = 256 << 10   # of a request
+_KNOBS = {"BYTES_MAX": <size_t>&BYTES_MAX}
 
 CALLS_MAX = 128                 # More callers form several requests, so that the store works on one while the client wakes others.
 SCANS_MAX = 8

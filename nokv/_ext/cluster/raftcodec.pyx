@@ -35,7 +35,6 @@ cdef enum:
     MEMBERS_MAX = 1024          # in each list of a ConfState
     MESSAGES_MAX = 131072       # in one batch
     ENTRIES_MAX = 262144        # in one batch or record: bounds what a hostile payload can make us allocate
-    RECORD_TARGET = 4194304     # a log record is closed after this many bytes
 
     FLAG_REJECT = 1
     FLAG_ENTRIES = 2
@@ -58,6 +57,9 @@ cdef enum:
     C_OP_COMPACTED = 3
     C_OP_CHECKPOINT = 4
     C_OP_REMOVED = 5
+
+cdef size_t RECORD_TARGET = 4194304     # a log record is closed after this many bytes
+_KNOBS = {"RECORD_TARGET": <size_t>&RECORD_TARGET}
 
 RECORD_ENTRIES = TYPE_ENTRIES
 RECORD_HARD_STATE = TYPE_HARD_STATE

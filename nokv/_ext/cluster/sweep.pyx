@@ -31,10 +31,12 @@ from nokv.errors import Corruption
 
 cdef enum:
     STEPS_MAX = 4                       # after this many versions of a key, seek instead of stepping
-    POINTS_MAX = 8                      # up to this many records are deleted one by one, and more as a range
     BAD_RECORD = -1
     BAD_CURSOR = -2
     NO_MEMORY = -3
+
+cdef Py_ssize_t POINTS_MAX = 8  # up to this many records are deleted one by one, and more as a range
+_KNOBS = {"POINTS_MAX": <size_t>&POINTS_MAX}
 
 cdef uint64_t NEVER = 0xFFFFFFFFFFFFFFFF
 

@@ -100,12 +100,18 @@ cdef extern from *:
 
 cdef enum:
     CHUNK_FIRST = 65536
-    SLOTS_FIRST = 2048
     SLOTS_SOON = 8192             # a smaller index grows fourfold, because each growth visits every node
     RANGE_BYTES = 128
     PASS_NODES = 1024               # a walk without the GIL yields the processor after this many nodes
-    FORGET_STEPS = 8                # maximum number of a key's versions that a write examines
-    SETTLE_HELD_MAX = 128           # up to this many keys are linked with the GIL held, which is cheaper than releasing it
+
+cdef uint64_t SLOTS_FIRST = 2048
+cdef Py_ssize_t FORGET_STEPS = 8        # maximum number of a key's versions that a write examines
+cdef uint64_t SETTLE_HELD_MAX = 128     # up to this many keys are linked with the GIL held, which is cheaper than releasing it
+_KNOBS = {
+    "SLOTS_FIRST": <size_t>&SLOTS_FIRST,
+    "FORGET_STEPS": <size_t>&FORGET_STEPS,
+    "SETTLE_HELD_MAX": <size_t>&SETTLE_HELD_MAX,
+}
 
 
 # -- arena ------------------------------------------------------------------------------------------------------------
@@ -258,7 +264,7 @@ cdef bint _grow(Table* t) noexcept nogil:
 cdef class MemTable:
     """The entries of one write buffer. Only compiled code can call `add` (see db/apply.pyx). `insert` is for tests."""
 
-    def __cinit__(self, uint64_t seed=1, uint64_t slots=SLOTS_FIRST, ArenaPool pool=None):
+    def __cinit__(self, uint64_t seed=1, uint64_t slots=0, ArenaPool pool=None):
         """`slots` is the initial size of the hash index, usually the `slots` of the previous memtable. `pool` supplies the
         memory."""
         cdef int level

@@ -21,11 +21,13 @@ from nokv._ext.base.cursor cimport (
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef enum:
-    RADIX_MIN = 512                 # minimum number of keys for a radix sort of their heads
-    ORDER_STEPS_MAX = 8
-    ORDER_MIN = 256                 # minimum number of keys for an Order; a search among fewer is short
     PASS_ITEMS = 1024               # a sort yields the processor after this many items
     AHEAD = 6                       # a flush prefetches this many nodes ahead
+
+cdef uint64_t RADIX_MIN = 512           # minimum number of keys for a radix sort of their heads
+cdef Py_ssize_t ORDER_STEPS_MAX = 8
+cdef uint64_t ORDER_MIN = 256           # minimum number of keys for an Order; a search among fewer is short
+_KNOBS = {"RADIX_MIN": <size_t>&RADIX_MIN, "ORDER_STEPS_MAX": <size_t>&ORDER_STEPS_MAX, "ORDER_MIN": <size_t>&ORDER_MIN}
 
 
 # -- search -----------------------------------------------------------------------------------------------------------

@@ -8,8 +8,8 @@ from libc.stdint cimport uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memcpy, memmove
 
-cdef enum:
-    NEAR = 64                       # maximum number of elements that a release moves
+cdef Py_ssize_t NEAR = 64   # maximum number of elements that a release moves
+_KNOBS = {"NEAR": <size_t>&NEAR}
 
 
 cdef SnapshotList* snapshots_new() noexcept nogil:

@@ -22,8 +22,8 @@ from nokv._ext.base.skipcache cimport LOOKUP_STEPS, Passage, pass_end, pass_free
 from nokv._ext.base.merge cimport cursor_skip
 from nokv._ext.base.ranges cimport RangeList, RangeSource, fragment_newest, ranges_find, ranges_release, ranges_retain
 
-cdef enum:
-    HIDDEN_MAX = 4                      # the cursor steps over this many hidden entries before it seeks past the range
+cdef Py_ssize_t HIDDEN_MAX = 4  # the cursor steps over this many hidden entries before it seeks past the range
+_KNOBS = {"HIDDEN_MAX": <size_t>&HIDDEN_MAX}
 
 
 cdef struct RangeTombstoneCursor:

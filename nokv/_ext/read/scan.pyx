@@ -68,11 +68,18 @@ cdef extern from "Python.h":
     void PyTuple_SET_ITEM(object pair, Py_ssize_t at, object item)
 
 cdef enum:
-    CHUNK_FIRST = 32
-    CHUNK_MAX = 256
-    CHUNK_BYTES_MAX = 1 << 20       # a chunk also ends when its values have this size
     BOUNDS_INLINE = 88
-    OTHERS_RUN = 100                # with more unsorted keys than this, the memtable is sorted without the GIL
+
+cdef Py_ssize_t CHUNK_FIRST = 32
+cdef Py_ssize_t CHUNK_MAX = 256
+cdef size_t CHUNK_BYTES_MAX = 1 << 20   # a chunk also ends when its values have this size
+cdef uint64_t OTHERS_RUN = 100          # with more unsorted keys than this, the memtable is sorted without the GIL
+_KNOBS = {
+    "CHUNK_FIRST": <size_t>&CHUNK_FIRST,
+    "CHUNK_MAX": <size_t>&CHUNK_MAX,
+    "CHUNK_BYTES_MAX": <size_t>&CHUNK_BYTES_MAX,
+    "OTHERS_RUN": <size_t>&OTHERS_RUN,
+}
 
 
 cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_ms, start, end, prefix, bint reverse,

@@ -55,10 +55,12 @@ cdef object UNREAD = types.UNREAD
 
 cdef enum:
     KEY_ON_STACK = 264
-    KEY_KEPT_MAX = 4096
     HINTED = 16                     # point reads whose cache misses overlap
     VALUES_AHEAD = 128              # values in value files that are requested from the disk together
     FETCH_ROUNDS = 3                # a cold get needs filters, then slots of the hash index, and then a group
+
+cdef size_t KEY_KEPT_MAX = 4096
+_KNOBS = {"KEY_KEPT_MAX": <size_t>&KEY_KEPT_MAX}
 
 SEQUENCE_MAX = (1 << 56) - 1
 

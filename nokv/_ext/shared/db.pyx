@@ -52,8 +52,10 @@ cdef extern from "Python.h":
 
 cdef enum:
     DURABILITY_SYNC = 2
-    CHANGES_BYTES = 1 << 20
     GATHERED_BYTES = 8192
+
+cdef uint64_t CHANGES_BYTES = 1 << 20
+_KNOBS = {"CHANGES_BYTES": <size_t>&CHANGES_BYTES}
 
 cdef struct Gathered:       # the operations of consecutive records, as one batch
     uint32_t count, size

@@ -30,16 +30,22 @@ from nokv._ext.sst.records cimport common_prefix
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
 
 cdef enum:
-    GROUP_BYTES = 256                   # a get checks a whole group,
-    DELTA_GROUP_BYTES = 768             # but a group with deltas needs more records to pay for its first one
-    FIRST_RECORD_SHARE = 8              # it grows until its deltas are this many times as large as that record
+    FIRST_RECORD_SHARE = 8              # a group with deltas grows until its deltas are this many times as large as its first record
     ZSTD_GROUP_BYTES = 2048
     KEY_TAIL_MIN = 3                    # a shorter tail does not pay for the bits of its size
     PACKED_MIDDLE_MIN = 6
     RECORD_HEADER_MAX = 40
-    MISSES_MAX = 32                     # after this many consecutive values that did not shrink,
-    RETRY_EVERY = 31                    # only one value in this many is tried, until one shrinks
+    RETRY_EVERY = 31                    # after MISSES_MAX misses, only one value in this many is tried, until one shrinks
     SAMPLED_VALUE_MAX = 4096
+
+cdef size_t GROUP_BYTES = 256           # a get checks a whole group,
+cdef size_t DELTA_GROUP_BYTES = 768     # but a group with deltas needs more records to pay for its first one
+cdef uint64_t MISSES_MAX = 32           # consecutive values that did not shrink
+_KNOBS = {
+    "GROUP_BYTES": <size_t>&GROUP_BYTES,
+    "DELTA_GROUP_BYTES": <size_t>&DELTA_GROUP_BYTES,
+    "MISSES_MAX": <size_t>&MISSES_MAX,
+}
 
 
 @cython.final

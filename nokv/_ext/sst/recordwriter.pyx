@@ -19,9 +19,11 @@ from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef enum:
     BLOCK_BYTES_MAX = 65535             # the offset of a group in its block has two bytes
-    DELTAS_PER_HASH_BYTE = 8            # a table with deltas gets a hash index only if its data is this many times as large
     SLOTS_AHEAD = 16                    # keys whose slots are prefetched
     PASS_KEYS = 16384                   # keys after which the thread offers the processor to others
+
+cdef uint64_t DELTAS_PER_HASH_BYTE = 8  # a table with deltas gets a hash index only if its data is this many times as large
+_KNOBS = {"DELTAS_PER_HASH_BYTE": <size_t>&DELTAS_PER_HASH_BYTE}
 
 
 @cython.final

@@ -74,17 +74,19 @@ from nokv._ext.sst.tableproperties import encode_properties
 from nokv.errors import Corruption, InvariantError, UsageError
 
 cdef enum:
-    CHUNK = 2 << 20                     # bytes that are collected before a write that needs the GIL
-    CHUNK_WRITTEN = 256 << 10           # the same for a write without the GIL; this much stays in the CPU's cache
     PASS_ENTRIES = 128                  # the thread offers the processor to others after this many entries,
     PASS_BLOCKS = 8                     # compressed blocks,
     PASS_HASHES = 16384                 # or keys entered in the filter
-    BLOCK_KEYS_MAX = 1 << 20            # a block ends when its full keys take this much, because readers expand them
     PLAIN_RUN_MAX = 32                  # after this many consecutive blocks that lz4 did not shrink,
     SAMPLE_BLOCKS = 31                  # only one block in this many is tried, until one shrinks
     FILL_MORE = 1                       # the table is full, and the source has more
     FILL_DONE = 2
     EXPIRY_PARTS = 8                    # a table records when each eighth of its expiring values has expired
+
+cdef size_t CHUNK = 2 << 20             # bytes that are collected before a write that needs the GIL
+cdef size_t CHUNK_WRITTEN = 256 << 10   # the same for a write without the GIL; this much stays in the CPU's cache
+cdef size_t BLOCK_KEYS_MAX = 1 << 20    # a block ends when its full keys take this much, because readers expand them
+_KNOBS = {"CHUNK": <size_t>&CHUNK, "CHUNK_WRITTEN": <size_t>&CHUNK_WRITTEN, "BLOCK_KEYS_MAX": <size_t>&BLOCK_KEYS_MAX}
 
 cdef uint64_t NO_SEQUENCE = <uint64_t>-1
 cdef dict CODECS = {"none": CODEC_NONE, "zstd": CODEC_ZSTD, "lz4": CODEC_LZ4, "symbols": CODEC_RECORDS}

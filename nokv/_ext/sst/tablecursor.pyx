@@ -56,7 +56,9 @@ cdef enum:
     STRIDE_BYTES = 128 << 10            # bytes in one request; by default Linux reads no more
     PAGE_MAX = 65536                    # a multiple of every page size
     FAN_OUT = 8                         # parts into which one round of a search divides the index
-    VALUE_ROOM_KEPT = 64 << 10          # a resting cursor frees a larger buffer
+
+cdef size_t VALUE_ROOM_KEPT = 64 << 10  # a resting cursor frees a larger buffer
+_KNOBS = {"VALUE_ROOM_KEPT": <size_t>&VALUE_ROOM_KEPT}
 
 cdef struct TableCursor:
     Cursor base

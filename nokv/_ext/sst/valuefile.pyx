@@ -66,11 +66,12 @@ cdef enum:
     RECORD_HEADER = 24
     PREFIX_MAX = 65537
     LZ77_RATIO_MAX = 9400               # a token of 7 bytes copies at most 65,535
-    # Bytes that are buffered before a write; a larger value is written without a copy.
-    CHUNK = 1 << 20
     # Values of the transaction layer's families and of local state stay in the tables.
     FAMILY_LOCK = 2
     FAMILY_LOCAL = 4
+
+cdef size_t CHUNK = 1 << 20             # bytes that are buffered before a write; a larger value is written without a copy
+_KNOBS = {"CHUNK": <size_t>&CHUNK}
 
 MAGIC = b"NOKVVAL\x01"
 FORMAT_VERSION_PLAIN = 1
