@@ -618,7 +618,8 @@ cdef class Scan:
             size = c.key.size - TRAILER_SIZE
             if compare_bytes(key, size, self.lower, self.lower_size) < 0:
                 break
-            if self.count == want or self.chunk_bytes >= CHUNK_BYTES_MAX:
+            # The bytes include older versions of deleted keys, and an empty chunk would end the scan.
+            if self.count == want or (self.count and self.chunk_bytes >= CHUNK_BYTES_MAX):
                 return 0
             family = key[0]
             self._remember(key + 1, size)

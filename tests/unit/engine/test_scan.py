@@ -125,3 +125,15 @@ def test_a_reused_pair_forgets_its_hash(tmp_path: Path) -> None:
         first = id(next(db.scan(limit=1)))
         taken = [(n, None) for n in range(10)]  # these would get the memory of a pair that had been freed
         assert id(next(db.scan(limit=1))) == first not in map(id, taken)
+
+
+@pytest.mark.parametrize("flushed", [False, True])
+def test_a_reverse_scan_continues_past_a_large_value_that_was_deleted(tmp_path: Path, flushed: bool) -> None:
+    with nokv.open(tmp_path) as db:
+        db.put(b"a", b"kept")
+        db.put(b"b", bytes(1 << 20))
+        with db.snapshot():  # keeps the deleted value
+            db.delete(b"b")
+            if flushed:
+                db.flush()
+            assert next(db.scan(reverse=True), None) == (b"a", b"kept")
