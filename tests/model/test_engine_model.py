@@ -1,7 +1,8 @@
-"""The rules of store_model.py on a directory, with exports and crashes, under random options."""
+"""The rules of store_model.py on a directory, with exports and crashes, under random options and knobs."""
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -15,6 +16,8 @@ from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.counts import count
 from tests.model.store_model import FAMILIES, KEYS, StoreModel, in_order, select, writes
+from tests.support.knobs import draw, knobs
+from tests.support.knobs.table import ENGINE
 
 
 def reaches(change: tuple[Any, ...], first: bytes | None) -> bool:
@@ -30,6 +33,7 @@ class EngineModel(StoreModel):
         super().__init__(FakeClock())
         self.files = CrashFiles()
         self.options: dict[str, Any] = {}
+        self.stack = ExitStack()
 
     @initialize(
         write_buffer_bytes=st.sampled_from([4096, 20000, 1 << 20]),
@@ -44,8 +48,10 @@ class EngineModel(StoreModel):
         value_file_threshold=st.sampled_from([0, 1, 60, 64 << 10]),
         value_file_bytes=st.sampled_from([1024, 1 << 20]),
         inline=st.booleans(),
+        drawn=st.integers(0, 1 << 32).map(lambda seed: draw(seed, ENGINE)),
     )
-    def start(self, inline: bool, **options: Any) -> None:
+    def start(self, inline: bool, drawn: dict[str, float], **options: Any) -> None:
+        self.stack.enter_context(knobs(drawn))
         self.options = options
         self.inline = inline
         self.open()
@@ -62,6 +68,10 @@ class EngineModel(StoreModel):
             families=FAMILIES[1:],
             **self.options,
         )
+
+    def teardown(self) -> None:
+        with self.stack:
+            super().teardown()
 
     def must_conflict(self, meanwhile: tuple[Any, ...], first: bytes | None) -> bool:
         return reaches(meanwhile, first)

@@ -18,6 +18,8 @@ import nokv
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import ENGINE
 
 KEYS = [b"%03d" % number for number in range(400)]
 STEPS = 5000  # per seed
@@ -200,6 +202,7 @@ class Program:
 
 
 @pytest.mark.parametrize("seed", range(8))
+@drawn_from(ENGINE)
 def test_open_readers_among_writes(seed):
     Program(seed).run(STEPS)
 
@@ -212,7 +215,7 @@ def test_a_million_steps():
 def main(steps, first=0):
     for seed in range(first, first + -(-steps // STEPS)):
         try:
-            Program(seed).run(STEPS)
+            test_open_readers_among_writes(seed)
         except Exception:
             print(f"failed; to repeat it: python tests/model/test_interleaved.py {STEPS} {seed}")
             raise

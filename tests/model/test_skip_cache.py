@@ -20,6 +20,8 @@ from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.counts import count
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import ENGINE
 
 KEYS = 300
 STEPS = 120
@@ -175,6 +177,7 @@ class Queue:
 
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(20, 150, 20_000)))
+@drawn_from(ENGINE)
 def test_what_a_worker_finds(seed: int) -> None:
     queue = Queue(seed)
     steps: list[Callable[[str], None]] = [queue.fill] * 4 + [queue.work_off] * 6 + [queue.clear, queue.batch]

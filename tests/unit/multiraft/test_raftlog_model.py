@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 
@@ -15,6 +15,8 @@ from nokv.multiraft.raftlog import RaftLog
 from nokv.raft.types import ConfState, Entry, HardState, SnapshotMetadata
 from nokv.testing.files import CrashFiles
 from tests.counts import count
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import ENGINE, RAFT_LOG
 
 
 @dataclass
@@ -88,11 +90,13 @@ class Driver:
                 model.state = state
             items.append((group_id, state, entries, None))
         sync = self.rng.random() < 0.4
-        # Each group's records are one step of the log, and a torn tail may fall between two groups.
-        for number in range(1, len(items)):
-            partial = copy.deepcopy(self.history[-1])
-            for group_id, *_ in items[:number]:
-                partial[group_id] = copy.deepcopy(self.now[group_id])
+        # A torn tail may fall between two groups, or between two records of a group. The last one has the hard state.
+        partial = self.history[-1]
+        for group_id, _, entries, _ in items:
+            before, after = partial.get(group_id, Model()), self.now[group_id]
+            for lost in range(1, len(entries)):
+                self.history.append(partial | {group_id: replace(before, entries=after.entries[:-lost])})
+            partial = partial | {group_id: copy.deepcopy(after)}
             self.history.append(partial)
         self.log.save(items, sync=sync)
         self.done(sync)
@@ -154,6 +158,7 @@ class Driver:
 
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(4, 24, 240)))
+@drawn_from(ENGINE, RAFT_LOG)
 def test_what_comes_back_is_what_was_saved(seed: int) -> None:
     driver = Driver(seed)
     try:
