@@ -24,8 +24,13 @@ PYTHON ?= $(shell for p in python3 python3.15 python3.14 python3.13 python3.12 p
 EXT_SOURCES := $(wildcard nokv/_ext/*/*.pyx nokv/_ext/*/*.pxd nokv/_ext/*/*.h) setup.py
 LINTED := nokv shell bench examples tests scripts setup.py
 
+# Pytest rewrites the assertions of every package that brings a plugin, so it would compile NoKV and Hypothesis a second
+# time. It does not do so for plugins that are named.
+PLUGINS := xdist asyncio timeout hypothesispytest nokv.local.pytest_plugin tests.precompile
+PYTEST := -m pytest --disable-plugin-autoload $(PLUGINS:%=-p %) --costs
+
 .DEFAULT_GOAL := help
-.PHONY: help setup build test test-quick test-full test-long test-lowest test-asan demo docs lint format package wheel bench clean distclean
+.PHONY: help setup build test test-quick test-full test-long test-lowest build-asan test-asan demo docs lint format package wheel bench clean distclean
 
 help:
 	@echo "make demo         fill a directory, promote it to a cluster, replicate it, inject a fault and check the data"
@@ -96,13 +101,13 @@ build: $(VENV)/.installed
 
 # -- what people run --------------------------------------------------------------------------------------------------
 test: build $(VENV)/.test
-	$(PY) -m pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder -m "not long" $(PYTEST_ARGS)
+	$(PY) $(PYTEST) -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder -m "not long" $(PYTEST_ARGS)
 
 QUICK_ENGINE := db delete_range iterator manifest mapping put_many ranges scan transaction ttl typed wal
 QUICK_TESTS := tests/raft $(QUICK_ENGINE:%=tests/unit/engine/test_%.py) \
   $(addprefix tests/unit/,aio compat env histories mvcc operator raft raftstore)
 test-quick: build $(VENV)/.test
-	$(PY) -m pytest -n $(JOBS) --dist loadfile -m "not long and not e2e and not counted" --no-processes $(QUICK_TESTS) $(PYTEST_ARGS)
+	$(PY) $(PYTEST) -n $(JOBS) --dist loadfile -m "not long and not e2e and not counted" --no-processes $(QUICK_TESTS) $(PYTEST_ARGS)
 
 test-long: build $(VENV)/.test
 	NOKV_TEST_COUNTS=t2 $(PY) -m pytest -n $(TEST_JOBS) --dist worksteal -m "long or counted" --timeout 14400 $(PYTEST_ARGS)
@@ -177,12 +182,16 @@ ASAN_TESTS_BESIDE ?= tests/redis_gateway tests/shared $(addprefix tests/unit/,co
 ASAN_ENV = UBSAN_OPTIONS=print_stacktrace=1 LSAN_OPTIONS="suppressions=$(CURDIR)/scripts/dev/lsan.txt:print_suppressions=0" \
   PYTHONMALLOC=malloc PYTHONPATH="$(CURDIR)/build/asan:$(CURDIR)/build/asan/shell" \
   LD_PRELOAD="$$($${CC:-gcc} -print-file-name=libasan.so) $$($${CC:-gcc} -print-file-name=libubsan.so)"
-ASAN_PYTEST = ../../$(PY) -m pytest -n $(JOBS) --capture=sys -p no:cacheprovider -m "(not long or counted) and not e2e" --timeout 900 $(PYTEST_ARGS)
-test-asan: $(VENV)/.test
+ASAN_PYTEST = ../../$(PY) $(PYTEST) -n $(JOBS) --capture=sys -p no:cacheprovider -m "(not long or counted) and not e2e" --timeout 900 $(PYTEST_ARGS)
+ASAN_COPIED := nokv shell bench tests docs proto README.md pyproject.toml setup.py
+build-asan: $(VENV)/.test
 	rm -rf build/asan && mkdir -p build/asan
-	cp -R nokv shell bench tests docs proto README.md pyproject.toml setup.py build/asan/
-	rm -f build/asan/nokv/_ext/*/*.so build/asan/nokv/_ext/*/*.c   # the copies look up to date, so force a full build
+	find $(ASAN_COPIED) -name __pycache__ -prune -o ! -type d ! -name '*.so' ! -path 'nokv/_ext/*.c' -print | \
+	  tar -cf - -T - | tar -xf - -C build/asan
 	cd build/asan && NOKV_DEBUG_EXT=1 NOKV_SANITIZE=1 ../../$(PY) setup.py --quiet build_ext --inplace --parallel $(JOBS)
+	$(PY) -m compileall -q build/asan/nokv   # This would take several times as long under the sanitizers.
+
+test-asan: build-asan
 	cd build/asan && ASAN_OPTIONS=handle_sigbus=0:intercept_tls_get_addr=0:detect_leaks=$(ASAN_LEAKS) $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS)
 	cd build/asan && ASAN_OPTIONS=handle_sigbus=0:detect_leaks=0 $(ASAN_ENV) $(ASAN_PYTEST) $(ASAN_TESTS_BESIDE) -k "not curl"
 

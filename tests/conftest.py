@@ -27,7 +27,7 @@ from tests.counts import SIZE, count
 if importlib.util.find_spec("grpc"):  # the library's tests also run without the extras
     import nokv.rpc.forks  # noqa: F401  (before a test module imports grpc, whose fork handlers crash some children)
 
-pytest_plugins = ["pytester", "tests.gate"]
+pytest_plugins = ["pytester", "tests.costs", "tests.gate"]
 
 EXAMPLES_PERCENT = count(50, 500, 10_000)  # percentage of the examples that a test asks for
 TMPFS = Path("/dev/shm")
