@@ -20,7 +20,10 @@ def count(few: int, t1: int, t2: int) -> int:
     return (few, t1, t2)[SIZES.index(SIZE)]
 
 
-def sampled(cases: Iterable[object], every: int) -> list[object]:
-    """Return parameters of which `make test` runs the first and every n-th after it. CI runs all of them."""
-    in_ci = pytest.mark.long(ci=True)
-    return [case if number % every == 0 else pytest.param(case, marks=in_ci) for number, case in enumerate(cases)]
+def sampled(cases: Iterable[object], every: int, *, ci: bool = True) -> list[object]:
+    """Return parameters of which `make test` runs the first and every n-th after it.
+
+    The gate runs the others, unless `ci` is False. Then they run only at night.
+    """
+    long = pytest.mark.long(ci=ci)
+    return [case if number % every == 0 else pytest.param(case, marks=long) for number, case in enumerate(cases)]

@@ -1,25 +1,19 @@
 """A pytest plugin with the rules of the CI gate. `.ci/run` and `make test-quick` turn them on.
 
 `--strict-skips` fails a skipped test unless `ALLOWED_SKIPS` lists it.
-`--late-file` names the tests that may run once more because they only waited too long for real processes.
 `--no-processes` skips a test as soon as it tries to start a process.
-`--long-in-ci` selects the long tests that CI runs: those that docs/guarantees.md cites, unless `ci=` in a mark decides.
+`--gate` leaves out the long tests, except those whose closest mark with a `ci` argument says `long(ci=True)`.
 """
 
 from __future__ import annotations
 
 import os
-import re
-import subprocess
 import sys
 from collections.abc import Generator
 from fnmatch import fnmatchcase
-from pathlib import Path
 from typing import Any
 
 import pytest
-
-from nokv.errors import DeadlineExceeded
 
 ALLOWED_SKIPS: dict[str, str] = {
     # A pattern of test ids, and the reason with which those tests skip.
@@ -31,20 +25,14 @@ ALLOWED_SKIPS: dict[str, str] = {
     "*": "the sanitizer's allocator is measured",  # These tests run in every stage except the one with ASan.
 }
 
-LATE_TESTS_MAX = 3
-"""If more tests than this time out in one run, the cause is not a moment of load, and none of them runs again."""
-
 _PROCESS_EVENTS = frozenset({"subprocess.Popen", "os.fork", "os.forkpty", "os.posix_spawn", "os.system"})
-_CRASH = re.compile(r"Traceback \(most recent call last\)|Fatal Python error|InvariantError|Corruption")
-_CITATION = re.compile(r"`(tests/[\w./-]+\.py(?:::\w+)?)`")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("gate")
     group.addoption("--strict-skips", action="store_true", help="Fail a skipped test unless it is in ALLOWED_SKIPS.")
-    group.addoption("--late-file", type=Path, help="If every failure was a timeout, write the test ids to this file.")
     group.addoption("--no-processes", action="store_true", help="Skip the tests that start processes.")
-    group.addoption("--long-in-ci", action="store_true", help="Select the long tests that CI runs.")
+    group.addoption("--gate", action="store_true", help="Leave out the long tests that run only at night.")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -54,24 +42,18 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ.pop(name, None)
     if config.getoption("strict_skips"):
         config.pluginmanager.register(StrictSkips())
-    if config.getoption("late_file"):
-        config.pluginmanager.register(LateTests(config.getoption("late_file")))
     if config.getoption("no_processes"):
         config.pluginmanager.register(NoProcesses())
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not config.getoption("long_in_ci"):
-        return
-    cited = set(_CITATION.findall((config.rootpath / "docs" / "guarantees.md").read_text()))
+    if config.getoption("gate"):
+        items[:] = filter(_is_in_gate, items)
 
-    def selected(item: pytest.Item) -> bool:
-        marks = list(item.iter_markers("long"))
-        names = {item.nodeid.partition("[")[0], item.nodeid.partition("::")[0]}
-        choices = [mark.kwargs["ci"] for mark in marks if "ci" in mark.kwargs]
-        return bool(marks) and (choices[0] if choices else bool(cited & names))
 
-    items[:] = filter(selected, items)
+def _is_in_gate(item: pytest.Item) -> bool:
+    marks = list(item.iter_markers("long"))
+    return next((mark.kwargs["ci"] for mark in marks if "ci" in mark.kwargs), not marks)
 
 
 def pytest_collection_finish() -> None:
@@ -103,61 +85,6 @@ class StrictSkips:
         if not any(fnmatchcase(report.nodeid, tests) and why in reason for tests, why in ALLOWED_SKIPS.items()):
             report.outcome = "failed"
             report.longrepr = f"{reason}\nInstall what this test needs in .ci/install, or list it in tests/gate.py."
-
-
-class LateTests:
-    """Finds the failures that may be retried: timeouts of tests with real processes, with no sign of a crash.
-
-    Failed assertions never qualify, even if they are about time, because a lost write can look the same.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._failures: dict[str, bool] = {}
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(
-        self, item: pytest.Item, call: pytest.CallInfo[None]
-    ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-        report = yield
-        if report.failed and call.excinfo is not None and item.get_closest_marker("e2e"):
-            # pytest-xdist sends the report's attributes to the controlling process.
-            report.only_late = _is_timeout(call.excinfo.value) and not _shows_a_crash(item, report)
-        return report
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport | pytest.CollectReport) -> None:
-        if report.failed:
-            late = getattr(report, "only_late", False)
-            self._failures[report.nodeid] = late and self._failures.get(report.nodeid, True)
-
-    pytest_collectreport = pytest_runtest_logreport
-
-    def pytest_sessionfinish(self, session: pytest.Session, exitstatus: int) -> None:
-        if hasattr(session.config, "workerinput"):
-            return
-        complete = exitstatus == pytest.ExitCode.TESTS_FAILED and not session.shouldfail
-        late = complete and all(self._failures.values()) and len(self._failures) <= LATE_TESTS_MAX
-        self._path.write_text("".join(f"{test}\n" for test in self._failures) if late else "")
-
-
-def _is_timeout(error: BaseException | None) -> bool:
-    """Return True if `error` is a timeout that was not raised while another kind of failure was being handled."""
-    if not isinstance(error, subprocess.TimeoutExpired | TimeoutError | DeadlineExceeded):
-        return False
-    while (error := error.__cause__ or error.__context__) is not None:
-        if isinstance(error, AssertionError | pytest.fail.Exception):
-            return False
-    return True
-
-
-def _shows_a_crash(item: pytest.Item, report: pytest.TestReport) -> bool:
-    """Return True if the test's output, or the log of a process that it could reach, reports a crash."""
-    texts = [text for _, text in report.sections]
-    for value in getattr(item, "funcargs", {}).values():
-        directory = value if isinstance(value, Path) else getattr(value, "directory", None)
-        if isinstance(directory, Path):
-            texts += [log.read_text(errors="replace") for log in directory.rglob("*.log") if log.is_file()]
-    return any(map(_CRASH.search, texts))
 
 
 class NoProcesses:

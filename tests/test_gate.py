@@ -1,13 +1,19 @@
 """The rules of the CI gate, tried on small test files."""
 
+import re
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
-PRELUDE = "import subprocess, sys, pytest\ne2e = pytest.mark.e2e\n"
-LATE = "@e2e\ndef test_late():\n    raise subprocess.TimeoutExpired('server', 1)\n"
+ROOT = Path(__file__).parents[1]
+PRELUDE = "import subprocess, sys, pytest\n"
+CITATION = re.compile(r"`(tests/[\w./-]+\.py(?:::\w+)?)`( \(nightly\))?")
 
 
 def run(pytester, source, *options):
-    pytester.makeini("[pytest]\nmarkers =\n  e2e\n  long\n")
+    pytester.makeini("[pytest]\nmarkers =\n  long\n")
     pytester.makepyfile(test_case=PRELUDE + source)
     return pytester.runpytest_inprocess("--disable-plugin-autoload", "-p", "tests.gate", *options)
 
@@ -34,36 +40,38 @@ def test_a_failed_comparison_is_not_diffed_on_a_ci_service(pytester, monkeypatch
     result.stdout.no_fnmatch_line("*Full diff*")
 
 
-def test_a_timeout_of_a_real_process_may_be_retried(pytester):
-    assert run(pytester, LATE, "--late-file=late").ret == pytest.ExitCode.TESTS_FAILED
-    assert (pytester.path / "late").read_text() == "test_case.py::test_late\n"
-
-
-@pytest.mark.parametrize(
-    "other",
-    [
-        "@e2e\ndef test_wrong_value():\n    assert 1 == 2",
-        "def test_without_processes():\n    raise TimeoutError",
-        "@e2e\ndef test_x(tmp_path):\n    (tmp_path / 's.log').write_text('InvariantError')\n    raise TimeoutError",
-        "@e2e\ndef test_hidden():\n    try:\n        assert 1 == 2\n    finally:\n        raise TimeoutError",
-        "@e2e\n@pytest.mark.parametrize('n', range(3))\ndef test_many(n):\n    raise TimeoutError",
-    ],
-)
-def test_nothing_is_retried_after_any_other_failure(pytester, other):
-    assert run(pytester, LATE + other, "--late-file=late").ret == pytest.ExitCode.TESTS_FAILED
-    assert (pytester.path / "late").read_text() == ""
-
-
-def test_ci_runs_the_cited_and_the_marked_long_tests(pytester):
-    (pytester.mkdir("docs") / "guarantees.md").write_text("`tests/test_a.py::test_cited` `tests/test_a.py::test_slow`")
-    (pytester.mkdir("tests") / "test_a.py").write_text(
-        "import pytest\n"
-        "@pytest.mark.long\ndef test_cited(): pass\n"
-        "@pytest.mark.long(ci=True)\ndef test_marked(): pass\n"
-        "@pytest.mark.long(ci=False)\ndef test_slow(): assert False\n"
-        "@pytest.mark.long\ndef test_nightly(): assert False\n"
+def test_the_marks_choose_the_tests_of_the_gate(pytester):
+    source = (
+        "def test_short(): pass\n"
+        "@pytest.mark.long(ci=True)\ndef test_in_the_gate(): pass\n"
+        "@pytest.mark.long(ci=False)\ndef test_nightly(): assert False\n"
+        "@pytest.mark.long\ndef test_nightly_by_default(): assert False\n"
+        "@pytest.mark.long\nclass TestNightly:\n"
+        "    @pytest.mark.long(ci=True)\n    def test_exception(self): pass\n"
     )
-    run(pytester, LATE, "--long-in-ci", "--import-mode=importlib").assert_outcomes(passed=2)
+    run(pytester, source, "--gate").assert_outcomes(passed=3)
+    run(pytester, source, "--gate", "-m", "long").assert_outcomes(passed=2)
+
+
+@pytest.mark.long(ci=True)
+def test_the_gate_runs_each_test_that_a_guarantee_cites():
+    """The page must say "(nightly)" after a test of which the gate runs no case, and only after such a test."""
+    citations = CITATION.findall((ROOT / "docs" / "guarantees.md").read_text())
+    files = sorted({test.partition("::")[0] for test, _ in citations})
+    command = [sys.executable, "-m", "pytest", "--gate", "--collect-only", "--verbosity=-1", *files]
+    cases = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
+    in_gate = {case.partition(separator)[0] for case in cases if "::" in case for separator in ("::", "[")}
+    assert len(citations) > 100
+    assert [test + nightly for test, nightly in citations if (test in in_gate) == bool(nightly)] == []
+
+
+def test_the_report_of_costs_counts_child_processes(pytester):
+    child = "import time\nwhile time.process_time() < 0.2: pass"
+    source = f"def test_cheap(): pass\ndef test_costly(): subprocess.run([sys.executable, '-c', {child!r}])"
+    result = run(pytester, source, "-p", "tests.costs", "--costs", "--costs-file=costs")
+    result.stdout.fnmatch_lines(["*most expensive files", "* s  test_case.py", "The run took * of processor time."])
+    costs = [line.split() for line in (pytester.path / "costs").read_text().splitlines()]
+    assert {test: float(used_s) for used_s, _, test in costs}["test_case.py::test_costly"] > 0.15
 
 
 def test_the_quick_run_starts_no_process(pytester):

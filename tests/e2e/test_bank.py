@@ -33,7 +33,7 @@ def test_matrix(tmp_path: Path, seed: int) -> None:
     Bank(tmp_path / "c", seed, accounts=50, regions=4, kill_every_s=3).run(count(20, 20, 90))
 
 
-@pytest.mark.long
+@pytest.mark.long(ci=True)
 def test_one_way_partitions_and_full_disks(tmp_path: Path) -> None:
     if not isolated.possible():
         pytest.skip("needs root, and namespaces with nftables")

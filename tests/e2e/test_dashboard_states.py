@@ -84,6 +84,7 @@ def test_ten_thousand_regions_by_keyboard(page: Page) -> None:
         assert len(saved.value.path().read_text().splitlines()) == 3
 
 
+@pytest.mark.long(ci=True)
 def test_another_site_can_neither_read_nor_act_nor_frame(page: Page, tmp_path: Path) -> None:
     files = partial(SimpleHTTPRequestHandler, directory=tmp_path)
     with serving(healthy(1)) as server, ThreadingHTTPServer(("127.0.0.1", 0), files) as other:

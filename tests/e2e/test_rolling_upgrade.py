@@ -314,6 +314,7 @@ def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped
     check_replicas(coordinators)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("old", ["0.3.0"], indirect=True)
 def test_transactions_go_on_through_an_upgrade_from_0_3_0(machines: Machines, old: Path) -> None:
     before, forward = blocks("A rolling upgrade")

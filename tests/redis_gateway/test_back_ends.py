@@ -559,7 +559,7 @@ def test_kill_9_of_the_gateway_loses_nothing_and_tears_nothing(request, tmp_path
             each.check(gateway.port)
 
 
-@pytest.mark.long
+@pytest.mark.long(ci=True)
 def test_kill_9_of_each_store_and_of_the_coordinator_loses_nothing_and_tears_nothing(cluster, ports):
     port, writers = ports("cluster"), load.Load("stores")
 

@@ -214,7 +214,7 @@ def test_writes_go_on_while_a_closing_holder_finishes_a_compaction_that_was_aske
     assert dict(db) == model
 
 
-@pytest.mark.long
+@pytest.mark.long(ci=True)
 @pytest.mark.alone
 @pytest.mark.e2e
 @pytest.mark.timeout(900)

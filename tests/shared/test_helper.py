@@ -139,7 +139,7 @@ def test_handles_reach_spawned_workers(join, path, tmp_path):
     assert list(db) == keys[1:]
 
 
-@pytest.mark.long
+@pytest.mark.long(ci=True)
 def test_others_keep_writing_while_the_first_member_is_stopped_for_a_minute(start, join):
     """The minute is twice the time after which a call that waits for another process raises Busy."""
     first, db = start(helper=True, **SMALL), join(helper=True, **SMALL)

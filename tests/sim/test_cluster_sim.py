@@ -109,7 +109,9 @@ def test_command_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert "1 seeds, 0 violations" in out and "operations" in out and "faults injected: " in out
 
 
-@pytest.mark.parametrize("name", sampled(["readers_skip_locks", "apply_state_apart", "split_without_a_plan"], 3))
+@pytest.mark.parametrize(
+    "name", sampled(["readers_skip_locks", "apply_state_apart", "split_without_a_plan"], 3, ci=False)
+)
 def test_some_planted_bugs_are_found_soon(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["cluster", "--mutants", "--mutant", name, "--seeds", "0:12", "--processes", "1"]) == 0
     assert name in capsys.readouterr().out

@@ -65,7 +65,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert len(set(traces[0])) == 2
 
 
-@pytest.mark.parametrize("name", sampled(SLICE, 4))
+@pytest.mark.parametrize("name", sampled(SLICE, 4, ci=False))
 def test_planted_bugs_are_found_at_once(name: str) -> None:
     for seed in SLICE[name]:
         try:

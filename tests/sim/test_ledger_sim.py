@@ -23,7 +23,7 @@ def test_seeds(seed):
     assert report.faults["calls_that_returned"] > 10
 
 
-@pytest.mark.long(ci=True)
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", LEDGER_MUTANTS)
 def test_planted_bugs_are_found(name):

@@ -78,7 +78,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert len(set(traces[0])) == 5
 
 
-@pytest.mark.parametrize("name", sampled(MUTANTS, 6))
+@pytest.mark.parametrize("name", sampled(MUTANTS, 6, ci=False))
 def test_planted_bugs_are_found(name: str) -> None:  # `--mutants` prints this as a table
     hint = FIRST_SEED.get(name, 0)
     found = first_found("raft", name, [hint, *range(500)])

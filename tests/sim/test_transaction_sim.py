@@ -21,7 +21,7 @@ def test_more_seeds(seed: int) -> None:
     run(seed, seconds=20)
 
 
-@pytest.mark.parametrize("bug", sampled(BUGS, 3))
+@pytest.mark.parametrize("bug", sampled(BUGS, 3, ci=False))
 def test_planted_bugs_are_found(bug: str) -> None:
     with pytest.raises(AssertionError):
         for seed in range(1, 5):

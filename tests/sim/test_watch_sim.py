@@ -5,6 +5,7 @@ import pytest
 from nokv.coordinator.write_leases import WriteLeases
 from nokv.raftstore import watchers
 from nokv.raftstore.kv import recent
+from tests.counts import sampled
 from tests.sim.cluster.watching import WatchSim
 from tests.sim.values import Violation
 
@@ -21,7 +22,7 @@ def play(seed, monkeypatch):
     assert len(sim.changes) > len(sim.resumed) > 1
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])
+@pytest.mark.parametrize("seed", sampled(range(6), 6))
 def test_the_first_seeds(seed, monkeypatch):
     play(seed, monkeypatch)
 

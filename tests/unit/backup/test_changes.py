@@ -55,7 +55,7 @@ def change(db, rng):
             db.compact()
 
 
-MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.long) for seed in range(3, count(15, 60, 60))]
+MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.long(ci=True)) for seed in range(3, count(15, 60, 60))]
 
 
 @pytest.mark.counted

@@ -102,9 +102,8 @@ def look(db: nokv.DB) -> int:
     return n
 
 
-@pytest.mark.parametrize(
-    "target", [pytest.param(TARGET, marks=pytest.mark.long(ci=True)), pytest.param(30_001, marks=pytest.mark.long)]
-)
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("target", [TARGET, 30_001])
 def test_every_refresh_beside_a_busy_writer_is_a_later_prefix(tmp_path: Path, target: int) -> None:
     path = str(tmp_path / "db")
     writer = start_writer(path, target, paced=True)

@@ -68,7 +68,7 @@ def flipped(data, at):
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-@pytest.mark.parametrize("step", [199, pytest.param(37, marks=pytest.mark.long)])
+@pytest.mark.parametrize("step", [199, pytest.param(37, marks=pytest.mark.long(ci=True))])
 def test_one_flipped_bit_loses_at_most_one_group(encoding, step):
     flip_bits(encoding, step)
 
