@@ -14,7 +14,7 @@ from nokv.aio.threads import Host, outcome
 from nokv.engine.db import DB
 from nokv.engine.opening import open_db
 
-__all__ = ["open"]
+__all__ = ["open", "open_now"]
 
 Path = str | os.PathLike[str]
 
@@ -26,6 +26,11 @@ def open(path: Path, *, threads: int = THREADS, **options: Any) -> Opening:
 
     `threads` is the maximum number of calls that run at the same time."""
     return Opening(path, threads, options)
+
+
+def open_now(path: Path, **options: Any) -> AsyncDB:
+    """Open a directory on the calling thread, which needs no event loop."""
+    return AsyncDB(Host(THREADS), open_db(path, **options))
 
 
 class Opening:

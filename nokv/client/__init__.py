@@ -8,10 +8,9 @@ request carries the region's epoch and the store checks it. Importing this packa
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, cast
 
-from nokv.client.address import directory_of
+from nokv.client.address import Address, AddressLike, locate
 from nokv.client.opening import connect_async
 
 if TYPE_CHECKING:
@@ -23,33 +22,40 @@ __all__ = ["AsyncClusterClient", "ClusterClient", "connect", "connect_async"]
 
 
 def connect(
-    coordinators: str | Sequence[str] = "127.0.0.1:2379",
+    coordinators: AddressLike = "127.0.0.1:2379",
     *,
+    shared: bool = False,
     timeout_s: float = 5.0,
     tls_dir: str | os.PathLike[str] | None = None,
     read: ReadFrom = "leader",
     versions: Versions = "counted",
 ) -> ClusterClient:
-    """Return a blocking client of the cluster with these coordinators, each given as "host:port".
+    """Return a blocking handle of the store at this address, which is a cluster, a directory, an etcd or a TiKV.
 
-    Nothing is sent before the first call, so that is where an unreachable cluster shows. `timeout_s` bounds each call
-    as a whole. `tls_dir` is the directory of this client's certificate (docs/security.md). With `read="follower"`,
-    followers answer reads by default. With `versions="unique"`, the versions of keys never come back, as in a
-    directory. A malformed address raises UsageError.
+    A cluster is named by the "host:port" of its coordinators, or by the folder of a local cluster. "file:PATH" and
+    other paths name a directory, and "etcd://host:port" and "tikv://host:port" those servers (docs/engines.md). A
+    malformed address raises UsageError.
 
-    "etcd://host:port" and "tikv://host:port" give the same methods on those servers, and "file:PATH" is
-    `nokv.open(PATH)` (docs/engines.md)."""
-    if (path := directory_of(coordinators)) is not None:
+    With `shared=True`, several processes may use a directory at once, as they always may use a server. The handle then
+    survives a fork and can be pickled, whatever the address is.
+
+    A directory ignores the other arguments. A client sends nothing before the first call, so that is where an
+    unreachable cluster shows. `timeout_s` bounds each call as a whole. `tls_dir` is the directory of this client's
+    certificate (docs/security.md). With `read="follower"`, followers answer reads by default. With
+    `versions="unique"`, the versions of keys never come back, as in a directory."""
+    address = locate(coordinators)
+    if not isinstance(address, Address):
         from nokv.engine.opening import open_db
 
-        return cast("ClusterClient", open_db(path))
+        return cast("ClusterClient", open_db(address, shared=shared))
     try:
         from nokv.client.sync import ClusterClient
     except ModuleNotFoundError as error:
         from nokv.errors import UsageError
 
         raise UsageError(f"a cluster client needs {error.name}", hint="pip install 'nokv[server]'") from None
-    return ClusterClient(coordinators, timeout_s=timeout_s, tls_dir=tls_dir, read=read, versions=versions)
+    tls_dir = address.tls_dir if tls_dir is None else tls_dir
+    return ClusterClient(address.url, timeout_s=timeout_s, tls_dir=tls_dir, read=read, versions=versions)
 
 
 def __getattr__(name: str) -> Any:

@@ -1,26 +1,75 @@
-"""Parses the address of a store. docs/engines.md lists the forms."""
+"""Parses the address of a store, for `connect`, `connect_async` and `Cache`. docs/engines.md lists the forms."""
 
-from __future__ import annotations
-
+import os
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from nokv.client.description import client_tls_dir, coordinators_in, is_local_cluster, read_description
+from nokv.env.paths import expand_home, local_path
 from nokv.errors import UsageError
 
-__all__ = ["SCHEMES", "Address", "directory_of", "parse_address"]
+__all__ = ["SCHEMES", "Address", "AddressLike", "directory_of", "locate", "parse_address"]
 
 SCHEMES = ("nokv", "etcd", "etcds", "tikv")
 
+AddressLike = str | os.PathLike[str] | Sequence[str]
+
 
 class Address(NamedTuple):
-    """A parsed address. `login` is the percent-encoded USER or USER:PASSWORD before the @, and is never printed."""
+    """The servers of a store. `login` is the percent-encoded USER or USER:PASSWORD before the @, and is never printed.
+
+    `tls_dir` is the client certificate of a local cluster that has TLS."""
 
     scheme: str
     hosts: tuple[str, ...]
     login: str = ""
+    tls_dir: str | None = None
 
     def __repr__(self) -> str:
         return f"{self.scheme}://{','.join(self.hosts)}"
+
+    @property
+    def url(self) -> str:
+        """The text that `parse_address` reads. Unlike `str`, it contains the login."""
+        login = f"{self.login}@" if self.login else ""
+        return f"{self.scheme}://{login}{','.join(self.hosts)}"
+
+
+def locate(address: AddressLike, *, names_are_paths: bool = False) -> Address | str:
+    """Return the servers that `address` names, or the path if it names a directory of the engine.
+
+    A plain name such as "data" is a path if that folder exists, or with `names_are_paths`. Otherwise it raises
+    UsageError, so that a host without its port does not become a new, empty database."""
+    if isinstance(address, str):
+        path = _path_in(address, names_are_paths)
+    else:
+        path = local_path(address) if isinstance(address, os.PathLike | bytes) else None
+    if path is None:
+        return parse_address(address)  # type: ignore[arg-type]
+    if not is_local_cluster(path):
+        return path
+    folder = os.path.abspath(path)
+    description = read_description(folder)
+    return Address("nokv", coordinators_in(description, folder), tls_dir=client_tls_dir(description.get("tls_dir")))
+
+
+def _path_in(text: str, names_are_paths: bool) -> str | None:
+    """Return the path that `text` stands for, or None if it should be read as the address of servers."""
+    if (path := directory_of(text)) is not None:
+        return local_path(text if names_are_paths and os.path.isdir(text) else path)
+    if ":" in text and re.fullmatch(r"[a-z]+://.+|[^/]+:\d+", text):
+        return None
+    if names_are_paths or text.startswith(("/", "./", "../", "~/")) or os.path.isdir(expand_home(text)):
+        return local_path(text)
+    if ":" in text or "," in text or not text.strip():
+        return None
+    if "/" in text:
+        return local_path(text)
+    raise UsageError(
+        f"{text!r} is not an address, and no folder has this name",
+        hint=f"HOST:PORT for a cluster, or file:{text} for a new directory",
+    )
 
 
 def directory_of(address: str | Sequence[str]) -> str | None:

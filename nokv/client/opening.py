@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
-from nokv.client.address import parse_address
+from nokv.client.address import Address, AddressLike, locate
 
 if TYPE_CHECKING:
     from nokv.client.arguments import ReadFrom, Versions
@@ -16,15 +15,24 @@ __all__ = ["connect_async"]
 
 
 def connect_async(
-    addresses: str | Sequence[str],
+    addresses: AddressLike,
     *,
+    shared: bool = False,
     timeout_s: float = 5.0,
     tls_dir: str | os.PathLike[str] | None = None,
     read: ReadFrom = "leader",
     versions: Versions = "counted",
 ) -> AsyncClient:
-    """Return an asyncio client of a cluster, of etcd or of TiKV. The arguments are those of `nokv.connect`."""
-    address = parse_address(addresses)
+    """Return an asyncio handle of the store at this address. The arguments are those of `nokv.connect`.
+
+    The result is not awaited, so a module may call this before there is an event loop. A directory is opened before the
+    call returns, and gives the handle of `nokv.aio.open`."""
+    address = locate(addresses)
+    if not isinstance(address, Address):
+        from nokv.aio.opening import open_now
+
+        return cast("AsyncClient", open_now(address, shared=shared))
+    tls_dir = address.tls_dir if tls_dir is None else tls_dir
     if address.scheme == "nokv":
         from nokv.client.client import AsyncClusterClient
 

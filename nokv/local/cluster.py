@@ -31,10 +31,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import nokv
+from nokv.client.description import CLIENT, FORMAT, client_tls_dir, read_description
 from nokv.env.files import OsFiles
 from nokv.env.ownership import in_the_way
 from nokv.env.paths import local_path
-from nokv.env.text import decode_text
 from nokv.env.whole import replace_file
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
 
 __all__ = ["LocalCluster", "ProcessRecord", "ProcessSpec", "free_ports"]
 
-FORMAT = 1
 PORTS = range(20000, 32000)
 Options = dict[str, list[str]]
 """Maps a role to further options for `nokv meta-root`, `nokv coordinator` or `nokv serve`."""
@@ -62,7 +61,6 @@ DROPPED = frozenset({"NOKV_COORDINATOR", "NOKV_FAILPOINT", "NOKV_TLS_DIR"})
 DASHBOARD = "dashboard"
 """Name and role of the dashboard process. It starts last and stops first."""
 
-CLIENT = "admin"
 STOP_ORDER = ("etcd", "store", "coordinator", "meta-root")
 START_ORDER = tuple(reversed(STOP_ORDER))
 STOP_TIMEOUT_S = 15.0
@@ -178,7 +176,7 @@ class LocalCluster:
     @property
     def client_tls_dir(self) -> str | None:
         """The certificate directory for clients of this cluster, or None without TLS."""
-        return str(Path(self.tls_dir) / CLIENT) if self.tls_dir else None
+        return client_tls_dir(self.tls_dir)
 
     # -- description -------------------------------------------------------------------------------------------------
     @classmethod
@@ -341,9 +339,7 @@ class LocalCluster:
         path = _whole(directory)
         file = path / "cluster.json"
         try:
-            document = json.loads(decode_text(file.read_bytes(), str(file)))
-            if document["format"] != FORMAT:
-                raise UsageError(f"{file}: format {document['format']} is not {FORMAT}", hint="use the matching nokv")
+            document = read_description(str(path))
             records = [ProcessRecord(**record) for record in document["processes"]]
             options = document.get("options", {})
             return cls(path, records, tls_dir=str(document.get("tls_dir", "")), options=options)
