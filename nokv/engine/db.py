@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, wraps
 from operator import attrgetter
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import nokv
 from nokv._ext.base.batch import WriteBatch
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from nokv.api.stats import Stats
     from nokv.engine.background.compactor import Merge
     from nokv.engine.background.parts import Background
+    from nokv.engine.copies import Ticket
     from nokv.engine.sst.external import CheckedTable, ExportedFile
     from nokv.engine.transaction import Transaction
     from nokv.engine.tree.size_estimates import Piece
@@ -127,6 +128,7 @@ class DB(Core, DirectoryMapping):
     _family_type = Family
     _version_marker: tuple[int, int] | None = None  # see keyversions.py
     _dropping: int | None = None  # the id of the family that is being dropped
+    _ticket: Ticket | None = None  # see copies.py
 
     def __init__(
         self,
@@ -141,7 +143,9 @@ class DB(Core, DirectoryMapping):
         lsm_options: LsmOptions,
         lock: DirectoryLock,
         read_only: bool,
+        lender: DB | None = None,
     ) -> None:
+        """A read-only database with a `lender` uses the open tables and the copy of the log that the lender has."""
         self.path = path
         self._absolute_path = path if os.path.isabs(path) else absolute(files, path)
         self._files = files
@@ -160,9 +164,12 @@ class DB(Core, DirectoryMapping):
         self._room_bytes = options.write_buffer_bytes
         self._now_ms = clock.time_ms
         if read_only:
-            from nokv.engine.reader import Reader, Refusal
+            from nokv.engine.reader import Borrower, Reader, Refusal
 
-            self._parts: Parts = Reader(self, self._access, files=files, clock=clock, lsm_options=lsm_options)
+            if lender is None:
+                self._parts: Parts = Reader(self, self._access, files=files, clock=clock, lsm_options=lsm_options)
+            else:
+                self._parts = Borrower(self, self._access, lender, cast(Reader, lender._parts))
             self._port = Refusal(self._access)
         else:
             from nokv.engine.background.parts import Background
@@ -682,12 +689,20 @@ class DB(Core, DirectoryMapping):
             )
 
     def __reduce__(self) -> Any:
-        """Pickle a read-only handle. The receiver opens the directory again, and sees its state at that time."""
+        """Pickle a read-only handle. A copy sees the directory as it is when the copy is unpickled."""
+        from nokv.engine.copies import ticket_of
+
         if self._background is not None:
             refuse_copy(self)
         self._check_open()
-        options = self._versions.options._asdict()
-        return partial(nokv.open, self._absolute_path, read_only=True, mode=self._claimed_mode, **options), ()
+        options = {"mode": self._claimed_mode, **self._versions.options._asdict()}
+        return _unpickled, (ticket_of(self), self._absolute_path, options)
+
+    def _withdraw_ticket(self) -> None:
+        if self._ticket is not None:
+            from nokv.engine.copies import withdraw
+
+            withdraw(self._ticket)
 
     def _place(self) -> tuple[DB, Family | None]:
         return self, None
@@ -736,6 +751,7 @@ class DB(Core, DirectoryMapping):
 
         An interrupt (Ctrl-C) ends the wait but not the close. The directory stays locked until no background thread can
         write to it, and another `close` resumes the wait."""
+        self._withdraw_ticket()
         if self._access.in_child:
             self._state = 1  # do nothing else, because the directory belongs to the parent
             self._parts.end_snapshots(self)
@@ -836,6 +852,28 @@ class DB(Core, DirectoryMapping):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+def _unpickled(ticket: Ticket, path: str, options: dict[str, Any]) -> DB:
+    """Return a new read-only handle. All copies in this process borrow from one handle, which opens the directory."""
+    from nokv.engine.copies import directory_identity, kept
+    from nokv.engine.reader import NoLock
+
+    open_lender = partial(nokv.open, path, read_only=True, **options)
+    lender = kept((path, "read-only"), ticket, directory_identity(path), open_lender)
+    return DB(
+        path,
+        files=lender._files,
+        clock=lender._clock,
+        executor=None,
+        durability=lender.durability,
+        mode=lender._claimed_mode,
+        options=EngineOptions(),
+        lsm_options=lender._versions.options,
+        lock=NoLock(None),
+        read_only=True,
+        lender=lender,
+    )
 
 
 def _alias(name: str) -> object:

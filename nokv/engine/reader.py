@@ -20,10 +20,12 @@ read again.
 from __future__ import annotations
 
 import weakref
+from functools import partial
 from typing import TYPE_CHECKING
 
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
+from nokv._ext.read.version import Version
 from nokv._ext.read.view import Store, View
 from nokv._ext.sst.table import Table
 from nokv.engine.access import Access
@@ -37,12 +39,12 @@ from nokv.engine.wal import ReadOnlyWal
 from nokv.engine.wal.follow import Follower
 from nokv.env.files import let_go
 from nokv.env.ports import Clock, Files
-from nokv.errors import Busy, NoKVError
+from nokv.errors import Busy, Closed, NoKVError
 
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
 
-__all__ = ["LiveManifest", "NoLock", "Reader", "Refusal"]
+__all__ = ["Borrower", "LiveManifest", "NoLock", "Reader", "Refusal"]
 
 ATTEMPTS_MAX = 1000  # consecutive attempts that may lose a race with the writer
 ATTEMPTS_SURE = 3  # an error that occurs this often in an unchanged directory is real
@@ -52,13 +54,14 @@ Signature = tuple[object, ...]
 
 
 class NoLock:
-    """Takes the place of a reader's lock. It only keeps the directory open."""
+    """Takes the place of a reader's lock. It only keeps the directory open, unless another handle does that."""
 
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: Files | None) -> None:
         self._files = files
 
     def release(self) -> None:
-        let_go(self._files)
+        if self._files is not None:
+            let_go(self._files)
 
 
 class _Layer:
@@ -156,6 +159,7 @@ class Reader:
         self._restarts = 0
         self._manifest = LiveManifest(self._path, files, clock, lsm_options)
         self.versions = self._manifest.versions
+        self.no_versions = partial(VersionSet, self._path, files, lsm_options, clock=clock, read_only=True)
         self._catch_up(store)
 
     def family_id(self, name: str) -> int:
@@ -187,7 +191,7 @@ class Reader:
 
     def _catch_up(self, store: WritableStore) -> None:
         for attempt in range(ATTEMPTS_MAX):
-            before = self._signature()
+            before = self._signature() if attempt + 1 >= ATTEMPTS_SURE else None
             try:
                 if self._follower is None:
                     self._start_over(store)
@@ -195,7 +199,7 @@ class Reader:
                 versions = self._manifest.read()
             except (NoKVError, FileNotFoundError):
                 self._follower = None
-                if attempt + 1 >= ATTEMPTS_SURE and self._signature() == before:
+                if before is not None and self._signature() == before:
                     raise
                 continue
             except BaseException:
@@ -206,9 +210,10 @@ class Reader:
             if any(layer.gap and layer.first <= flushed for layer in self._layers):
                 self._follower = None
                 continue
+            if versions is not self.versions:  # this looks at every table
+                store._expiring = store._expiring or versions.expiring
             self.versions = versions
             store._family_count = max(store._family_count, *(number + 1 for number in versions.families.values()))
-            store._expiring = store._expiring or versions.expiring
             mems = [layer.mem for layer in self._layers] or [MemTable(1)]
             store._publish(View(mems[0], tuple(mems[1:]), versions.current), max(store.sequence, flushed, self._last))
             return
@@ -291,6 +296,79 @@ class Reader:
     def end_snapshots(self, store: Store) -> None:
         """Make all snapshots raise Closed from now on."""
         for snapshot in self._live_snapshots():
+            snapshot._state = store._state
+
+    def abandon(self) -> None:
+        """Do nothing, because a reader keeps no file open."""
+
+
+class Borrower:
+    """The parts of a read-only database that shows one state of another one, its lender, as a snapshot would.
+
+    It is made, refreshed and closed independently, but maps no table and copies no log. The lender is never closed, and
+    lives as long as one of its borrowers is open."""
+
+    idle = True
+
+    def __init__(self, store: WritableStore, access: Access, lender: WritableStore, reader: Reader) -> None:
+        self._access = access
+        self._no_versions = reader.no_versions
+        self._lender: tuple[WritableStore, Reader] | None = lender, reader
+        self._snapshots: weakref.WeakSet[Store] = weakref.WeakSet()
+        self._catch_up(store)
+
+    def _lent(self) -> tuple[WritableStore, Reader]:
+        lent = self._lender
+        if lent is None:
+            raise Closed("the database is closed")
+        return lent
+
+    def _catch_up(self, store: WritableStore) -> None:
+        lender, reader = self._lent()
+        reader.refresh(lender)
+        with reader.access.manifest:
+            state, self.versions, store._wal = reader.snapshot_store(lender), reader.versions, lender._wal
+        store._family_count, store._expiring = state._family_count, state._expiring
+        store._publish(state._view, state.sequence)
+        self._state: Store | None = state  # while it exists, the lender keeps the values that it shows
+
+    def family_id(self, name: str) -> int:
+        return self.versions.family_id(name)
+
+    def refresh(self, store: WritableStore) -> bool:
+        self._access.check_not_inside()
+        with self._access.manifest:
+            before = (store.sequence, self.versions.families)
+            self._catch_up(store)
+            return before != (store.sequence, self.versions.families)
+
+    def snapshot_store(self, store: Store) -> Store:
+        with self._access.manifest:  # a refresh would let the lender drop what the snapshot is about to show
+            snapshot = self._lent()[1].snapshot_store(store)
+            self._snapshots.add(snapshot)
+        return snapshot
+
+    def stats(self, db: WritableStore) -> Stats:
+        found = engine_stats(db, self.versions, Work())
+        found["entries"]["snapshots"] += sum(len(each._snapshot_sequences()) for each in list(self._snapshots))
+        found["reader"] = self._lent()[1].stats(db)["reader"]
+        return found
+
+    def forked(self) -> None:
+        """Do nothing, because the lender replaces its own locks."""
+
+    def stop_threads(self) -> None:
+        """Do nothing, because a reader has no threads."""
+
+    def close(self, store: WritableStore) -> None:
+        with self._access.manifest:
+            store._view = View(MemTable(1), (), Version([]))
+            self.end_snapshots(store)
+            self._lender = self._state = None
+            self.versions = self._no_versions()
+
+    def end_snapshots(self, store: Store) -> None:
+        for snapshot in list(self._snapshots):
             snapshot._state = store._state
 
     def abandon(self) -> None:

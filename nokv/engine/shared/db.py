@@ -52,10 +52,11 @@ from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal.recovery import segment_name
 from nokv.env.exit import after_atexit
 from nokv.env.ports import Buffer, Files
-from nokv.errors import Busy, Closed, Indeterminate, NoKVError, NotSupported, ReadOnly
+from nokv.errors import Busy, Closed, Forked, Indeterminate, NoKVError, NotSupported, ReadOnly
 
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
+    from nokv.engine.copies import Ticket
     from nokv.engine.sst.external import CheckedTable, ExportedFile
 
 __all__ = ["SharedDB"]
@@ -79,6 +80,7 @@ class SharedDB(SharedCore, DB):
     Any thread may use it, and it keeps working in the child of a fork."""
 
     _family_type = SharedFamily
+    _copies = 0  # see copies.py
     if TYPE_CHECKING:  # the stub of the compiled class cannot name the Python subclass
 
         def _fresh(self) -> Tail: ...
@@ -471,11 +473,13 @@ class SharedDB(SharedCore, DB):
         return member is not None and page is not None and member.pid == os.getpid() and retire(page)
 
     def __reduce__(self) -> Any:
-        """Pickle the handle so that the receiver opens the directory again, with the same options."""
+        """Pickle the path and the options. The copies that one process unpickles are one handle."""
+        from nokv.engine.copies import ticket_of
+
         self._check_open()
         options = self._setup.options._asdict() | self._setup.lsm_options._asdict()
         arguments = {"create": False, "shared": True, "durability": self.durability, **options}
-        return partial(nokv.open, self._absolute_path, **arguments), ()
+        return _unpickled, (ticket_of(self), self._absolute_path, arguments)
 
     def __repr__(self) -> str:
         return f"<nokv.DB {self.path!r} shared, {'closed' if self.closed else 'open'}>"
@@ -489,6 +493,14 @@ class SharedDB(SharedCore, DB):
             self._forked()
         if self._page is not None:
             self._page.check_outside()
+        if self._copies:
+            from nokv.engine.copies import is_last_copy
+
+            if not is_last_copy(self):
+                if self._dirty and not (self._page is not None and self._page[Word.FAILED]):
+                    self.sync()
+                return
+        self._withdraw_ticket()
         try:
             if not self.closed and not (self._page is not None and self._page[Word.FAILED]):
                 if self._dirty and self._member is not None and self._member.holder is None:
@@ -541,7 +553,7 @@ class _SharedLog:
     def position(self) -> tuple[int, int]:
         self._db._check_open()
         if self._db._page is not self._page:
-            raise Closed("the watcher was made before a fork", hint="call watch again in this process")
+            raise Forked("the watcher was made before a fork", hint="call watch again in this process")
         return self._page[Word.SEGMENT], self._page[Word.SEQUENCE]
 
     def wait(self, ready: Callable[[], bool], timeout_s: float) -> None:
@@ -554,6 +566,12 @@ class _SharedLog:
 
     def close(self) -> None:
         self._mark.close()
+
+
+def _unpickled(ticket: Ticket, path: str, arguments: dict[str, Any]) -> DB:
+    from nokv.engine.copies import directory_identity, shared_copy
+
+    return shared_copy((path, "shared"), ticket, directory_identity(path), partial(nokv.open, path, **arguments))
 
 
 def _alive(reference: weakref.ref[SharedDB]) -> SharedDB:
@@ -616,6 +634,7 @@ def _after_fork_in_child() -> None:
 def _at_exit() -> None:
     for db in list(_shared_databases):
         with contextlib.suppress(NoKVError, OSError):  # the process is exiting, so there is no caller to report to
+            db._copies = 0
             db.close()
 
 

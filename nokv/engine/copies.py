@@ -1,0 +1,100 @@
+"""Keeps what a process has opened for unpickled handles, so that a pool's worker does not open it for every task.
+
+A pickle carries the *ticket* of the handle that was sent. The receiver keeps one open handle for each place, and uses
+it again while pickles with the same ticket arrive. A new ticket replaces it, because the sender has opened the place
+again, and may have replaced its content in between. The sender's own process keeps a copy only while the original is
+open, so that closing the original releases the directory.
+
+Any thread may use this module.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+from collections.abc import Callable, Hashable
+from typing import Any, TypeVar
+
+__all__ = ["Ticket", "directory_identity", "is_last_copy", "kept", "shared_copy", "ticket_of", "withdraw"]
+
+KEPT_MAX = 16
+"""Maximum number of kept handles. Beyond it, the one that was used least recently is dropped."""
+
+H = TypeVar("H")
+Ticket = tuple[bytes, bytes]  # of the sending process, and of its handle
+
+_process = os.urandom(8)
+_mutex = threading.RLock()
+_kept: dict[Hashable, tuple[Ticket, object, Any]] = {}  # by place: the ticket, the place's identity and the handle
+_open_tickets: set[Ticket] = set()  # of this process's handles
+
+
+def ticket_of(handle: Any) -> Ticket:
+    """Return the ticket for the pickles of `handle`, which keeps it in `_ticket` and calls `withdraw` at its close."""
+    with _mutex:
+        if handle._ticket is None:
+            handle._ticket = _process, os.urandom(8)
+            _open_tickets.add(handle._ticket)
+            weakref.finalize(handle, withdraw, handle._ticket).atexit = False
+        ticket: Ticket = handle._ticket
+        return ticket
+
+
+def withdraw(ticket: Ticket) -> None:
+    """Stop keeping the handle that was opened for this ticket. Copies that the program still has stay open."""
+    with _mutex:
+        _open_tickets.discard(ticket)
+        dropped = [_kept.pop(place, None) for place, entry in _kept.copy().items() if entry[0] == ticket]
+    dropped.clear()  # outside the lock, because a handle that leaves its directory may wait
+
+
+def kept(place: Hashable, ticket: Ticket, identity: object, open_handle: Callable[[], H]) -> H:
+    """Return the kept handle of `place` if it is open and has this ticket and identity, or else open and keep one."""
+    with _mutex:
+        entry = _kept.pop(place, None)
+        if entry is None or entry[:2] != (ticket, identity) or entry[2].closed:
+            entry = ticket, identity, open_handle()
+        if ticket[0] != _process or ticket in _open_tickets:
+            _kept[place] = entry
+        if len(_kept) > KEPT_MAX:
+            del _kept[next(iter(_kept))]
+        handle: H = entry[2]
+        return handle
+
+
+def shared_copy(place: Hashable, ticket: Ticket, identity: object, open_handle: Callable[[], H]) -> H:
+    """Like `kept`, for a handle that the program gets itself. It counts its copies in `_copies`."""
+    with _mutex:
+        handle: Any = kept(place, ticket, identity, open_handle)
+        handle._copies += 1
+        return handle  # type: ignore[no-any-return]
+
+
+def is_last_copy(handle: Any) -> bool:
+    """Count a close of a result of `shared_copy`. Return False if the handle must stay open for other copies."""
+    with _mutex:
+        handle._copies = max(handle._copies - 1, 0)
+        if handle._copies:
+            return False
+        for place, entry in _kept.copy().items():
+            if entry[2] is handle:
+                _kept.pop(place, None)
+        return True
+
+
+def directory_identity(path: str) -> object:
+    """Return a value that changes if another directory takes the name of one that is held open."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return object()  # it equals nothing, so the directory is opened, which reports the problem
+    return status.st_dev, status.st_ino
+
+
+def _after_fork_in_child() -> None:
+    global _process, _mutex
+    _process, _mutex = os.urandom(8), threading.RLock()
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)
