@@ -111,6 +111,11 @@ class AsyncDB(Reads, Writes):
     ) -> None:
         await self.close()
 
+    def __reduce__(self) -> Any:
+        """Pickle a read-only or shared handle, as `nokv.DB` does. Each copy has its own threads."""
+        self._target.__reduce__()
+        return _unpickled, (self._host.threads, self._target)
+
     def __repr__(self) -> str:
         return f"<nokv.aio.AsyncDB {self.path!r} {'closed' if self.closed else 'open'}>"
 
@@ -124,6 +129,10 @@ class AsyncDB(Reads, Writes):
         Raises NotFound if there is no such family, UsageError for the plain family, and NotSupported if the directory
         is part of a cluster. Also raises ReadOnly and Closed."""
         await self._host.call(self._target.drop_family, name)
+
+
+def _unpickled(threads: int, inner: DB) -> AsyncDB:
+    return AsyncDB(Host(threads), inner)
 
 
 class Families(dict[str, int]):

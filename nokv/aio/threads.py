@@ -14,6 +14,8 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import inspect
+import os
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from types import CoroutineType
@@ -26,6 +28,8 @@ __all__ = ["Host", "outcome", "threaded"]
 T = TypeVar("T")
 P = ParamSpec("P")
 
+_hosts: weakref.WeakSet[Host] = weakref.WeakSet()
+
 
 class Host:
     """The threads of one database."""
@@ -33,8 +37,10 @@ class Host:
     def __init__(self, threads: int) -> None:
         if threads < 1:
             raise UsageError(f"threads={threads}: at least one is needed")
+        self.threads = threads
         self.pool = ThreadPoolExecutor(threads, "nokv-aio")
         self.closing: concurrent.futures.Future[None] | None = None
+        _hosts.add(self)
 
     def submit(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
         if self.closing is not None:
@@ -87,3 +93,12 @@ def _take_exception(future: asyncio.Future[Any]) -> None:
     """Mark the exception as retrieved, so that asyncio does not log it after the waiting task was cancelled."""
     if not future.cancelled():
         future.exception()
+
+
+def _after_fork_in_child() -> None:
+    """Replace the pools, which would wait for threads that exist only in the parent."""
+    for host in list(_hosts):
+        host.pool = ThreadPoolExecutor(host.threads, "nokv-aio")
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple
 from nokv._ext.base.batch import expiry_after
 from nokv.api.types import Ttl
 from nokv.client.arguments import Write, check_step_sizes
+from nokv.client.forks import register
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn.contention import KeyQueues
 from nokv.client.txn.holds import Hold
@@ -23,6 +24,7 @@ from nokv.keyspace import UNESCAPED, Catalog, KeyRange, Keyspace
 
 if TYPE_CHECKING:
     from nokv.mvcc.changes import ChangePage
+    from nokv.rpc.tls import Tls
 
 __all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "Scan", "conflict_on", "warn_not_atomic"]
 
@@ -85,6 +87,8 @@ class Backend(ABC):
     plain: ClassVar[Keyspace] = UNESCAPED
     """Translates the keys of the plain family to raw keys."""
 
+    tls: Tls | None = None
+
     def __init__(self, deadlines: Deadlines) -> None:
         self.deadlines = deadlines
         self.stats = {"attempts": 0, "retries": 0}
@@ -98,9 +102,37 @@ class Backend(ABC):
         """The queues in which calls of `run` wait after a conflict: one set for tasks, and one for blocking callers."""
         self.unique_versions = False
         """True if versions are numbers that never come back, instead of counts that begin again after a delete."""
+        self._successors: list[Backend] = []
+        register(self)
 
     @abstractmethod
     async def close(self) -> None: ...
+
+    # -- other processes ----------------------------------------------------------------------------------------------
+    @property
+    @abstractmethod
+    def url(self) -> str:
+        """The address at which another process finds these servers. It may contain a password."""
+
+    @abstractmethod
+    def _unconnected(self) -> Backend:
+        """Return a new backend of the same servers, with the same certificate and timeout."""
+
+    def left_behind(self) -> None:
+        """Refuse all calls from now on, because this is the child of a fork. A closed backend just stays closed."""
+        if self.tls is not None:
+            self.tls.forked()
+        if not self.deadlines.closed:
+            self.deadlines.forked = self.deadlines.closed = True
+
+    def successor(self) -> Backend:
+        """Return the backend that takes the place of this one in the child of a fork. Any thread may call this."""
+        if not self._successors:
+            fresh = self._unconnected()
+            fresh.unique_versions, fresh.family_names = self.unique_versions, self.family_names
+            self._successors.append(fresh)
+        found = self._successors[0]  # the first one, if two threads got here together
+        return found.successor() if found.deadlines.forked else found
 
     # -- time ---------------------------------------------------------------------------------------------------------
     @abstractmethod

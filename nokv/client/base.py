@@ -6,6 +6,8 @@ It checks arguments and turns the keys of families into raw keys. A `Backend` do
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, decode_batch, expiry_after
@@ -51,6 +53,18 @@ class AsyncWrites(AsyncReads):
     ignored."""
 
     _space: Keyspace
+    _backend: Backend
+
+    @property
+    def backend(self) -> Backend:
+        """The connections of this process. The child of a fork gets its own at their first use."""
+        if self._backend.deadlines.forked:
+            self._backend = self._backend.successor()
+        return self._backend
+
+    @backend.setter
+    def backend(self, backend: Backend) -> None:
+        self._backend = backend
 
     @overload
     async def get(
@@ -273,7 +287,29 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         super().__init__(backend, from_follower(read), backend.plain, None)
         backend.unique_versions = are_unique(versions)
         self.coordinators = backend.deadlines.servers
-        self.stats = backend.stats
+
+    @property
+    def stats(self) -> dict[str, int]:
+        """The numbers of attempts, retries, route lookups and follower reads of this client in this process."""
+        return self.backend.stats
+
+    def _arguments(self) -> tuple[str, dict[str, Any]]:
+        """Return the address and the options with which another process makes such a client. Raise Closed."""
+        backend = self.backend
+        backend.deadlines.check_open()
+        if backend.tls is not None and backend.tls.directory is None:
+            raise TypeError("a client can be pickled only if its certificate was given as a directory")
+        return backend.url, {
+            "timeout_s": backend.deadlines.timeout_s,
+            "tls_dir": None if backend.tls is None else str(backend.tls.files.certificate.parent),
+            "read": "follower" if self.reads_from_follower else "leader",
+            "versions": "unique" if backend.unique_versions else "counted",
+        }
+
+    def __reduce__(self) -> Any:
+        """Pickle the address and the options. Each copy is a new client, because it belongs to one event loop."""
+        url, options = self._arguments()
+        return partial(import_module("nokv.client").connect_async, url, **options), ()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {','.join(self.coordinators)}{' closed' if self.closed else ''}>"

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, overload
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from operator import methodcaller
+from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import checked_pairs
 from nokv.api.derived import MISSING, TransactionMethods, update_batches
@@ -19,6 +20,7 @@ from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.arguments import ReadFrom
 from nokv.client.base import ATTEMPTS_MAX, AsyncClusterFamily, AsyncWrites
 from nokv.client.loop_thread import LoopThread
+from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn.attempts import Attempts
 from nokv.client.txn.scans import AsyncClusterIterator, AsyncClusterScan
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
@@ -92,8 +94,24 @@ def _attribute(name: str, doc: str | None) -> Any:
 
 
 def _rows(live: Callable[[], LoopThread], scan: AsyncClusterScan) -> WrappedScan[Any]:
-    scan.pages.run = lambda load: live().run(load())
-    return WrappedScan(scan.items, scan.pages)
+    pages = scan.pages
+
+    def run(load: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        thread = live()
+        deadlines.check_process()
+        thread.run(load())
+
+    pages.run, deadlines = run, pages.deadlines
+    return WrappedScan(_unless_forked(scan.items, deadlines), pages)
+
+
+def _unless_forked(items: Iterator[_T], deadlines: Deadlines) -> Iterator[_T]:
+    """Yield the items. The child of a fork gets Forked at once, and not only when the fetched rows run out."""
+    deadlines.check_process()
+    for item in items:
+        yield item
+        if deadlines.forked:
+            deadlines.check_process()
 
 
 class ClusterIterator(Wrapper):
@@ -278,6 +296,10 @@ class ClusterFamily(BlockingWrites):
     id: int = _attribute("id", "The number that stands for the family. A cluster never uses it again.")
     _space = _attribute("_space", None)
     _family = _attribute("_family", None)
+
+    def __reduce__(self) -> Any:
+        """Pickle the family by its name, together with its client."""
+        return methodcaller("family", self.name), (cast(Any, self._live).__self__,)
 
     def __repr__(self) -> str:
         return repr(self._inner)

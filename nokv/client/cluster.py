@@ -7,7 +7,7 @@ import os
 import random
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nokv._ext.base.batch import expiry_after
@@ -90,12 +90,13 @@ class ClusterBackend(Backend):
         tls_dir: str | os.PathLike[str] | Tls | None = None,
         randrange: Callable[[int], int] = random.randrange,
         control: Coordinators | None = None,
+        cluster: ClusterId | None = None,
     ) -> None:
         addresses = coordinator_addresses(coordinators)
         hint = f"what is wrong with the cluster: nokv regions --db {addresses[0]}"
         super().__init__(Deadlines(timeout_s, randrange, addresses, hint))
         self.tls = tls = load_tls(tls_dir)
-        self.cluster = cluster = ClusterId()  # learnt from the first coordinator that answers, and then fixed
+        self.cluster = cluster = cluster or ClusterId()  # learnt from the first coordinator that answers, then fixed
         control = control or Coordinators(list(addresses), tls, cluster)
         self.sender = Sender(self.deadlines, control, StorePool(tls, cluster), self.stats)
         self.sender.resolver = self
@@ -105,6 +106,18 @@ class ClusterBackend(Backend):
         self.reader = Reader(self.sender, self.oracle)
         self.finishing = Finishing()
         self._long_scans = 0
+        self._steps: list[Steps] = []
+        self._new_committer: Callable[[Commit, RangeLocks | None], Committer] | None = None
+
+    @property
+    def url(self) -> str:
+        return f"nokv://{','.join(self.deadlines.servers)}"
+
+    def _unconnected(self) -> ClusterBackend:
+        servers, timeout_s = self.deadlines.servers, self.deadlines.timeout_s
+        fresh = ClusterBackend(servers, timeout_s=timeout_s, tls_dir=self.tls, cluster=self.cluster)
+        fresh.sender.seen_ts = self.sender.seen_ts  # so the child's writes come after all that its parent has seen
+        return fresh
 
     async def close(self) -> None:
         if self.deadlines.closed:
@@ -118,18 +131,20 @@ class ClusterBackend(Backend):
         await self.sender.close()
 
     # -- locks --------------------------------------------------------------------------------------------------------
-    @cached_property
+    # `cached_property` would not do here: in Python 3.11 it has one lock for all instances, which a fork may find held.
+    @property
     def steps(self) -> Steps:
         """The sender of transaction steps. It is loaded on first use, because most programs never meet a lock."""
-        from nokv.client.txn.steps import Steps
+        if not self._steps:
+            from nokv.client.txn.steps import Steps
 
+            self._steps.append(Steps(self.sender, self.waves, self.oracle))
         # Two threads may get here together. A commit passes its own locks only if they share one object.
-        steps: Steps = self.__dict__.setdefault("steps", Steps(self.sender, self.waves, self.oracle))
-        return steps
+        return self._steps[0]
 
     def passing(self, read_ts: int) -> Sequence[int]:
         """See `LockResolver`."""
-        return self.steps.passing(read_ts) if read_ts and "steps" in self.__dict__ else ()
+        return self.steps.passing(read_ts) if read_ts and self._steps else ()
 
     async def clear(self, errors: Sequence[KeyLocked], deadline: float, read_ts: int) -> bool:
         """See `LockResolver`."""
@@ -207,11 +222,12 @@ class ClusterBackend(Backend):
         if commit.writes:
             sender.seen_ts = await self._committer(commit, locks).commit(deadline, first)
 
-    @cached_property
-    def _committer(self) -> Callable[[Commit, RangeLocks | None], Committer]:
-        from nokv.client.txn.commit import Committer
+    def _committer(self, commit: Commit, locks: RangeLocks | None) -> Committer:
+        if self._new_committer is None:
+            from nokv.client.txn.commit import Committer
 
-        return partial(Committer, self.sender, self.oracle, self.reader, self.finishing, self.steps)
+            self._new_committer = partial(Committer, self.sender, self.oracle, self.reader, self.finishing, self.steps)
+        return self._new_committer(commit, locks)
 
     def _with_ranges(self, commit: Commit) -> tuple[Commit, RangeLocks | None]:
         """Return the commit and the range locks that delete `commit.cleared`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from weakref import WeakValueDictionary
 
@@ -110,3 +111,11 @@ def family_of_batch_id(number: int) -> Family:
     """Return the family that a `nokv.WriteBatch` means by this number."""
     found = _in_batches.get(number)
     return number if found is None else found.space
+
+
+def _after_fork_in_child() -> None:
+    global _batch_mutex
+    _batch_mutex = threading.Lock()  # another thread of the parent may have held it
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)

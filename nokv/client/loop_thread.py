@@ -9,7 +9,8 @@ from collections.abc import Coroutine
 from concurrent.futures import CancelledError
 from typing import Any, TypeVar
 
-from nokv.errors import Closed, UsageError
+from nokv.client.forks import register
+from nokv.errors import Closed, Forked, UsageError
 
 __all__ = ["LoopThread"]
 
@@ -38,6 +39,10 @@ class LoopThread:
         self._thread = threading.Thread(target=self._main, name=name, daemon=True)
         self._thread.start()
         self.ident = self._thread.ident
+        register(self)
+
+    def left_behind(self) -> None:
+        """Do nothing. The child of a fork keeps this loop, which it must not free, and `shared` makes another."""
 
     def _main(self) -> None:
         asyncio.set_event_loop(self._loop)
@@ -62,8 +67,10 @@ class LoopThread:
             raise
 
     def start_here(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
-        """Like `run`, but the calling thread runs the coroutine until that awaits `Deadlines.on_loop`."""
-        if os.getpid() == self.pid and threading.get_ident() != self.ident:
+        """Like `run`, but the calling thread runs the coroutine until that awaits `Deadlines.on_loop`.
+
+        The caller must have checked that this loop belongs to its process."""
+        if threading.get_ident() != self.ident:
             try:
                 coroutine.send(None)
             except StopIteration as done:
@@ -82,7 +89,7 @@ class LoopThread:
 
     def _problem(self) -> Exception | None:
         if os.getpid() != self.pid:
-            return Closed("the process forked after this client was made", hint="connect in the child, too")
+            return Forked("the process forked after this connection was made", hint="connect in the child, too")
         if threading.current_thread() is self._thread:
             return UsageError("a blocking call from the clients' own event loop")
         return None

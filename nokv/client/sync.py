@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from nokv.api.types import Buffer, FamilyLike, Isolation
 from nokv.client.absent import AbsentMethods
+from nokv.client.address import parse_address
 from nokv.client.arguments import ReadFrom, Versions
 from nokv.client.base import ATTEMPTS_MAX, AsyncClient
 from nokv.client.blocking import (
@@ -20,12 +22,14 @@ from nokv.client.blocking import (
     ClusterTransaction,
     blocking,
 )
-from nokv.client.client import AsyncClusterClient
+from nokv.client.cluster import ClusterBackend
 from nokv.client.direct import DirectCalls
+from nokv.client.forks import notice_fork
 from nokv.client.loop_thread import LoopThread
 from nokv.client.opening import connect_async
 from nokv.client.txn.snapshot import AsyncClusterSnapshot
 from nokv.client.txn.transaction import AsyncClusterTransaction
+from nokv.engine.copies import Ticket, is_last_copy, shared_copy, ticket_of, withdraw
 from nokv.errors import Closed
 
 if TYPE_CHECKING:
@@ -35,14 +39,19 @@ __all__ = ["ClusterClient", "ClusterSnapshot", "ClusterTransaction"]
 
 _T = TypeVar("_T")
 
+_locks: dict[int, threading.RLock] = {}  # by process id, because a fork may find the parent's lock held
+
 
 class ClusterClient(BlockingWrites, AbsentMethods):
     """A blocking client of a cluster, of etcd or of TiKV, with the methods of a directory.
 
-    `nokv.connect` returns one.
+    `nokv.connect` returns one. It can be pickled, and keeps working in the child of a fork, which makes its own
+    connections.
     """
 
     _inner: AsyncClient
+    _ticket: Ticket | None = None  # see engine/copies.py
+    _copies = 0
 
     def __init__(
         self,
@@ -54,17 +63,27 @@ class ClusterClient(BlockingWrites, AbsentMethods):
         versions: Versions = "counted",
     ) -> None:
         self._thread: LoopThread | None = None
-        self._inner = connect_async(coordinators, timeout_s=timeout_s, tls_dir=tls_dir, read=read, versions=versions)
-        thread = self._thread = LoopThread.shared()
-        direct = None
-        if isinstance(self._inner, AsyncClusterClient):
-            backend = self._inner.backend
+        servers = parse_address(coordinators).url
+        self._inner = connect_async(servers, timeout_s=timeout_s, tls_dir=tls_dir, read=read, versions=versions)
+        self._attach()
+
+    def _attach(self) -> LoopThread:
+        """Give the backend the event loop and the direct connections of this process, and return the loop's thread."""
+        thread, backend, direct = LoopThread.shared(), self._inner.backend, None
+        if isinstance(backend, ClusterBackend):
             direct = DirectCalls(backend, thread)
             backend.deadlines.loop_thread, backend.waves.direct = cast(int, thread.ident), direct.send
         self._direct = direct
         # A client that is garbage collected without a close gives its connections back.
         self._finalizer = weakref.finalize(self, _abandon, thread, self._inner, direct)
         self._finalizer.atexit = False
+        self._thread = thread
+        return thread
+
+    def __reduce__(self) -> Any:
+        """Pickle the address and the options. The copies that one process unpickles share their connections."""
+        self._check_open()
+        return _unpickled, (ticket_of(self), *self._inner._arguments())
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {','.join(self.coordinators)}{' closed' if self._thread is None else ''}>"
@@ -114,6 +133,7 @@ class ClusterClient(BlockingWrites, AbsentMethods):
 
     def at(self, timestamp: int) -> ClusterSnapshot:
         """Return a snapshot at a result of `timestamp()`. Its reads raise PreconditionFailed if that is too old."""
+        self._live()
         return ClusterSnapshot(self._live, self._inner.at(timestamp))
 
     def transaction(
@@ -150,18 +170,29 @@ class ClusterClient(BlockingWrites, AbsentMethods):
 
     def stats(self) -> dict[str, int]:
         """Return the numbers of attempts, retries, route lookups and follower reads of this client."""
+        if not self.closed:
+            self._live()  # the child of a fork counts from zero
         stats = self._inner.stats
         return {**stats, "attempts": stats["attempts"] + (self._direct.done if self._direct else 0)}
 
     def close(self) -> None:
         """Close the connections. Any thread may call this, and closing twice is harmless."""
-        thread, self._thread = self._thread, None
-        if thread is not None:
-            self._finalizer.detach()
-            if self._direct is not None:
-                self._direct.close()
-            with contextlib.suppress(Closed):  # after a fork: the connections are the parent's
-                thread.run(self._inner.close())
+        if self._copies and not is_last_copy(self):
+            return
+        if self._ticket is not None:
+            withdraw(self._ticket)
+        with _attaching():
+            thread, self._thread = self._thread, None
+        if thread is None:
+            return
+        notice_fork()  # before the last reference to an inherited backend may go
+        self._finalizer.detach()
+        if thread.pid != os.getpid():  # the connections are the parent's, and this process has made none
+            return
+        if self._direct is not None:
+            self._direct.close()
+        with contextlib.suppress(Closed):
+            thread.run(self._inner.close())
 
     def __enter__(self) -> Self:
         return self
@@ -170,6 +201,18 @@ class ClusterClient(BlockingWrites, AbsentMethods):
         self.close()
 
     def _live(self) -> LoopThread:
+        thread = self._thread
+        if thread is not None and thread.pid == os.getpid():
+            return thread
+        notice_fork()
+        with _attaching():
+            thread = self._check_open()
+            if thread.pid == os.getpid():  # another thread of this child was first
+                return thread
+            self._finalizer.detach()
+            return self._attach()
+
+    def _check_open(self) -> LoopThread:
         thread = self._thread
         if thread is None:
             raise Closed("the client is closed")
@@ -180,6 +223,16 @@ class ClusterClient(BlockingWrites, AbsentMethods):
 
 
 def _abandon(thread: LoopThread, client: AsyncClient, direct: DirectCalls | None) -> None:
+    notice_fork()
     if direct is not None:
         direct.close()
     thread.start(client.close())
+
+
+def _attaching() -> threading.RLock:
+    """Return the lock under which clients get or lose their event loop. Each process has its own."""
+    return _locks.setdefault(os.getpid(), threading.RLock())
+
+
+def _unpickled(ticket: Ticket, url: str, options: dict[str, Any]) -> ClusterClient:
+    return shared_copy((url, *options.values()), ticket, None, lambda: ClusterClient(url, **options))

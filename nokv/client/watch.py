@@ -8,6 +8,7 @@ import weakref
 from collections.abc import Callable
 from typing import Self
 
+from nokv.client.forks import notice_fork
 from nokv.client.loop_thread import LoopThread
 from nokv.client.txn.feed import ChangeFeed
 from nokv.engine.watch import Change
@@ -37,6 +38,7 @@ class AsyncClusterWatcher:
         return self
 
     async def __anext__(self) -> Change:
+        self._feed.deadlines.check_process()
         if not self._feed.ready:
             await self._feed.wait(None)
         if self.closed:
@@ -79,6 +81,8 @@ class ClusterWatcher:
     def poll(self, timeout_s: float | None = 0) -> Change | None:
         """Return the next change, or None after `timeout_s` seconds or a `close`. Raises FellBehind, Closed."""
         feed = self._feed
+        notice_fork()
+        feed.deadlines.check_process()
         if not feed.ready and not feed.closed:
             self._live().run(feed.wait(timeout_s))
         return feed.ready.popleft() if feed.ready and not feed.closed else None

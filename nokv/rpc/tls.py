@@ -132,6 +132,10 @@ class Tls:
     def __repr__(self) -> str:
         return f"Tls({str(self.directory or self.files.certificate)!r})"
 
+    def forked(self) -> None:
+        """Replace the lock in the child of a fork, where the thread that held it does not exist."""
+        self._lock = threading.Lock()
+
     def material(self, *, reread: bool = False) -> TlsMaterial:
         """Return the current contents of the files, or the last valid contents while they are inconsistent."""
         with self._lock:

@@ -52,6 +52,10 @@ class EngineBackend(Backend):
         super().__init__(Deadlines(timeout_s, random.randrange, hosts, hint))
         self._address = address
 
+    @property
+    def url(self) -> str:
+        return self._address.url
+
     async def timestamp(self, deadline: float) -> int:
         return (await self.hold(deadline)).timestamp
 

@@ -19,7 +19,7 @@ from nokv.client.routing.attempt import Again
 from nokv.client.txn.holds import Hold
 from nokv.errors import Conflict, NotAllowed, NotFound, NotSupported, PreconditionFailed
 from nokv.pb import etcd_pb2 as pb
-from nokv.rpc.tls import load_tls
+from nokv.rpc.tls import Tls, load_tls
 
 __all__ = ["EtcdBackend"]
 
@@ -34,11 +34,15 @@ class EtcdBackend(EngineBackend):
     mode = "etcd"
     group_keys = 128  # the default of --max-txn-ops
 
-    def __init__(self, address: Address, timeout_s: float, tls_dir: str | os.PathLike[str] | None) -> None:
+    def __init__(self, address: Address, timeout_s: float, tls_dir: str | os.PathLike[str] | Tls | None) -> None:
         super().__init__(address, timeout_s)
-        self._members = Members(address, load_tls(tls_dir))
+        self.tls = load_tls(tls_dir)
+        self._members = Members(address, self.tls)
         self._granted: dict[int, int] = {}  # a Unix second -> the lease of the values that expire in it
         self._ends: tuple[int, dict[int, int]] = (0, {})  # a revision, and the ends of the leases seen at it
+
+    def _unconnected(self) -> EtcdBackend:
+        return EtcdBackend(self._address, self.deadlines.timeout_s, self.tls)
 
     async def close(self) -> None:
         self.deadlines.closed = True

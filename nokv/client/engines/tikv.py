@@ -86,6 +86,9 @@ class TikvBackend(EngineBackend):
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._unused))
         self._finishing = Finishing()
 
+    def _unconnected(self) -> TikvBackend:
+        return TikvBackend(self._address, self.deadlines.timeout_s, None)
+
     async def close(self) -> None:
         self.deadlines.closed = True
         await self._finishing.wait()

@@ -10,7 +10,7 @@ from threading import get_ident
 from typing import TypeVar
 
 from nokv.client.routing.retry import Backoff
-from nokv.errors import Closed, DeadlineExceeded, KeyLocked, NoKVError, Unavailable, UsageError
+from nokv.errors import Closed, DeadlineExceeded, Forked, KeyLocked, NoKVError, Unavailable, UsageError
 
 __all__ = ["Deadlines"]
 
@@ -35,6 +35,8 @@ class Deadlines:
 
     def __init__(self, timeout_s: float, randrange: Callable[[int], int], servers: tuple[str, ...], hint: str) -> None:
         self.closed = False
+        self.forked = False
+        """True in the child of a fork, where the connections are the parent's. `closed` is then set too."""
         self.timeout_s = timeout_s
         self.randrange = randrange
         self.servers = servers
@@ -122,4 +124,13 @@ class Deadlines:
 
     def check_open(self) -> None:
         if self.closed:
+            self.check_process()
             raise Closed("the client is closed")
+
+    def check_process(self) -> None:
+        """Raise Forked if the caller has been inherited from the parent process."""
+        if self.forked:
+            raise Forked(
+                "this transaction, snapshot, scan or watcher was begun before the process forked",
+                hint="begin another in this process; the client itself keeps working",
+            )

@@ -15,6 +15,7 @@ from typing import Any
 
 from nokv.api.arguments import successor
 from nokv.client.backend import Backend
+from nokv.client.forks import notice_fork
 from nokv.client.keyspaces import Family, resolve
 from nokv.client.txn.ordering import ChangeOrder
 from nokv.client.txn.readpoint import ReadPoint
@@ -56,6 +57,7 @@ class ChangeFeed:
     def __init__(self, backend: Backend, family: Family, prefix: bytes, after: int | None) -> None:
         self.ready: deque[Change] = deque()
         self.closed = False
+        self.deadlines = backend.deadlines
         self._backend = backend
         self._family = family
         self._prefix = prefix
@@ -90,6 +92,7 @@ class ChangeFeed:
 
     async def open(self) -> None:
         """Wait until the regions follow their changes. Raise the error that prevents that."""
+        self.deadlines.check_process()
         await self._wait_for(lambda: self._began_ts != 0)
         await self._reach(self._began_ts)
 
@@ -123,7 +126,8 @@ class ChangeFeed:
     def close(self) -> None:
         """Stop fetching, and end a wait. Any thread may call this."""
         self.closed = True
-        if self._loop is not None and not self._loop.is_closed():
+        notice_fork()
+        if self._loop is not None and not self._loop.is_closed() and not self.deadlines.forked:
             self._loop.call_soon_threadsafe(self.fail, None)
 
     def fail(self, error: BaseException | None) -> None:

@@ -54,6 +54,7 @@ class Pages:
         reads: ReadSet | None = None,
         lookup: Callable[[], Awaitable[Keyspace]] | None = None,
     ) -> None:
+        self.deadlines = backend.deadlines
         self._backend = backend
         self._lookup = lookup
         point = point or ReadPoint(backend, timeout_s, take=self._read_whole).start()
@@ -173,6 +174,8 @@ class AsyncClusterScan:
         return self
 
     async def __anext__(self) -> Any:
+        if self.pages.deadlines.forked:
+            self.pages.deadlines.check_process()
         for item in self.items:
             if item is not PAUSE:
                 return item
@@ -181,6 +184,7 @@ class AsyncClusterScan:
 
     async def fetch(self, count: int) -> list[Any]:
         """Return the next `count` items, or fewer at the end of the scan."""
+        self.pages.deadlines.check_process()
         found: list[Any] = []
         while len(found) < count and (item := next(self.items, None)) is not None:
             if item is not PAUSE:

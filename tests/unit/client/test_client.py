@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
@@ -398,23 +397,6 @@ async def test_connect(cluster: Any) -> None:
             nokv.connect("nowhere")
 
     await asyncio.to_thread(work)
-
-
-async def test_sync_client_after_fork(cluster: Any) -> None:
-    def work() -> int:
-        with ClusterClient(cluster.coordinator_address) as db:
-            db.put(b"k", b"v")
-            thread = db._thread
-            assert thread is not None
-            thread.pid = os.getpid() + 1  # as a forked child would find it
-            try:
-                with pytest.raises(errors.Closed, match="forked"):
-                    db.get(b"k")
-            finally:
-                thread.pid = os.getpid()
-        return 0
-
-    assert await asyncio.to_thread(work) == 0
 
 
 def test_a_call_whose_client_another_thread_closes() -> None:

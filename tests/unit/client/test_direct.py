@@ -16,6 +16,7 @@ import nokv.errors as errors
 from nokv.client import direct
 from nokv.client.cluster import TOGETHER_BYTES_MAX
 from nokv.client.sync import ClusterClient
+from nokv.client.txn import steps
 from nokv.pb import kv_pb2
 
 
@@ -143,11 +144,16 @@ async def test_connecting_ends_by_the_deadline(db: ClusterClient, monkeypatch: p
     assert len(timeouts_s) == 1 and timeouts_s[0] <= 30
 
 
-async def test_threads_that_load_the_steps_together_share_them(db: ClusterClient) -> None:
-    """Since Python 3.12, several threads may run the function of a `cached_property`."""
-    backend = db._inner.backend
-    first = backend.steps
-    assert type(backend).steps.func(backend) is first
+async def test_threads_that_load_the_steps_together_share_them(db: ClusterClient, monkeypatch: Any) -> None:
+    backend, make, others = db._inner.backend, steps.Steps, []
+
+    def overtaken(*arguments: Any) -> steps.Steps:
+        monkeypatch.setattr(steps, "Steps", make)
+        others.append(backend.steps)  # as another thread would
+        return make(*arguments)
+
+    monkeypatch.setattr(steps, "Steps", overtaken)
+    assert backend.steps is others[0]
 
 
 async def test_a_store_that_restarts_costs_no_write(cluster: Any, db: ClusterClient) -> None:
@@ -193,10 +199,10 @@ async def test_a_forked_child_keeps_its_hands_off_the_connection(cluster: Any, d
     child = os.fork()
     if not child:
         try:
-            db.put(b"k", b"child")
-        except errors.Closed:
+            db.close()
             os._exit(7)
-        os._exit(1)
+        finally:
+            os._exit(1)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
     assert await blocking(lambda: db.get(b"k")) == b"v"
     assert db._direct.done == 2

@@ -3,36 +3,113 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import gc
+import pickle
+import re
 import subprocess
 import sys
 import threading
+from pathlib import Path
 from typing import Any
 
+import pytest
+
+import nokv
 from nokv.client import ClusterClient
 
 FORKED = """
-import os, sys, threading, warnings, nokv
+import ctypes, gc, os, sys, threading, unittest, warnings, nokv
 warnings.filterwarnings("ignore", ".* is multi-threaded")  # Python 3.12 and later warn about this fork
-parent = nokv.connect(sys.argv[1])
-parent.put(b"a", b"1")
-busy = [threading.Thread(target=lambda: [parent.get(b"a") for _ in range(300)]) for _ in range(2)]
-for thread in busy:
-    thread.start()
-for _ in range(10):
-    child = os.fork()
-    if not child:
-        try:
-            parent.get(b"a")
-        except nokv.Closed as error:
-            with nokv.connect(sys.argv[1]) as own:
-                os._exit(0 if "connect" in error.hint and own.get(b"a") == b"1" else 2)
-        finally:
-            os._exit(3)
-    assert os.waitpid(child, 0)[1] == 0
-for thread in busy:
-    thread.join()
-assert parent.get(b"a") == b"1"
+db = nokv.connect(sys.argv[1], timeout_s=60)
+db.put_many({b"a": b"1", b"b": b"2"})
+typed = db.typed(key=str, value=str)
+transaction, batch, snapshot, scan, cursor = db.transaction(), db.write_batch(), db.snapshot(), db.scan(), db.iterator()
+transaction.put(b"open", b"")
+next(scan), cursor.seek_first()
+inherited = [
+    transaction.commit, lambda: transaction.get(b"a"), lambda: transaction.put(b"a", b""), batch.commit,
+    lambda: snapshot.get(b"a"), snapshot.scan, cursor.next, lambda: cursor.key,
+]
+
+def child(number):
+    assert typed["a"] == "1"
+    db.run(lambda txn: txn.put(b"child %d" % number, txn.get(b"b")))
+    for call in inherited:
+        unittest.TestCase().assertRaises(nokv.Forked, call)
+    if number == 0:  # a grandchild
+        fork(100)
+    unittest.TestCase().assertRaises(nokv.Forked, next, scan)
+    transaction.rollback(), snapshot.close(), scan.close(), cursor.close()
+    db.close()
+    gc.collect()
+
+def fork(number, call=os.fork):
+    if not (pid := call()):
+        child(number)
+        sys.exit()  # unlike os._exit, this frees whatever the interpreter can free
+    assert os.waitpid(pid, 0)[1] == 0
+
+def work(number):
+    while not ending.is_set():
+        db.run(lambda txn: txn.put(b"n%d" % number, txn.get(b"n%d" % number, b"") + b"."))
+        done[number] += 1
+        assert db.count(prefix=b"b") == 1
+
+ending, done = threading.Event(), [0, 0]
+if sys.argv[2] == "in C":  # as uWSGI forks, while no other thread wants the GIL
+    db.run(lambda txn: txn.put(b"c", txn.get(b"b")))
+    sys.setswitchinterval(1000)
+    fork(1, ctypes.PyDLL(None).fork)
+else:
+    busy = [threading.Thread(target=work, args=(number,), daemon=True) for number in range(2)]
+    for thread in busy:
+        thread.start()
+    for number in range(4):
+        fork(number)
+    ending.set()
+    for thread in busy:
+        thread.join()
+assert [len(db.get(b"n%d" % number, b"")) for number in range(2)] == done
+assert db[b"child 1"] == b"2" and b"open" not in db
+assert next(scan) == (b"b", b"2") and snapshot.get(b"child 1") is None
+transaction.commit()
+assert b"open" in db
+"""
+
+FORKED_ASYNC = """
+import asyncio, multiprocessing, pickle, sys, unittest, warnings, nokv, nokv.client
+warnings.filterwarnings("ignore", ".* is multi-threaded")
+db = nokv.client.connect_async(sys.argv[1], shared=True, timeout_s=60)
+
+async def child():
+    await db.put(b"child", await db.get(b"a"))
+    if db.__class__.__name__ != "AsyncDB":
+        with unittest.TestCase().assertRaises(nokv.Forked):
+            await anext(scan)
+    await db.close()
+
+async def main():
+    global scan
+    await db.put_many({b"a": b"1", b"b": b"2"})
+    scan = db.scan()
+    await anext(scan)
+    worker = multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(child()))
+    worker.start()
+    await asyncio.to_thread(worker.join)
+    assert worker.exitcode == 0 and await anext(scan) == (b"b", b"2")
+    async with db, pickle.loads(pickle.dumps(db)) as copy:
+        assert await db.get(b"child") == await copy.get(b"child") == b"1"
+
+asyncio.run(main())
+"""
+
+LAZY = """
+import sys, nokv, nokv.client.sync
+from nokv.client.forks import LAZY_MODULES
+for name in LAZY_MODULES:
+    __import__(name)
+assert not set(sys.argv[1:]) - set(sys.modules), set(sys.argv[1:]) - set(sys.modules)
 """
 
 LOOPS = """
@@ -51,11 +128,44 @@ async def run(program: str, *arguments: str) -> None:
     """Run a program, which must succeed and print nothing to standard error."""
     command = [sys.executable, "-c", program, *arguments]
     done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=120)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
 
 
-async def test_a_forked_worker_is_told_at_once_and_connects_anew(cluster: Any) -> None:
-    await run(FORKED, cluster.coordinator_address)
+@pytest.mark.parametrize("how", ["among busy threads", "in C"])
+async def test_a_forked_child_uses_the_client_and_leaves_its_parent_alone(cluster: Any, how: str) -> None:
+    await run(FORKED, cluster.coordinator_address, how)
+
+
+async def test_an_asyncio_handle_survives_a_fork_and_pickling(cluster: Any, tmp_path: Path) -> None:
+    for address in (cluster.coordinator_address, str(tmp_path / "data")):
+        await run(FORKED_ASYNC, address)
+
+
+async def test_the_modules_that_calls_import_are_loaded_before_a_fork() -> None:
+    """The modules that only create a client, or that a client's calls do not reach, are left out."""
+    skipped = {"__init__.py", "address.py", "description.py", "forks.py", "opening.py", "unlocking.py", "tikv.py"}
+    sources = [path for path in Path(nokv.client.__file__).parent.rglob("*.py") if path.name not in skipped]
+    lazy = {name for path in sources for name in re.findall(r"(?m)^ {8,}from (\S+) import", path.read_text())}
+    assert lazy
+    await run(LAZY, *lazy)
+
+
+async def test_a_pickled_client_keeps_its_options_and_its_copies_share_connections(cluster: Any) -> None:
+    def work() -> None:
+        with ClusterClient(cluster.coordinator_address, timeout_s=40, read="follower", versions="unique") as db:
+            data = pickle.dumps(db.family("f", create=True).typed(key=str, value=int))
+            pickle.loads(data)["a"] = 1  # noqa: S301
+            assert pickle.loads(data)["a"] == 1  # noqa: S301
+            first, second = copy.copy(db), copy.copy(db)
+            assert first is second is not db and first._inner._arguments() == db._inner._arguments()
+            first.close()
+            assert second.families().keys() == {"plain", "f"}
+            with db.snapshot() as snapshot, pytest.raises(TypeError, match="cannot be pickled"):
+                pickle.dumps(snapshot)
+        with pytest.raises(nokv.Closed):
+            pickle.dumps(db)
+
+    await asyncio.to_thread(work)
 
 
 async def test_closing_is_silent_whatever_becomes_of_the_loop(cluster: Any) -> None:
