@@ -1,6 +1,6 @@
 """Runs real etcd members in virtual time, with a network that loses and duplicates messages and disks that crash.
 
-Each seed gives one schedule.
+Each seed gives one schedule. Every run checks the history of the keys, the watches and the leases.
 
     python -m tests.sim.etcd_world FIRST_SEED COUNT
 """
@@ -18,20 +18,52 @@ from typing import Any
 from nokv.engine.db import _open_databases
 from nokv.etcd.calls import Caller
 from nokv.etcd.server import EtcdConfig, EtcdServer
+from nokv.multiraft.wire import GroupMessage, encode_messages
 from nokv.pb import etcd_pb2 as pb
+from nokv.raft.types import MessageType
 from nokv.rpc.etcd import METHODS
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
-from nokv.testing.network import SimNetwork
+from nokv.testing.network import SimEndpoint, SimNetwork
 from tests.etcd_history import Workload
 from tests.sim.control.disks import copied, is_outdated
 from tests.sim.control.host import Life, SimClock, VirtualLoop, discard, unwind
 from tests.sim.control.node import Process
 from tests.sim.control.transport import Links, RaftPort, RpcNetwork, WorldScheduler
 from tests.sim.control.world import watched_log
+from tests.sim.etcd_leases import LeaseHolders
 
 ANONYMOUS = Caller()
+_GUARD = {"key": b"k", "range_end": b"l", "target": "VERSION", "result": "GREATER", "version": -1}
+SLOW_WRITE = pb.TxnRequest(compare=[_GUARD] * 4, success=[{"request_delete_range": {"key": b"absent"}}])
+"""A write that changes nothing, and takes five slices to apply if `apply_slice_cost` is 1."""
+
+
+class SlowLinks(SimNetwork):
+    """A network on which entries and snapshots for some members are late, while heartbeats and votes are not."""
+
+    def __init__(self, loop: VirtualLoop, seed: int) -> None:
+        super().__init__(WorldScheduler(loop), seed=seed)
+        self._now = loop.time
+        self._lagging_until: dict[int, float] = {}
+
+    def lag(self, node_id: int, seconds: float) -> None:
+        self._lagging_until[node_id] = self._now() + seconds
+
+    def _lag_s(self, node_id: int) -> float:
+        return max(0.0, self._lagging_until.get(node_id, 0.0) - self._now())
+
+    def carry(self, sender: SimEndpoint, node_id: int, messages: list[GroupMessage]) -> None:
+        lag_s = self._lag_s(node_id)
+        if lag_s and (late := [pair for pair in messages if pair[1].type is MessageType.APP]):
+            self._loop.call_later(lag_s, self._deliver, sender, node_id, encode_messages(late))
+            messages = [pair for pair in messages if pair[1].type is not MessageType.APP]
+        if messages:
+            super().carry(sender, node_id, messages)
+
+    def _deliver_snapshot(self, sender: SimEndpoint, node_id: int, *snapshot: Any) -> None:
+        self._loop.call_later(self._lag_s(node_id), super()._deliver_snapshot, sender, node_id, *snapshot)
 
 
 class MemberProcess(Process):
@@ -48,6 +80,10 @@ class MemberProcess(Process):
         self.refusal: BaseException | None = None
         self.servers: list[EtcdServer] = []  # the destructors of dead ones must not run
         self.on_step = lambda _: self.look()
+        self.slice_s = 0.0
+        """How long an event-loop iteration takes while entries wait to be applied."""
+        self.frozen = False
+        self._working = False
 
     async def _start(self, life: Life) -> None:
         ports = self.ports(
@@ -72,6 +108,18 @@ class MemberProcess(Process):
         elif self.running and self.server.refusal is not None:
             self.refusal = self.server.refusal
             self.kill()
+        elif self.slice_s and self.running and self.server.node.applying and not self._working:
+            self._working = True
+            self.loop.call_soon(self._work, self.life)  # after the callbacks of this iteration
+
+    def _work(self, life: Life) -> None:
+        def end() -> None:
+            self._working = False
+            if not self.frozen:
+                life.resume()
+
+        life.pause()
+        self.loop.world_later(self.slice_s, end)
 
     def died(self) -> None:
         with suppress(KeyError):  # it died before it had a network
@@ -98,7 +146,7 @@ class World:
         self.rng = random.Random(seed)
         self.loop = VirtualLoop()
         self.links = Links(self.loop, random.Random(seed))
-        self.network = SimNetwork(WorldScheduler(self.loop), seed=seed)
+        self.network = SlowLinks(self.loop, seed)
         self.network._blocked = self.links.blocked
         self.rpc = RpcNetwork(self.links, lambda *_: None)
         self.options = {"engine_options": {"write_buffer_bytes": 256 << 10, "wal_segment_bytes": 64 << 10}, **options}
@@ -163,6 +211,19 @@ class World:
         leaders = [i for i in self.ids if self.members[i].running and self.members[i].server.node.leads]
         return max(leaders, key=lambda i: self.members[i].server.node.raft.status().term, default=self.ids[0])
 
+    async def backlog(self, node_id: int, seconds: float) -> None:
+        """Pile up about `seconds` of SLOW_WRITE."""
+        members, calls = list(self.members.values()), []
+        for member in members:
+            member.slice_s = 0.03
+        for _ in range(round(seconds / 0.15)):
+            calls.append(asyncio.ensure_future(self.call(node_id, "Txn", SLOW_WRITE)))
+            await asyncio.sleep(0.03)
+        await asyncio.gather(*calls, return_exceptions=True)
+        await self.until(lambda: not any(one.running and one.server.node.applying for one in members))
+        for member in members:
+            member.slice_s = 0.0
+
     def isolate(self, node_id: int) -> None:
         self.network.partition([node_id], set(self.members) - {node_id})
 
@@ -205,9 +266,10 @@ class World:
 
 
 class Faults:
-    """Injects faults, each of which affects one member for a while. Two run at the same time."""
+    """Injects faults, each of which affects one member for a while. Several can run at the same time."""
 
     KINDS = ("crash", "crash_in_write", "power_cut", "stop", "pause", "isolate", "cut_one_way", "jump", "move", "disk")
+    DELAYS = ("lag", "slow_successor", "backlog")
 
     def __init__(self, world: World, workload: Workload) -> None:
         self.world, self.rng, self.workload = world, world.rng, workload
@@ -225,12 +287,20 @@ class Faults:
             self.heal()
             await asyncio.sleep(rng.uniform(0.0, 2.5))
 
+    async def delay(self, after_s: float) -> None:
+        """Inject one of DELAYS, and return when it is over."""
+        await asyncio.sleep(after_s)
+        kind = self.rng.choice(self.DELAYS)
+        self.workload.seen[kind] += 1
+        await getattr(self, kind)(self.rng.uniform(2.5, 6.0))
+
     def heal(self) -> None:
         self.world.network.heal()
         for member in self.world.members.values():
             if member.refusal is not None:
                 raise member.refusal
             member.start()
+            member.frozen = False
             member.life.resume()
 
     def crash(self, member: MemberProcess) -> None:
@@ -249,7 +319,24 @@ class Faults:
         member.stop()
 
     def pause(self, member: MemberProcess) -> None:
+        member.frozen = True
         member.life.pause()
+
+    async def lag(self, seconds: float) -> None:
+        for node_id in self.rng.sample(self.world.ids, self.rng.randint(1, len(self.world.ids))):
+            self.world.network.lag(node_id, seconds)
+        await asyncio.sleep(seconds)
+
+    async def slow_successor(self, seconds: float) -> None:
+        """Kill the leader while the others catch up slowly, so that the next leader can commit nothing for a while."""
+        for node_id in self.world.ids:
+            self.world.network.lag(node_id, seconds)
+        self.world.members[self.world.leader()].kill()
+        await asyncio.sleep(seconds)
+        self.heal()
+
+    async def backlog(self, seconds: float) -> None:
+        await self.world.backlog(self.rng.choice(self.world.ids), seconds)
 
     def isolate(self, member: MemberProcess) -> None:
         self.world.isolate(member.node_id)
@@ -284,16 +371,21 @@ def simulate(seed: int, seconds: float = 12.0) -> Counter[str]:
         world.timeout_s = rng.choice([0.3, 2.0])
         world.network.loss, world.network.duplication = rng.choice([0, 0.02, 0.1]), rng.choice([0, 0.2])
         world.network.delay_s = (0.0005, rng.choice([0.002, 0.03]))
-        workload = Workload(world, seed, pause_s=0.04)
+        # Some runs are calmer, because only under a leader that lasts does a lease get into every state.
+        streams = rng.choice([0, 1, 2, 2])
+        workload = Workload(world, seed, pause_s=0.04 if streams == 2 else 0.25)
+        holders = LeaseHolders(world, workload, seed)
         faults = Faults(world, workload)
+        injectors = [faults.run() for _ in range(streams)]
+        injectors.append(faults.delay(rng.uniform(0.0, seconds - 2)))
         world.loop.call_later(seconds, setattr, workload, "running", False)
-        await asyncio.gather(workload.run(), faults.run(), faults.run())
+        await asyncio.gather(workload.run(), holders.run(), *injectors)
         world.network.loss = 0
         for member in world.members.values():
             member.files.crash_at = None
         await world.until(lambda: faults.heal() or world.is_whole())
         await workload.check()
-        await world.until(lambda: not any(one.server.node.machine.leases.live for one in world.members.values()))
+        await holders.check()
         nodes = [server.node for one in world.members.values() for server in one.servers if hasattr(server, "node")]
         return workload.seen + Counter(snapshots=sum(node.host.snapshots_installed for node in nodes))
 

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from nokv.etcd.calls import Caller
 from nokv.etcd.core.commands import Op
+from nokv.etcd.core.leases import Leases
 from nokv.etcd.core.machine import Machine
 from nokv.etcd.core.watches import Watches
-from nokv.etcd.member.node import EtcdNode
+from nokv.etcd.member.expiries import Expiries
+from nokv.etcd.member.node import LEASE_GRACE_S, EtcdNode
 from nokv.etcd.member.peers import Introduction
 from nokv.etcd.member.requests import answer
 from nokv.multiraft.membership.driver import RENEW_S, MembershipDriver
@@ -23,21 +26,27 @@ from nokv.rpc.http2.status import RpcError
 from nokv.testing.files import CrashFiles
 from tests.counts import count
 from tests.sim.control.disks import copied
-from tests.sim.etcd_world import World, simulate
+from tests.sim.etcd_world import SLOW_WRITE, World, simulate
 
 
 @pytest.mark.counted
 @pytest.mark.timeout(7200)
 def test_random_faults() -> None:
     seen = sum(map(simulate, range(count(5, 100, 3000))), Counter())
-    assert all(seen[name] for name in ("snapshots", "expiries", "compactions", "events", "disk")), seen
+    assert all(seen[name] for name in ("snapshots", "expiries", "compactions", "events", "disk", "renewals")), seen
 
 
 def _applies_copies(self: Machine, index: int, term: int) -> None:
     self.applied.index, self.applied.term, self.applied.sequences = index, term, {}
 
 
+def _expires_at_once(self: Expiries, leases: Leases) -> list[tuple[int, int]]:
+    return leases.due(200, leases.now_s, ())
+
+
 BUGS = {
+    "forgets renewals at an election": (Leases, "end_term", lambda _: None, "early"),
+    "ignores waiting renewals": (Expiries, "due", _expires_at_once, "waiting"),
     "reads without a read index": (EtcdNode, "read", lambda _, read, reply: answer(read, reply), "stale read"),
     "applies a proposal twice": (Machine, "advance", _applies_copies, "twice"),
     "watchers skip a snapshot": (
@@ -240,6 +249,103 @@ async def test_the_next_leader_honours_renewals_that_it_has_not_seen(world: Worl
     assert await value(world, old % 3 + 1, b"8") is None  # the election has not prolonged a lease without renewals
     await asyncio.sleep(3)
     assert await value(world, old % 3 + 1, b"7") is None
+
+
+async def hold(world: World, node_id: int, ttl_s: int) -> None:
+    """Attach `k` to lease 7, and renew that until the leader does so in memory."""
+    await world.call(node_id, "LeaseGrant", ID=7, TTL=ttl_s)
+    await world.call(node_id, "Put", key=b"k", value=b"held", lease=7)
+    assert [await renewed(world, node_id) for _ in range(2)] == [ttl_s] * 2
+
+
+async def keep_alive(world: World, node_id: int, times: int, pause_s: float) -> list[int]:
+    """Renew lease 7 as a client that waits for each answer, and that tries again after an error."""
+    ttls = []
+    while len(ttls) < times:
+        with suppress(RpcError):
+            ttls.append(await renewed(world, node_id))
+        await asyncio.sleep(pause_s)
+    return ttls
+
+
+@scenario()
+async def test_a_leader_that_cannot_commit_yet_expires_nothing(world: World) -> None:
+    old = world.leader()
+    await hold(world, old, 10)
+    await keep_alive(world, old, 4, 3.0)
+    for node_id in world.ids:
+        world.network.lag(node_id, 5)
+    world.members[old].kill()
+    await asyncio.sleep(6)
+    assert await value(world, old % 3 + 1) == b"held"
+
+
+@pytest.mark.parametrize("at_leader", [True, False])
+@pytest.mark.parametrize("seconds", [8, pytest.param(24, marks=pytest.mark.long(ci=True))])
+def test_a_renewal_behind_a_backlog_keeps_its_lease(at_leader: bool, seconds: int) -> None:
+    async def steps(world: World) -> None:
+        node_id = world.leader() if at_leader else world.leader() % 3 + 1
+        await asyncio.sleep(LEASE_GRACE_S)
+        await hold(world, node_id, 2)
+        backlog = asyncio.ensure_future(world.backlog(world.leader(), seconds))
+        await asyncio.sleep(1.6)
+        assert await keep_alive(world, node_id, 3, 0.6) == [2] * 3
+        await backlog
+
+    scenario(apply_slice_cost=1)(steps)()
+
+
+@scenario(1, apply_slice_cost=1)
+async def test_a_backlog_costs_no_lease_of_a_stream_that_has_many(world: World) -> None:
+    async def at_once() -> Any:
+        for lease_id in ids:
+            yield pb.LeaseKeepAliveRequest(ID=lease_id)
+
+    ids, answers = range(1, 1301), []
+    await asyncio.sleep(LEASE_GRACE_S)
+    await asyncio.gather(*(world.call(1, "LeaseGrant", ID=lease_id, TTL=3) for lease_id in ids))
+    backlog = asyncio.ensure_future(world.backlog(1, 10))
+    await asyncio.sleep(2.5)
+    await world.watch(1, at_once(), answers.append, "LeaseKeepAlive")
+    assert [one.TTL for one in answers] == [3] * len(ids)
+    await backlog
+
+
+@scenario(1, apply_slice_cost=1)
+async def test_a_lease_without_renewals_expires_during_a_lasting_backlog(world: World) -> None:
+    async def load() -> None:
+        while world.members[1].server.node.machine.leases.live:
+            await world.call(1, "Txn", SLOW_WRITE)
+
+    await hold(world, 1, 2)
+    world.members[1].slice_s = 0.03
+    async with asyncio.timeout(15):
+        writers = []
+        for _ in range(10):
+            writers.append(asyncio.ensure_future(load()))
+            await asyncio.sleep(0.05)
+        await asyncio.gather(*writers)
+
+
+@scenario(election_ticks=100)
+async def test_a_leader_that_hears_no_majority_expires_nothing(world: World) -> None:
+    leader = world.leader()
+    await asyncio.sleep(25)  # until the grace of a new leader is over
+    await hold(world, leader % 3 + 1, 2)
+    followers = [member.life for member in world.members.values() if member.node_id != leader]
+    for life in followers:
+        life.pause()
+        world.loop.call_later(3, life.resume)
+    assert await renewed(world, leader % 3 + 1) == 2
+
+
+@scenario()
+async def test_a_follower_that_is_behind_passes_renewals_on(world: World) -> None:
+    follower = world.leader() % 3 + 1
+    world.network.lag(follower, 6)
+    await hold(world, world.leader(), 2)
+    async with asyncio.timeout(5):
+        assert await keep_alive(world, follower, 6, 0.6) == [2] * 6
 
 
 @scenario()

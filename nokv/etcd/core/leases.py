@@ -6,12 +6,16 @@ command names the renewal that ran out, and has no effect if a later renewal pre
 Only a lease's first renewal in a term has to go through the log. It marks the lease as *kept alive*, and the leader may
 then renew it in memory (`extend`). Every member gives such a lease its full TTL from the end of that term. Unlike in
 etcd, an election does not prolong the other leases.
+
+A member's deadlines therefore miss the last leader's renewals until it has applied an entry of a later term.
+`member/expiries.py` decides when it may act on them.
 """
 
 from __future__ import annotations
 
 import heapq
 import math
+from collections.abc import Container
 from dataclasses import dataclass
 from struct import Struct
 
@@ -45,6 +49,10 @@ class Lease:
     """The last term whose leader may have renewed it in memory."""
     restarted: bool = False
     """True if the deadline counts from this member's start, and not from a renewal that it has applied."""
+    spared_s: float = -math.inf
+    """When a renewal last stopped waiting at this member. It delays the expiry, but promises nothing to the client."""
+    expiring: bool = False
+    """True if this member has proposed an expiry that names `renewed_index`."""
 
     @property
     def deadline_s(self) -> float:
@@ -85,7 +93,8 @@ class Leases:
         if lease is None:
             return 0
         lease.renewed_s = max(self.now_s, lease.deadline_s - lease.ttl_s)
-        lease.renewed_index, lease.kept_in, lease.restarted = index, self._term, False
+        lease.renewed_index, lease.kept_in = index, self._term
+        lease.restarted = lease.expiring = False
         self._keyspace.rows.pending[_KEY.pack(b"l", lease_id)] = _ROW.pack(lease.ttl_s, index)
         return lease.ttl_s
 
@@ -97,11 +106,16 @@ class Leases:
     def extend(self, lease_id: int) -> int:
         """On the leader, renew a lease without the log and return its TTL. Return 0 if the log has to decide.
 
-        That is so after the deadline, when an expiry may have been proposed."""
-        if not self.is_kept_alive(lease_id) or (lease := self.live[lease_id]).deadline_s <= self.now_s:
+        That is so for the first renewal in a term, and once an expiry has been proposed."""
+        if not self.is_kept_alive(lease_id) or (lease := self.live[lease_id]).expiring:
             return 0
         lease.renewed_s = max(lease.renewed_s, self.now_s)
         return lease.ttl_s
+
+    def spare(self, lease_id: int) -> None:
+        """Keep `due` from returning a lease for one TTL."""
+        if (lease := self.live.get(lease_id)) is not None:
+            lease.spared_s = self.now_s
 
     def end_term(self) -> None:
         self._term.ended_s, self._term = self.now_s, _Term()
@@ -125,15 +139,25 @@ class Leases:
             raise errors.LEASE_NOT_FOUND()
         yield from self.revoke(lease_id)
 
-    def due(self, count_max: int) -> list[tuple[int, int]]:
-        """Return the arguments of `expire` for up to `count_max` leases whose deadline has passed."""
+    @property
+    def next_check_s(self) -> float:
+        """No lease is due before this time."""
+        return self._queue[0][0] if self._queue else math.inf
+
+    def due(self, count_max: int, until_s: float, renewing: Container[int]) -> list[tuple[int, int]]:
+        """Return the arguments of `expire` for up to `count_max` leases whose time was up at `until_s`.
+
+        The leases in `renewing` are left out."""
         found: list[tuple[int, int]] = []
-        while self._queue and self._queue[0][0] <= self.now_s and len(found) < count_max:
+        while self.next_check_s <= until_s and len(found) < count_max:
             _, lease_id = heapq.heappop(self._queue)
             if (lease := self.live.get(lease_id)) is None:
                 continue
-            over = lease.deadline_s <= self.now_s
-            if over:
-                found.append((lease_id, lease.renewed_index))
-            heapq.heappush(self._queue, (self.now_s + RETRY_S if over else lease.deadline_s, lease_id))
+            check_s = max(lease.deadline_s, lease.spared_s + lease.ttl_s)
+            if check_s <= until_s:
+                check_s = until_s + RETRY_S
+                if lease_id not in renewing:
+                    lease.expiring = True
+                    found.append((lease_id, lease.renewed_index))
+            heapq.heappush(self._queue, (check_s, lease_id))
         return found

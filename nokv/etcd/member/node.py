@@ -29,6 +29,7 @@ from nokv.etcd.core.machine import Outcome
 from nokv.etcd.core.watches import Watches
 from nokv.etcd.member.applier import Applier
 from nokv.etcd.member.directory import GROUP_ID, Directory
+from nokv.etcd.member.expiries import Expiries
 from nokv.etcd.member.requests import TIMEOUT_S, Reads, Writes
 from nokv.etcd.member.snapshots import Snapshots
 from nokv.metaroot.server import ServerPorts
@@ -48,8 +49,7 @@ __all__ = ["EtcdNode", "ignore", "replied"]
 STALL_S = 0.5
 """A longer pause of the process counts as only this long for leases, because no client could renew one meanwhile."""
 LEASE_GRACE_S = 2.0
-"""A new leader expires no lease for this many seconds, so that clients have time to find a working member."""
-EXPIRIES_PER_TICK = 200
+"""A new leader expires no lease for this long after its first entry, so that clients can find a working member."""
 SWEEP_RECORDS, SWEEP_BYTES = 200, 1 << 20
 HISTORY_INDEX_S = 30.0
 """The history index is dropped at this interval, unless a watcher is behind."""
@@ -95,7 +95,8 @@ class EtcdNode(GroupCallbacks):
         """Maps a callback that wakes each open stream, so that it can end, to whether the stream requires a leader."""
         self._loop = asyncio.get_running_loop()
         self._timeout_s = TIMEOUT_S + 2 * (config.timeout_scale - 1)  # as in etcd, it includes two election timeouts
-        self._grace_s = LEASE_GRACE_S * config.timeout_scale
+        grace_s = LEASE_GRACE_S * config.timeout_scale
+        self.expiries = Expiries(partial(self.read, bytes), ports.clock.monotonic_ns, grace_s)
         session = ports.rng.getrandbits(63)
         self._writes, self._reads = Writes(session), Reads(session)
         self._applier = Applier(directory, self._writes, config.apply_slice_cost, self._written)
@@ -242,6 +243,11 @@ class EtcdNode(GroupCallbacks):
         """True while committed entries wait to be applied. Keys must then be read from `directory.keyspace`."""
         return bool(self._applier.waiting)
 
+    @property
+    def owns_leases(self) -> bool:
+        """True if this member leads and has applied an entry of its term, so that it knows every lease's deadline."""
+        return self.leads and self.raft is not None and self.raft.state.term == self.machine.applied.term
+
     def _apply_slice(self) -> None:
         self._applier.run()
         self.watches.keyspace = self.directory.keyspace
@@ -270,6 +276,7 @@ class EtcdNode(GroupCallbacks):
         self.is_learner = member is not None and member.learner
         if self._identity != (identity := (roster.cluster_id, self.machine.applied.term)):
             self._identity = identity
+            self.expiries.begin_term()
             self._header_start = number(1, roster.cluster_id) + number(2, self.config.node_id) + b"\x18"
             self._header_end = number(4, identity[1])
             self.ports.cluster.learn(f"{roster.cluster_id:x}" if roster.cluster_id else "")
@@ -355,8 +362,8 @@ class EtcdNode(GroupCallbacks):
                 wake()
         if self.raft is None or self.installing:
             return
-        if self.leads and self._now_s > self._leader_changed_s + self._grace_s and not self._applier.paused:
-            for expiry in self.machine.leases.due(EXPIRIES_PER_TICK):
+        if self.owns_leases and not self._applier.paused:
+            for expiry in self.expiries.due(self.machine.leases):
                 self.submit(Op.EXPIRE, "", arguments(*expiry), ignore)
             if self.config.keep_revisions:
                 self._compact_by_count()

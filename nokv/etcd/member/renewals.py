@@ -2,6 +2,9 @@
 
 The leader must have confirmed its term with a read index in the last UNCONFIRMED_S, or after the renewal arrived. A
 follower asks the leader, with one call at a time for all its waiting renewals. Whatever fails goes through the log.
+
+A follower also asks about a renewal that it expects to need the log. Its own state may be old, and the leader must hear
+of every renewal at once, so that it does not expire the lease meanwhile (`expiries.py`).
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import math
 from contextlib import suppress
+from functools import partial
 
 from nokv._ext.cluster.etcdwire import number
 from nokv.etcd.calls import Reply
@@ -32,10 +36,14 @@ class Renewals:
 
     def renew(self, lease_id: int, reply: Reply) -> None:
         node = self._node
-        if not (node.leader_id and node.machine.leases.is_kept_alive(lease_id) and self._all_extend()):
+        if node.leads and self._is_current() and (ttl_s := self._extend([lease_id])[0]):
+            self._finish(lease_id, ttl_s, reply)
+            return
+        node.expiries.hold(lease_id)
+        reply = partial(self._release, lease_id, reply)
+        needs_log = node.leads and not node.machine.leases.is_kept_alive(lease_id)
+        if needs_log or not node.leader_id or not self._all_extend():
             self._finish(lease_id, 0, reply)
-        elif node.leads and self._is_current():
-            self._finish(lease_id, self._extend([lease_id])[0], reply)
         else:
             self._waiting.append((lease_id, reply))
             if self._asking is None:
@@ -44,14 +52,21 @@ class Renewals:
     async def answer(self, lease_ids: list[int]) -> list[int]:
         """Renew leases as the leader, and return their TTLs, with 0 for each that needs the log."""
         node = self._node
-        if node.leads and not self._is_current():
-            asked_ns = node.ports.clock.monotonic_ns()
-            try:
-                await node.barrier()
-            except RpcError:
+        for lease_id in lease_ids:
+            node.expiries.hold(lease_id)
+        try:
+            if not node.leads or not any(map(node.machine.leases.is_kept_alive, lease_ids)):
                 return [0] * len(lease_ids)
-            self._confirmed_until_ns = max(self._confirmed_until_ns, asked_ns + UNCONFIRMED_S * 1e9)
-        return self._extend(lease_ids)
+            if not self._is_current():
+                asked_ns = node.ports.clock.monotonic_ns()
+                await node.barrier()
+                self._confirmed_until_ns = max(self._confirmed_until_ns, asked_ns + UNCONFIRMED_S * 1e9)
+            return self._extend(lease_ids)
+        except RpcError:
+            return [0] * len(lease_ids)
+        finally:
+            for lease_id in lease_ids:
+                node.expiries.release(node.machine.leases, lease_id)
 
     async def close(self) -> None:
         if (asking := self._asking) is not None:
@@ -82,6 +97,10 @@ class Renewals:
         else:
             self._node.submit(Op.RENEW, "", arguments(lease_id, 0), reply)
 
+    def _release(self, lease_id: int, reply: Reply, response: bytes | RpcError) -> None:
+        self._node.expiries.release(self._node.machine.leases, lease_id)
+        reply(response)
+
     def _all_extend(self) -> bool:
         """Return True if every member would honour renewals in memory as the next leader. Release 0.3.0 does not."""
         return self._node.machine.roster.members.keys() <= self._peers.extending
@@ -94,8 +113,7 @@ class Renewals:
 
     def _extend(self, lease_ids: list[int]) -> list[int]:
         node = self._node
-        leads = node.leads and node.raft is not None and node.raft.state.term == node.machine.applied.term
-        if not leads or node.applying or not self._all_extend():
+        if not node.owns_leases or node.applying or not self._all_extend():
             return [0] * len(lease_ids)
         node.read_clock()
         return [node.machine.leases.extend(lease_id) for lease_id in lease_ids]

@@ -21,8 +21,11 @@ from nokv.rpc.roles import Role
 
 __all__ = ["LeaseService"]
 
-RENEWALS_MAX = 1024
-"""Maximum number of unanswered renewals on one stream. Reading pauses at this limit."""
+RENEWALS_MAX = 16_384
+"""Maximum number of unanswered renewals on one stream. Reading pauses at this limit.
+
+A renewal protects its lease only once it is read, so the limit must exceed the number of leases that one client holds.
+"""
 
 
 class LeaseService:

@@ -248,7 +248,7 @@ def test_a_deletion_at_the_compacted_revision_can_be_watched(store: Store) -> No
 def test_a_renewal_defeats_an_expiry_that_is_on_its_way(store: Store) -> None:
     store.apply((Op.GRANT, arguments(1, 5)), put(b"k", lease=1))
     store.machine.leases.now_s = 5
-    (expiry,) = store.machine.leases.due(10)
+    (expiry,) = store.machine.leases.due(10, 5, ())
     store.apply((Op.RENEW, arguments(1, 0)), (Op.EXPIRE, arguments(*expiry)))
     assert store.keyspace.head(b"k")
 
