@@ -354,6 +354,9 @@ class Connection(Session, asyncio.Protocol):
                 self.wait = Wait(self.server.waiting, self, request, reply)
                 if self.server.peers is not None:
                     self.server.peers.watch_blocked()
+                elif not self._serving and not request[0].writes:
+                    # It may have read a snapshot on a thread, and a change since then has found no waiter to wake.
+                    self.server.loop.call_soon(self.wait.retry)
             else:
                 self._reply(reply)
         self.busy = self.wait is not None

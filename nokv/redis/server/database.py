@@ -167,7 +167,8 @@ class DirectoryDatabase(Database):
     is discarded, and runs again when another thread has loaded its rows. Other jobs do not wait for that.
 
     A long command also runs again on a thread, on a snapshot. If it writes, it holds its keys: jobs that would change
-    them wait, and so do slow scripts and other long writes. All other jobs go on, except during its commit."""
+    them wait, and so do slow scripts and other long writes. All other jobs go on, except during its commit. A long read
+    holds no keys, so it must not change any. It stores only its cursor, and leaves expired keys to the sweeper."""
 
     def __init__(self, db: DB) -> None:
         super().__init__(has_peers=False)
@@ -334,9 +335,7 @@ class DirectoryDatabase(Database):
             result, call, batch, is_valid = error, self.new_call(), WriteBatch(), True
             call.select(job.db)
         if not job.writes:
-            del call.changed[:], call.expired[:], call.messages[:]  # The sweeper removes what has expired.
-            self.committed(call)
-            job.done(result, job.db)
+            self._commit(job, self._effects_of_read(call), result)
             return
         self.state.held_keys, waiting, self._behind_long_write = None, self._behind_long_write, []
         if is_valid:
@@ -345,6 +344,17 @@ class DirectoryDatabase(Database):
             self.slow_job = asyncio.create_task(self._run_on_thread(job))
         for other in waiting:
             self.submit(other)
+
+    def _effects_of_read(self, read: Call) -> Call:
+        """Return a call on the current data that has what a long read leaves behind."""
+        call = self.new_call()
+        call.select(read.db)
+        call.client = read.client
+        call.slow.extend(read.slow)
+        for row, value in read.step.writes.items():
+            if row.startswith(layout.CURSORS):
+                call.step.put(row, value)
+        return call
 
     def _rebase(self, call: Call, batch: WriteBatch) -> bool:
         """Add what others have counted since the snapshot. Return False if a key that the step has read has changed.
