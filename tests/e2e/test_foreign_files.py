@@ -2,11 +2,12 @@
 
 Every scenario runs once in a clean folder, and we record each name that it gives to a file or a folder. It then runs
 again with a user's file, folder or symbolic link under those names. It may refuse, but must leave them as they were.
-A new feature is covered as soon as a scenario uses it.
+A new feature is covered as soon as a scenario uses it. The same holds for a program's own keys and families.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import shutil
@@ -24,8 +25,15 @@ from nokv.env.ownership import PARTIAL
 from nokv.local.cluster import LocalCluster
 from nokv.local.demo import clear
 from nokv.local.etcd import EtcdThread
+from nokv.redis.core.relay import Relay
+from nokv.redis.core.settings import Settings
+from nokv.redis.server.database import DirectoryDatabase
+from nokv.redis.server.listener import RedisServer
+from nokv.redis.server.sweeper import Sweeper
 from tests.e2e.commands import call
+from tests.redis_gateway.wire import Wire
 from tests.support.addresses import free_addresses
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -309,3 +317,49 @@ def test_foreign_things_of_every_kind_stay(tmp_path, name):
         for each in trial.names if name in QUICK else [each for each in trial.names if each.parent == Path()]:
             if name in QUICK or any(each in other.parents for other in trial.names):
                 trial.run([each], kind)
+
+
+# Keys that only resemble the rows of the Redis server: every kind of row, with too little, too much or something else.
+FOREIGN_KEYS = [b"plain", b"key", b"\xff", b"\xffQ\xff", b"\xffR", b"\xffS", b"\xff\xff"] + [
+    b"\xffR" + bytes([kind]) + rest
+    for kind in b"cdgopstwx"
+    for rest in (b"", b"\0", b"est", bytes(7) + b"\1k", bytes(7) + b"\1\xffR", b"\0\1" * 6, b"\1" * 40)
+    if (kind, rest[:4]) != (ord("d"), bytes(4))  # this is the inside of database 0
+]
+
+
+async def test_redis_removes_no_foreign_key_or_family(tmp_path):
+    def foreign(db):
+        return db.get_many(FOREIGN_KEYS), list(db.family("own").items())
+
+    def use(port):
+        with Wire(port) as wire:
+            for removal in ("FLUSHDB", "FLUSHALL", "DEL key set large", "PEXPIRE set 1"):
+                wire.many("SET key 1", ["SADD", "set", *range(2000)], "SETRANGE large 100000 x", "SCAN 0 COUNT 1")
+                assert wire(removal) in ("+OK", 1, 3)
+            until(lambda: b"expired_keys:1" in wire("INFO stats"))
+            wire.many(*(["SET", number, os.urandom(10_000)] for number in range(100)))
+            assert wire("CONFIG SET maxmemory-policy allkeys-random maxmemory 500000") == "+OK"
+            until(lambda: b"evicted_keys:0" not in wire("INFO stats"))
+
+    with nokv.open(tmp_path) as db:
+        db.put_many(dict.fromkeys(FOREIGN_KEYS, b"a value"))
+        db.put_many(dict.fromkeys(FOREIGN_KEYS[::2], b""))
+        db.family("own", create=True).put_many(
+            dict.fromkeys([*FOREIGN_KEYS, b"\xffR!", b"\xffRd\0\0\0\0kkey"], b"a value")
+        )
+        before = foreign(db)
+    settings, database = Settings(), DirectoryDatabase(nokv.open(tmp_path))
+    server, sweeper = RedisServer(database, "127.0.0.1:0", settings), Sweeper(database)
+    await server.start()
+    try:
+        await asyncio.to_thread(use, settings.port)
+        # A gateway of a cluster also runs the last two jobs.
+        for job in (sweeper.empty_trash, sweeper.remove_unused_parts, sweeper.remove_watch_markers):
+            while await job():
+                pass
+        await database.run(lambda step: Relay(step, step.state).forget_dead())
+    finally:
+        await server.stop()
+    with nokv.open(tmp_path) as db:
+        assert foreign(db) == before

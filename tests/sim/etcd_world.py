@@ -212,7 +212,7 @@ class World:
         return max(leaders, key=lambda i: self.members[i].server.node.raft.status().term, default=self.ids[0])
 
     async def backlog(self, node_id: int, seconds: float) -> None:
-        """Pile up about `seconds` of SLOW_WRITE."""
+        """Send SLOW_WRITE faster than the members apply it, so that they are busy for up to `seconds`."""
         members, calls = list(self.members.values()), []
         for member in members:
             member.slice_s = 0.03

@@ -17,7 +17,7 @@ from msgspec import msgpack
 from nokv._ext.redis.keyspace import Keyspace
 from nokv.redis.core.state import GatewayState
 from nokv.redis.core.subscriptions import PATTERN, matching
-from nokv.redis.storage.layout import GATEWAY_COUNT, GATEWAYS, MAIL, pack, span, u64, unpack
+from nokv.redis.storage.layout import GATEWAY_COUNT, GATEWAYS, ID_BYTES, MAIL, pack, span, u64, unpack
 
 LEASE_MS = 15_000
 FORGOTTEN_AFTER_MS = 300_000
@@ -65,7 +65,9 @@ class Relay:
 
     # -- gateways -----------------------------------------------------------------------------------------------------
     def _leases(self) -> dict[bytes, int]:
-        return {row[len(GATEWAYS) :]: int.from_bytes(until) for row, until in self._step.scan(*span(GATEWAYS))}
+        rows = ((row[len(GATEWAYS) :], until) for row, until in self._step.scan(*span(GATEWAYS)))
+        # A row of another shape is a key of the program that shares the store.
+        return {name: int.from_bytes(until) for name, until in rows if (len(name), len(until)) == (ID_BYTES, 8)}
 
     def peers(self) -> list[bytes]:
         """Return the other gateways that hold a lease."""

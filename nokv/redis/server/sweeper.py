@@ -1,12 +1,16 @@
 """Removes expired keys and rows that are no longer in use, in the background.
 
 Each method is one attempt that `repeat` runs again and again. It returns True if there is more to do at once.
+
+The store may hold a program's own keys, and one of those may begin like a row of ours, as a hash sometimes does. So a
+row is removed only if it has the exact shape that we write.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -16,7 +20,7 @@ from nokv.errors import NoKVError, NotSupported, UsageError
 from nokv.redis.commands.cursors import CURSOR_PERIOD_MS
 from nokv.redis.core.call import Call
 from nokv.redis.server.database import Database
-from nokv.redis.storage.layout import CURSORS, Pair, span, u64
+from nokv.redis.storage.layout import CURSORS, ID_BYTES, MAIL, ROOT, SCRIPTS, Pair, span, u64
 
 logger = logging.getLogger("nokv.redis")
 
@@ -29,6 +33,8 @@ LAG_MS_MAX = 1500
 TRASH_REVISIT_S = 10.0
 AFTER_FAILURE_S = 0.5
 SLICE_S_MAX = 0.01
+_DISCARDED = re.compile(b"%b.{4}|(%b|%b).{%d}" % (SPACES, MAIL, SCRIPTS, ID_BYTES), re.DOTALL)
+"""Matches the start of every prefix that goes into the trash."""
 
 
 async def repeat(job: Callable[[], Awaitable[bool]], pause_s: float) -> None:
@@ -94,6 +100,7 @@ class Sweeper:
         """Remove the parts of large values that were overwritten or deleted."""
 
         def unused(call: Call, page: list[Pair]) -> list[bytes]:
+            page = [(row, owner) for row, owner in page if _is_owner(row, owner)]
             values = call.step.source.get_many([owner for _, owner in page])
             pairs = zip(page, values, strict=True)
             return [row for (row, _), value in pairs if not points_to(value, row.removeprefix(PART_OWNERS))]
@@ -104,7 +111,8 @@ class Sweeper:
 
     async def remove_watch_markers(self) -> bool:
         def stale(call: Call, page: list[Pair]) -> list[bytes]:
-            return [row for row, marker in page if int.from_bytes(marker[-8:]) < call.now_ms]
+            markers = [(row, marker) for row, marker in page if len(marker) == ID_BYTES + 8]
+            return [row for row, marker in markers if int.from_bytes(marker[-8:]) < call.now_ms]
 
         await self._database.drop_all([], rows := await self._next_page(WATCH_MARKERS, stale))
         return bool(rows)
@@ -116,6 +124,10 @@ class Sweeper:
 
         self._positions[prefix], chosen = await self._database.run(read, writes=False)
         return chosen
+
+
+def _is_owner(row: bytes, value: bytes) -> bool:
+    return len(row) == len(PART_OWNERS) + ID_BYTES and value.startswith(ROOT)
 
 
 def _overdue(limit: int, call: Call) -> dict[int, list[bytes]]:
@@ -136,7 +148,22 @@ def _trash(start: bytes, call: Call) -> tuple[list[bytes], list[bytes], int]:
     """Return the trash rows that are due, the prefixes to drop, and how long the last of these rows has been due.
 
     The prefixes are those of the rows, and that of the oldest stale cursors."""
-    rows = [row for row, _ in call.step.scan(start, TRASH + u64(call.now_ms), limit=DROPPED_AT_ONCE_MAX)]
+    skip = len(TRASH) + 8
+    rows = _first_rows(
+        call, start, TRASH + u64(call.now_ms), DROPPED_AT_ONCE_MAX, lambda row: _DISCARDED.match(row, skip)
+    )
     lag_ms = call.now_ms - int.from_bytes(rows[-1][len(TRASH) :][:8]) if rows else 0
-    cursors = call.step.scan(CURSORS, CURSORS + u64(max(call.now_ms // CURSOR_PERIOD_MS - 1, 0) << 32), limit=1)
-    return rows, [row[len(TRASH) + 8 :] for row in rows] + [row[:-4] for row, _ in cursors], lag_ms
+    fresh = CURSORS + u64(max(call.now_ms // CURSOR_PERIOD_MS - 1, 0) << 32)
+    cursors = _first_rows(call, CURSORS, fresh, 1, lambda row: len(row) == len(fresh))
+    return rows, [row[skip:] for row in rows] + [row[:-4] for row in cursors], lag_ms
+
+
+def _first_rows(call: Call, start: bytes, end: bytes, count: int, is_ours: Callable[[bytes], object]) -> list[bytes]:
+    """Return the keys of the first `count` rows of ours in a range."""
+    rows: list[bytes] = []
+    while True:
+        page = call.step.scan(start, end, limit=count)
+        rows += [row for row, _ in page if is_ours(row)]
+        if len(rows) >= count or len(page) < count:
+            return rows[:count]
+        start = page[-1][0] + b"\0"
