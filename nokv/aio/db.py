@@ -16,9 +16,10 @@ from nokv.aio.threads import Host, threaded
 from nokv.aio.transaction import AsyncTransaction
 from nokv.aio.watch import AsyncWatcher
 from nokv.api.derived import run_async_transaction
-from nokv.api.types import Isolation
+from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.db import DB
 from nokv.engine.sst.external import ExportedFile
+from nokv.env.ports import Buffer
 
 __all__ = ["AsyncDB"]
 
@@ -49,7 +50,7 @@ class AsyncDB(Reads, Writes):
         """Collect writes in an `async with` block, and apply them atomically at its end unless it raises."""
         return BatchBlock(self, sync)
 
-    def watch(self, *, prefix: bytes = b"", family: str | None = None, after: int | None = None) -> AsyncWatcher:
+    def watch(self, *, prefix: Buffer = b"", family: FamilyLike = None, after: int | None = None) -> AsyncWatcher:
         """Return an asynchronous iterator of the changes, as `DB.watch` does."""
         return AsyncWatcher(self._target.watch(prefix=prefix, family=family, after=after))
 

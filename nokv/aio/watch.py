@@ -7,7 +7,8 @@ import threading
 from typing import Self
 
 from nokv.aio.threads import outcome
-from nokv.engine.watch import Change, Watcher
+from nokv.api.changes import Change
+from nokv.engine.watch import Watcher
 
 __all__ = ["AsyncWatcher"]
 
@@ -57,6 +58,11 @@ class AsyncWatcher:
         self._ready = changes[::-1]
         self._read_sequence = self._inner.sequence
         done.set_result(None)
+
+    @property
+    def closed(self) -> bool:
+        """True after `close`."""
+        return self._inner.closed
 
     def close(self) -> None:
         self._inner.close()

@@ -15,16 +15,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from nokv.api.changes import Change, TypedChange
     from nokv.api.protocols import (
         AsyncKeyspace,
         AsyncReader,
         AsyncStore,
         AsyncTransaction,
+        AsyncWatcher,
         Batch,
         Keyspace,
         Reader,
         Store,
         Transaction,
+        Watcher,
     )
     from nokv.api.stats import Stats
 
@@ -33,12 +36,16 @@ __all__ = [
     "AsyncReader",
     "AsyncStore",
     "AsyncTransaction",
+    "AsyncWatcher",
     "Batch",
+    "Change",
     "Keyspace",
     "Reader",
     "Stats",
     "Store",
     "Transaction",
+    "TypedChange",
+    "Watcher",
 ]
 
 
@@ -46,6 +53,6 @@ def __getattr__(name: str) -> Any:
     """Load the protocols on first use, so that `nokv.open` does not pay for them."""
     if name not in __all__:
         raise AttributeError(f"module 'nokv.api' has no attribute {name!r}")
-    from nokv.api import protocols, stats
+    from nokv.api import changes, protocols, stats
 
-    return getattr(stats if name == "Stats" else protocols, name)
+    return getattr({"Change": changes, "TypedChange": changes, "Stats": stats}.get(name, protocols), name)

@@ -253,6 +253,22 @@ class AsyncWrites(AsyncReads):
             lambda txn, family: txn.setdefault(key, default, ttl=ttl, family=family), timeout_s
         )
 
+    def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> AsyncClusterWatcher:
+        """Return an iterator of the changes to keys with this prefix, in commit order.
+
+        It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""
+        return self._watch(prefix, self._space, after)
+
+    def _watch(self, prefix: Buffer, family: FamilyLike, after: int | None) -> AsyncClusterWatcher:
+        from nokv.client.txn.feed import ChangeFeed
+        from nokv.client.watch import AsyncClusterWatcher
+
+        self.backend.deadlines.check_open()
+        check_sequence(after)
+        return AsyncClusterWatcher(
+            ChangeFeed(self.backend, family_of(self.backend, family), as_bytes(prefix, "prefix"), after)
+        )
+
     async def _atomically(
         self, step: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[_T]], timeout_s: float | None = None
     ) -> _T:
@@ -357,14 +373,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         """Return an iterator of the changes to keys with this prefix, in commit order.
 
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""
-        from nokv.client.txn.feed import ChangeFeed
-        from nokv.client.watch import AsyncClusterWatcher
-
-        self.backend.deadlines.check_open()
-        check_sequence(after)
-        return AsyncClusterWatcher(
-            ChangeFeed(self.backend, family_of(self.backend, family), as_bytes(prefix, "prefix"), after)
-        )
+        return self._watch(prefix, family, after)
 
     # -- transactions -------------------------------------------------------------------------------------------------
     def transaction(

@@ -10,7 +10,7 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from operator import methodcaller
-from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import checked_pairs
 from nokv.api.derived import MISSING, TransactionMethods, update_batches
@@ -26,6 +26,9 @@ from nokv.client.txn.scans import AsyncClusterIterator, AsyncClusterScan
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.client.txn.transaction import AsyncClusterBatch, AsyncClusterTransaction
 from nokv.engine.handles import ReadMapping, StoredMapping, refuse_copy
+
+if TYPE_CHECKING:
+    from nokv.client.watch import AsyncClusterWatcher, ClusterWatcher
 
 __all__ = [
     "BlockingWrites",
@@ -205,6 +208,20 @@ class BlockingWrites(BlockingReads, StoredMapping):
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
         for batch in update_batches(other, more):
             self._live().run(self._inner.update(batch))
+
+    def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> ClusterWatcher:
+        """Return an iterator of the changes to keys with this prefix, in commit order.
+
+        It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""
+        return self._watch(prefix, self._inner._space, after)
+
+    def _watch(self, prefix: Buffer, family: FamilyLike, after: int | None) -> ClusterWatcher:
+        from nokv.client.watch import ClusterWatcher
+
+        async def begin() -> AsyncClusterWatcher:
+            return await self._inner._watch(prefix, family, after).__aenter__()
+
+        return ClusterWatcher(self._live, self._live().run(begin()))
 
     def _atomically(self, step: Callable[[Any, Any], _T], sync: bool | None = None) -> _T:
         return self._run(lambda txn: step(txn, self._inner), ATTEMPTS_MAX, None, None)

@@ -33,7 +33,7 @@ from nokv.engine.copies import Ticket, is_last_copy, shared_copy, ticket_of, wit
 from nokv.errors import Closed
 
 if TYPE_CHECKING:
-    from nokv.client.watch import AsyncClusterWatcher, ClusterWatcher
+    from nokv.client.watch import ClusterWatcher
 
 __all__ = ["ClusterClient", "ClusterSnapshot", "ClusterTransaction"]
 
@@ -124,12 +124,7 @@ class ClusterClient(BlockingWrites, AbsentMethods):
         """Return an iterator of the changes to keys with this prefix, in commit order.
 
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""
-        from nokv.client.watch import ClusterWatcher
-
-        async def begin() -> AsyncClusterWatcher:
-            return await self._inner.watch(prefix=prefix, family=family, after=after).__aenter__()
-
-        return ClusterWatcher(self._live, self._live().run(begin()))
+        return self._watch(prefix, family, after)
 
     def at(self, timestamp: int) -> ClusterSnapshot:
         """Return a snapshot at a result of `timestamp()`. Its reads raise PreconditionFailed if that is too old."""

@@ -8,10 +8,10 @@ import weakref
 from collections.abc import Callable
 from typing import Self
 
+from nokv.api.changes import Change
 from nokv.client.forks import notice_fork
 from nokv.client.loop_thread import LoopThread
 from nokv.client.txn.feed import ChangeFeed
-from nokv.engine.watch import Change
 
 __all__ = ["AsyncClusterWatcher", "ClusterWatcher"]
 

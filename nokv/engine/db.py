@@ -30,7 +30,7 @@ from nokv._ext.read.iterator import family_bounds
 from nokv._ext.read.view import Store
 from nokv.api.arguments import as_bytes, check_isolation, check_sequence
 from nokv.api.derived import run_transaction
-from nokv.api.types import Isolation
+from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.access import Access, is_held
 from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.directory.mode import STANDALONE, read_mode
@@ -309,7 +309,7 @@ class DB(Core, DirectoryMapping):
         """An upper bound of the sequence numbers in tables."""
         return self._versions.last_sequence
 
-    def watch(self, *, prefix: Buffer = b"", family: Family | str | None = None, after: int | None = None) -> Watcher:
+    def watch(self, *, prefix: Buffer = b"", family: FamilyLike = None, after: int | None = None) -> Watcher:
         """Return a blocking iterator of the changes to keys with this prefix, in order.
 
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes have left the

@@ -18,6 +18,7 @@ from nokv.engine.mapping_views import Items, Values, begin_walk, keys_of, known_
 from nokv.errors import Conflict, NotFound
 
 if TYPE_CHECKING:
+    from nokv.api.protocols import Watcher
     from nokv.env.ports import Buffer
 
 __all__ = [
@@ -261,6 +262,11 @@ class Family(compiled.Family, DirectoryMapping):
     def compact(self, start: Buffer | None = None, end: Buffer | None = None) -> None:
         """Rewrite the tables that overlap start <= key < end without overwritten, deleted and expired values."""
         self._db._compact_family(self.id, start, end)
+
+    def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> Watcher:
+        """Return a blocking iterator of the changes to this family's keys with this prefix, as `DB.watch` does."""
+        watcher: Watcher = self._db.watch(prefix=prefix, family=self, after=after)
+        return watcher
 
     def _place(self) -> tuple[Any, Family | None]:
         return self._db, self

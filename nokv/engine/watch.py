@@ -10,7 +10,6 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Protocol, Self
 
@@ -18,6 +17,7 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.shared.db import read_changes
 from nokv._ext.wal.segment import LiveSegmentReader
 from nokv.api.arguments import successor
+from nokv.api.changes import Change
 from nokv.engine.background.signal import Signal
 from nokv.engine.wal import Wal
 from nokv.engine.wal.follow import Follower
@@ -30,18 +30,6 @@ __all__ = ["Change", "OwnLog", "Source", "Watcher"]
 WAIT_S = 1.0  # after this time a waiting watcher notices a closed database, or a writer that died before its wake-up
 ATTEMPTS = 3  # attempts to list the log while its files are being replaced
 _RESUME_HINT = "watch again, then scan for the current state"
-
-
-@dataclass(slots=True)
-class Change:
-    """A put, a delete (`value` is None), or a range delete, which removes `key` <= k < `end`. An `end` of None means
-    that there is no upper bound."""
-
-    kind: str  # "put", "delete" or "delete_range"
-    key: bytes
-    value: bytes | None
-    sequence: int
-    end: bytes | None = None
 
 
 class Source(Protocol):

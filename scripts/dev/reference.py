@@ -33,7 +33,7 @@ API = {
             *(f"nokv:{name}" for name in ("open", "DB", "Family", "Snapshot", "Transaction", "WriteBatch", "Iterator")),
             "nokv:Typed",
             "nokv.engine.watch:Watcher",
-            "nokv.engine.watch:Change",
+            *(f"nokv.api.changes:{name}" for name in ("Change", "TypedWatcher", "TypedChange")),
         ],
     ),
     "cluster": (

@@ -217,6 +217,36 @@ def test_a_watcher_ends_with_its_family(watched: Any) -> None:
     db.drop_family("jobs")
 
 
+def test_families_and_typed_views_are_watched(watched: Any) -> None:
+    family = watched.family("orders", create=True)
+    orders = family.typed(key=(str, int), value=int)
+    with family.watch() as raw, orders.watch(prefix=("ada",)) as changes:
+        watched[orders.key_bytes(("ada", 9))] = b"in another family"
+        orders["adam", 1] = 0
+        orders["ada", 1] = 0
+        del orders["ada", 1]
+        orders.delete_range(("ada", 2), ("ada", 5))
+        assert [(change.kind, change.key, change.value, change.end) for change in islice(changes, 3)] == [
+            ("put", ("ada", 1), 0, None),
+            ("delete", ("ada", 1), None, None),
+            ("delete_range", ("ada", 2), None, ("ada", 5)),
+        ]
+        assert next(raw).key == orders.key_bytes(("adam", 1)) and changes.poll() is None
+        family[orders.key_bytes(("ada", 3))] = b"no number"
+        with pytest.raises(nokv.Corruption):
+            next(changes)
+        sequence = changes.sequence
+        orders.clear()
+    with orders.watch(prefix=("ada",), after=sequence) as changes:
+        cleared = next(changes)
+        assert cleared.covers(("ada", -7)) and not cleared.covers(("adam", 1)) and not cleared.covers(("ab", 1))
+    assert changes.closed
+    for handle in (watched.snapshot(), watched.transaction()):
+        with handle, pytest.raises(nokv.UsageError, match="cannot be watched"):
+            orders.within(handle).watch()
+    watched.drop_family("orders")
+
+
 def test_a_watcher_sees_every_change_in_order(watched: Any) -> None:
     db = watched
     db.put(b"job:0", b"before")
@@ -329,6 +359,19 @@ async def test_programs_with_asyncio(adb: Any) -> None:
         batch.put(b"a", b"1", ttl=60_000)
         batch.delete(b"a")
     assert [key async for key in db] == [b"Ada"]
+
+
+async def test_families_and_typed_views_are_watched_with_asyncio(adb: Any) -> None:
+    family = await adb.family("notes", create=True)
+    notes = family.typed(key=str, value=json)
+    async with family.watch(prefix=b"a") as raw, adb.watch(family=family) as whole, notes.watch(prefix="a") as changes:
+        await notes.put("bob", [])
+        await notes.put("ada", [1])
+        change = await anext(changes)
+        assert (change.key, change.value) == ("ada", [1]) and change.raw == await anext(raw)
+        assert (await anext(whole)).key == b"bob"
+    assert changes.closed and [change async for change in changes] == []
+    await adb.drop_family("notes")
 
 
 # -- random programs -------------------------------------------------------------------------------------------------

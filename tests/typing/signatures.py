@@ -5,7 +5,7 @@ from typing import assert_type
 
 import nokv
 import nokv.aio
-from nokv.api import Store
+from nokv.api import AsyncStore, Store
 from nokv.client import ClusterClient
 
 HOUR = timedelta(hours=1)
@@ -17,6 +17,16 @@ def any_store(db: Store) -> None:
     view.put("a", 1, ttl=HOUR, sync=True, expect=0)
     view.put("a", 1, tll=HOUR)  # type: ignore[call-arg]
     view.put_many({"a": 1}, atomic="no")  # type: ignore[arg-type]
+    with db.watch(prefix=b"a", family="f") as changes, view.watch(prefix="a") as decoded:
+        assert_type(next(changes).value, bytes | None)
+        assert_type(next(decoded).value, int | None)
+    db.family("f").watch(prefix="a")  # type: ignore[arg-type]
+
+
+async def any_asyncio_store(db: AsyncStore) -> None:
+    async with (await db.family("f")).watch() as changes, db.typed(key=(str, int), value=str).watch() as decoded:
+        assert_type((await anext(changes)).key, bytes)
+        assert_type((await anext(decoded)).key, tuple[str, int])
 
 
 def directory(db: nokv.DB) -> None:

@@ -14,12 +14,12 @@ from functools import partial
 from typing import Any
 
 from nokv.api.arguments import successor
+from nokv.api.changes import Change
 from nokv.client.backend import Backend
 from nokv.client.forks import notice_fork
 from nokv.client.keyspaces import Family, resolve
 from nokv.client.txn.ordering import ChangeOrder
 from nokv.client.txn.readpoint import ReadPoint
-from nokv.engine.watch import Change
 from nokv.errors import (
     DeadlineExceeded,
     FellBehind,

@@ -18,7 +18,7 @@ from scripts.dev import reference
 READS = "count get get_many scan typed"
 MAPPING = f"{READS} items iterator keys values"
 WRITES = "clear delete delete_range pop popitem put put_many setdefault ttl"
-KEYSPACE = f"{MAPPING} {WRITES} compact get_versioned update"
+KEYSPACE = f"{MAPPING} {WRITES} compact get_versioned update watch"
 PUBLIC = {
     "db": f"""{KEYSPACE} check checkpoint close closed drop_family durability export_sst families family flush
         ingest_sst mode passed path refresh run sequence snapshot stats sync table_bytes transaction verify watch
@@ -26,7 +26,7 @@ PUBLIC = {
     "family": f"{KEYSPACE} id name",
     "snapshot": f"{MAPPING} close closed family sequence",
     "transaction": f"{READS} {WRITES} closed commit rollback sequence",
-    "typed": f"""{WRITES} count get get_many scan items keys values close family get_versioned update within raw
+    "typed": f"""{WRITES} count get get_many scan items keys values close family get_versioned update watch within raw
         key_bytes value_bytes value_of pair_of""",
 }
 

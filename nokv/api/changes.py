@@ -1,0 +1,128 @@
+"""The changes that a watcher returns, and the watchers of typed views, which decode them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Generic, Self, TypeVar
+
+__all__ = ["AsyncTypedWatcher", "Change", "TypedChange", "TypedWatcher"]
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+@dataclass(slots=True)
+class Change:
+    """A put, a delete (`value` is None), or a range delete, which removes `key` <= k < `end`. An `end` of None means
+    that there is no upper bound."""
+
+    kind: str  # "put", "delete" or "delete_range"
+    key: bytes
+    value: bytes | None
+    sequence: int
+    end: bytes | None = None
+
+    def covers(self, key: bytes) -> bool:
+        """Return True if this change has put or deleted `key`."""
+        if self.kind != "delete_range":
+            return key == self.key
+        return self.key <= key and (self.end is None or key < self.end)
+
+
+@dataclass(slots=True)
+class TypedChange(Generic[K, V]):
+    """A `Change` with the types of a view. `raw` is the change in bytes.
+
+    A bound of a range delete stays bytes if it is not a whole key, as after `clear` or a delete by a prefix. `covers`
+    works with every kind of bound."""
+
+    kind: str
+    key: K
+    value: V | None
+    sequence: int
+    end: K | None
+    raw: Change = field(repr=False)
+    _key_bytes: Callable[[K], bytes] = field(repr=False, compare=False)
+
+    def covers(self, key: K) -> bool:
+        """Return True if this change has put or deleted `key`."""
+        return self.raw.covers(self._key_bytes(key))
+
+
+class _Decoding(Generic[K, V]):
+    """A watcher of bytes, `raw`, with the codecs of a view."""
+
+    def __init__(self, raw: Any, view: Any) -> None:
+        self.raw = raw
+        self._view = view
+
+    @property
+    def sequence(self) -> int:
+        """Every change up to this sequence has been returned. `watch(after=sequence)` continues from here."""
+        return int(self.raw.sequence)
+
+    @property
+    def closed(self) -> bool:
+        """True after `close`."""
+        return bool(self.raw.closed)
+
+    def close(self) -> None:
+        """End the iteration, even if a caller is waiting."""
+        self.raw.close()
+
+    def _decoded(self, change: Change) -> TypedChange[K, V]:
+        view = self._view
+        if change.kind == "delete_range":
+            key, end = self._bound_of(change.key), None if change.end is None else self._bound_of(change.end)
+        else:
+            key, end = view._key_of(change.key), None
+        value = None if change.value is None else view.value_of(change.value)
+        return TypedChange(change.kind, key, value, change.sequence, end, change, view.key_bytes)
+
+    def _bound_of(self, data: bytes) -> Any:
+        try:
+            key = self._view._key_of(data)
+            return key if self._view.key_bytes(key) == data else data
+        except Exception:  # the program's own codec may raise anything for bytes that it has not made
+            return data
+
+
+class TypedWatcher(_Decoding[K, V]):
+    """A blocking iterator of `TypedChange`. One thread reads it, and any thread may close it.
+
+    A change that cannot be decoded raises Corruption, and the next call continues after it."""
+
+    def poll(self, timeout_s: float | None = 0) -> TypedChange[K, V] | None:
+        """Return the next change, or None after `timeout_s` seconds or a `close`."""
+        change = self.raw.poll(timeout_s)
+        return None if change is None else self._decoded(change)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> TypedChange[K, V]:
+        return self._decoded(next(self.raw))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+
+class AsyncTypedWatcher(_Decoding[K, V]):
+    """An asynchronous iterator of `TypedChange`. A cancelled wait loses no change. `async with` closes it."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> TypedChange[K, V]:
+        return self._decoded(await anext(self.raw))
+
+    async def __aenter__(self) -> Self:
+        await self.raw.__aenter__()
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        self.close()
