@@ -137,6 +137,7 @@ lint: build $(VENV)/.lint
 	$(PY) -m ruff format --check $(LINTED)
 	$(PY) -m mypy
 	$(PY) -m pyright --pythonpath $(PY)
+	$(PY) scripts/dev/check_manual.py
 	$(PY) -m mypy.stubtest --concise --ignore-missing-stub --ignore-disjoint-bases --allowlist scripts/dev/stubtest_allow.txt \
 	  --mypy-config-file pyproject.toml --ignore-unused-allowlist $$($(PY) scripts/dev/stubbed.py)
 	$(PY) -m pytest tests/test_layers.py
