@@ -15,6 +15,7 @@ from nokv._ext.db.db import Family, Snapshot, SnapshotFamily
 from nokv.aio.scan import AsyncIterator, AsyncScan
 from nokv.aio.threads import Host, threaded
 from nokv.aio.watch import AsyncWatcher
+from nokv.api.arguments import copied, copied_pairs
 from nokv.api.derived import MISSING
 from nokv.api.typed_method import async_typed
 from nokv.api.types import UNREAD, BytesLike, Pairs, Ttl
@@ -33,7 +34,7 @@ class Reads:
 
     async def contains(self, key: Buffer) -> bool:
         """Return True if `key` has a value."""
-        return await self._host.call(self._target.get, key, UNREAD) is not UNREAD
+        return await self._host.call(self._target.get, copied(key), UNREAD) is not UNREAD
 
     def __aiter__(self) -> AsyncScan[bytes]:
         """Iterate over the keys."""
@@ -53,11 +54,11 @@ class Reads:
     async def get(self, key: Buffer, default: D) -> bytes | D: ...
     async def get(self, key: Buffer, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
-        return await self._host.call(self._target.get, key, default)
+        return await self._host.call(self._target.get, copied(key), default)
 
     async def get_many(self, keys: Iterable[Buffer]) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
-        found: list[bytes | None] = await self._host.call(self._target.get_many, list(keys))
+        found: list[bytes | None] = await self._host.call(self._target.get_many, list(map(copied, keys)))
         return found
 
     @overload
@@ -121,7 +122,7 @@ class Reads:
         self, start: Buffer | None = None, end: Buffer | None = None, *, prefix: Buffer | None = None
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
-        found: int = await self._host.call(self._target.count, start, end, prefix=prefix)
+        found: int = await self._host.call(self._target.count, copied(start), copied(end), prefix=copied(prefix))
         return found
 
 
@@ -129,8 +130,11 @@ class Writes:
     _host: Host
     _target: Any  # a DB or a Family
 
-    update = threaded(DB.update)
     compact = threaded(DB.compact)
+
+    async def update(self, other: Any = (), /, **more: Any) -> None:
+        """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
+        await self._host.call(self._target.update, copied_pairs(other), **more)
 
     async def _blocking(self, function: Callable[[Any], T]) -> T:
         return await self._host.call(function, self._target)
@@ -176,18 +180,18 @@ class Writes:
 
         `ttl`, in milliseconds or as a `timedelta`, makes the key expire. With `expect`, raise Conflict unless the key
         has that version (0 for a missing key), and return the new version."""
-        return await self._host.call(self._target.put, key, value, ttl=ttl, expect=expect, sync=sync)
+        return await self._host.call(self._target.put, copied(key), copied(value), ttl=ttl, expect=expect, sync=sync)
 
     async def put_many(
         self, pairs: Pairs, *, ttl: int | timedelta | None = None, atomic: bool = True, sync: bool | None = None
     ) -> None:
         """Store a dict or (key, value) pairs atomically, all with the same `ttl`. `atomic` matters only on a
         cluster."""
-        await self._host.call(self._target.put_many, pairs, ttl=ttl, atomic=atomic, sync=sync)
+        await self._host.call(self._target.put_many, copied_pairs(pairs), ttl=ttl, atomic=atomic, sync=sync)
 
     async def delete(self, key: Buffer, *, expect: int | None = None, sync: bool | None = None) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
-        await self._host.call(self._target.delete, key, expect=expect, sync=sync)
+        await self._host.call(self._target.delete, copied(key), expect=expect, sync=sync)
 
     async def delete_range(
         self,
@@ -199,18 +203,18 @@ class Writes:
     ) -> None:
         """Delete every key with start <= key < end, or with this prefix. None means no bound. This writes a single
         record."""
-        await self._host.call(self._target.delete_range, start, end, prefix=prefix, sync=sync)
+        await self._host.call(self._target.delete_range, copied(start), copied(end), prefix=copied(prefix), sync=sync)
 
     async def get_versioned(self, key: Buffer) -> tuple[bytes | None, int]:
         """Return the value of `key` and its version, which `expect` takes. A missing key gives (None, 0).
 
         Every write gives the key a higher version, which it has never had before."""
-        found: tuple[bytes | None, int] = await self._host.call(self._target.get_versioned, key)
+        found: tuple[bytes | None, int] = await self._host.call(self._target.get_versioned, copied(key))
         return found
 
     async def ttl(self, key: Buffer) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
-        found: int | None = await self._host.call(self._target.ttl, key)
+        found: int | None = await self._host.call(self._target.ttl, copied(key))
         return found
 
     @overload
@@ -219,7 +223,7 @@ class Writes:
     async def pop(self, key: bytes, default: T, *, sync: bool | None = None) -> bytes | T: ...
     async def pop(self, key: bytes, default: Any = MISSING, *, sync: bool | None = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
-        return await self._host.call(self._target.pop, key, default, sync=sync)
+        return await self._host.call(self._target.pop, copied(key), default, sync=sync)
 
     async def popitem(self, *, sync: bool | None = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
@@ -230,7 +234,7 @@ class Writes:
         self, key: bytes, default: bytes | None = None, *, ttl: Ttl = None, sync: bool | None = None
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
-        found: bytes = await self._host.call(self._target.setdefault, key, default, ttl=ttl, sync=sync)
+        found: bytes = await self._host.call(self._target.setdefault, copied(key), copied(default), ttl=ttl, sync=sync)
         return found
 
     async def clear(self, *, sync: bool | None = None) -> None:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar, overload
 from nokv.aio.handles import AsyncFamily
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
+from nokv.api.arguments import copied
 from nokv.api.derived import DONE, Done
 from nokv.api.scans import WrappedScan
 from nokv.api.typed_method import async_transaction_typed
@@ -55,6 +56,7 @@ class AsyncTransaction:
     async def pop(self, key: Buffer, default: D, /, *, family: FamilyLike = None) -> bytes | D: ...
     async def pop(self, key: Buffer, *default: Any, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If there is none, return the default, or raise NotFound."""
+        key = copied(key)
         return await self._blocking(lambda txn: txn.pop(key, *default, family=_plain(family)))
 
     typed = async_transaction_typed
@@ -103,12 +105,12 @@ class AsyncTransaction:
         """Return the value of `key` as this transaction sees it, or `default`.
 
         The commit checks that it is unchanged."""
-        return await self._host.call(self._locked, self._inner.get, key, default, family=_plain(family))
+        return await self._host.call(self._locked, self._inner.get, copied(key), default, family=_plain(family))
 
     async def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key."""
         found: list[bytes | None] = await self._host.call(
-            self._locked, self._inner.get_many, list(keys), family=_plain(family)
+            self._locked, self._inner.get_many, list(map(copied, keys)), family=_plain(family)
         )
         return found
 
@@ -150,13 +152,13 @@ class AsyncTransaction:
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
         found: int = await self._host.call(
-            self._locked, self._inner.count, start, end, prefix=prefix, family=_plain(family)
+            self._locked, self._inner.count, copied(start), copied(end), prefix=copied(prefix), family=_plain(family)
         )
         return found
 
     async def ttl(self, key: Buffer, *, family: FamilyLike = None) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
-        found: int | None = await self._host.call(self._locked, self._inner.ttl, key, family=_plain(family))
+        found: int | None = await self._host.call(self._locked, self._inner.ttl, copied(key), family=_plain(family))
         return found
 
     def put(
@@ -194,11 +196,11 @@ class AsyncTransaction:
         return found
 
     async def setdefault(
-        self, key: Buffer, default: Any = None, *, ttl: Ttl = None, family: FamilyLike = None
+        self, key: Buffer, default: BytesLike | None = None, *, ttl: Ttl = None, family: FamilyLike = None
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
         found: bytes = await self._host.call(
-            self._locked, self._inner.setdefault, key, default, ttl=ttl, family=_plain(family)
+            self._locked, self._inner.setdefault, copied(key), copied(default), ttl=ttl, family=_plain(family)
         )
         return found
 

@@ -18,6 +18,9 @@ __all__ = [
     "check_isolation",
     "check_sequence",
     "check_version",
+    "copied",
+    "copied_pair",
+    "copied_pairs",
     "deleted_range",
     "is_empty",
     "missing_key",
@@ -27,6 +30,7 @@ __all__ = [
 ]
 
 VERSION_MAX = (1 << 63) - 1
+_IN_MEMORY = (list, tuple, type({}.items()))
 
 
 def as_bytes(value: BytesLike, what: str = "key") -> bytes:
@@ -54,6 +58,38 @@ def buffer_of(value: Any, what: str) -> memoryview:
                     return view
                 hint = "it holds references to objects, not their data"
     raise BytesRequired(f"{what} must be bytes, not {type(value).__name__}", hint=hint)
+
+
+def copied(item: Any) -> Any:
+    """Return the bytes that a buffer holds now. Use this on an argument that is read after its owner has run again.
+
+    Anything else is returned as it is, so that the method that gets it raises its usual error."""
+    if type(item) is bytes or item is None:
+        return item
+    try:
+        return buffer_of(item, "value").tobytes()
+    except BytesRequired:
+        return item
+
+
+def copied_pair(pair: Any) -> Any:
+    """Return a key and its value as `copied` does. A malformed pair is returned as it is."""
+    try:
+        key, value = pair
+    except (TypeError, ValueError):
+        return pair
+    if type(key) is bytes and type(value) is bytes:
+        return key, value
+    return copied(key), copied(value)
+
+
+def copied_pairs(pairs: Any) -> Any:
+    """Copy a dict, or a list or tuple of pairs, for a call on another thread.
+
+    Any other iterable may wait for a file, so it is left to that thread, which copies each pair as it takes it."""
+    if isinstance(pairs, dict):
+        pairs = pairs.items()
+    return list(map(copied_pair, pairs)) if isinstance(pairs, _IN_MEMORY) else pairs
 
 
 def successor(prefix: bytes) -> bytes | None:

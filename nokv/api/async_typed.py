@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, Unpack, cast, overload
 
+from nokv.api.arguments import copied
 from nokv.api.changes import AsyncTypedWatcher
 from nokv.api.derived import DONE, MISSING, Done, popped
 from nokv.api.typed import Leading, Typed, View
 from nokv.api.types import UNREAD, Ttl
-from nokv.errors import NotFound
+from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.api.options import DeleteOptions, PutManyOptions, PutOptions, ScanOptions, WriteOptions
@@ -72,15 +73,15 @@ class _AsyncView(View[K, V]):
     async def setdefault(self, key: K, default: Any = None, *, ttl: Ttl = None) -> V:
         """Return the value of `key`. If it is missing, atomically store `default` and return that."""
         stored = self.key_bytes(key)
-
-        async def keep(txn: Any, family: Any) -> Any:
-            data = await txn.get(stored, family=family)
-            if data is not None:
-                return self.value_of(data)
-            txn.put(stored, self.value_bytes(default), ttl=ttl, family=family)
-            return default
-
-        return cast(V, await self._atomically(keep, lambda view: view.setdefault(key, default, ttl=ttl)))
+        try:
+            encoded = copied(self.value_bytes(default))  # now, because other tasks may change `default` later
+        except UsageError:
+            found = await self.raw.get(stored)
+            if found is None:
+                raise
+            return self.value_of(found)
+        found = await self.raw.setdefault(stored, encoded, ttl=ttl)
+        return cast(V, default) if found is encoded else self.value_of(found)
 
     async def _atomically(self, step: Callable[[Any, Any], Awaitable[Any]], blocking: Callable[[Any], Any]) -> Any:
         """Run `step` in a transaction of a cluster. A directory runs `blocking` instead, with one thread switch."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import typing
 from collections.abc import Callable
-from operator import index
 from typing import Any, NamedTuple, cast
 
 from nokv.errors import UsageError
@@ -47,7 +46,7 @@ def key_codec(kind: Any) -> Codec:
 def value_codec(kind: Any) -> Codec:
     """Return the codec for `typed(value=kind)`. Raise UsageError if there is none."""
     if (codec := _common_codec(kind)) is not None:
-        return codec
+        return codec if codec.encode_bound is None else _without_lists(codec)
     if isinstance(kind, type) or typing.get_origin(kind) is not None:
         from nokv.api.records import record_codec
 
@@ -90,6 +89,17 @@ def _tuple_codec(kinds: tuple[Any, ...]) -> Codec | None:
     return None
 
 
+def _without_lists(composite: Codec) -> Codec:
+    """A list may name a composite key, but as a value it would come back as a tuple."""
+
+    def encode(value: Any) -> bytes:
+        if isinstance(value, list):
+            raise TypeError("expected a tuple, not a list")
+        return composite.encode(value)
+
+    return Codec(encode, composite.decode)
+
+
 def _or_plain_bytes(composite: Codec) -> Codec:
     """`(bytes, bytes)` is also a pair of functions that changes nothing, so it takes plain bytes as well as tuples."""
 
@@ -102,7 +112,15 @@ def _or_plain_bytes(composite: Codec) -> Codec:
         except ValueError:
             return data
 
-    return Codec(either(composite.encode), decode, either(composite.encode_bound))
+    encode_either = either(composite.encode)
+
+    def encode(item: Any) -> bytes:
+        data = encode_either(item)
+        if not isinstance(item, tuple) and isinstance(decode(data), tuple):
+            raise ValueError("these bytes are the encoding of a tuple, and would come back as one; use the type bytes")
+        return data
+
+    return Codec(encode, decode, either(composite.encode_bound))
 
 
 def _same(value: Any) -> bytes:
@@ -114,7 +132,10 @@ def _encode_text(text: str) -> bytes:
 
 
 def _encode_int(number: int) -> bytes:
-    number = index(number)
+    if type(number) is not int:
+        from nokv.api.keys import exact_int
+
+        number = exact_int(number)
     if not -INT_OFFSET <= number < INT_OFFSET:
         raise OverflowError("an int has 64 bits with its sign; a part of a tuple, as in (int,), may be larger")
     return (number + INT_OFFSET).to_bytes(8, "big")

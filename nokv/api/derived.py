@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
 
-from nokv.api.arguments import as_bytes, missing_key
-from nokv.api.types import Buffer, FamilyLike, Ttl
+from nokv.api.arguments import as_bytes, copied, copied_pair, missing_key
+from nokv.api.types import Buffer, BytesLike, FamilyLike, Ttl
 from nokv.errors import AmbiguousTimestamp, Conflict, NotFound, UsageError
 
 __all__ = [
@@ -69,11 +69,13 @@ class TransactionMethods:
             return key, value
         raise NotFound("there is no key left")
 
-    def setdefault(self: Any, key: Buffer, default: Any = None, *, ttl: Ttl = None, family: FamilyLike = None) -> bytes:
+    def setdefault(
+        self: Any, key: Buffer, default: BytesLike | None = None, *, ttl: Ttl = None, family: FamilyLike = None
+    ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
         value: bytes | None = self.get(key, family=family)
         if value is None:
-            value = as_bytes(default, "value")
+            value = as_bytes(cast("BytesLike", default), "value")  # raises for None
             self.put(key, value, ttl=ttl, family=family)
         return value
 
@@ -129,6 +131,7 @@ class AsyncTransactionMethods:
     async def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     async def pop(self: Any, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
+        key = copied(key)
         value = await self.get(key, family=family)
         if value is not None:
             self.delete(key, family=family)
@@ -145,6 +148,7 @@ class AsyncTransactionMethods:
         self: Any, key: Buffer, default: Any = None, *, ttl: Ttl = None, family: FamilyLike = None
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
+        key, default = copied(key), copied(default)
         value: bytes | None = await self.get(key, family=family)
         if value is None:
             value = as_bytes(default, "value")
@@ -194,7 +198,9 @@ def popped(key: object, value: Any, default: Any) -> Any:
 
 
 def update_batches(other: Any, more: Mapping[str, Any]) -> Iterator[list[Any]]:
-    """Divide the arguments of `update`, which are those of `dict.update`, into lists of pairs."""
+    """Divide the arguments of `update`, which are those of `dict.update`, into lists of pairs.
+
+    Each buffer is copied before the next pair is taken, because an iterator may refill it."""
     pairs: Iterable[Any] = other
     if isinstance(other, Mapping):
         pairs = other.items()
@@ -202,7 +208,7 @@ def update_batches(other: Any, more: Mapping[str, Any]) -> Iterator[list[Any]]:
         pairs = ((key, other[key]) for key in list(other.keys()))
     batch: list[Any] = []
     size = 0
-    for pair in itertools.chain(pairs, more.items()):
+    for pair in map(copied_pair, itertools.chain(pairs, more.items())):
         batch.append(pair)
         size += 64 + (len(pair[1]) if len(pair) == 2 and hasattr(pair[1], "__len__") else 0)
         if size >= UPDATE_BYTES:

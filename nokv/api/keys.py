@@ -12,7 +12,7 @@ from datetime import UTC, date, datetime, timedelta
 from operator import index
 from typing import Any
 
-__all__ = ["Parts", "is_part"]
+__all__ = ["Parts", "exact_int", "is_part"]
 
 INT_BYTES_MAX = 127
 _DOUBLE = struct.Struct(">d")
@@ -30,6 +30,14 @@ Decoder = Callable[[bytes, int], tuple[Any, int]]
 def _require(item: object, kind: type) -> None:
     if not isinstance(item, kind):
         raise TypeError(f"expected {kind.__name__}, not {type(item).__name__}")
+
+
+def exact_int(item: Any) -> int:
+    """Return the `int` that is equal to `item`, which may be one of numpy's integers, for example."""
+    number = index(item)
+    if number != item:
+        raise ValueError("no int is equal to it")
+    return number
 
 
 def _take(data: bytes, at: int, size: int) -> bytes:
@@ -152,7 +160,7 @@ def _decode_datetime(data: bytes, at: int) -> tuple[datetime, int]:
 _PARTS: dict[type, tuple[bytes, Encoder, Decoder]] = {
     str: (b"s", _encode_text, _decode_text),
     bytes: (b"b", _encode_bytes, _decode_bytes),
-    int: (b"i", lambda item: b"i" + _number(index(item)), _decode_int),
+    int: (b"i", lambda item: b"i" + _number(exact_int(item)), _decode_int),
     bool: (b"?", _encode_bool, _decode_bool),
     float: (b"f", _encode_float, _decode_float),
     date: (b"d", _encode_date, _decode_date),

@@ -1,7 +1,7 @@
 """Stores dataclasses, msgspec structs, pydantic models and other annotated types as JSON (docs/formats/typed.md).
 
-Neither library checks a value when it writes it. Each value is therefore read back before it is stored, so that a
-mistake raises at the `put` that makes it, instead of at some later `get`.
+Neither library checks a value when it writes it. Each value is therefore read back and compared before it is stored,
+so that a mistake raises at the `put` that makes it, instead of giving another value to some later `get`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from nokv.api.equality import difference
 from nokv.errors import UsageError
 
 __all__ = ["record_codec", "spell_floats"]
@@ -42,20 +43,23 @@ def record_codec(kind: Any) -> Functions | None:
         except msgspec.DecodeError as error:
             raise ValueError(str(error)) from None
 
+    dump, load = msgspec.json.Encoder().encode, decoder.decode
+
     def encode(value: Any) -> bytes:
-        if is_record:
+        if is_record and type(value) is not kind:
             _require_instance(value, kind)
-        data = msgspec.json.encode(value)
-        spelled: list[float] = []
-        if b"null" in data:  # msgspec also writes NaN and the infinities as null
+        data = dump(value)
+        if data.find(b"null") >= 0:  # msgspec also writes NaN and the infinities as null; `in` is slower than `find`
+            spelled: list[float] = []
             plain = spell_floats(msgspec.to_builtins(value), spelled)
-            data = msgspec.json.encode(plain) if spelled else data
-        found = decode(data)
-        if spelled:
-            kept: list[float] = []
-            spell_floats(msgspec.to_builtins(found), kept)
-            if len(kept) != len(spelled):
-                raise ValueError(f"JSON holds {spelled[0]} only in a field that is declared as float")
+            if spelled:
+                data = dump(plain)
+        try:
+            found = load(data)
+        except msgspec.DecodeError as error:
+            raise ValueError(str(error)) from None
+        if not found == value:  # noqa: SIM201  (a dataclass has no `__ne__` of its own, so `!=` is slower)
+            _require_same(value, found)
         return data
 
     return encode, decode
@@ -78,15 +82,16 @@ def _require_instance(value: object, kind: type) -> None:
         raise TypeError(f"expected {kind.__name__}, not {type(value).__name__}")
 
 
+def _require_same(value: object, found: object) -> None:
+    if (problem := difference(value, found)) is not None:
+        raise ValueError(f"JSON does not preserve it: {problem}")
+
+
 def _pydantic_codec(model: Any) -> Functions:
     def encode(value: Any) -> bytes:
         _require_instance(value, model)
         data: bytes = value.model_dump_json(by_alias=True, round_trip=True, warnings="error").encode()
-        given, found = value.model_dump(), model.model_validate_json(data).model_dump()
-        for name, field in given.items() if isinstance(given, dict) else [("root", given)]:
-            back = found.get(name) if isinstance(given, dict) else found
-            if back != field and not (repr(back) == repr(field) and "nan" in repr(field)):
-                raise ValueError(f"the model's JSON does not preserve its field {name!r}")  # such as a SecretStr
+        _require_same(value, model.model_validate_json(data))
         return data
 
     return encode, model.model_validate_json

@@ -11,6 +11,7 @@ from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, M
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast, overload
 
+from nokv.api.arguments import copied
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
 from nokv.api.merging import Instruction, begin_merge, instruction_of, merged_pair
@@ -31,6 +32,8 @@ D = TypeVar("D")
 Leading = tuple[object, ...]
 """The first parts of a composite key, as a prefix or a bound of a range."""
 
+_REFUSALS = (TypeError, ValueError, AttributeError, OverflowError)  # with these, a codec refuses a key or a value
+
 
 class View(Generic[K, V]):
     """A handle with the codecs of its keys and values. `raw` is the handle itself."""
@@ -44,11 +47,18 @@ class View(Generic[K, V]):
 
     def key_bytes(self, key: K) -> bytes:
         """Encode a key. Raise UsageError if the codec does not accept it."""
-        return _encoded(self._encode_key, key, "key")
+        try:
+            data = self._encode_key(key)
+        except _REFUSALS as error:
+            raise _refused(key, "key", error) from error
+        return data if type(data) is bytes else cast(bytes, copied(data))
 
     def value_bytes(self, value: V) -> bytes:
         """Encode a value. Raise UsageError if the codec does not accept it."""
-        return _encoded(self._encode_value, value, "value")
+        try:
+            return self._encode_value(value)
+        except _REFUSALS as error:
+            raise _refused(value, "value", error) from error
 
     def value_of(self, data: bytes) -> V:
         """Decode a value. Raise Corruption if the codec does not accept it."""
@@ -64,11 +74,17 @@ class View(Generic[K, V]):
         return key
 
     def _pairs(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V]) -> list[tuple[bytes, bytes]]:
+        """Encode all pairs. Buffers are copied, because an iterator or a codec may refill them for the next pair."""
         items: Any = pairs.items() if isinstance(pairs, Mapping) else pairs
-        return [(self.key_bytes(key), self.value_bytes(value)) for key, value in items]
+        return [(self.key_bytes(key), copied(self.value_bytes(value))) for key, value in items]
 
     def _bound(self, bound: object) -> bytes | None:
-        return None if bound is None else _encoded(self._encode_bound, bound, "key")
+        if bound is None:
+            return None
+        try:
+            return cast(bytes, copied(self._encode_bound(bound)))
+        except _REFUSALS as error:
+            raise _refused(bound, "key", error) from error
 
     def _watch(self, prefix: object, after: int | None) -> Any:
         """Return the handle's watcher of bytes."""
@@ -91,13 +107,9 @@ class View(Generic[K, V]):
         return f"<typed {self.raw!r}>"
 
 
-def _encoded(encode: Callable[[Any], bytes], item: object, what: str) -> bytes:
-    try:
-        return encode(item)
-    except (TypeError, ValueError, AttributeError, OverflowError) as error:
-        raise UsageError(
-            f"{item!r:.100} cannot be stored as this kind of {what}: {error}", hint="see what typed() was given"
-        ) from error
+def _refused(item: object, what: str, error: Exception) -> UsageError:
+    message = f"{item!r:.100} cannot be stored as this kind of {what}: {error}"
+    return UsageError(message, hint="see what typed() was given")
 
 
 def _decoded(decode: Callable[[bytes], Any], data: bytes, what: str) -> Any:

@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, decode_batch, expiry_after
-from nokv.api.arguments import as_bytes, check_sequence, check_version, deleted_range, missing_key, scan_range
+from nokv.api.arguments import as_bytes, check_sequence, check_version, copied, deleted_range, missing_key, scan_range
 from nokv.api.derived import MISSING, update_batches
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.absent import AbsentMethods
@@ -233,6 +233,7 @@ class AsyncWrites(AsyncReads):
         self, key: Buffer, default: Any = MISSING, *, sync: object = None, timeout_s: float | None = None
     ) -> Any:
         """Atomically delete `key` and return its value. If it is missing, return `default` or raise NotFound."""
+        key = copied(key)
         return await self._atomically(lambda txn, family: txn.pop(key, default, family=family), timeout_s)
 
     async def popitem(self, *, sync: object = None, timeout_s: float | None = None) -> tuple[bytes, bytes]:
@@ -249,6 +250,7 @@ class AsyncWrites(AsyncReads):
         timeout_s: float | None = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, atomically store `default` with `ttl` and return that."""
+        key, default = copied(key), copied(default)
         return await self._atomically(
             lambda txn, family: txn.setdefault(key, default, ttl=ttl, family=family), timeout_s
         )

@@ -13,6 +13,7 @@ from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import checked_pairs
+from nokv.api.arguments import copied
 from nokv.api.derived import MISSING, TransactionMethods, update_batches
 from nokv.api.scans import WrappedScan
 from nokv.api.typed_method import blocking_typed
@@ -191,7 +192,7 @@ class BlockingReads(Wrapper, ReadMapping):
         self, keys: Iterable[Buffer], *, timeout_s: float | None = None, read: ReadFrom | None = None
     ) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
-        return self._here(self._inner.get_many(list(keys), timeout_s=timeout_s, read=read))
+        return self._here(self._inner.get_many(list(map(copied, keys)), timeout_s=timeout_s, read=read))
 
     scan = _scanning(AsyncReads.scan)
     count = blocking(AsyncReads.count)
@@ -408,7 +409,7 @@ class ClusterTransaction(Wrapper, TransactionMethods):
 
     def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key."""
-        return self._here(self._inner.get_many(list(keys), family=family))
+        return self._here(self._inner.get_many(list(map(copied, keys)), family=family))
 
     scan = _scanning(AsyncClusterTransaction.scan)
     ttl = blocking(AsyncClusterTransaction.ttl)

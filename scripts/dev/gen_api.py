@@ -143,7 +143,16 @@ def _define(method: Method, body: list[str], *, awaited: bool, retype: Callable[
 
 def _listed(name: str, annotation: str) -> str:
     """Consume an iterable before another thread gets it, because it may call the store itself."""
-    return f"list({name})" if re.fullmatch(r"Iterable\[\w+]", annotation) else name
+    return f"list(map(copied, {name}))" if re.fullmatch(r"Iterable\[\w+]", annotation) else name
+
+
+def _copied(name: str, annotation: str) -> str:
+    """Copy the buffers that a coroutine gives to a thread, because other tasks may refill them while it waits."""
+    if annotation == "Pairs":
+        return f"copied_pairs({name})"
+    if re.fullmatch(r"(Buffer|BytesLike|bytes)( \| None)?", annotation):
+        return f"copied({name})"
+    return _listed(name, annotation)
 
 
 def _arguments(definition: Definition, convert: Callable[[str, str], str] = _listed) -> str:
@@ -264,13 +273,14 @@ def threaded(declared: Method) -> list[str]:
         body = [f"found = {function}({_arguments(method.whole)})"]
         body.append("return AsyncScan(self._host, found.fetch, found.close)")
     else:
-        body = _returning(_call("await self._host.call", function, _arguments(method.whole)), method)
+        body = _returning(_call("await self._host.call", function, _arguments(method.whole, _copied)), method)
     return _define(method, body, awaited=not declared.is_scan, retype=_asyncio_types)
 
 
 def threaded_transaction(declared: Method) -> list[str]:
     method = _implemented("nokv:Transaction", declared.name)
-    passed = _arguments(method.whole, lambda name, kind: "_plain(family)" if name == "family" else _listed(name, kind))
+    convert = _listed if declared.is_scan or declared.is_collected else _copied
+    passed = _arguments(method.whole, lambda name, kind: "_plain(family)" if name == "family" else convert(name, kind))
     function = f"self._inner.{method.name}"
     if declared.is_scan:
         method.whole.returns = ast.Name("Scan[Any]")

@@ -431,7 +431,10 @@ cdef class Store:
         # sees.
         self.hold(sequence)
         try:
-            items = list(keys)              # a copy, because another thread may change the caller's list
+            if type(keys) is list:
+                items = list(keys)          # a copy, because another thread may change the caller's list
+            else:                           # an iterator may refill one buffer for each key
+                items = [key if type(key) is bytes else as_bytes(key, "key") for key in keys]
             count = len(items)
             results = [None] * count
             while i < count:

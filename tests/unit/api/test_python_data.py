@@ -10,6 +10,7 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Any, NamedTuple
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgspec
 import numpy
@@ -131,6 +132,33 @@ def test_a_value_that_would_not_come_back_is_refused_at_the_put(db, kind, value)
     with pytest.raises(nokv.UsageError, match="kind of value"):
         db.typed(key=int, value=kind)[1] = value
     assert not len(db)
+
+
+@dataclass(eq=False)
+class Visit:
+    at: datetime
+    weights: set[float]
+
+
+def test_values_that_are_not_equal_to_their_own_copies_are_accepted(db):
+    view = db.typed(key=int, value=Visit)
+    view[1] = Visit(datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")), {1.5})
+    assert view[1].at.isoformat() == "2026-10-25T02:30:00+01:00"
+    visit = view[1]
+    visit.outside = 1
+    with pytest.raises(nokv.UsageError, match=r"value\.outside would come back as nothing"):
+        view[1] = visit
+
+
+def test_an_iterator_of_keys_may_refill_one_buffer(db):
+    def keys():
+        buffer = bytearray(1)
+        for buffer[0] in b"ab":
+            yield buffer
+
+    db.put_many({b"a": b"1", b"b": b"2"})
+    for handle in (db, db.typed(key=bytes, value=bytes)):
+        assert handle.get_many(keys()) == [b"1", b"2"]
 
 
 def test_records_are_json_and_may_gain_fields(db):
