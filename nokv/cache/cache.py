@@ -177,8 +177,9 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         None. The entry keeps its expiry and its tag."""
 
         def add(value: Any) -> Any:
-            value = default if value is MISSING else value
-            return MISSING if value is None and default is None else value + delta
+            if value is not MISSING:
+                return value + delta
+            return MISSING if default is None else default + delta
 
         return _present(self._change(key, add), key)
 

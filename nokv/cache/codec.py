@@ -9,9 +9,10 @@ import struct
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
-from nokv.cache.objects import UnknownClass, class_name, describe, restore
+from nokv.cache.classes import class_name
+from nokv.cache.objects import UnknownClass, Use, describe, restore
 from nokv.errors import Corruption, UsageError
 
 if TYPE_CHECKING:
@@ -91,30 +92,56 @@ def make_serializer(given: Any) -> Serializer | None:
 
 
 # -- keys -------------------------------------------------------------------------------------------------------------
-def stable_repr(value: Any, serializer: Serializer | None = None, *, ordered: bool = False) -> str:
+def stable_repr(value: Any, serializer: Serializer | None = None, use: Use = Use.KEY) -> str:
     """Return a text that is the same for equal values in every process. Raises UsageError for unsupported types.
 
-    With `ordered`, dicts with the same items in another order have another text."""
+    An argument of a memoized function also has another text if its dicts have another order, or if it has attributes
+    that `==` ignores."""
+    try:
+        return _repr(value, serializer, use)
+    except RecursionError:
+        message = f"this {type(value).__name__} contains itself or is nested too deeply to be part of a cache key"
+        raise UsageError(message, hint="leave it out of memoize's key") from None
+
+
+def _repr(value: Any, serializer: Serializer | None, use: Use) -> str:
     kind = type(value)
     if kind in SCALARS:
         return repr(value)
-    inner = partial(stable_repr, serializer=serializer, ordered=ordered)
+    inner = partial(_repr, serializer=serializer, use=use)
     if kind is tuple or kind is list:
         items = "".join([f"{item!r}," if type(item) in SCALARS else f"{inner(item)}," for item in value])
         return f"({items})" if kind is tuple else f"[{items}]"
     if kind is dict:
         pairs = [f"{inner(key)}:{inner(item)}" for key, item in value.items()]
-        return "{" + ",".join(pairs if ordered else sorted(pairs)) + "}"
+        return "{" + ",".join(pairs if use is Use.ARGUMENT else sorted(pairs)) + "}"
     if kind is set or kind is frozenset:
         return "{" + ",".join(sorted(map(inner, value))) + "}" if value else "set()"
-    if (described := describe(value, as_key=True)) is not None:
+    # Only pickle is known to keep the whole state of an object.
+    distrusted = use is Use.ARGUMENT and serializer is not None and serializer.kind != PICKLE
+    if (described := describe(value, use, records=serializer is None or distrusted)) is not None:
         return described[0] + inner(tuple(described[1]))
-    if serializer:
-        return "serialized" + inner((serializer.kind, class_name(kind), serializer.dumps(value)))
-    raise UsageError(
-        f"a {kind.__name__} cannot be part of a cache key",
-        hint="use the standard types, open the cache with a serializer, or leave it out of memoize's key",
-    )
+    if serializer is None:
+        raise UsageError(
+            f"a {kind.__name__} cannot be part of a cache key",
+            hint="use the standard types, open the cache with a serializer, or leave it out of memoize's key",
+        )
+    data = serializer.dumps(value)
+    if distrusted and not _is_preserved(value, serializer.loads(data)):
+        raise UsageError(
+            f"the serializer does not preserve this {kind.__name__}, so it cannot tell it from other arguments",
+            hint="pass a function as memoize's key",
+        )
+    return "serialized" + inner((serializer.kind, class_name(kind), data))
+
+
+def _is_preserved(value: Any, loaded: Any) -> bool:
+    """Return True if `loaded` is equal to `value`, or has the same attributes if their class does not define `==`."""
+    from nokv.api.equality import attributes, difference
+
+    if type(loaded) is type(value) and cast(object, type(value).__eq__) is object.__eq__:
+        return difference(attributes(value), attributes(loaded)) is None
+    return difference(value, loaded) is None
 
 
 def encode_key(key: Any, serializer: Serializer | None = None) -> bytes:
@@ -191,7 +218,7 @@ def encode_entry(
     elif serializer and kind not in SCALARS:
         code, body = serializer.kind, serializer.dumps(value)
     else:
-        code, body = JSON, _json()[0](_to_json(value)).encode()
+        code, body = JSON, _json()[0](_to_json(value)).encode(errors="surrogatepass")
     if expires_ms or tag:
         return b"".join((HEAD.pack(code | DETAILED, stamp), DETAILS.pack(expires_ms, len(tag)), tag, body))
     return HEAD.pack(code, stamp) + body
@@ -237,7 +264,7 @@ def decode_value(entry: bytes, serializer: Serializer | None) -> Any:
         if code == INTEGER:
             return int(entry[start:], 16)
         if code == JSON:
-            return _json()[1](entry[start:].decode())
+            return _json()[1](entry[start:].decode("utf-8", "surrogatepass"))
         if code == RECORD:
             return Record(NUMBER.unpack_from(entry, start)[0], decode_value(entry[start + 8 :], None))
     except UnknownClass:
@@ -293,4 +320,6 @@ def _from_json(fields: dict[str, Any]) -> Any:
 def _json() -> tuple[Callable[[Any], str], Callable[[str], Any]]:
     import json
 
-    return json.JSONEncoder(separators=(",", ":")).encode, json.JSONDecoder(object_hook=_from_json).decode
+    # Escapes would turn two lone surrogates in a row into one character.
+    encoder = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)
+    return encoder.encode, json.JSONDecoder(object_hook=_from_json).decode

@@ -20,6 +20,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from nokv.cache.codec import SCALARS, Serializer, stable_repr
+from nokv.cache.objects import Use
 from nokv.cache.store import Store, log
 from nokv.env.hosts import threads_are_safe
 from nokv.errors import NoKVError, Unavailable, UsageError
@@ -124,11 +125,11 @@ class Memo:
     def key_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         serializer = self._serializer
         if self.key is not None:
-            text = f"={stable_repr(self.key(*args, **kwargs), serializer, ordered=True)}"
+            text = f"={stable_repr(self.key(*args, **kwargs), serializer, Use.ARGUMENT)}"
         else:
-            text = repr(args) if _all_scalars(map(type, args)) else stable_repr(args, serializer, ordered=True)
+            text = repr(args) if _all_scalars(map(type, args)) else stable_repr(args, serializer, Use.ARGUMENT)
             if kwargs:
-                text += stable_repr(dict(sorted(kwargs.items())), serializer, ordered=True)
+                text += stable_repr(dict(sorted(kwargs.items())), serializer, Use.ARGUMENT)
         if len(text) > KEY_CHARACTERS_MAX:
             import hashlib
 

@@ -1,26 +1,43 @@
 """Takes objects of the standard types apart into plain values, and puts them together again, without pickle.
 
-A stored name never makes this module import anything but the standard modules below, and no constructor of the
-program's classes is called. An enum, a named tuple or a dataclass is restored only if the program has loaded its class.
+A stored name never makes this module import anything but the standard modules below. An object of the program's own
+classes is restored only if the program has loaded its class (classes.py). No constructor of a named tuple or a
+dataclass is called. A msgspec struct or a pydantic model is decoded by its library, which validates it.
 """
 
 from __future__ import annotations
 
-import sys
-import weakref
+import contextlib
+import enum
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, cast
+from types import MemberDescriptorType
+from typing import TYPE_CHECKING, Any, cast
 
+from nokv.cache.classes import argument_name, class_name, find_class, stored_name
 from nokv.errors import UsageError
 
-__all__ = ["UnknownClass", "class_name", "describe", "restore"]
+if TYPE_CHECKING:
+    from nokv.api.records import Functions
+
+__all__ = ["UnknownClass", "Use", "describe", "restore"]
 
 Parts = list[Any]
 
 
 class UnknownClass(UsageError):
     """A stored object belongs to a class that this process has not loaded, or whose fields have changed."""
+
+
+class Use(enum.Enum):
+    """The purpose for which an object is taken apart."""
+
+    VALUE = enum.auto()
+    """It must come back equal."""
+    KEY = enum.auto()
+    """It must come back equal, and equal objects must have the same parts."""
+    ARGUMENT = enum.auto()
+    """It is never restored. Objects that a memoized function could tell apart must have different parts."""
 
 
 def _text(value: Any) -> Parts:
@@ -60,28 +77,66 @@ _STANDARD: dict[str, tuple[str, Callable[[Any], Parts], Callable[..., Any]]] = {
     "deque": ("collections", lambda items: [list(items), items.maxlen], _call),
 }
 
-# The classes that this process has stored. Those that a function has defined cannot be found through their module.
-_described: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionary()
+_RECORDS = ("struct", "model")  # msgspec's and pydantic's, which are stored as a typed view stores them
 
 
-def describe(value: Any, *, as_key: bool = False) -> tuple[str, Parts] | None:
-    """Return the name and the parts from which `restore` makes `value`, or None if its type is not supported.
+def describe(value: Any, use: Use = Use.VALUE, *, records: bool = True) -> tuple[str, Parts] | None:
+    """Return the name and the parts from which `restore` makes `value`, or None if it cannot be taken apart.
 
-    In a key, only the fields of a dataclass count. A value also keeps its other attributes."""
+    Without `records`, structs and models are left to the program's serializer."""
     kind = type(value)
-    standard = _STANDARD.get(kind.__name__)
-    if standard is not None and kind.__module__.partition(".")[0] == standard[0]:
-        return None if kind.__name__ == "ZoneInfo" and value.key is None else (kind.__name__, standard[1](value))
-    if (family := _family(kind)) is None:
+    if (family := _family(kind)) is None or (family == "ZoneInfo" and value.key is None):
         return None
-    _described[name := class_name(kind)] = kind
+    others = _other_attributes(value, family) if use is Use.ARGUMENT else {}
+    if family in _RECORDS and not records and not others:
+        return None
+    parts = _parts(value, family, use)
+    return family, [*parts, others] if others else parts
+
+
+def _parts(value: Any, family: str, use: Use) -> Parts:
+    if family in _STANDARD:
+        return _STANDARD[family][1](value)
+    kind = type(value)
+    name = argument_name(kind) if use is Use.ARGUMENT else stored_name(kind)
     if family == "enum":
-        return family, [name, value.name] if value.name in kind.__members__ else [name, None, value.value]
+        return [name, value.name] if value.name in kind.__members__ else [name, None, value.value]
     if family == "namedtuple":
-        return family, [name, list(value._fields), list(value)]
+        return [name, list(value._fields), list(value)]
+    if family == "dataclass":
+        return [name, *_dataclass_parts(value, use)]
+    try:
+        return [name, _record_codec(kind)[0](value).decode()]
+    except (TypeError, ValueError, OverflowError) as error:
+        raise UsageError(f"this {kind.__name__} cannot be cached: {error}", hint='use serializer="pickle"') from error
+
+
+def _other_attributes(value: Any, family: str) -> dict[str, Any]:
+    """Return the attributes that the program has set, and that the parts of `value` leave out."""
+    if family in ("enum", "dataclass") or not getattr(value, "__dict__", None):
+        return {}
+    fields = type(value).model_fields if family == "model" else ()
+    return {name: item for name, item in sorted(vars(value).items()) if name not in fields}
+
+
+def _dataclass_parts(value: Any, use: Use) -> Parts:
+    """Return the names of the fields, their values, and a dict with the other attributes if there are any.
+
+    A key leaves those out if it is equal to an object without them, so that equal keys name one entry."""
+    from nokv.api.equality import attributes
+
+    kind = type(value)
     fields = _fields(kind)
-    others = {} if as_key else {key: item for key, item in getattr(value, "__dict__", {}).items() if key not in fields}
-    return family, [name, fields, [getattr(value, field) for field in fields], *[others] * bool(others)]
+    try:
+        parts = [fields, [getattr(value, field) for field in fields]]
+    except AttributeError as error:
+        raise UsageError(f"this {kind.__name__} cannot be cached: {error}", hint="set all its fields") from error
+    others = {name: item for name, item in sorted(attributes(value).items()) if name not in fields}
+    if use is Use.KEY and others:
+        with contextlib.suppress(AttributeError):  # the class compares one of the other attributes
+            if _instance("dataclass", kind, parts) == value:
+                return parts
+    return [*parts, others] if others else parts
 
 
 def restore(name: str, parts: Parts) -> Any:
@@ -89,7 +144,7 @@ def restore(name: str, parts: Parts) -> Any:
     if (standard := _STANDARD.get(name)) is not None:
         return standard[2](getattr(import_module(standard[0]), name), *parts)
     title, *parts = parts
-    kind: Any = _find_class(title)
+    kind: Any = find_class(title)
     if not isinstance(kind, type) or _family(kind) != name:
         raise UnknownClass(f"the cache has an object of the class {title}, which is not loaded", hint="import it first")
     return _instance(name, kind, parts)
@@ -104,27 +159,36 @@ def _instance(family: str, kind: Any, parts: Parts) -> Any:
     elif family == "namedtuple":
         if parts[0] == list(kind._fields) and len(parts[0]) == len(parts[1]):
             return tuple.__new__(kind, parts[1])
+    elif family in _RECORDS:
+        with contextlib.suppress(ValueError):
+            return _record_codec(kind)[1](parts[0].encode())
     elif parts[0] == _fields(kind):
         value = object.__new__(kind)
         for field, item in zip(parts[0], parts[1], strict=True):
             object.__setattr__(value, field, item)
         for others in parts[2:]:
-            vars(value).update(others)
+            for name, item in others.items():
+                if isinstance(getattr(kind, name, None), MemberDescriptorType):  # a slot
+                    object.__setattr__(value, name, item)
+                else:
+                    vars(value)[name] = item
         return value
     raise UnknownClass(f"{class_name(kind)} has changed since an object of it was cached", hint="store it again")
 
 
-def class_name(kind: type) -> str:
-    """Return the full name of a class, which is the same in a script and in the processes that it spawns."""
-    return f"{'__main__' if kind.__module__ == '__mp_main__' else kind.__module__}:{kind.__qualname__}"
-
-
 def _family(kind: type) -> str | None:
-    enum = sys.modules.get("enum")
-    if enum is not None and issubclass(kind, enum.Enum):
+    """Return the word under which objects of this class are stored, or None if they need a serializer."""
+    standard = _STANDARD.get(kind.__name__)
+    if standard is not None and kind.__module__.partition(".")[0] == standard[0]:
+        return kind.__name__
+    if issubclass(kind, enum.Enum):
         return "enum"
     if issubclass(kind, tuple) and hasattr(kind, "_fields"):
         return "namedtuple"
+    if hasattr(kind, "__struct_fields__"):
+        return "struct"
+    if hasattr(kind, "model_validate_json"):
+        return "model"
     # An undecorated subclass, or a subclass of a built-in type, has state that its fields do not describe.
     if "__dataclass_fields__" in vars(kind) and cast(object, kind.__new__) is object.__new__:
         return "dataclass"
@@ -137,11 +201,7 @@ def _fields(kind: type) -> list[str]:
     return [field.name for field in dataclasses.fields(kind)]
 
 
-def _find_class(title: str) -> object:
-    if (known := _described.get(title)) is not None:
-        return known
-    module, _, path = title.partition(":")
-    found: object = sys.modules.get(module)
-    for name in path.split("."):
-        found = getattr(found, "__dict__", {}).get(name)  # `getattr` could run a module's lazy import
-    return found
+def _record_codec(kind: type) -> Functions:
+    from nokv.api.records import record_codec
+
+    return cast("Functions", record_codec(kind))

@@ -5,9 +5,12 @@ import collections
 import dataclasses
 import datetime as dt
 import enum
+import functools
+import itertools
 import json
 import pickle
 import sys
+import types
 import uuid
 import zoneinfo
 from decimal import Decimal
@@ -16,6 +19,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 import msgspec
+import pydantic
 import pytest
 
 import nokv
@@ -89,7 +93,7 @@ def test_a_dataclass_is_restored_without_its_constructor(cache):
 def test_a_class_that_has_changed_or_is_not_loaded_is_a_miss(cache, tmp_path, monkeypatch):
     with nokv.Cache(tmp_path / "kept", size_limit=None) as kept:
         cache["a"] = kept["a"] = Query(1)
-        monkeypatch.setitem(objects._described, objects.class_name(Query), Counted)
+        monkeypatch.setitem(globals(), "Query", Counted)
         assert cache.get("a") is None and dict(cache.items()) == {}
         with pytest.raises(nokv.UsageError, match="has changed"):
             kept["a"]
@@ -135,3 +139,143 @@ def test_the_order_of_a_dict_counts_in_a_call_only(cache):
     assert names.__cache_key__(first, z=None) == "names({'a':1,'b':2},){'z':None}"  # as in release 0.3.0
     cache[first] = 1
     assert cache[second] == 1
+
+
+class Item(msgspec.Struct):
+    price: Decimal
+
+
+class Page(pydantic.BaseModel):
+    url: pydantic.HttpUrl
+    at: dt.datetime
+    secret: pydantic.SecretStr | None = None
+
+
+def test_structs_and_models_need_no_serializer(cache, monkeypatch):
+    calls = []
+    echo = cache.memoize()(lambda value: calls.append(value) or [value])
+    page = Page(url="https://example.org/", at="2026-01-01T00:00:00+01:00")
+    for record in 2 * [Item(Decimal("1.50")), page]:
+        assert echo(record) == [record]
+    assert len(calls) == 2
+    with pytest.raises(nokv.UsageError, match=r"value\.secret"):
+        cache["a"] = page.model_copy(update={"secret": pydantic.SecretStr("a")})
+    cache["a"] = Item(Decimal(1))
+    monkeypatch.setitem(globals(), "Item", msgspec.defstruct("Item", ["name"]))
+    assert cache.get("a") is None
+
+
+CELL = """
+import dataclasses, enum, typing, msgspec, pydantic
+State = enum.Enum("State", "PAID")
+class Pair(typing.NamedTuple):
+    left: int
+@dataclasses.dataclass
+class Invoice:
+    number: int
+class Line(msgspec.Struct):
+    number: int
+class Address(pydantic.BaseModel):
+    number: int
+objects = [State.PAID, Pair(1), Invoice(1), Line(1), Address(number=1)]
+"""
+
+
+def test_objects_belong_to_the_class_that_has_their_name_now(cache, monkeypatch):
+    monkeypatch.setitem(sys.modules, "notebook", notebook := types.ModuleType("notebook"))
+    exec(CELL, vars(notebook))  # noqa: S102
+    cache["before"] = old = notebook.objects
+    exec(CELL, vars(notebook))  # noqa: S102
+    assert list(map(type, cache["before"])) == list(map(type, notebook.objects))
+    cache["after"] = old
+    assert list(map(type, cache["after"])) == list(map(type, old))
+
+
+def local_class(factor):
+    @dataclasses.dataclass
+    class Rule:
+        name: str
+
+    Rule.factor = factor
+    return Rule
+
+
+def test_classes_of_one_name_are_kept_apart(cache):
+    rules = [local_class(factor)("a") for factor in (2, 3)]
+    cache.update(enumerate(rules))
+    assert [cache[0], cache[1]] == rules
+
+
+class Slotted:
+    __slots__ = ("factor",)
+
+
+@dataclasses.dataclass
+class WithSlot(Slotted):
+    name: str
+
+
+@dataclasses.dataclass(eq=False)
+class Identified:
+    name: str
+
+
+class Marked(Point):
+    pass
+
+
+class Open(msgspec.Struct, dict=True):
+    name: str
+
+
+class Private(pydantic.BaseModel):
+    _factor: int = 0
+
+
+class Plain:
+    pass
+
+
+class Forgetful:
+    """A serializer that keeps only the class."""
+
+    dumps = staticmethod(lambda value: pickle.dumps(type(value)))
+    loads = staticmethod(lambda data: object.__new__(Plain) if pickle.loads(data) is Plain else None)
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle", Forgetful])
+def test_arguments_that_differ_never_share_a_key(tmp_path, serializer):
+    def with_factor(value, factor):
+        setattr(value, "_factor" if type(value) is Private else "factor", factor)
+        return value
+
+    makers = [functools.partial(kind, "a") for kind in (WithSlot, Identified, Open)]
+    makers += [lambda: Counted(1), lambda: Marked(1, 2), collections.OrderedDict, collections.Counter, Private, Plain]
+    arguments = [with_factor(make(), factor) for make, factor in itertools.product(makers, (2, 3))]
+    arguments += [local_class(factor)("a") for factor in (2, 3)]
+    arguments.append(cyclic := Identified("a"))
+    cyclic.factor = cyclic
+    keys = []
+    with nokv.Cache(tmp_path, serializer=serializer) as cache:
+        key_of = cache.memoize()(lambda value: None).__cache_key__
+        for argument in arguments:
+            try:
+                keys.append(key_of([argument]))
+            except nokv.UsageError:
+                assert not dataclasses.is_dataclass(argument) or argument is cyclic
+    assert len(set(keys)) == len(keys)
+
+
+def test_a_key_has_the_attributes_that_decide_about_equality(cache):
+    equal, first, second = Counted(1), Identified("a"), Identified("a")
+    equal.remembered, first.factor, second.factor = 1, 2, 3
+    cache.update([(Counted(1), "counted"), (first, 2), (second, 3)])
+    assert (cache[equal], cache[first], cache[second]) == ("counted", 2, 3)
+
+
+def test_a_stored_none_is_not_a_missing_key(cache):
+    cache["a"] = None
+    for default in (None, 0):
+        with pytest.raises(TypeError):
+            cache.incr("a", default=default)
+    assert cache.setdefault("a", 1) is None and not cache.add("a", 1) and cache.pop("a", 1) is None

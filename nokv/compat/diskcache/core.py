@@ -20,6 +20,7 @@ from nokv.cache import cache as native
 from nokv.cache.codec import PICKLE, Pickled, Record, encode_key, make_serializer, stable_repr
 from nokv.cache.directory import DirectoryStore
 from nokv.cache.memoize import MISSING, Memo, memoized
+from nokv.cache.objects import Use
 from nokv.cache.store import FALLBACK, scan
 from nokv.compat.diskcache.disk import (
     ENOVAL,
@@ -681,7 +682,7 @@ class _Memo(Memo):
         key = args_to_key(self._imported[0], args, kwargs, *self._imported[1:])
         with contextlib.suppress(UsageError):  # it has types, which the import has skipped without pickle
             # As a key, a dict stands for all its orders.
-            if stable_repr(key, self._serializer) == stable_repr(key, self._serializer, ordered=True):
+            if stable_repr(key, self._serializer) == stable_repr(key, self._serializer, Use.ARGUMENT):
                 return self.get(key)
         return MISSING
 
