@@ -30,7 +30,7 @@ __all__ = [
 ]
 
 VERSION_MAX = (1 << 63) - 1
-_IN_MEMORY = (list, tuple, type({}.items()))
+_IN_MEMORY: tuple[type[Any], ...] = (list, tuple, type({}.items()))
 
 
 def as_bytes(value: BytesLike, what: str = "key") -> bytes:

@@ -29,7 +29,8 @@ from nokv.cache.codec import (
 from nokv.cache.directory import DirectoryStore
 from nokv.cache.memoize import MISSING, Leases, Memo, memoized
 from nokv.cache.objects import UnknownClass
-from nokv.cache.store import FALLBACK, SIZE_LIMIT_MIN, Batch, Settings, Store, scan
+from nokv.cache.settings import SIZE_LIMIT_MIN, Settings
+from nokv.cache.store import FALLBACK, Batch, Store, scan
 from nokv.cache.sweeper import ENTRY_OVERHEAD
 from nokv.env.paths import local_path
 from nokv.errors import NoKVError, NotFound, UsageError
@@ -48,6 +49,7 @@ Expire: TypeAlias = "float | timedelta | None"
 
 STORED: Any = ...  # the default of a setting: what the cache has stored
 EXPIRE_S_MAX = 1e10  # a longer time means that the entry never expires
+SHORT_NAME_BYTES = 50_000  # a name of this length fits wherever the cache is
 HASHED = ord("h")  # the first byte of a key that stands for a long one
 
 
@@ -90,7 +92,12 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         self._options = options
         remote = isinstance(location, str) and _is_address(location)
         self.location: str = location if remote else os.path.abspath(local_path(location))
-        self._store = store = (Store if remote else DirectoryStore)(self.location, namespace, changes, options)
+        kind: type[Store] = DirectoryStore
+        if remote:
+            from nokv.cache.cluster import ClusterStore
+
+            kind = ClusterStore
+        self._store = store = kind(self.location, namespace, changes, options)
         self.read_only = store.read_only
         self._entries, self._texts = store.prefix + b"e", store.prefix + b"es"
         self._cut, self._name_bytes_max = len(self._entries), store.name_bytes_max
@@ -243,7 +250,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
     # -- the parts of these methods, which nokv.compat.diskcache uses too ---------------------------------------------
     def _name(self, key: Any) -> bytes:
         name = self._entries + encode_key(key, self._serializer)
-        if len(name) <= self._name_bytes_max:
+        if len(name) <= SHORT_NAME_BYTES or len(name) <= self._name_bytes_max():
             return name
         import hashlib
 

@@ -14,8 +14,10 @@ from typing import Any, TypeVar
 
 import nokv
 from nokv.cache.codec import Malformed
+from nokv.cache.keyspace import database_of
 from nokv.cache.layout import Label, generation_path, generations, survey
-from nokv.cache.store import ATTEMPTS_MAX, NOTE_S, UNOPENED, Batch, Settings, Store, cull_limit_of, limit_of, log
+from nokv.cache.settings import Settings, cull_limit_of, limit_of
+from nokv.cache.store import ATTEMPTS_MAX, NOTE_S, UNOPENED, Batch, Store, log
 from nokv.cache.sweeper import Sweeper, engine_options
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.engine.directory.holder import has_shared_lock
@@ -48,7 +50,7 @@ NOT_DAMAGE = (*NO_SPACE, errno.EACCES, errno.EPERM, errno.EROFS, errno.EMFILE, e
 
 
 class DirectoryStore(Store):
-    name_bytes_max = 1 << 16
+    key_bytes_max = 1 << 16
 
     def __init__(self, location: str, namespace: str, changes: Settings, options: dict[str, Any]) -> None:
         super().__init__(location, namespace, changes, options)
@@ -118,19 +120,23 @@ class DirectoryStore(Store):
             if not self._is_current(db):
                 _close(db)
                 return False
-            self.load_settings(db)
+            keyspace = self.locate(db)
+            self.load_settings(keyspace)
             self._update_label(db)
         except BaseException:
             _close(db)
             raise
-        self.db = db
+        self.db = keyspace
         return True
+
+    def _holds_only_caches(self, db: Any) -> bool:
+        return not survey(db)[1]
 
     def load_settings(self, db: Any, changes: Settings | None = None) -> None:
         before = self.settings
         super().load_settings(db, changes)
         if db is self.db and self.settings != before:
-            self._update_label(db)
+            self._update_label(database_of(db))
 
     def _update_label(self, db: Any) -> None:
         if self.read_only:
@@ -150,7 +156,7 @@ class DirectoryStore(Store):
         """Set how long a write waits for a block of `reserved`."""
         self._timeout_s = timeout_s
         if (db := self.db) is not UNOPENED and not self.read_only:
-            db._reserved_timeout_s = timeout_s
+            database_of(db)._reserved_timeout_s = timeout_s
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def write(self, step: Callable[[Any], T]) -> T:
@@ -295,6 +301,8 @@ class DirectoryStore(Store):
         symptoms = (Closed, Corruption, ReadOnly, Unavailable, Locked, NotFound, InvariantError, Busy)
         if self.closed or not isinstance(error, symptoms) or isinstance(error, (Indeterminate, Malformed)):
             return False
+        if super().recover(db, error, attempt):
+            return True
         with self.mutex:
             if self.closed:
                 return False

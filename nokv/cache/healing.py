@@ -23,8 +23,9 @@ from collections.abc import Iterator
 import nokv
 from nokv._ext.shared.controlpage import Descriptor
 from nokv.api.arguments import successor
+from nokv.cache.keyspace import MARK
 from nokv.cache.layout import Label, generation_path, generations, is_entry, survey
-from nokv.cache.store import limit_of
+from nokv.cache.settings import limit_of
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
@@ -216,7 +217,9 @@ def _is_disposable(old: str, copy: str, report: RepairReport | None, namespace: 
 
 def _reaches_beyond(lost: LostRange, prefixes: list[bytes]) -> bool:
     """Return True if the bounds of lost keys show that some of them belonged to no cache."""
-    return b"" < lost.start < prefixes[0] or (lost.end or b"") > (successor(prefixes[-1]) or b"")
+    first, last = prefixes[0], successor(prefixes[-1]) or b""
+    bounds = [bound.removeprefix(MARK) for bound in (lost.start, lost.end) if bound]
+    return not all(first <= bound <= last for bound in bounds)
 
 
 def _remove(path: str, files: OsFiles, *, ours: bool) -> None:

@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import contextlib
 import os
+from functools import partial
+from itertools import chain
 from typing import Any
 
 from nokv._ext.base.crc32c import crc32c
 from nokv.api.arguments import successor
 from nokv.cache.codec import Malformed, decode_value, encode_entry
-from nokv.cache.store import Settings, decode_settings, limit_of
-from nokv.cache.sweeper import is_state
+from nokv.cache.keyspace import MARK
+from nokv.cache.settings import Settings, decode_settings, limit_of
+from nokv.cache.sweeper import stored_stamp
 from nokv.engine.directory.contents import CACHE_LABEL, CACHE_LABEL_MAGIC
 from nokv.env.files import OsFiles
 
@@ -102,14 +105,32 @@ def is_entry(key: bytes) -> bool:
 def survey(db: Any) -> tuple[dict[str, Settings | None], bool]:
     """Return the caches in a database, and whether it holds anything else. A cache of release 0.3.0 has no settings. It
     gets the defaults if it has been swept, which shows that it has a size limit, and None otherwise."""
+    prefixes, other_keys = _unmarked_prefixes(db)
+    start, end = MARK, successor(MARK)
+    while keys := list(db.scan(start, end, values=False, limit=1)):
+        prefixes.append(keys[0].partition(b"/")[0] + b"/")
+        start = max(successor(prefixes[-1]) or b"", keys[0] + b"\0")
     caches: dict[str, Settings | None] = {}
-    start: bytes | None = b""
-    while start is not None and (key := next(iter(db.scan(start, values=False, limit=1)), None)) is not None:
-        namespace, slash, rest = key.partition(b"/")
-        prefix, kind = namespace + slash, rest[:2] if rest[:1] == b"e" else rest[:1]
-        if not (kind in (*ENTRY_HEADS, b"l", b"o", b"p", b"u", b"x") or rest in (b"c", b"s", b"t")):
-            return caches, True
-        if (name := namespace.decode(errors="replace")) not in caches:
-            caches[name] = decode_settings(db.get(prefix + b"c")) or ({} if is_state(db.get(prefix + b"s")) else None)
-        start = key + b"\0" if rest == kind else successor(prefix + kind)
-    return caches, any(number for number in db._versions.families.values())
+    for prefix in prefixes:
+        settings = decode_settings(db.get(prefix + b"c"))
+        if settings is None and stored_stamp(db.get(prefix + b"s")) is not None:
+            settings = {}
+        caches[prefix.removeprefix(MARK)[:-1].decode(errors="replace")] = settings
+    return caches, other_keys or any(db._versions.families.values())
+
+
+def _unmarked_prefixes(db: Any) -> tuple[list[bytes], bool]:
+    """Return the prefixes of the caches of earlier releases, and whether a key of the program has ended the search."""
+    rows = chain(db.scan(None, MARK), db.scan(successor(MARK)))
+    if (first := next(rows, None)) is None:
+        return [], False
+    from nokv.cache.earlier import is_cache_row
+
+    prefixes: list[bytes] = []
+    for key, value in chain([first], rows):
+        namespace, slash, name = key.partition(b"/")
+        if not is_cache_row(name, value, partial(db.get, namespace + b"/s")):
+            return prefixes, True
+        if namespace + slash not in prefixes:
+            prefixes.append(namespace + slash)
+    return prefixes, False

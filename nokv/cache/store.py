@@ -1,5 +1,5 @@
-"""The database behind a cache, with its stored settings and its size limit. `Store` is the one in a cluster, and
-directory.py adds what a directory needs.
+"""The database behind a cache, with its stored settings and its size limit. cluster.py and directory.py
+add what each kind of database needs.
 
 A call is repeated only after an error that proves that it wrote nothing. Work that follows a write, such as eviction,
 never raises, because the caller would take that for a failure of the write.
@@ -18,31 +18,29 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import nokv
 from nokv._ext.shared.cacheget import StoreCore
-from nokv.cache.codec import Malformed, decode_value, encode_entry
+from nokv.cache.keyspace import FamilyKeys, database_of, key_prefix
+from nokv.cache.placement import find_keyspace, make_keyspace
+from nokv.cache.settings import (
+    SIZE_LIMIT_DEFAULT,
+    SIZE_LIMIT_MIN,
+    Settings,
+    cull_limit_of,
+    decode_settings,
+    encode_settings,
+    limit_of,
+)
 from nokv.cache.sweeper import Sweeper
 from nokv.env.exit import after_atexit
-from nokv.errors import Closed, Indeterminate, NoKVError, ReadOnly, Unavailable, UsageError
+from nokv.errors import Closed, Indeterminate, NoKVError, NotFound, ReadOnly, Unavailable, UsageError
 
 if TYPE_CHECKING:
     from nokv.api import Store as Database
     from nokv.api import Transaction
 
-__all__ = [
-    "SIZE_LIMIT_MIN",
-    "Batch",
-    "Settings",
-    "Store",
-    "cull_limit_of",
-    "decode_settings",
-    "limit_of",
-    "log",
-    "scan",
-]
+__all__ = ["Batch", "Store", "log", "scan"]
 
 T = TypeVar("T")
-Settings = dict[str, Any]
 
-SIZE_LIMIT_DEFAULT, SIZE_LIMIT_MIN = 1 << 30, 1 << 20
 NOTE_S = 0.02  # a process collects the keys that it reads for this long, and then records them in one batch
 STAMP_S = 0.25  # a process that only writes fetches the stamp and the settings this rarely, as that reads the log
 LOG_S = 60.0  # a failure that lasts is logged this often
@@ -58,27 +56,6 @@ def log(message: str, *arguments: object) -> None:
     logging.getLogger("nokv.cache").warning(message, *arguments)
 
 
-def limit_of(settings: Settings) -> int | None:
-    """Return the number of bytes beyond which entries are evicted, or None if they never are."""
-    limit = cull_limit_of(settings)
-    return None if limit is None or settings.get("cull_limit") == 0 else max(limit, SIZE_LIMIT_MIN)
-
-
-def cull_limit_of(settings: Settings) -> int | None:
-    """Return the size limit for an eviction on request, which diskcache's `cull_limit=0` still allows."""
-    limit = settings.get("size_limit", SIZE_LIMIT_DEFAULT)
-    return None if limit is None or settings.get("eviction_policy") == "none" else int(limit)
-
-
-def decode_settings(data: bytes | None) -> Settings | None:
-    """Return stored settings, or None if `data` is something else."""
-    with contextlib.suppress(Malformed, ValueError, TypeError, OverflowError):
-        if data and isinstance(settings := decode_value(data, None), dict) and "size_limit" in settings:
-            limit_of(settings)
-            return settings
-    return None
-
-
 class _Unopened:
     """Stands in for the database while none is open, so that the fast paths need no check."""
 
@@ -92,15 +69,15 @@ UNOPENED: Any = _Unopened()
 class Store(StoreCore):
     """Any thread may use it. `changes` are the settings that the caller has given, which replace the stored ones.
 
-    The fast paths use `db` directly, after calling `attend` if the time `due` has passed. If that raises a NoKVError,
-    they pass it to `retry`."""
+    `db` is the cache's part of the database (keyspace.py). The fast paths use it directly, after calling `attend` if
+    the time `due` has passed. If that raises a NoKVError, they pass it to `retry`."""
 
-    name_bytes_max = 58_232
+    key_bytes_max = 58_232
     hides_failures = False  # a read that fails is a miss
 
     def __init__(self, location: str, namespace: str, changes: Settings, options: dict[str, Any]) -> None:
         self.location, self.namespace = location, namespace
-        self.prefix = f"{namespace}/".encode()
+        self.prefix = key_prefix(namespace)
         self.options = dict(options)
         self.read_only = bool(self.options.pop("read_only", False))
         self.db = UNOPENED
@@ -119,8 +96,31 @@ class Store(StoreCore):
         _stores.add(self)
 
     def open(self) -> None:
-        """Connect. Nothing is sent yet, so a program can start while its cluster is unreachable."""
-        self.db = nokv.connect(self.location, **self.options)
+        raise NotImplementedError
+
+    def locate(self, db: Any) -> Any:
+        """Return the part of a database that holds this cache's keys. Create the cache if it does not exist."""
+        if (keyspace := find_keyspace(db, self.prefix)) is not None:
+            return keyspace
+        if not self.read_only:
+            settings = encode_settings(self.settings)
+            return make_keyspace(db, self.prefix, settings, holds_only_caches=self._holds_only_caches(db))
+        from nokv.cache.earlier import EarlierKeys
+
+        return EarlierKeys(db, self.prefix)  # a cache of release 0.3.0 has no settings
+
+    def _holds_only_caches(self, db: Any) -> bool:
+        return False
+
+    def _relocate(self, db: Any) -> None:
+        keyspace = self.locate(database_of(db))
+        with self.mutex:
+            if self.db is db:
+                self.db = keyspace
+
+    def name_bytes_max(self) -> int:
+        """Return the length of the longest key that the cache can give to `db`."""
+        return self.key_bytes_max - self.look(lambda db: getattr(db, "key_bytes_added", 0), 0)
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def run(self, step: Callable[[Any], T]) -> T:
@@ -152,6 +152,9 @@ class Store(StoreCore):
 
     def recover(self, db: Database, error: NoKVError, attempt: int = 0) -> bool:
         """Return True if a call that failed on `db` has written nothing, and may succeed on the current database."""
+        if isinstance(error, NotFound) and isinstance(db, FamilyKeys):  # the program has dropped the family
+            self._relocate(db)
+            return True
         return False
 
     def look(self, step: Callable[[Any], T], default: T) -> T:
@@ -195,7 +198,7 @@ class Store(StoreCore):
             return (decode_settings(data) or self.settings) | changes
 
         def store(txn: Transaction) -> bytes:
-            txn.put(key, encoded := encode_entry(merged(txn.get(key)), 0, 0, b"", None))
+            txn.put(key, encoded := encode_settings(merged(txn.get(key))))
             return encoded
 
         if merged(data) != decode_settings(data) and not self.read_only:
@@ -228,6 +231,9 @@ class Store(StoreCore):
             self.report("noting its reads", error)
 
     def _exchange(self, db: Database) -> None:
+        if self.read_only and self._loaded and self._stored is None:  # a writer may have created the cache meanwhile
+            self._relocate(db)
+            db = self.db
         read, self.read = self.read, set()
         if fetches := monotonic() > self._stamp_due or not self._loaded:
             self._stamp_due = monotonic() + STAMP_S
@@ -272,7 +278,9 @@ class Store(StoreCore):
             self.sweeper.restart()
 
     def __del__(self) -> None:
-        if not sys.is_finalizing() and isinstance(self.db, nokv.DB):  # a cluster's client may be the caller
+        if not sys.is_finalizing() and isinstance(
+            database_of(self.db), nokv.DB
+        ):  # a cluster's client may be the caller
             self.note_reads()
 
 

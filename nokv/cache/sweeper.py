@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from nokv.api import Store as Database
     from nokv.api import Transaction
 
-__all__ = ["Sweeper", "engine_options", "is_state"]
+__all__ = ["Sweeper", "engine_options", "stored_stamp"]
 
 STAMPS_PER_LIMIT = 64  # the stamp rises this often while the size limit is written once
 UNITS_PER_LIMIT = 1 << 40  # the stored total of all writes rises this much in the same time
@@ -88,17 +88,25 @@ class _State:
         self.cutoff = cutoff or Cutoff()
         self.census = census or Census()
 
+    @property
+    def stamp(self) -> int:
+        return min(self.written * STAMPS_PER_LIMIT // UNITS_PER_LIMIT, 0xFFFFFFFF)
+
     @classmethod
     def decode(cls, data: bytes | None) -> _State:
         """Decode the stored state. It is only advisory, so an unreadable one is replaced by a new one."""
+        return cls.parse(data) or cls()
+
+    @classmethod
+    def parse(cls, data: bytes | None) -> _State | None:
         import json
 
         try:
             written, hand, stamp, share, sizes = json.loads(data or b"")
             census = Census({int(each): int(size) for each, size in sizes})
             return cls(int(written), bytes.fromhex(hand), Cutoff(int(stamp), float(share), _random()), census)
-        except (ValueError, TypeError):
-            return cls()
+        except (ValueError, TypeError, OverflowError, RecursionError):
+            return None
 
     def encode(self) -> bytes:
         import json
@@ -107,9 +115,10 @@ class _State:
         return json.dumps([self.written, self.hand.hex(), cutoff.stamp, cutoff.share, sizes]).encode()
 
 
-def is_state(data: bytes | None) -> bool:
-    """Return True if a sweeper has stored `data`."""
-    return _State.decode(data).written > 0
+def stored_stamp(data: bytes | None) -> int | None:
+    """Return the stamp in the state of a sweeper, or None if `data` is something else."""
+    state = _State.parse(data)
+    return None if state is None else state.stamp
 
 
 class Sweeper:
@@ -142,9 +151,8 @@ class Sweeper:
             self._noted |= keys
 
     def _set_stamp(self, state: _State) -> None:
-        stamp = min(state.written * STAMPS_PER_LIMIT // UNITS_PER_LIMIT, 0xFFFFFFFF)
-        if stamp != self.stamp or len(self._noted) > NOTED_MAX:
-            self.stamp, self._noted = stamp, set()
+        if state.stamp != self.stamp or len(self._noted) > NOTED_MAX:
+            self.stamp, self._noted = state.stamp, set()
 
     def pay(self, db: Database) -> None:
         """Sweep for the bytes that have been written. Call it when `credit` is negative."""

@@ -139,7 +139,8 @@ def test_the_reads_of_a_short_program_count_as_uses(cache, ending):
     cache.update(a=1, b=2)
     program = f"import nokv; cache = nokv.Cache({cache.location!r}); cache['a'], cache['b']; {ending}"
     subprocess.run([sys.executable, "-c", program], env=ENVIRONMENT, check=True)
-    assert list(cache._store.db.scan(prefix=b"cache/u", values=False)) == [b"cache/usa", b"cache/usb"]
+    notes = cache._store.prefix + b"u"
+    assert list(cache._store.db.scan(prefix=notes, values=False)) == [notes + b"sa", notes + b"sb"]
 
 
 def test_a_read_only_cache_changes_nothing_and_follows_writers(tmp_path):

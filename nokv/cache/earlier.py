@@ -1,0 +1,189 @@
+"""The caches of releases 0.3.0 and 0.4.0, whose keys have no mark and are among the program's own.
+
+Such a cache stays where it is, because processes of the earlier release may still use it. Its prefix does not prove
+that a key is the cache's, so each row is also checked for the form that a cache gives it. Any other row is the
+program's: the cache does not see it, and never changes it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from nokv.api.arguments import successor
+from nokv.cache.codec import BYTES, DETAILED, DETAILS, HEAD, entry_details
+from nokv.cache.keyspace import MARK, Adapter
+from nokv.cache.settings import decode_settings
+from nokv.cache.sweeper import stored_stamp
+from nokv.errors import PreconditionFailed
+
+__all__ = ["EarlierKeys", "copying_steps", "is_cache_row"]
+
+STAMP_SLACK = (
+    1 << 24
+)  # a stamp is never this far above the stored one; four bytes of text or of noise nearly always are
+NUMBER_MAX = 1 << 48  # expiries and positions are below this
+BATCH_ROWS_MAX, BATCH_BYTES_MAX = 256, 1 << 20
+HEAD_BYTES, HASHED_KEY_BYTES, TOKEN_BYTES = HEAD.size, 33, 12
+
+Row = tuple[bytes, bytes]
+
+
+def is_cache_row(name: bytes, value: bytes, read_state: Callable[[], bytes | None]) -> bool:
+    """Return True if a cache can have written this row. `name` is the part of the key after the namespace and its
+    slash, and `read_state` returns the state of the namespace's sweep."""
+    kind, key = name[:1], name[1:]
+    if kind == b"e":
+        return _is_key(key) and _is_entry(value, read_state)
+    if kind == b"u":
+        return _is_key(key) and len(value) == 4 and _is_stamp(value, read_state)
+    if kind == b"x":
+        return _is_key(key) and len(value) == 8 and int.from_bytes(value, "little") < NUMBER_MAX
+    if kind == b"o":
+        return (not key or _is_key(key)) and _is_position(value)
+    if kind == b"p":
+        return _is_position(key) and _is_key(value)
+    if kind == b"l":
+        return len(value) == TOKEN_BYTES or value == b"failed"
+    if name == b"c":
+        return decode_settings(value) is not None
+    if name == b"s":
+        return stored_stamp(value) is not None
+    return name == b"t" and len(value) == 16
+
+
+def _is_key(key: bytes) -> bool:
+    return key[:1] in (b"s", b"b", b"r") or (key[:1] == b"h" and len(key) == HASHED_KEY_BYTES)
+
+
+def _is_entry(value: bytes, read_state: Callable[[], bytes | None]) -> bool:
+    if len(value) < HEAD_BYTES or value[0] & 0xF0 != BYTES:
+        return False
+    if value[0] & DETAILED and len(value) < HEAD_BYTES + DETAILS.size:
+        return False
+    return value[4] == 0 or _is_stamp(value[1:HEAD_BYTES], read_state)  # a stamp with a high byte of 0 is small
+
+
+def _is_position(data: bytes) -> bool:
+    return len(data) == 8 and int.from_bytes(data) < NUMBER_MAX
+
+
+def _is_stamp(data: bytes, read_state: Callable[[], bytes | None]) -> bool:
+    stamp = int.from_bytes(data, "little")
+    return stamp < STAMP_SLACK or stamp < STAMP_SLACK + (stored_stamp(read_state()) or 0)
+
+
+class EarlierKeys(Adapter):
+    """The rows of such a cache. The methods take and return keys with the mark, which the database does not have."""
+
+    key_bytes_added = -len(MARK)
+
+    def __init__(self, handle: Any, prefix: bytes) -> None:
+        super().__init__(handle)
+        self._prefix, self._text_entries = prefix, prefix + b"es"
+        self._read_state = partial(handle.get, _unmarked(prefix) + b"s")
+
+    def within(self, txn: Any) -> Adapter:
+        return EarlierKeys(txn, self._prefix)
+
+    def _owns(self, key: bytes, value: bytes) -> bool:
+        if key.startswith(self._text_entries):  # the common case, which needs no look at the rest of the key
+            return _is_entry(value, self._read_state)
+        return is_cache_row(key[len(self._prefix) :], value, self._read_state)
+
+    def _is_foreign(self, key: bytes, value: bytes | None) -> bool:
+        return value is not None and not self._owns(key, value)
+
+    def get(self, key: bytes) -> bytes | None:
+        value: bytes | None = self.handle.get(key.removeprefix(MARK))
+        return value if value is None or self._owns(key, value) else None
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        values = self.handle.get_many(list(map(_unmarked, keys)))
+        return [None if self._is_foreign(key, value) else value for key, value in zip(keys, values, strict=True)]
+
+    def scan(
+        self, start: bytes, end: bytes, *, reverse: bool = False, values: bool = True, limit: int | None = None
+    ) -> Iterator[Any]:
+        rows = (
+            (MARK + key, value) for key, value in self.handle.scan(_unmarked(start), _unmarked(end), reverse=reverse)
+        )
+        return islice((row if values else row[0] for row in rows if self._owns(*row)), limit)
+
+    def _rows(self, prefix: bytes) -> Iterator[Row]:
+        return self.scan(prefix, successor(prefix) or b"")
+
+    def count(self, *, prefix: bytes) -> int:
+        return sum(1 for _ in self._rows(prefix))
+
+    def put(self, key: bytes, value: bytes, *, ttl: int | None = None) -> None:
+        stored = _unmarked(key)
+        if self._is_foreign(key, self.handle.get(stored)):
+            raise PreconditionFailed(
+                f"the key {stored[:64]!r} belongs to the program, and this cache of an earlier release would need it",
+                hint="open the cache with a new namespace, which keeps its keys apart",
+            )
+        self.handle.put(stored, value, ttl=ttl)
+
+    def put_many(self, pairs: list[Row]) -> None:
+        """Store the pairs whose keys are not the program's. Only the notes of reads come here, and may be left out."""
+        found = self.handle.get_many([_unmarked(key) for key, _ in pairs])
+        free = [pair for pair, old in zip(pairs, found, strict=True) if not self._is_foreign(pair[0], old)]
+        self.handle.put_many([(_unmarked(key), value) for key, value in free])
+
+    def delete(self, key: bytes) -> None:
+        if self.get(key) is not None:
+            self.handle.delete(_unmarked(key))
+
+    def delete_range(self, *, prefix: bytes) -> None:
+        """Delete the rows one by one, because the range may also hold keys of the program."""
+        for rows in _batches(self._rows(prefix)):
+            delete = partial(_delete_rows, rows)
+            if hasattr(self.handle, "commit"):
+                delete(self.handle)
+            else:
+                self.handle.run(delete)
+
+
+def copying_steps(db: Any, prefix: bytes) -> Iterator[Callable[[Any], None]]:
+    """Yield functions that each copy some rows of a cache without settings into a transaction of its new keyspace.
+
+    Release 0.3.0 stored no settings, and a state only once it had swept. Without either, nothing proves that the rows
+    are a cache's, so the originals stay."""
+    rows = EarlierKeys(db, prefix)._rows(prefix)
+    copied = (row for row in rows if row[0].startswith((prefix + b"e", prefix + b"o", prefix + b"p")))
+    return (partial(_put_rows, batch, prefix + b"e") for batch in _batches(copied))
+
+
+def _put_rows(rows: list[Row], entries: bytes, txn: Any) -> None:
+    for key, value in rows:
+        expires_ms = entry_details(value)[0] if key.startswith(entries) else 0
+        if not expires_ms:
+            txn.put(key, value)
+        elif 0 < (ttl := expires_ms - time.time_ns() // 1_000_000) < NUMBER_MAX:
+            txn.put(key, value, ttl=ttl)
+
+
+def _delete_rows(rows: list[Row], txn: Any) -> None:
+    for key, _ in rows:
+        txn.delete(_unmarked(key))
+
+
+def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    batch: list[Row] = []
+    size = 0
+    for row in rows:
+        batch.append(row)
+        size += len(row[0]) + len(row[1])
+        if len(batch) == BATCH_ROWS_MAX or size >= BATCH_BYTES_MAX:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+def _unmarked(key: bytes) -> bytes:
+    return key.removeprefix(MARK)

@@ -1,0 +1,67 @@
+"""The keys of a cache, as an object that behaves like a database. placement.py decides where they are.
+
+Every key of a cache begins with `MARK`, which keeps it apart from the program's keys in any family.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+__all__ = ["MARK", "Adapter", "FamilyKeys", "database_of", "key_prefix"]
+
+T = TypeVar("T")
+
+MARK = b"\xffcache\xc1\x02"  # it is not UTF-8, and its last byte is the version of the layout
+KEY_METHODS = ("get", "get_many", "scan", "count", "put", "put_many", "delete", "delete_range")
+
+
+def key_prefix(namespace: str) -> bytes:
+    """Return the bytes with which all keys of a cache begin."""
+    return MARK + f"{namespace}/".encode()
+
+
+class Adapter:
+    """Stands for `handle`, which is a database or a transaction. A subclass replaces the methods in KEY_METHODS."""
+
+    key_bytes_added = 0  # how much longer a key is in the database
+
+    def __init__(self, handle: Any) -> None:
+        self.handle = handle
+
+    def within(self, txn: Any) -> Adapter:
+        """Return the same keys as a transaction sees them."""
+        raise NotImplementedError
+
+    def run(self, step: Callable[[Any], T], **options: Any) -> T:
+        answer: T = self.handle.run(lambda txn: step(self.within(txn)), **options)
+        return answer
+
+    def transaction(self, **options: Any) -> Adapter:
+        return self.within(self.handle.transaction(**options))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.handle, name)
+
+
+class FamilyKeys(Adapter):
+    """The keys of a cache in the family of the caches."""
+
+    key_bytes_added = 16  # a cluster puts the id of the family before each key
+
+    def __init__(self, handle: Any, family: Any) -> None:
+        super().__init__(handle)
+        self._family = family
+        is_transaction = hasattr(handle, "commit")
+        for name in KEY_METHODS:
+            method = partial(getattr(handle, name), family=family) if is_transaction else getattr(family, name)
+            setattr(self, name, method)
+
+    def within(self, txn: Any) -> Adapter:
+        return FamilyKeys(txn, self._family)
+
+
+def database_of(keyspace: Any) -> Any:
+    """Return the whole database of which `keyspace` is a part."""
+    return keyspace.handle if isinstance(keyspace, Adapter) else keyspace
