@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from shlex import quote
 
+from nokv._ext.base.disk import sync_data
 from nokv.engine.directory.checks import STAGE, STAGE_MARK, directory_name
 from nokv.engine.manifest.log import CURRENT
 from nokv.env.ports import Files
@@ -123,7 +124,7 @@ def _move_up(stage: str, target: str, workdir: str, files: Files) -> None:
     with open(f"{stage}/{STAGE_MARK}", "a", encoding="utf-8") as mark:
         mark.writelines(f"{name}\n" for name in names)
         mark.flush()
-        os.fsync(mark.fileno())
+        sync_data(mark.fileno())
     for step in (names, [CURRENT]):
         for name in step:
             files.rename(f"{target}/{name}", f"{workdir}/{name}")

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
+from nokv._ext.base.disk import sync_data
 from nokv.backup.listing import BackupFile
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption, NotFound, PreconditionFailed
@@ -48,7 +49,7 @@ class Storage(Protocol):
 
     name: str
     identity: str
-    """Differs between a repository and its copies."""
+    """A hash of the location. It only tells a prune whether the process of an unfinished backup wrote to this place."""
 
     def list(self, folder: str = "") -> Iterator[Stored]:
         """Yield the files in one folder or in all folders. Paths are relative to the repository."""
@@ -195,7 +196,7 @@ def _sync_folder(path: str) -> None:
 def _sync(descriptor: int) -> None:
     """Sync a file if its file system supports that. A mounted bucket may instead store the file when it is closed."""
     try:
-        os.fsync(descriptor)
+        sync_data(descriptor)
     except OSError as error:
         if error.errno not in _CANNOT_SYNC:
             raise

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from typing import BinaryIO
 
 from nokv._ext.base.crc32c import crc32c
+from nokv._ext.base.disk import sync_data
 from nokv.env.files import OsFiles, file_mode
 from nokv.env.ownership import begins_with, in_the_way, partial_path
 from nokv.env.ports import Buffer, Files, WritableFile
@@ -52,7 +53,7 @@ def replacing(path: str, mode: int = 0o666) -> Iterator[BinaryIO]:
         with open(descriptor, "w+b") as stream:
             yield stream
             stream.flush()
-            os.fsync(descriptor)
+            sync_data(descriptor)
         os.replace(temporary, path)
     except BaseException:
         with contextlib.suppress(FileNotFoundError):
