@@ -5,7 +5,7 @@ The public functions are in `create`, `restore` (with `verify`), `prune` and `ca
     create.py     backs up a directory (image.py), a cluster (cluster.py) or an etcd member (etcd.py)
     upload.py     chooses the backup to build on, stores the files of the new one, and commits it
     changes.py    finds the rows that have changed; runs.py stores them, with an index of frames.py
-    repository.py opens a repository: a folder (storage.py), or S3, GCS or Azure (objects.py, aws.py)
+    repository.py opens a repository: a folder (storage.py), or S3, GCS or Azure (objects.py, aws.py, azure.py)
     listing.py    encodes the list of one backup's files; catalog.py finds all backups and chooses one
     restore.py    restores or checks a backup; building.py prepares the directory
     prune.py      removes old backups

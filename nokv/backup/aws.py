@@ -40,6 +40,7 @@ class Settings:
     endpoint: str = ""
     client: dict[str, Any] = field(default_factory=dict)
     credentials: Callable[[], dict[str, Any]] | None = None
+    login_hint: str = ""  # for a request that fails while obstore asks for a token
 
 
 def s3_settings(options: Mapping[str, str], environ: Mapping[str, str]) -> Settings:

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from nokv.backup.aws import Settings, s3_settings
+from nokv.backup.azure import azure_settings
 from nokv.backup.background import has_ended, in_background
 from nokv.backup.storage import PIECE_BYTES, Archived, Stored, identity_of
 from nokv.env.ports import Buffer
@@ -76,15 +77,17 @@ class ObjectStorage:
         given |= options or {}
         if self.name.startswith("s3:"):
             settings = s3_settings(given, os.environ)
+        elif self.name.startswith("az:"):
+            settings = azure_settings(given, os.environ)
         else:
-            variable = os.environ.get("AZURE_STORAGE_ENDPOINT", "") if self.name.startswith("az:") else ""
-            settings = Settings(dict(given), given.get("endpoint") or variable)
+            settings = Settings(dict(given), given.get("endpoint", ""))
         if settings.endpoint and not _is_endpoint(settings.endpoint):
             shown = re.sub(r"[^/]*@", "", settings.endpoint)
             raise UsageError(
                 f"the endpoint {shown!r} is not a URL of a server", hint="write https://HOST or http://HOST:PORT"
             )
-        self.identity = identity_of(f"{settings.endpoint.rstrip('/')} {self.name}")
+        account = settings.config.get("account_name", "")  # the names of Azure's containers are unique only within one
+        self.identity = identity_of(f"{settings.endpoint.rstrip('/')} {account}{self.name}")
         self._settings = settings
         self._new_store: Callable[..., Any] = partial(obstore.store.from_url, self.name)
         if (parts := urlsplit(self.name)).scheme == "s3":  # `from_url` refuses the key aws_endpoint_url_s3
@@ -194,7 +197,7 @@ class ObjectStorage:
             if error is None:
                 self._large_level = level if size > LARGE_BYTES else self._large_level
                 return future.result()
-            failure = _translate(error, where)
+            failure = _translate(error, where, self._settings.login_hint)
             if not isinstance(failure, _Transient):
                 raise failure from None
             if failure.timed_out and level + 1 < len(TIMEOUTS_S):
@@ -218,7 +221,7 @@ def _is_endpoint(text: str) -> bool:
     return match is not None and int((match[2] or ":1")[1:]) < 1 << 16
 
 
-def _translate(error: BaseException, where: str) -> BaseException:
+def _translate(error: BaseException, where: str, login_hint: str = "") -> BaseException:
     """Return our error for one of obstore, whose classes and first lines do not show the cause."""
     text, kind = str(error), type(error).__name__
     if isinstance(error, NoKVError | MemoryError):
@@ -229,6 +232,8 @@ def _translate(error: BaseException, where: str) -> BaseException:
     code = match[1] if (match := re.search(r"<Code>(\w+)</Code>", text)) else ""
     message = match[1] if (match := re.search(r"<Message>([^<]{1,300})</Message>", text)) else ""
     said = f"{where}: " + (f"{code}: {message}".rstrip(": ") if code else _reason(text))
+    if login_hint and re.search(r"token request|TokenRequest|oauth2", text):
+        return NotAllowed(said, hint=login_hint)
     if isinstance(error, FileNotFoundError) or kind == "NotFoundError" or status == 404:
         return FileNotFoundError(errno.ENOENT, "no such bucket or object", where)
     if code in ("InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"):

@@ -15,6 +15,7 @@ import pytest
 import nokv
 from nokv.backup import objects
 from nokv.backup.aws import s3_settings
+from nokv.backup.azure import azure_settings
 from nokv.backup.create import create_from_open_directory
 from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
@@ -172,6 +173,44 @@ def test_the_order_of_settings(tmp_path):
     ):
         with pytest.raises(nokv.UsageError, match=says):
             seen({}, **variables)
+
+
+def test_the_order_of_azures_settings():
+    """Only the settings are computed here. No request is sent."""
+
+    def seen(options=(), **variables):
+        return azure_settings(dict(options), {f"AZURE_STORAGE_{name}": text for name, text in variables.items()}).config
+
+    plain = {"ACCOUNT": "a", "KEY": "ka=="}
+    connection = {
+        "CONNECTION_STRING": "DefaultEndpointsProtocol=https;AccountName=c;AccountKey=kc==;EndpointSuffix=test"
+    }
+    assert seen(**plain) == seen({"account_name": "a"}, KEY="ka==") == {"account_name": "a", "account_key": "ka=="}
+    assert seen(**plain, **connection) == {
+        "account_name": "c",
+        "account_key": "kc==",
+        "endpoint": "https://c.blob.test",
+    }
+    assert seen({"account_name": "a"}, **plain, **connection) == seen(**plain)
+    assert (
+        seen({"account_name": "b"}, **plain, **connection) == seen(ACCOUNT_NAME="b", **plain) == {"account_name": "b"}
+    )
+    assert seen(SAS_TOKEN="sig=1", **plain) == seen(ACCOUNT_KEY="k", **plain) == {"account_name": "a"}
+    assert seen(CONNECTION_STRING="BlobEndpoint=https://s.blob.test/;SharedAccessSignature=?sv=1&sig=2") == {
+        "account_name": "s",
+        "endpoint": "https://s.blob.test",
+        "sas_key": "sv=1&sig=2",
+    }
+    assert seen(CONNECTION_STRING="UseDevelopmentStorage=true")["use_emulator"]
+    for variables in ({}, {"CONNECTION_STRING": "hidden"}, {"CONNECTION_STRING": "AccountKey=hidden"}):
+        with pytest.raises(nokv.UsageError) as refused:
+            seen(**variables)
+        assert "AZURE_STORAGE_" in (said := f"{refused.value} {refused.value.hint}") and "hidden" not in said
+    hint = azure_settings({"account_name": "a"}, {}).login_hint
+    failure = objects._translate(
+        OSError("Generic MicrosoftAzure error: Error performing token request"), "az://a", hint
+    )
+    assert isinstance(failure, nokv.NotAllowed) and "AZURE_STORAGE_KEY" in failure.hint
 
 
 def test_credentials_from_a_process(bucket, data, tmp_path):
