@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import Any
 
-from nokv.backup.listing import BACKUP_FILE, ID, RUN_FILE, SIZE_MAX, Backup, BackupFile, decode_backup
+from nokv.backup.listing import BACKUP_FILE, ID, RUN_FILE, SIZE_MAX, Backup, BackupFile, decode_backup, id_ms
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, Stored
 from nokv.errors import Corruption, NotFound, UsageError
@@ -26,8 +24,8 @@ __all__ = [
     "Catalog",
     "choose",
     "newest",
+    "next_id_ms",
     "read_catalog",
-    "read_owner",
     "source_tag",
 ]
 
@@ -44,8 +42,9 @@ class Catalog:
     """The contents of a repository.
 
     `backups` are complete: every file that they need is there. The one with the oldest data is first. The next three
-    map an id to the reason why it is not complete. `damaged` were complete in this repository, `unfinished` never were,
-    and `archived` have a list that cannot be read now.
+    map an id to the reason why it is not complete. `damaged` were committed, but a file is invalid or missing, even
+    if only because a copy has not received it yet. `unfinished` were not committed, and `archived` have a list that
+    cannot be read now.
     """
 
     backups: list[Backup] = field(default_factory=list)
@@ -53,13 +52,22 @@ class Catalog:
     unfinished: dict[str, str] = field(default_factory=dict)
     archived: dict[str, str] = field(default_factory=dict)
     pruned: set[str] = field(default_factory=set)
-    running: set[str] = field(default_factory=set)  # the unfinished ones that have not committed
     folders: dict[str, dict[str, Stored]] = field(default_factory=dict)
     known: dict[str, Backup] = field(default_factory=dict)  # all whose files are known, even if some are missing
     lists: dict[str, BackupFile] = field(default_factory=dict)  # the list of each known one
 
+    @property
+    def running(self) -> set[str]:
+        """The ids of the backups that have not committed."""
+        return set(self.unfinished)
+
     def not_whole(self) -> dict[str, str]:
         return self.damaged | self.unfinished | self.archived
+
+    def committed(self) -> list[Backup]:
+        """Return the backups whose files are known, including those that lack some."""
+        folders = self.folders.keys() - self.unfinished.keys() - self.pruned
+        return [backup for folder, backup in self.known.items() if folder in folders]
 
     def chain(self, backup: Backup) -> list[Backup]:
         """Return the backups that wrote the runs of this one, oldest first."""
@@ -74,7 +82,7 @@ class Catalog:
 
     def find_source(self, text: str) -> str:
         """Return the source with this name, this path or this last part of its path."""
-        names = list(self.sources())
+        names = list(self.sources(self.committed()))
         for matches in (
             [name for name in names if name == text],
             [name for name in names if name.partition(":")[2] in (text, os.path.realpath(text))],
@@ -94,6 +102,18 @@ def source_tag(name: str) -> str:
 
 def _tag_of(backup_id: str) -> str:
     return backup_id.partition("-")[2][:-4]
+
+
+def next_id_ms(storage: Storage, name: str, now_ms: int) -> int:
+    """Return the time for the id of a new backup of the source `name`: `now_ms`, unless an earlier id is ahead of it.
+
+    The ids of a source therefore record the order of its backups, even of those whose lists cannot be read."""
+    try:
+        folders = {stored.path.partition("/")[0] for stored in storage.list()}
+    except NotFound:  # the first backup creates the repository
+        return now_ms
+    tags = ("", source_tag(name))
+    return max([now_ms, *(id_ms(folder) + 1 for folder in folders if ID.fullmatch(folder) and _tag_of(folder) in tags)])
 
 
 def read_catalog(storage: Storage, earlier: Catalog | None = None) -> Catalog:
@@ -117,10 +137,7 @@ def read_catalog(storage: Storage, earlier: Catalog | None = None) -> Catalog:
         except Archived as error:
             catalog.archived[folder] = str(error)
         except Corruption as error:
-            if isinstance(error, _Missing) and _is_copy(storage, folder, catalog.folders[folder]):
-                catalog.unfinished[folder] = f"it has not been copied completely: {error}"
-            else:
-                catalog.damaged[folder] = str(error)
+            catalog.damaged[folder] = str(error)
     # Sources are interleaved by time, and each keeps its own order.
     queues = list(catalog.sources().values())
     catalog.backups = []
@@ -134,15 +151,6 @@ def newest(place: Repository) -> dict[str, int]:
     return {name: found[-1].data_ms for name, found in read_catalog(open_storage(place)).sources().items()}
 
 
-def read_owner(storage: Storage, folder: str, marker: str) -> dict[str, Any]:
-    """Return what the first marker of a backup says about its process, or nothing if it is missing or torn."""
-    try:
-        owner = json.loads(b"".join(storage.read(f"{folder}/{marker}")))
-    except (OSError, ValueError, Archived):
-        return {}
-    return owner if isinstance(owner, dict) else {}
-
-
 class _Missing(Corruption):
     """A file is not there, or has another size."""
 
@@ -152,15 +160,6 @@ def _has_runs(names: Iterable[str]) -> bool:
     return any(name in (STARTED, COMMITTED) or RUN_FILE.fullmatch(name) for name in names)
 
 
-def _is_copy(storage: Storage, folder: str, names: dict[str, Stored]) -> bool:
-    """Return True if the backup was made in another repository. Its missing files may then be yet to arrive."""
-    if not _has_runs(names):
-        return RUNNING in names
-    if STARTED not in names:
-        return True
-    return bool(read_owner(storage, folder, STARTED).get("repository", storage.identity) != storage.identity)
-
-
 def _add(catalog: Catalog, storage: Storage, folder: str) -> None:
     names = catalog.folders[folder]
     if PRUNED in names or not names:
@@ -168,7 +167,9 @@ def _add(catalog: Catalog, storage: Storage, folder: str) -> None:
         return
     if not (names.keys() & {*MARKERS, BACKUP_FILE} or _has_runs(names) or _tag_of(folder)):
         catalog.unfinished[folder] = "it was interrupted, or is still running"  # release 0.2.0 wrote no markers
-        catalog.running.add(folder)
+        return
+    if names.keys() == {COMMITTED, ABANDONED}:
+        catalog.unfinished[folder] = "it was pruned while it was being made"
         return
     try:
         backup = None if _has_runs(names) and COMMITTED not in names else _load(catalog, storage, folder)
@@ -179,7 +180,6 @@ def _add(catalog: Catalog, storage: Storage, folder: str) -> None:
         backup = None
     if backup is None or (backup.format > 2 and COMMITTED not in names):
         catalog.unfinished[folder] = "it was interrupted, or is still running"
-        catalog.running.add(folder)
     elif missing := _missing(catalog, backup):
         raise _Missing(f"{missing[0].name} of a backup is missing or cut off", path=f"{storage.name}/{missing[0].path}")
     else:
@@ -233,34 +233,37 @@ def _is_at_most(backup: Backup, at: int | None) -> bool:
 
 
 def _may_be_newer(other: Backup | None, other_id: str, chosen: Backup, at: int | None) -> bool:
-    if other is None or other.name != chosen.name:
-        return other_id > chosen.id
-    return other.order > chosen.order and _is_at_most(other, at)
+    """Return True if a backup that is not complete may have newer data. `other` is None if its list is unknown."""
+    if other is not None and other.name == chosen.name:
+        return other.order > chosen.order and _is_at_most(other, at)
+    # A cluster's backup with --at has older data than the backups that began between that time and its own end.
+    return other_id > chosen.id or chosen.data_ms < id_ms(other_id) <= chosen.created_ms
 
 
 def choose(catalog: Catalog, place: str, backup_id: str | None, source: str | None, at: int | None) -> Backup:
     """Return the backup with this id, or the one with the newest data up to the timestamp `at`. Raises Corruption if
-    that might be a damaged backup, and UsageError if there are several sources to choose from."""
+    that might be a backup that is not complete, and UsageError if there are several sources to choose from."""
     listing = f"nokv backup list {shlex.quote(place)}"
     if backup_id is not None:
-        if backup_id in catalog.known.keys() - catalog.pruned - catalog.running:
+        if backup_id in catalog.known.keys() - catalog.pruned - catalog.unfinished.keys():
             return catalog.known[backup_id]  # a restore does not need every file
         if why := catalog.not_whole().get(backup_id):
             raise Corruption(f"backup {backup_id} cannot be restored: {why}", path=f"{place}/{backup_id}")
         raise NotFound(f"{place} holds no backup {backup_id}", hint=listing)
     sources = catalog.sources()
     if source is not None and sources:
-        sources = {name: sources[name] for name in [catalog.find_source(source)]}
+        sources = {name: sources[name] for name in [catalog.find_source(source)] if name in sources}
     named = {found[0].name for found in sources.values()} - {""}
     if len(named) > 1 or len({found[-1].source for found in sources.values()}) > 1:
         raise UsageError(f"{place} holds backups of {', '.join(sources)}", hint="choose one with --source NAME")
     fitting = [[backup for backup in found if _is_at_most(backup, at)] for found in sources.values()]
-    chosen = max((found[-1] for found in fitting if found), key=lambda backup: backup.data_ms, default=None)
+    chosen = max((found[-1] for found in fitting if found), key=lambda backup: backup.id, default=None)
     tags = {"", *map(source_tag, named)}
     for other, why in sorted((catalog.damaged | catalog.archived).items(), reverse=True):
         ours = _tag_of(other) in tags
         if chosen is None or (_may_be_newer(catalog.known.get(other), other, chosen, at) if ours else source is None):
-            hint = f"{listing}, then name an intact backup with --backup ID"
+            older = f"--backup {chosen.id} restores the newest complete one" if chosen else f"see {listing}"
+            hint = f"if the repository is still being copied, wait for that; otherwise {older}"
             raise Corruption(
                 f"backup {other} may be the one to restore, but cannot be read: {why}", path=place, hint=hint
             )

@@ -3,37 +3,54 @@
 The source is read whole, in key order, and cut into the key ranges of the earlier backup. A range with the same digest
 is unchanged. In any other range the rows are compared with their fingerprints. Only contents are compared, so the
 source keeps no old versions, and neither a compaction nor a restore of the source makes a backup larger.
+
+Where most rows have changed, a new base is cheaper than the changes. That is measured on a sample before anything is
+stored, because a second pass would take longer than a full backup.
 """
 
 from __future__ import annotations
 
+import random
 import secrets
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
-from itertools import chain
+from itertools import chain, pairwise
+from typing import NamedTuple
 
-from nokv._ext.base.rows import changed_rows, pack_rows, rows_size, take_rows
+from nokv._ext.base.rows import add_deletes, changed_rows, delete_item, pack_rows, rows_size, take_rows
 from nokv.backup.frames import FrameWriter, read_frames
 from nokv.backup.listing import Backup, run_file
-from nokv.backup.runs import Row, RunKeys, RunWriter
+from nokv.backup.runs import Delete, Row, RunKeys, RunWriter
 from nokv.backup.storage import Storage, read_checked
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption
 
-__all__ = ["Page", "Run", "is_too_large", "runs_to_keep", "store_run"]
+__all__ = ["Page", "Run", "Source", "is_mostly_stale", "read_runs", "runs_to_keep", "store_run"]
 
 Page = tuple[int, Iterable[tuple[bytes, bytes] | Row]]
 """The id of a family, and any number of its rows. A row that never expires may be a pair."""
 
 RUNS_MAX = 32  # at this bound the newest runs are replaced by one
-GROWTH_MAX = 2  # a restore reads at most this many times the live data
+GROWTH_MAX = 2  # if a restore would read more than this many times the live data, a new base is written
+SAMPLE_BLOCKS = 16
+SCATTERED_DELETE_COST = 2  # in entries. When a quarter of the keys are replaced, the changes take as long as a base
+LIVE_BYTES_SHARE = 0.75
 RANGE_ROWS_MAX = 2048  # a range that grows beyond either bound is cut in half
 RANGE_BYTES_MAX = 2 << 20
 DIGEST_BYTES = SALT_BYTES = 16
 END = b"\xff" * 65538  # above every key, which has at most 65,536 bytes after the id of its family
+
+
+class Source(NamedTuple):
+    """One snapshot of a database. `pages` yields all rows, sorted by family and key, each time that it is called.
+    `row` returns the row that has a key in the family with an id, or None. It is called up to `lookups` times."""
+
+    pages: Callable[[], Iterable[Page]]
+    row: Callable[[int, bytes], Row | None]
+    lookups: int = 256
 
 
 @dataclass(slots=True)
@@ -51,27 +68,64 @@ def runs_to_keep(chain: Sequence[Backup]) -> int:
     sizes = [backup.row_bytes - (chain[run - 1].row_bytes if run else 0) for run, backup in enumerate(chain)]
     if len(chain) > 1 and chain[-1].row_bytes + sizes[-1] > GROWTH_MAX * chain[-1].live_bytes:
         return 0  # one more change like the last would be too much
+    base, last = chain[0], chain[-1]
+    if last.table_bytes * base.row_bytes > GROWTH_MAX * last.live_bytes * base.table_bytes:
+        return 0  # the same holds for the stored bytes, if new rows compress as well as those of the base
     if len(chain) < RUNS_MAX:
         return len(chain)
     # Replace the oldest run that is no larger than all later ones together, so that a row is rarely stored again.
     return next((run for run, size in enumerate(sizes) if size <= sum(sizes[run + 1 :])), 1)
 
 
-def is_too_large(base: Backup, run: Run, table_bytes: int) -> bool:
-    """Return True if a restore would read too much, either in rows or in the stored bytes of tables."""
-    new_base_bytes = run.live_bytes * base.table_bytes / max(base.row_bytes, 1)
-    return run.row_bytes > GROWTH_MAX * run.live_bytes or table_bytes > GROWTH_MAX * new_base_bytes
+def read_runs(storage: Storage, parent: Backup) -> list[RunKeys]:
+    files = {file.name: file for file in parent.files}
+    return [RunKeys(storage, files, number) for number in range(parent.runs)]
+
+
+def is_mostly_stale(parent: Backup, runs: list[RunKeys], source: Source) -> bool:
+    """Return True if fewer than half of the entries in the runs of `parent` are still rows of the source, unless these
+    rows have most of the bytes. This looks up a sample of keys. A wrong answer costs time or space, and never data."""
+    blocks = sum(1 for run in runs for _ in run.blocks())
+    chosen = {(2 * part + 1) * blocks // (2 * SAMPLE_BLOCKS) for part in range(SAMPLE_BLOCKS)}
+    salt = bytes.fromhex(parent.salt)
+    entries = live_entries = live_bytes = 0.0
+    located = ((run, location) for run in runs for _, location in run.blocks())
+    for number, (run, location) in enumerate(located):
+        if number not in chosen:
+            continue
+        keys, items = run.read_block(location, read_ahead=False)
+        count = min(len(keys), source.lookups // len(chosen))
+        weight = len(keys) / count * blocks / len(chosen)  # the number of entries for which each sampled one stands
+        present = []
+        for at in _spread(len(keys), count, seed=number):
+            key = keys[at]
+            row = source.row(key[0], key[1:]) if key else None
+            present.append(row is not None)
+            if row is not None and changed_rows([row], {}, salt)[1] == [items[at]]:
+                live_entries += weight
+                live_bytes += weight * (len(key) + len(row[1]))
+        # Deleted keys between remaining rows each need an entry in the new run, unlike consecutive ones.
+        entries += weight * (count + SCATTERED_DELETE_COST * sum(a != b for a, b in pairwise(present)))
+    return live_entries * GROWTH_MAX < entries and live_bytes < LIVE_BYTES_SHARE * parent.row_bytes
+
+
+def _spread(total: int, count: int, *, seed: int) -> list[int]:
+    """Return one index from each of `count` equal parts. Its place varies, in case every other key has changed."""
+    rng = random.Random(seed)
+    return [rng.randrange(part * total // count, (part + 1) * total // count) for part in range(count)]
 
 
 def store_run(
     pages: Iterable[Page],
     storage: Storage,
     parent: Backup | None,
+    runs: list[RunKeys],
     store: Callable[[str, Buffer], None],
     progress: Callable[[int], None],
 ) -> Run:
     """Store the difference between `parent` and `pages`, which are sorted by family and key. If there is none, nothing
-    is stored. `progress` gets the bytes of the rows so far. Raises Corruption if the parent's files are damaged."""
+    is stored. `runs` are those of `parent`, and `progress` gets the bytes of the rows so far. Raises Corruption if the
+    parent's files are damaged."""
     number, files = (parent.runs, {file.name: file for file in parent.files}) if parent else (0, {})
     run = Run(parent.salt if parent else secrets.token_hex(SALT_BYTES))
     earlier: Iterable[tuple[bytes, bytes]] = ()
@@ -79,15 +133,20 @@ def store_run(
         file = files[run_file(number - 1, "digests")]
         earlier = read_frames(b"".join(read_checked(storage, file)), file.path, DIGEST_BYTES)
     writer, digests = RunWriter(number, store), FrameWriter()
-    difference = _Difference([RunKeys(storage, files, n) for n in range(number)], writer, bytes.fromhex(run.salt))
+    difference = _Difference(runs, writer, bytes.fromhex(run.salt))
+    in_gap = False  # the previous range was empty
     for low, high, found, size, expected in _ranges(pages, earlier, run.keys):
-        digest = sha256(pack_rows(found)).digest()[:DIGEST_BYTES]
+        digest = _digest(found)
         if digest != expected:
             difference.compare(low, high, found)
         elif found:
             difference.end_deletes()
-        if found or high == END:  # an empty range becomes part of the next one
+        # Consecutive empty ranges become one, so that later backups skip the deleted keys by its digest.
+        if found and in_gap:
+            digests.add(low, _digest([]))
+        if found or high == END:
             digests.add(high, digest)
+        in_gap = not found
         run.live_bytes += size
         progress(run.live_bytes)
     difference.end_deletes()
@@ -96,6 +155,10 @@ def store_run(
         store(run_file(number, "digests"), digests.finish())
     run.row_bytes = writer.row_bytes + (parent.row_bytes if parent else 0)
     return run
+
+
+def _digest(rows: list[Row]) -> bytes:
+    return sha256(pack_rows(rows)).digest()[:DIGEST_BYTES]
 
 
 def _ranges(
@@ -144,29 +207,22 @@ class _Difference:
 
     def __init__(self, runs: list[RunKeys], writer: RunWriter, salt: bytes) -> None:
         self._runs, self._writer, self._salt = runs, writer, salt
-        self._first = self._last = b""
-        self._deletes = 0
+        self._pending: Delete | None = None
 
     def compare(self, low: bytes, high: bytes, rows: list[Row]) -> None:
-        old: dict[bytes, bytes] = {}
-        for run in self._runs:
-            run.apply(low, high, old)
-        changed, fingerprints = changed_rows(rows, old, self._salt)
-        written = passed = 0  # how many of `changed` and of `rows` are below the previous deleted key
-        for key in sorted(old):
-            at = bisect_left(rows, (key,))
-            if at > passed or key[:1] != self._first[:1]:
-                self.end_deletes()
-                below = bisect_left(changed, (key,))
-                self._writer.put(changed[written:below], fingerprints[written:below])
-                written, passed = below, at
-            self._first, self._last = self._first if self._deletes else key, key
-            self._deletes += 1
-        if passed < len(rows):
-            self.end_deletes()
-        self._writer.put(changed[written:], fingerprints[written:])
+        """Compare a range in steps, because the runs may hold any number of keys in it that are no longer rows."""
+        while low < high:
+            end = min((run.step_end(low, high) for run in self._runs), default=high)
+            old: dict[bytes, bytes] = {}
+            for run in self._runs:
+                run.apply(low, end, old)
+            part = rows[bisect_left(rows, (low,)) : bisect_left(rows, (end,))]
+            changed, fingerprints = changed_rows(part, old, self._salt)
+            entries, items, self._pending = add_deletes(part, changed, fingerprints, sorted(old), self._pending)
+            self._writer.add(entries, items)
+            low = end
 
     def end_deletes(self) -> None:
-        if self._deletes:
-            self._writer.delete(self._first, self._last, self._deletes)
-            self._deletes = 0
+        if self._pending is not None:
+            self._writer.add([self._pending], [delete_item(self._pending[2])])
+            self._pending = None

@@ -58,6 +58,10 @@ class ClusterReader:
         known = getattr(getattr(store.client, "cluster", None), "value", "")
         self.name = f"cluster:{known or ','.join(sorted(store.client.coordinators))}"
 
+    def now(self) -> int:
+        """Return a new timestamp of the cluster."""
+        return self._run(self._store.now())
+
     def _check_issued(self, at: int, now: int) -> None:
         hint = "nokv backup mark prints a timestamp that the cluster keeps for ten minutes"
         if at > now:
@@ -119,6 +123,17 @@ class ClusterReader:
             name, rows = page
             self.seen.add([(key, value) for key, value, _ in rows], name)
             yield self.families[name], rows
+
+    def row(self, family: int, key: bytes) -> Row | None:
+        """Return the row that has this key in the family with this id, if there is one."""
+
+        async def look_up(name: str) -> Row | None:
+            store = await self._store.family(name)
+            found = [row async for page in store.rows(key, key + b"\0") for row in page]
+            return found[0] if found else None
+
+        names = [name for name, number in self.families.items() if number == family]
+        return self._run(look_up(names[0])) if names else None
 
     def left_out(self) -> list[str]:
         return self._store.left_out()

@@ -18,9 +18,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 
 import nokv
-from nokv.backup.changes import Page
+from nokv.backup.changes import Page, Source
 from nokv.backup.listing import ID
 from nokv.backup.repository import Repository, open_storage
+from nokv.backup.runs import Row
 from nokv.backup.storage import Storage
 from nokv.backup.upload import Created, Progress, Say, Upload
 from nokv.engine.directory.checks import directory_name
@@ -34,6 +35,8 @@ from nokv.errors import Corruption, ModeError, NotFound, NotSupported
 from nokv.transfer.directory import DirectoryRows, is_private
 
 __all__ = ["Created", "create_from_cluster", "create_from_database", "create_from_open_directory"]
+
+CLUSTER_LOOKUPS = 48  # fewer than in a directory, because each takes several requests
 
 
 def create_from_database(
@@ -119,11 +122,15 @@ def create_from_cluster(
     with closing(ClusterReader(coordinators, at=at, timeout_s=timeout_s, tls_dir=tls_dir)) as cluster:
         say(f"the cluster is copied as of timestamp {cluster.timestamp}")
         with Upload(storage, source or cluster.name, private=True, full=full, say=say, progress=progress) as upload:
-            upload.add_rows(cluster.families, cluster.pages, cluster.estimate_bytes())
+            now = cluster.now()
+            rows = Source(cluster.pages, cluster.row, CLUSTER_LOOKUPS)
+            upload.add_rows(cluster.families, rows, cluster.estimate_bytes())
             for sentence in cluster.left_out():
                 say(sentence)
-            seen = cluster.seen
-            return upload.commit("cluster", _now_ms(), timestamp=cluster.timestamp, digest=seen.digest, keys=seen.keys)
+            digest, keys = cluster.seen.digest, cluster.seen.keys
+            return upload.commit(
+                "cluster", _now_ms(), cluster_now=now, timestamp=cluster.timestamp, digest=digest, keys=keys
+            )
 
 
 def _has_unlogged_writes(db: nokv.DB) -> bool:
@@ -165,7 +172,12 @@ def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> Co
             rows = DirectoryRows(db, name)
             yield number, rows.rows() if db._expiring else rows.pairs()
 
-    return upload.add_rows(families, pages, db.table_bytes())
+    def row(family: int, key: bytes) -> Row | None:
+        names = [name for name, number in families.items() if number == family]
+        found = list(DirectoryRows(db, names[0]).rows(key, key + b"\0")) if names else []
+        return found[0] if found else None
+
+    return upload.add_rows(families, Source(pages, row), db.table_bytes())
 
 
 def _open(place: Repository, *, must_exist: bool) -> Storage:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import calendar
 import json
 import re
+import time
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -21,6 +23,8 @@ __all__ = [
     "BackupFile",
     "decode_backup",
     "encode_backup",
+    "id_ms",
+    "id_time",
     "run_file",
 ]
 
@@ -33,6 +37,20 @@ RUN_FILE = re.compile(r"run([0-9]{2})(-[0-9]{6,10}\.(sst|keys)|\.(blocks|digests
 _SALT = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _NAME = re.compile(r"(wal/)?[A-Za-z0-9][A-Za-z0-9._-]{0,100}", re.ASCII)
 _SHA256 = re.compile(r"[0-9a-f]{64}", re.ASCII)
+
+
+def id_time(ms: int) -> str:
+    """Return the part of an id that stands for this Unix time in milliseconds."""
+    return time.strftime("%Y%m%dT%H%M%S", time.gmtime(ms // 1000)) + f"{ms % 1000:03d}Z"
+
+
+def id_ms(backup_id: str) -> int:
+    """Return the Unix time in milliseconds that an id begins with, or 0 if that is no time before the year 9000."""
+    try:
+        ms = calendar.timegm(time.strptime(backup_id[:15], "%Y%m%dT%H%M%S")) * 1000 + int(backup_id[15:18])
+    except ValueError:
+        return 0
+    return ms if backup_id < "9000" else 0
 
 
 def run_file(run: int, kind: str, number: int = 0) -> str:
@@ -67,7 +85,7 @@ class Backup:
     digest: str = ""  # for a cluster: the digest of its data (docs/formats/region_digest.md)
     keys: int = 0
     name: str = ""  # the name of the source; format 1 has none
-    epoch: int = 0  # rises when the source was replaced by one with a lower sequence
+    epoch: int = 0  # a backup with a higher one has newer data than the others of its source
     sequence: int = 0  # the sequence of the source's last write
     private: bool = True  # True unless every user could read the source
     format: int = FORMAT

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import time
@@ -10,17 +11,16 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
+from typing import Any
 
 from nokv.backup.catalog import (
     ABANDONED,
-    COMMITTED,
     MARKERS,
     PRUNED,
     RUNNING,
     STARTED,
     Catalog,
     read_catalog,
-    read_owner,
 )
 from nokv.backup.listing import BACKUP_FILE, RUN_FILE, Backup
 from nokv.backup.repository import Repository, open_storage
@@ -90,7 +90,7 @@ def prune(
         hint = f"restore that file, or remove what needs it: nokv backup prune REPOSITORY {options}"
         raise Corruption(f"backup {lost[0]} is damaged: {catalog.damaged[lost[0]]}", path=storage.name, hint=hint)
     only = None if source is None else catalog.find_source(source)
-    for name, backups in catalog.sources(_listed(catalog, catalog.pruned | removed)).items():
+    for name, backups in catalog.sources(_listed(catalog, removed)).items():
         if any(policy) and only in (None, name):
             # A backup that lacks a file, or that another prune may be removing, never takes the place of a good one.
             good = [b for b in backups if b.id in complete and ABANDONED not in catalog.folders[b.id]]
@@ -110,9 +110,7 @@ def prune(
 
 
 def _listed(catalog: Catalog, without: set[str]) -> list[Backup]:
-    """Return the committed backups whose files are known, including those that lack some."""
-    folders = catalog.folders.keys() - catalog.running - without
-    return [backup for folder, backup in catalog.known.items() if folder in folders]
+    return [backup for backup in catalog.committed() if backup.id not in without]
 
 
 def _check_intact(storage: Storage, backup: Backup) -> None:
@@ -140,13 +138,12 @@ def _is_dead(storage: Storage, catalog: Catalog, folder: str) -> bool:
     If this guess is wrong, that backup fails and nothing else is lost.
     """
     names = catalog.folders[folder]
-    if folder not in catalog.running:  # the commit of a backup whose files another prune has already deleted
-        return names.keys() <= {COMMITTED, ABANDONED} and _is_idle(catalog, folder)
     if not _is_marked(catalog, folder):
         return False
     if ABANDONED in names or _is_idle(catalog, folder):
         return True
-    owner = read_owner(storage, folder, RUNNING if RUNNING in names else STARTED)
+    owner = _read_owner(storage, folder, RUNNING if RUNNING in names else STARTED)
+    # The process of a backup that is still arriving in a copy has ended too, but that backup may have committed.
     if owner.get("space") != process_space() or owner.get("repository", storage.identity) != storage.identity:
         return False
     try:
@@ -157,6 +154,15 @@ def _is_dead(storage: Storage, catalog: Catalog, folder: str) -> bool:
     except (OSError, KeyError, TypeError, OverflowError):  # a damaged marker, or another user's process
         return False
     return False
+
+
+def _read_owner(storage: Storage, folder: str, marker: str) -> dict[str, Any]:
+    """Return what the first marker of a backup says about its process, or nothing if it is missing or torn."""
+    try:
+        owner = json.loads(b"".join(storage.read(f"{folder}/{marker}")))
+    except (OSError, ValueError, Archived):
+        return {}
+    return owner if isinstance(owner, dict) else {}
 
 
 def _abandon(storage: Storage, catalog: Catalog, folders: set[str]) -> set[str]:
@@ -176,7 +182,7 @@ def _mark(storage: Storage, folder: str, marker: str) -> None:
 
 def _is_busy(catalog: Catalog, pruned: set[str]) -> bool:
     """Return True if a backup may need files that no list in the catalog names."""
-    unknown = (catalog.unfinished.keys() | catalog.damaged.keys()) - catalog.known.keys() | catalog.running
+    unknown = (catalog.damaged.keys() - catalog.known.keys()) | catalog.running
     return any(_is_marked(catalog, folder) or not _is_idle(catalog, folder) for folder in unknown - pruned)
 
 
@@ -186,12 +192,14 @@ def _is_ours(name: str) -> bool:
 
 def _garbage(catalog: Catalog, pruned: set[str]) -> dict[str, int]:
     used = {file.path for backup in _listed(catalog, pruned) for file in backup.files}
-    # A backup whose list is archived may use any file that was stored before its end.
-    archived = (file for folder in catalog.archived.keys() - pruned for file in catalog.folders[folder].values())
-    after_ms = max((file.modified_ms for file in archived), default=-1)
+    # A backup whose list is archived may use the files of those that began before it, and any stored before its end.
+    archived = catalog.archived.keys() - pruned
+    after_id = max(archived, default="")
+    after_ms = max((file.modified_ms for folder in archived for file in catalog.folders[folder].values()), default=-1)
     return {
         file.path: file.size
         for folder in sorted(pruned)
+        if folder > after_id
         for name, file in catalog.folders[folder].items()
         if name != PRUNED and _is_ours(name) and file.path not in used and file.modified_ms > after_ms
     }
@@ -207,7 +215,7 @@ def _sweep(storage: Storage, earlier: Catalog) -> tuple[int, bool]:
     if not (garbage := _garbage(catalog, catalog.pruned)) and not _emptied(catalog, garbage):
         return 0, False
     again = read_catalog(storage, catalog)
-    same = _listed(catalog, catalog.pruned) == _listed(again, again.pruned) and catalog.pruned == again.pruned
+    same = catalog.committed() == again.committed() and catalog.pruned == again.pruned
     if not same or _is_busy(again, set()) or catalog.archived.keys() != again.archived.keys():
         return 0, True
     for path in garbage:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import calendar
 import os
 import time
 from collections import deque
@@ -35,8 +34,6 @@ from nokv.errors import Corruption, NotFound, UsageError
 
 __all__ = ["Verified", "check_backup", "restore", "verify"]
 
-COPY_DELAY_S_MAX = 24 * 3600  # a copy of a repository that still lacks a file after this time has lost it
-
 _Download = Callable[[BackupFile, str], None]
 
 
@@ -44,7 +41,7 @@ _Download = Callable[[BackupFile, str], None]
 class Verified:
     """The result of `verify`.
 
-    `damaged` maps an id to what is wrong. `cut_off` has the backups that were never complete in this repository, and
+    `damaged` maps an id to what is wrong. `cut_off` has the backups that were never committed, and
     `archived` those that could not be checked because the bucket has archived some of their files.
     """
 
@@ -59,9 +56,6 @@ def verify(place: Repository, backup_id: str | None = None) -> Verified:
     storage = open_storage(place)
     catalog = read_catalog(storage)
     backups, verified = catalog.backups, Verified([], catalog.damaged, catalog.unfinished, catalog.archived)
-    for other in sorted(catalog.unfinished.keys() - catalog.running):
-        if time.time() - _started_s(other) > COPY_DELAY_S_MAX:
-            verified.damaged[other] = verified.cut_off.pop(other)
     if backup_id is not None:
         backups, verified = [choose(catalog, storage.name, backup_id, None, None)], Verified()
     if not backups and not verified.damaged and not verified.archived:
@@ -78,13 +72,6 @@ def verify(place: Repository, backup_id: str | None = None) -> Verified:
             if backup_id or backup.id in now.folders.keys() - now.pruned:  # otherwise it was pruned meanwhile
                 verified.damaged[backup.id] = str(error)
     return verified
-
-
-def _started_s(backup_id: str) -> int:
-    try:
-        return calendar.timegm(time.strptime(backup_id[:15], "%Y%m%dT%H%M%S"))
-    except ValueError:
-        return 0
 
 
 def check_backup(storage: Storage, backup: Backup, intact: set[BackupFile]) -> None:

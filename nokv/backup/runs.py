@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import mmap
 import struct
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property
+from itertools import islice
 
 from nokv._ext.base.ranges import Ranges
-from nokv._ext.base.rows import add_rows
+from nokv._ext.base.rows import add_rows, apply_entries
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.tablebuilder import TableBuilder
@@ -24,21 +27,21 @@ from nokv.engine.sst.table import new_builder
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption
 
-__all__ = ["Row", "RunKeys", "RunWriter"]
+__all__ = ["Delete", "Row", "RunKeys", "RunWriter"]
 
 Row = tuple[bytes, bytes, int | None]
 """(key, value, expires_at_ms)"""
+Delete = tuple[bytes, None, bytes, int]
+"""(first key, None, last key, number of keys) for consecutive keys of one family"""
 
-FINGERPRINT_BYTES = 8
 TABLE_BYTES_MIN = 4 << 20
 TABLE_BYTES_MORE = 2 << 20  # on average, before the next end
 TABLE_BYTES_MAX = 8 << 20
 KEYS_FILE_BYTES = 4 << 20
 BLOCK_ENTRIES = 256  # in a base. Later runs have half as many, because one changed key needs a block of each run
-RANGE_DELETE_KEYS_MIN = 3
+STEP_BLOCKS_MAX = 16  # of each run, whose keys are in memory at a time
 READ_AHEAD_BYTES_MAX = 1 << 20  # for a base. The later runs, which are all open at once, get an eighth each
 READ_GAP_BYTES = 64 << 10  # blocks that are closer than this count as a sequential read
-_DELETED = bytes(FINGERPRINT_BYTES)  # the item of deleted keys is this, followed by the last of them
 _LOCATION = struct.Struct("<III")  # of a block: the number of its file, its offset and its size
 
 
@@ -59,30 +62,17 @@ class RunWriter:
         self._keys_file, self._keys_files = _MemoryFile(), 0
         self._blocks = FrameWriter()
 
-    def put(self, rows: list[Row], fingerprints: list[bytes]) -> None:
+    def add(self, entries: list[Row | Delete], items: list[bytes]) -> None:
+        """Add entries, each with its item for the blocks, which for a row is its fingerprint."""
         start, limits = 0, (TABLE_BYTES_MIN, TABLE_BYTES_MORE, TABLE_BYTES_MAX)
-        while start < len(rows):
+        while start < len(entries):
             start, self._table_bytes, ends = add_rows(
-                self._builder.add, rows, start, self._sequence, self._table_bytes, limits
+                self._builder.add, self._ranges, entries, start, self._sequence, self._table_bytes, limits
             )
             if ends:
                 self._end_table()
-        self._keys += [row[0] for row in rows]
-        self._items += fingerprints
-        self._end_blocks(BLOCK_ENTRIES)
-
-    def delete(self, first: bytes, last: bytes, count: int) -> None:
-        """Delete `count` consecutive keys of one family, from `first` to `last` inclusive."""
-        if count >= RANGE_DELETE_KEYS_MIN:
-            self._ranges.append((first, last, self._sequence))
-        elif count > 1:
-            self._builder.add(first, None, self._sequence)
-        self._builder.add(last, None, self._sequence)
-        self._table_bytes += len(first) + len(last)
-        if self._table_bytes >= TABLE_BYTES_MAX:
-            self._end_table()
-        self._keys.append(first)
-        self._items.append(_DELETED + last)
+        self._keys += [entry[0] for entry in entries]
+        self._items += items
         self._end_blocks(BLOCK_ENTRIES)
 
     def finish(self) -> None:
@@ -155,26 +145,44 @@ class RunKeys:
 
     def __init__(self, storage: Storage, files: Mapping[str, BackupFile], run: int) -> None:
         self._storage, self._files, self._run = storage, files, run
-        self._index = self._read_index()
-        self._following: tuple[bytes, bytes] | None = (b"", b"")  # an empty block that precedes the first one
-        self._location = b""
-        self._block: tuple[list[bytes], list[bytes], bool] | None = None
+        self._index = self.blocks()
+        self._ahead: deque[tuple[bytes, bytes]] = deque()  # the next entries of the index
+        self._location = b""  # of the current block, or empty before the first one
+        self._block: tuple[list[bytes], list[bytes]] | None = None
         self._window: tuple[str, int, bytes] = ("", 0, b"")  # the last download: its path, offset and bytes
 
-    def apply(self, low: bytes, high: bytes, fingerprints: dict[bytes, bytes]) -> None:
-        """Change `fingerprints` as this run changes the keys with low <= key < high."""
-        while self._following is not None and self._following[0] <= low:
+    def step_end(self, low: bytes, high: bytes) -> bytes:
+        """Move on to `low`. Return `high`, or a lower bound if the range has more than STEP_BLOCKS_MAX blocks."""
+        while True:
+            self._ahead.extend(islice(self._index, STEP_BLOCKS_MAX - len(self._ahead)))
+            if not self._ahead or self._ahead[0][0] > low:
+                break
             self._advance()
+        return min(high, self._ahead[-1][0]) if len(self._ahead) == STEP_BLOCKS_MAX else high
+
+    def apply(self, low: bytes, high: bytes, fingerprints: dict[bytes, bytes]) -> None:
+        """Change `fingerprints` as this run changes the keys with low <= key < high, a range within `step_end`."""
+        keys: list[bytes] = []
+        items: list[bytes] = []
         while True:
             if self._location:
-                self._apply_block(low, high, fingerprints)
-            if self._following is None or self._following[0] >= high:
-                return
+                self._block = self._block or self.read_block(self._location)
+                start = max(bisect_left(self._block[0], low) - 1, 0)  # a delete below `low` may reach into the range
+                stop = bisect_left(self._block[0], high)
+                keys += self._block[0][start:stop]
+                items += self._block[1][start:stop]
+            if not self._ahead or self._ahead[0][0] >= high:
+                break
             self._advance()
+        apply_entries(fingerprints, keys, items, low)
 
-    def _read_index(self) -> Iterator[tuple[bytes, bytes]]:
-        file = self._file(run_file(self._run, "blocks"))
-        yield from read_frames(b"".join(read_checked(self._storage, file)), file.path, _LOCATION.size)
+    def blocks(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the first key and the location of each block."""
+        yield from read_frames(self._index_data, self._file(run_file(self._run, "blocks")).path, _LOCATION.size)
+
+    @cached_property
+    def _index_data(self) -> bytes:
+        return b"".join(read_checked(self._storage, self._file(run_file(self._run, "blocks"))))
 
     def _file(self, name: str) -> BackupFile:
         if name not in self._files:
@@ -182,30 +190,16 @@ class RunKeys:
         return self._files[name]
 
     def _advance(self) -> None:
-        assert self._following is not None
-        self._location, self._block, self._following = self._following[1], None, next(self._index, None)
+        self._location, self._block = self._ahead.popleft()[1], None
 
-    def _apply_block(self, low: bytes, high: bytes, fingerprints: dict[bytes, bytes]) -> None:
-        keys, items, has_deletes = self._block = self._block or self._read_block()
-        start, stop = bisect_left(keys, low), bisect_left(keys, high)
-        if has_deletes:
-            known = sorted(fingerprints)
-            for at in range(max(start - 1, 0), stop):  # deletes that begin below `low` may reach into the range
-                if last := items[at][FINGERPRINT_BYTES:]:
-                    for key in known[bisect_left(known, keys[at]) : bisect_right(known, last)]:
-                        fingerprints.pop(key, None)
-                elif at >= start:
-                    fingerprints[keys[at]] = items[at]
-        else:
-            fingerprints.update(zip(keys[start:stop], items[start:stop], strict=True))
-
-    def _read_block(self) -> tuple[list[bytes], list[bytes], bool]:
-        number, offset, size = _LOCATION.unpack(self._location)
+    def read_block(self, location: bytes, *, read_ahead: bool = True) -> tuple[list[bytes], list[bytes]]:
+        """Return the keys and the items of a block."""
+        number, offset, size = _LOCATION.unpack(location)
         file, (path, start, data) = self._file(run_file(self._run, "keys", number)), self._window
         if not size or offset + size > file.size:
             raise Corruption("a block lies outside its file", path=file.path, offset=offset)
         if path != file.path or not start <= offset <= start + len(data) - size:
-            sequential = path == file.path and offset - start - len(data) < READ_GAP_BYTES
+            sequential = read_ahead and path == file.path and 0 <= offset - start < len(data) + READ_GAP_BYTES
             ahead = min(2 * len(data), READ_AHEAD_BYTES_MAX // (8 if self._run else 1), file.size - offset)
             wanted = max(size, ahead if sequential else 0)
             try:
@@ -213,4 +207,4 @@ class RunKeys:
             except FileNotFoundError:
                 raise Corruption(f"{file.name} of a backup is missing", path=file.path) from None
         keys, items, _ = decode_frame(data, offset - start, file.path)
-        return keys, items, max(map(len, items)) > FINGERPRINT_BYTES
+        return keys, items

@@ -10,16 +10,17 @@ import secrets
 import socket
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Self
 
 from nokv.backup.background import has_ended, in_background, result_of
-from nokv.backup.catalog import ABANDONED, COMMITTED, PRUNED, STARTED, Catalog, read_catalog, source_tag
-from nokv.backup.changes import Page, Run, is_too_large, runs_to_keep, store_run
-from nokv.backup.listing import BACKUP_FILE, FORMAT, Backup, BackupFile, encode_backup, run_file
+from nokv.backup.catalog import ABANDONED, COMMITTED, PRUNED, STARTED, Catalog, next_id_ms, read_catalog, source_tag
+from nokv.backup.changes import Run, Source, is_mostly_stale, read_runs, runs_to_keep, store_run
+from nokv.backup.listing import BACKUP_FILE, FORMAT, Backup, BackupFile, encode_backup, id_time, run_file
+from nokv.backup.runs import RunKeys
 from nokv.backup.storage import Archived, Storage, holds, read_checked
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption, NotAllowed, PreconditionFailed, UsageError
@@ -62,9 +63,8 @@ class Upload:
     ) -> None:
         if not name or not name.isprintable():
             raise UsageError(f"{name!r} cannot be the name of a source", hint="give one with --source NAME")
-        now_ms = time.time_ns() // 1_000_000
-        second = time.strftime("%Y%m%dT%H%M%S", time.gmtime(now_ms // 1000))
-        self.id = f"{second}{now_ms % 1000:03d}Z-{source_tag(name)}{secrets.token_hex(2)}"
+        self._id_ms = next_id_ms(storage, name, time.time_ns() // 1_000_000)
+        self.id = f"{id_time(self._id_ms)}-{source_tag(name)}{secrets.token_hex(2)}"
         self._storage, self._name, self._private, self._full = storage, name, private, full
         self._say, self._progress = say, progress
         self._pending: deque[tuple[Future[BackupFile], int]] = deque()
@@ -96,20 +96,20 @@ class Upload:
         if not has_ended(marking, CLEANUP_S) or marking.exception() is not None:
             error.add_note(f"a prune removes the unfinished backup {self.id} when this process has ended")
 
-    def add_rows(self, families: Mapping[str, int], pages: Callable[[], Iterable[Page]], expected: int) -> Counter[int]:
-        """Store the rows, as changes to an earlier backup if that pays, and return how many each family has. `pages`
-        returns the same sorted rows each time it is called, and `expected` estimates their size."""
-        chain = self._choose_chain()
+    def add_rows(self, families: Mapping[str, int], source: Source, expected: int) -> Counter[int]:
+        """Store the rows, as changes to an earlier backup if that pays, and return how many each family has.
+        `expected` estimates their size."""
+        chain, runs = self._choose_chain(source)
         expected = chain[-1].live_bytes if chain else expected
 
         def progress(done: int) -> None:
             if self._progress is not None:
                 self._progress(done, max(expected, done))
 
-        run = self._add_changes(pages(), chain, progress) if chain else None
+        run = self._add_changes(source, chain, runs, progress) if chain else None
         if run is None:
             self._inherited, self._files = [], []
-            run = store_run(pages(), self._storage, None, self.add, progress)
+            run = store_run(source.pages(), self._storage, None, [], self.add, progress)
         self._about = {"families": dict(families), "salt": run.salt}
         self._about |= {"live_bytes": run.live_bytes, "row_bytes": run.row_bytes}
         return run.keys
@@ -122,11 +122,10 @@ class Upload:
             self._finish_oldest()
         self._pending.append((in_background(partial(self._store, name, [data], size)), size))
 
-    def commit(self, kind: str, created_ms: int, *, sequence: int = 0, **about: Any) -> Created:
+    def commit(self, kind: str, created_ms: int, *, sequence: int = 0, cluster_now: int = 0, **about: Any) -> Created:
+        """Make the backup visible. For a cluster, `cluster_now` is a timestamp that it issued after `__enter__`."""
         self._finish_all()
-        epoch = 0
-        if earlier := self._catalog.sources().get(self._name):
-            epoch = earlier[-1].epoch + (earlier[-1].source != kind or earlier[-1].sequence > sequence)
+        epoch = self._epoch(kind, cluster_now)
         about |= {**self._about, "name": self._name, "epoch": epoch, "sequence": sequence, "private": self._private}
         listed = Backup(self.id, created_ms, kind, (*self._inherited[-1:], *self._files), **about)
         data = encode_backup(listed)
@@ -138,25 +137,44 @@ class Upload:
         backup = replace(listed, files=(*self._inherited, *self._files))
         return Created(backup, sum(file.path.startswith(self.id) for file in backup.files), backup.new_bytes)
 
+    def _epoch(self, kind: str, cluster_now: int) -> int:
+        """Return the number that places this backup after those that its source had when it began.
+
+        The backups of one cluster share an epoch and are ordered by their timestamps, because each may be of any time.
+        A cluster that has not reached the previous backup's timestamp has replaced the one of that backup."""
+        earlier = self._catalog.sources(self._catalog.committed()).get(self._name)
+        if kind != "cluster":  # the id also ranks it after backups that cannot be read now
+            return max(self._id_ms, earlier[-1].epoch + 1 if earlier else 0)
+        if not earlier:
+            return 0
+        return earlier[-1].epoch + (earlier[-1].source != kind or earlier[-1].timestamp > cluster_now)
+
     # -- building on an earlier backup --------------------------------------------------------------------------------
     def _may_share(self, backup: Backup) -> bool:
         return not self._full and backup.format == FORMAT and backup.private == self._private
 
-    def _choose_chain(self) -> list[Backup]:
-        """Return the backups whose runs this one builds on. All their files can be read now."""
+    def _choose_chain(self, source: Source) -> tuple[list[Backup], list[RunKeys]]:
+        """Return the backups whose runs this one builds on, and these runs. All their files can be read now."""
         earlier = self._catalog.sources().get(self._name)
-        if not earlier or not self._may_share(earlier[-1]):
-            return []
-        chain = self._catalog.chain(earlier[-1])
-        chain = chain[: runs_to_keep(chain)]
-        files = [file for file in chain[-1].files if file.run is not None] if chain else []
+        chain = self._catalog.chain(earlier[-1]) if earlier and self._may_share(earlier[-1]) else []
+        if not chain or not (chain := chain[: runs_to_keep(chain)]):
+            return [], []
+        runs = read_runs(self._storage, chain[-1])
+        with contextlib.suppress(Corruption, OSError, Archived, NotAllowed):  # the steps below meet and report it again
+            if is_mostly_stale(chain[-1], runs, source):
+                return [], []
+        usable = self._usable_runs(chain[-1])
+        return chain[:usable], runs[:usable]
+
+    def _usable_runs(self, parent: Backup) -> int:
+        files = [file for file in parent.files if file.run is not None]
         for start in range(0, len(files), PROBES_MAX):
             batch = files[start : start + PROBES_MAX]
             for file, probe in [(file, in_background(partial(self._is_usable, file))) for file in batch]:
                 if not result_of(probe):
                     self._say(f"{file.path} is damaged or cannot be read, so its rows are stored again")
-                    return chain[: file.run]
-        return chain
+                    return file.run or 0
+        return parent.runs
 
     def _is_usable(self, file: BackupFile) -> bool:
         try:
@@ -164,24 +182,26 @@ class Upload:
         except (OSError, Archived, NotAllowed):  # for example, it is encrypted with a key that has been disabled
             return False
 
-    def _add_changes(self, pages: Iterable[Page], chain: list[Backup], progress: Callable[[int], None]) -> Run | None:
-        """Store the changes since the last backup of `chain`. Return None if a new base is needed after all."""
+    def _add_changes(
+        self, source: Source, chain: list[Backup], runs: list[RunKeys], progress: Callable[[int], None]
+    ) -> Run | None:
+        """Store the changes since the last backup of `chain`. Return None if its files turn out to be damaged."""
         parent = chain[-1]
         link = replace(self._catalog.lists[parent.id], name=run_file(len(chain) - 1, "json"))
         self._inherited = [*(file for file in parent.files if file.run is not None), link]
         try:
-            run = store_run(pages, self._storage, parent, self.add, progress)
+            return store_run(source.pages(), self._storage, parent, runs, self.add, progress)
         except (Corruption, Archived) as error:  # if it is the source that is damaged, the base fails as well
             self._say(f"the changes could not be found, so all rows are stored again: {error}")
-            run = None
         self._finish_all()
-        table_bytes = parent.table_bytes + sum(file.size for file in self._files if file.name.endswith(".sst"))
-        return None if run is None or is_too_large(chain[0], run, table_bytes) else run
+        return None
 
     # -- files --------------------------------------------------------------------------------------------------------
     def _check_folder(self) -> None:
         written = set(self._written)
         names = {stored.path.partition("/")[2] for stored in self._storage.list(self.id)}
+        if names == {COMMITTED}:  # a prune has deleted all else, and this alone would pass for a damaged backup
+            self._committing = False
         if names & {ABANDONED, PRUNED} or not names >= written:
             raise PreconditionFailed(f"backup {self.id} was pruned while it was being made", hint="make another one")
 

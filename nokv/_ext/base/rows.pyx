@@ -1,7 +1,10 @@
 """The loops of a backup over its rows. nokv/backup uses them, and docs/formats/backup.md has the formats.
 
-A row is (key, value, expires_at_ms or None), and its key begins with the id of its family.
+A row is (key, value, expires_at_ms or None), and its key begins with the id of its family. Among the entries of a run
+there are also deletes of consecutive keys, which are (first key, None, last key, number of keys).
 """
+
+from bisect import bisect_left, bisect_right
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport uint8_t, uint64_t
@@ -16,6 +19,10 @@ cdef enum:
     PUT = 1
     EXPIRING_PUT = 2
     ROW_HEADER_BYTES = 16
+    FINGERPRINT_BYTES = 8
+    RANGE_DELETE_KEYS_MIN = 3
+
+cdef bytes DELETED = bytes(FINGERPRINT_BYTES)  # the item of a delete is this, followed by its last key
 
 cdef struct Sip:
     uint64_t v0, v1, v2, v3
@@ -115,18 +122,86 @@ def changed_rows(list rows not None, dict old not None, bytes salt not None):
     return changed, fingerprints
 
 
-def add_rows(add, list rows not None, Py_ssize_t start, sequence, uint64_t size, tuple table_bytes not None):
-    """Pass the rows from `start` on to `TableBuilder.add` until its table, which has `size` bytes, should end.
+def apply_entries(dict fingerprints not None, list keys not None, list items not None, bytes low not None):
+    """Change `fingerprints`, which has no key below `low`, as these entries of one run's blocks do."""
+    cdef bytes key, item, last
+    cdef list known = None
+    cdef Py_ssize_t at
+    for key, item in zip(keys, items):
+        if len(item) == FINGERPRINT_BYTES:
+            if key >= low:
+                fingerprints[key] = item
+            continue
+        last = item[FINGERPRINT_BYTES:]
+        if last == key:
+            fingerprints.pop(key, None)
+        else:
+            if known is None:
+                known = sorted(fingerprints)
+            for at in range(bisect_left(known, key), bisect_right(known, last)):
+                fingerprints.pop(known[at], None)
 
-    Return the index of the next row, the new size, and True if the table ends. `table_bytes` is (minimum, average
-    excess, maximum). Above the minimum, a row's key and size decide whether it is the last one."""
+
+def add_deletes(list rows not None, list changed not None, list fingerprints not None, list gone not None, tuple pending):
+    """Merge the result of `changed_rows` with the sorted keys that are `gone`, and return a run's entries and items.
+
+    Keys of one family that no row separates become one delete. A delete after the last row may go on in the next call,
+    so it is not among the entries: it is the third result, or None, and that call takes it as `pending`."""
+    cdef list entries = [], items = []
+    cdef bytes first = None, last = None, key
+    cdef Py_ssize_t count = 0, row_at = 0, changed_at = 0, gone_at = 0
+    cdef bint is_gone
+    if pending is not None:
+        first, _, last, count = pending
+    while row_at < len(rows) or gone_at < len(gone):
+        is_gone = gone_at < len(gone) and (row_at == len(rows) or <bytes?>gone[gone_at] < <bytes?>rows[row_at][0])
+        key = gone[gone_at] if is_gone else rows[row_at][0]
+        if count and (not is_gone or PyBytes_AS_STRING(key)[0] != PyBytes_AS_STRING(first)[0]):
+            entries.append((first, None, last, count))
+            items.append(DELETED + last)
+            count = 0
+        if is_gone:
+            if not count:
+                first = key
+            last = key
+            count += 1
+            gone_at += 1
+            continue
+        if changed_at < len(changed) and changed[changed_at] is rows[row_at]:
+            entries.append(changed[changed_at])
+            items.append(fingerprints[changed_at])
+            changed_at += 1
+        row_at += 1
+    return entries, items, (first, None, last, count) if count else None
+
+
+def delete_item(bytes last not None):
+    """Return the item of a delete that ends at this key."""
+    return DELETED + last
+
+
+def add_rows(add, list ranges not None, list entries not None, Py_ssize_t start, sequence, uint64_t size, tuple table_bytes not None):
+    """Pass the entries from `start` on to `TableBuilder.add` until its table, which has `size` bytes, should end.
+    Range deletes are appended to `ranges` instead.
+
+    Return the index of the next entry, the new size, and True if the table ends. `table_bytes` is (minimum, average
+    excess, maximum). Above the minimum, an entry's key and size decide whether it is the last one."""
     cdef uint64_t least, more, most, row_bytes
     cdef bytes key, value
+    cdef tuple entry
     cdef Py_ssize_t at
     least, more, most = table_bytes
-    for at in range(start, len(rows)):
-        key, value, expiry = <tuple?>rows[at]
-        if expiry is None:
+    for at in range(start, len(entries)):
+        entry = entries[at]
+        key, value, expiry = entry[0], entry[1], entry[2]
+        if value is None:
+            value = entry[2]  # the last key counts towards the size of the table
+            if entry[3] >= RANGE_DELETE_KEYS_MIN:
+                ranges.append((key, value, sequence))
+            elif entry[3] > 1:
+                add(key, None, sequence)
+            add(value, None, sequence)
+        elif expiry is None:
             add(key, value, sequence, PUT)
         else:
             add(key, expiry.to_bytes(8, "little") + value, sequence, EXPIRING_PUT)
@@ -134,7 +209,7 @@ def add_rows(add, list rows not None, Py_ssize_t start, sequence, uint64_t size,
         size += row_bytes
         if size >= most or (size >= least and crc32c(0, <const uint8_t*>PyBytes_AS_STRING(key), len(key)) * more < row_bytes << 32):
             return at + 1, size, True
-    return len(rows), size, False
+    return len(entries), size, False
 
 
 cdef inline uint64_t _load(const uint8_t* p, size_t n) noexcept nogil:

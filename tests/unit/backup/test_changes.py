@@ -67,6 +67,8 @@ def test_every_backup_restores_to_its_rows(tmp_path, monkeypatch, seed):
         (changes, "RANGE_BYTES_MAX", [200, 10**6]),
         (changes, "RUNS_MAX", [4, 32]),
         (runs, "BLOCK_ENTRIES", [1, 3, 50]),
+        (runs, "STEP_BLOCKS_MAX", [1, 2, 16]),
+        (changes, "SAMPLE_BLOCKS", [1, 16]),
         (runs, "KEYS_FILE_BYTES", [2000, 10**6]),
         (runs, "TABLE_BYTES_MIN", [3000, 10**6]),
         (runs, "TABLE_BYTES_MORE", [1000]),
@@ -74,13 +76,15 @@ def test_every_backup_restores_to_its_rows(tmp_path, monkeypatch, seed):
         monkeypatch.setattr(module, name, rng.choice(values))
     with nokv.open(tmp_path / "db") as db:
         db.put_many({b"%03d" % n: rng.randbytes(60) for n in range(300)})
+        too_large = False
         for _ in range(20):
             for _ in range(rng.randrange(4)):
                 change(db, rng)
             backup = create_from_database(db, place).backup
             moments[backup.id] = rows_of(db)
             assert restored(place, backup) == moments[backup.id]
-            assert backup.row_bytes <= 2 * backup.live_bytes and backup.runs <= changes.RUNS_MAX
+            assert backup.runs <= (1 if too_large else changes.RUNS_MAX)
+            too_large = backup.row_bytes > 2 * backup.live_bytes
     prune(place, remove=rng.sample(sorted(moments), 16))
     left = read_catalog(FolderStorage(str(place))).backups
     assert len(verify(place).whole) == 4 and all(restored(place, backup) == moments[backup.id] for backup in left)

@@ -29,14 +29,15 @@ def unpacked(release, into):
     return into / "backup"
 
 
-@pytest.mark.parametrize("release", ["48beb85", "a534cec"])
+@pytest.mark.parametrize("release", ["48beb85", "a534cec", "df4a954"])
 def test_new_backups_join_the_old_ones_and_replace_them(tmp_path, release):
     place = unpacked(release, tmp_path)
     old = restore(place, tmp_path / "data")
     new = create_from_open_directory(tmp_path / "data", place, source=old.name or None).backup
     assert {old.id, new.id} <= set(verify(place).whole)
     prune(place, remove=set(verify(place).whole) - {new.id})
-    assert [folder.name for folder in place.iterdir()] == [restore(place, tmp_path / "again").id] == [new.id]
+    assert restore(place, tmp_path / "again") == new
+    assert {folder.name for folder in place.iterdir()} == {new.id, *(file.path.split("/")[0] for file in new.files)}
     assert ok("digest", "--workdir", tmp_path / "again") == ok("digest", "--workdir", tmp_path / "data")
 
 

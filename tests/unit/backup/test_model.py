@@ -1,15 +1,18 @@
-"""Writes, overlapping backups, prunes, kills, flipped bits and partial mirrors, against a dict for each backup."""
+"""Writes, overlapping backups, prunes, kills, flipped bits, clock jumps, moves and partial mirrors, against a dict for
+each backup."""
 
 import itertools
 import random
 import shutil
 import threading
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import nokv
-from nokv.backup import changes
+from nokv.backup import changes, create, upload
 from nokv.backup import prune as pruning
 from nokv.backup.catalog import read_catalog
 from nokv.backup.create import create_from_database
@@ -116,13 +119,20 @@ def check_mirror(rng, folder, written, moments, states):
         (folder / path).parent.mkdir(exist_ok=True)
         (folder / path).write_bytes(written[path])
     catalog = read_catalog(FolderStorage(str(folder)))
-    assert not catalog.damaged
+    passed_over = []
     for backup in moments.values():
         needed = {f"{backup.id}/BACKUP.json", f"{backup.id}/COMMITTED", *(file.path for file in backup.files)}
         assert (backup in catalog.backups) == (needed <= paths and f"{backup.id}/PRUNED" not in paths)
+        if f"{backup.id}/COMMITTED" in paths and f"{backup.id}/PRUNED" not in paths and not needed <= paths:
+            assert backup.id in catalog.damaged
+            passed_over += [backup] * bool(catalog.backups and backup.sequence > catalog.backups[-1].sequence)
+    if any(backup.id > catalog.backups[-1].id or backup.id in catalog.known for backup in passed_over):
+        with pytest.raises(Corruption) as refused:
+            restored(folder, None)
+        assert f"--backup {catalog.backups[-1].id}" in refused.value.hint
     if catalog.backups:
         assert verify(folder).whole == [backup.id for backup in catalog.backups]
-        kept = prune(folder, keep_last=2).kept
+        kept = prune(folder, keep_last=2, remove=catalog.damaged).kept
         assert catalog.backups[-1].id in kept and verify(folder).whole == kept
         assert restored(folder, None) == states[catalog.backups[-1].sequence]
         assert restored(folder, kept[0]) == states[catalog.known[kept[0]].sequence]
@@ -134,6 +144,9 @@ def test_reported_backups_restore_or_are_named(tmp_path: Path, monkeypatch, seed
     rng, place = random.Random(seed), tmp_path / "place"
     monkeypatch.setattr(changes, "RUNS_MAX", rng.choice([3, 32]))
     monkeypatch.setattr(changes, "RANGE_ROWS_MAX", rng.choice([4, 2048]))
+    real_ns, clock = time.time_ns, {"ahead_ns": 0}
+    for module in (upload, create):
+        monkeypatch.setattr(module, "time", SimpleNamespace(time_ns=lambda: real_ns() + clock["ahead_ns"]))
     data, moments, flipped, written, given_up = {}, {}, set(), {}, set()
 
     def process(depth):
@@ -173,6 +186,10 @@ def test_reported_backups_restore_or_are_named(tmp_path: Path, monkeypatch, seed
         states[db.sequence] = dict(data)
         create_from_database(db, Process(place, written=written))
         for _ in range(25):
+            if rng.random() < 0.3:
+                clock["ahead_ns"] = rng.choice([-400, 0, 30]) * 86400 * 10**9
+            if rng.random() < 0.1:
+                place = place.rename(f"{place}-moved")
             act(0)
             if seed % 2 and rng.random() < 0.4:
                 check_mirror(rng, tmp_path / "mirror", written, moments, states)
@@ -189,6 +206,9 @@ def test_reported_backups_restore_or_are_named(tmp_path: Path, monkeypatch, seed
                 assert flipped and max(moments.values(), key=lambda backup: backup.sequence).id in given_up
                 continue
             newest = max((backup.sequence for backup in moments.values()), default=0)
+            if not flipped and not found.damaged and rng.random() < 0.3:
+                assert restore(place, tmp_path / "newest").sequence >= newest
+                shutil.rmtree(tmp_path / "newest")
             for backup in moments.values():
                 if backup.id not in found.whole and backup.id not in found.damaged:
                     others = read_catalog(FolderStorage(str(place))).backups

@@ -4,11 +4,13 @@ import json
 import os
 import random
 import shutil
+import time
 from datetime import datetime
 
 import pytest
 
 import nokv
+from nokv.backup.changes import Source
 from nokv.backup.create import create_from_database, create_from_open_directory
 from nokv.backup.listing import Backup
 from nokv.backup.objects import parse_url
@@ -16,6 +18,7 @@ from nokv.backup.prune import prune, retained
 from nokv.backup.repository import open_storage
 from nokv.backup.restore import restore, verify
 from nokv.backup.times import parse_timestamp
+from nokv.backup.upload import Upload
 from tests.e2e.commands import call, ok
 
 
@@ -152,20 +155,48 @@ def test_an_unmounted_repository_is_refused_on_request(tmp_path):
     )
 
 
-def test_a_missing_file_is_damage_in_the_repository_and_a_delay_in_its_copy(tmp_path, monkeypatch):
-    place, copy = tmp_path / "place", tmp_path / "copy"
-    ids = [create_from_open_directory(make(tmp_path / "db", value), place).backup.id for value in (b"1", b"2")]
-    next((place / ids[1]).glob("*.sst")).unlink()
-    shutil.copytree(place, copy)
-    assert list(verify(place).damaged) == list(verify(copy).cut_off) == ids[1:] and not verify(copy).damaged
-    with pytest.raises(nokv.Corruption):
-        restore(place, tmp_path / "new")
-    assert prune(place, keep_last=1).kept == ids[:1]
-    said = []
-    assert restore(copy, tmp_path / "new", say=said.append).id == ids[0] and ids[1] in said[0]
-    assert prune(copy, keep_last=1).removed == []
-    monkeypatch.setattr("nokv.backup.restore.COPY_DELAY_S_MAX", -1)
-    assert list(verify(copy).damaged) == ids[1:]
+@pytest.mark.parametrize("lost", ["*.sst", "BACKUP.json", "[!C]*"])
+@pytest.mark.parametrize("days_ahead", [0, 30])
+def test_a_committed_backup_is_passed_over_only_on_request(tmp_path, monkeypatch, lost, days_ahead):
+    place, moved, ahead_ns = tmp_path / "place", tmp_path / "moved", time.time_ns() + days_ahead * 86400 * 10**9
+    with monkeypatch.context() as patch:
+        patch.setattr("time.time_ns", lambda: ahead_ns)
+        older = create_from_open_directory(make(tmp_path / "db", b"1"), place).backup.id
+    newer = create_from_open_directory(make(tmp_path / "db", b"2"), place).backup.id
+    for path in (place / newer).glob(lost):
+        path.unlink()
+    shutil.copytree(place, moved)
+    for repository in (place, moved):
+        assert list(verify(repository).damaged) == [newer]
+        for options in ([], ["--source", "db"]):
+            done = call("backup", "restore", repository, "--workdir", tmp_path / "new", *options)
+            assert done.returncode == 6 and newer in done.stderr and f"--backup {older}" in done.stderr
+    assert restore(moved, tmp_path / "new", older).id == older
+
+
+def test_a_backup_that_arrives_late_in_a_replica_is_older_than_those_made_there(tmp_path):
+    place, replica = tmp_path / "place", tmp_path / "replica"
+    create_from_open_directory(make(tmp_path / "db"), place, source="shop")
+    shutil.copytree(place, replica)
+    for value in (b"2", b"3", b"4"):
+        make(tmp_path / "db", value)
+    create_from_open_directory(tmp_path / "db", place, source="shop")
+    restore(replica, tmp_path / "rescued")
+    newest = create_from_open_directory(make(tmp_path / "rescued", b"5"), replica, source="shop").backup
+    shutil.copytree(place, replica, dirs_exist_ok=True)
+    assert restore(replica, tmp_path / "new") == newest and prune(replica, keep_last=1).kept == [newest.id]
+
+
+def test_the_order_of_a_clusters_backups(tmp_path):
+    def back_up(timestamp, now):
+        storage = open_storage(tmp_path / "place")
+        with Upload(storage, "shop", private=True, full=True, say=print, progress=None) as upload:
+            upload.add_rows({"plain": 0}, Source(list, lambda *_: None), 0)
+            return upload.commit("cluster", 1, cluster_now=now, timestamp=timestamp).backup.id
+
+    first, of_an_earlier_time = back_up(900, now=901), back_up(800, now=902)
+    after_a_rebuild = [back_up(100, now=101), back_up(200, now=201)]  # the new cluster's clock is behind
+    assert verify(tmp_path / "place").whole == [of_an_earlier_time, first, *after_a_rebuild]
 
 
 def test_a_prune_deletes_only_the_files_of_backups(tmp_path):
