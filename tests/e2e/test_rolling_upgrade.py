@@ -36,7 +36,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(1200)]
 
 BROKEN_STREAM = re.compile(r"Indeterminate\(.the connection broke while a write was under way")
-RELEASES = {"0.1.0": "803c394", "0.2.0": "48beb85", "0.3.0": "a534cec"}
+RELEASES = {"0.1.0": "803c394", "0.2.0": "48beb85", "0.3.0": "a534cec", "0.4.0": "df4a954"}
 DEPLOY = ROOT / "examples" / "deploy"
 NODES = (1, 2, 3)
 UNITS = ("nokv-coordinator", "nokv-meta-root", "nokv-store")
@@ -314,9 +314,8 @@ def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped
     check_replicas(coordinators)
 
 
-@pytest.mark.long(ci=True)
-@pytest.mark.parametrize("old", ["0.3.0"], indirect=True)
-def test_transactions_go_on_through_an_upgrade_from_0_3_0(machines: Machines, old: Path) -> None:
+@pytest.mark.parametrize("old", [pytest.param("0.3.0", marks=pytest.mark.long(ci=True)), "0.4.0"], indirect=True)
+def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, request: pytest.FixtureRequest) -> None:
     before, forward = blocks("A rolling upgrade")
     (back,) = blocks("Back to the release before")
     machines.run(before)
@@ -325,7 +324,8 @@ def test_transactions_go_on_through_an_upgrade_from_0_3_0(machines: Machines, ol
     founded = [old / "bin/nokv", "upgrade", "enable", "cluster-v3", "--confirm", "cluster-v3"]
     until(lambda: subprocess.run(founded, check=False).returncode == 0, "cluster-v3 is on")
     ok("region", "split", "--key", "o")
-    roll, previous = partial(machines.roll, upgrade), "0.3.0.dev0"  # as that commit calls itself
+    roll = partial(machines.roll, upgrade)
+    previous = f"{request.node.callspec.params['old']}.dev0"  # as those commits call themselves
 
     with (
         load(old, coordinators, "ca/admin", "transactions"),
