@@ -76,6 +76,10 @@ $(VENV)/.docs: $(VENV)/.runtime requirements/docs.txt
 	$(PIP) install -r requirements/docs.txt
 	touch $@
 
+$(VENV)/.wheel: $(VENV)/.runtime requirements/wheel.txt
+	$(PIP) install -r requirements/wheel.txt
+	touch $@
+
 # Peers that have no wheel for this machine are left out of the table.
 $(VENV)/.bench: $(VENV)/.test requirements/bench.txt
 	$(PIP) install pytest-benchmark -c requirements/bench.txt
@@ -151,12 +155,15 @@ package: $(VENV)/.created
 	$(PY) scripts/dev/check_package.py
 
 # On Linux, auditwheel checks which system libraries the wheel needs, and gives it the matching manylinux or musllinux tag.
-wheel: $(VENV)/.created
+# The wheel takes the extensions that `make build` left in build/lib.*. Other files there may since have been deleted.
+DIST ?= dist
+wheel: build $(VENV)/.wheel
 	rm -rf build/wheel
-	$(PIP) wheel --no-deps --wheel-dir build/wheel .
-	if [ "$$(uname)" = Linux ]; then $(PIP) install auditwheel patchelf; \
-	  PATH="$(abspath $(VENV))/bin:$$PATH" auditwheel repair --wheel-dir dist build/wheel/*.whl; \
-	else mkdir -p dist; cp build/wheel/*.whl dist/; fi
+	for folder in build/lib.*; do test ! -d "$$folder" || find "$$folder" -type f ! -name '*.so' -delete; done
+	$(PIP) wheel --no-deps --no-build-isolation --wheel-dir build/wheel .
+	if [ "$$(uname)" = Linux ]; then \
+	  PATH="$(abspath $(VENV))/bin:$$PATH" auditwheel repair --wheel-dir $(DIST) build/wheel/*.whl; \
+	else mkdir -p $(DIST); cp build/wheel/*.whl $(DIST)/; fi
 
 # Each part is a module of bench/. Choose some with, for example, `make bench PARTS="real_data steady"`.
 PARTS ?= report real_data steady cold_reads cluster rpc watch delay fast_paths startup shared cache stopped redis_gateway

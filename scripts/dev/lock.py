@@ -68,11 +68,12 @@ def locks() -> dict[str, str]:
         "lint": groups["lint"] + groups["proto"],
         "bench": groups["bench"],
         "docs": groups["docs"],
+        "wheel": groups["wheel"],
     }
     done: dict[str, str] = {}
     files: dict[str, str] = {}
     for name, requirements in asked.items():
-        if name == "docs":  # installed on top of the runtime alone
+        if name in ("docs", "wheel"):  # installed on top of the runtime alone
             done = closure([*asked["build"], *asked["runtime"]])
         pins = {package: version for package, version in closure(requirements).items() if package not in done}
         done |= pins

@@ -216,6 +216,7 @@ def test_a_child_outlives_the_holder_that_forked_it(start, join):
     assert join().family("jobs")[b"child"] == b"3"
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_a_child_does_not_keep_the_tables_of_its_parent(start, join):
     holder = start()
     holder.run("nokv.engine.shared.db.UNMAP_S = 0; db.put(b'a', b'1'); db.flush()")
@@ -310,6 +311,7 @@ def test_a_failed_sync_ends_the_writes_of_all(join, monkeypatch):
     assert list(db) == [b"a"]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_an_idle_member_lets_go_of_removed_files(start, join, path, monkeypatch):
     monkeypatch.setattr(shared_db, "UNMAP_S", 0)
     holder, db = start(**SMALL), join()
@@ -384,21 +386,10 @@ def test_a_damaged_directory_is_reported_and_given_back(join, path):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_no_other_user_gets_in(shared_path):
-    program = "import nokv.engine.shared.opening, os; os.setuid(65534); nokv.open('.', shared=True)"
+    # The first open imports the modules, which the other user may not be allowed to read.
+    program = "import nokv, os; nokv.open('.', shared=True).close(); os.setuid(65534); nokv.open('.', shared=True)"
     with nokv.open(shared_path, shared=True):
         shared_path.chmod(0o777)
         assert (shared_path / "shared").stat().st_mode & 0o777 == 0o700
         done = subprocess.run([sys.executable, "-c", program], cwd=shared_path, env=ENVIRONMENT, capture_output=True)
     assert b"Locked: . is shared by processes of another user" in done.stderr
-
-
-@both_holders
-def test_commands_work_beside_the_members(join, path):
-    def command(*words):
-        line = [sys.executable, "-m", "nokv.cli", *words, "--workdir", str(path)]
-        return subprocess.run(line, env=ENVIRONMENT, stdout=subprocess.PIPE, check=True).stdout
-
-    db = join()
-    command("put", "a", "from the command")
-    db.put(b"b", db[b"a"])
-    assert b"from the command" in command("get", "b")

@@ -709,6 +709,7 @@ def test_lz4_samples_blocks_after_a_run_of_noise_and_comes_back(noisy: int, plai
     opened(data).verify()
 
 
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="writes to /dev/full")
 def test_a_write_without_the_gil_that_fails_says_which_file_and_why(tmp_path: Path) -> None:
     """/dev/full refuses every write. The error must not be swallowed, and must name the file."""
     path = tmp_path / "full.sst"
