@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import json
 import math
 from collections.abc import Callable
 from typing import Any
@@ -41,6 +42,8 @@ def record_codec(kind: Any) -> Functions | None:
         try:
             return decoder.decode(data)
         except msgspec.DecodeError as error:
+            if (filled := _empty_cells_as_null(data, kind)) is not None:
+                return decode(filled)
             raise ValueError(str(error)) from None
 
     dump, load = msgspec.json.Encoder().encode, decoder.decode
@@ -63,6 +66,36 @@ def record_codec(kind: Any) -> Functions | None:
         return data
 
     return encode, decode
+
+
+def _empty_cells_as_null(data: bytes, kind: Any) -> bytes | None:
+    """Return a record with null for the empty text of each optional field that takes no text, or None if it has none.
+
+    An imported CSV file has such cells. Only the reader's type can tell a missing number from an empty text."""
+    import msgspec
+
+    try:
+        cells = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+    except msgspec.DecodeError:
+        return None
+    empty = [name for name in _optional_without_text(kind) if name in cells and bytes(cells[name]) == b'""']
+    return msgspec.json.encode(cells | dict.fromkeys(empty)) if empty else None
+
+
+@functools.lru_cache(maxsize=256)
+def _optional_without_text(kind: Any) -> list[str]:
+    from msgspec import inspect
+
+    def choices(field: Any) -> set[type]:
+        declared = field.type.type if isinstance(field.type, inspect.Metadata) else field.type
+        return set(map(type, getattr(declared, "types", ())))
+
+    fields = getattr(inspect.type_info(kind), "fields", ())
+    return [
+        field.encode_name
+        for field in fields
+        if choices(field) & {inspect.NoneType, inspect.StrType} == {inspect.NoneType}
+    ]
 
 
 def spell_floats(plain: Any, spelled: list[float]) -> Any:
@@ -94,4 +127,15 @@ def _pydantic_codec(model: Any) -> Functions:
         _require_same(value, model.model_validate_json(data))
         return data
 
-    return encode, model.model_validate_json
+    def decode(data: bytes) -> Any:
+        try:
+            return model.model_validate_json(data)
+        except ValueError as error:  # an imported CSV file has empty text where a number or a date is missing
+            places = [each["loc"] for each in getattr(error, "errors", list)() if each["input"] == "" and each["loc"]]
+            cells = json.loads(data) if places else None
+            empty = [name for name, *_ in places if isinstance(cells, dict) and cells.get(name) == ""]
+            if not cells or not empty:
+                raise
+        return model.model_validate_json(json.dumps(cells | dict.fromkeys(empty)))
+
+    return encode, decode
