@@ -6,7 +6,7 @@ In JSON a row is `{"key": K, "value": V}`, where each is either text or `{"b64":
 A CSV file has a header that names the columns `key` and `value` in any order, followed by rows of text. Bytes that are
 not UTF-8 are written as `b64:...`. Text that could be misread (`_MARKED`) gets the prefix `text:`, because a
 spreadsheet, for example, evaluates a cell that begins with `=`. The reader removes `text:` only from such text, so
-every value that is written reads back unchanged.
+every value that is written reads back unchanged. Text with a formula after a separator is written as `b64:...`.
 
 A value with a time to live has a third field, `expires_at_ms`, the Unix time in milliseconds at which it expires. If a
 file is ambiguous, the reader stops with an error that names the line, the text, and the option that resolves it.
@@ -69,6 +69,7 @@ LONG_LINE_CHARACTERS = 1 << 20
 TITLE_LINES_MAX = 20
 LEFT_OUT_MAX = 20  # maximum number of ignored JSON fields whose names are reported
 KEY_COLUMN_HINT = "to store each row as JSON under some of its columns: --key-column NAME; or else: --number-rows"
+_NAMED = {"\t": "tab", ",": "comma", ";": "semicolon", "|": "pipe"}
 _QUOTES_HINT = "--verbatim takes quotes as text, as awk and cut write them; --quoted reads them as a spreadsheet does"
 
 # A spreadsheet shows and saves a number of 12 or more digits in this form, which loses the other digits.
@@ -76,6 +77,13 @@ _SHORTENED = r"\d(?:[.,]\d{1,5})?E\+(?:1[1-9]|[2-9]\d)\Z"
 _MARKED = re.compile(r"b64:|text:|[=+\-@\t\r\n＝＋－＠\ufeff]|" + _SHORTENED)
 _ODD_VALUE = re.compile(r"b64:|text:|" + _SHORTENED)
 _ODD_KEY = re.compile(r"b64:|text:|\ufeff|\Z|" + _SHORTENED)
+# A spreadsheet may be set to split at other separators than the file's. Quotes do not prevent that, because they count
+# only at the start of a cell. A negative number, as in a JSON list, is no formula.
+_FORMULA = r"""(?:[ "]*[=＝]|"*[@＠]|"*[+\-＋－](?![0-9.]*(?:[eE][+-]?[0-9]+)?[\]}]*(?:[,;\t]|\Z)))"""
+_INNER_FORMULA = {
+    "csv": re.compile(rf"[;\t]{_FORMULA}|\n=[^=]"),
+    "tsv": re.compile(rf"[,;\t]{_FORMULA}|\n=[^=]"),
+}
 _JSON_FIELDS = frozenset({*COLUMNS, "schema_version", "kind"})  # `nokv scan --output jsonl` adds the last two
 _EXPIRY_FIELD = re.compile(r"(?:^|_)p?ttl|expir|^exp$|time_?to_?live", re.IGNORECASE)
 _JSON_NAME = re.compile(r'\s*[{,]\s*("(?:[^"\\]|\\.)*+")\s*:\s*')
@@ -539,9 +547,31 @@ def _keyed_table(header: str, line: int, separators: str, name: str, keys: KeyCo
             hint += "; if the header is further down: --skip-lines N"
             raise UsageError(f"{name}:{line}: there is no column {shown(column)}", hint=hint)
     if len(set(names)) != len(names):
-        raise UsageError(f"{name}:{line}: two columns have the same name", hint="rename one of them")
+        hint = "rename one of them; if the header is further down: --skip-lines N"
+        raise UsageError(f"{name}:{line}: two columns have the same name", hint=hint)
     spaced = header.count(separator) == header.count(f"{separator} ")
     return _Table([], line, separator, names, spaced, '"' in header, keys)
+
+
+def _refuse_title(table: _Table, below: list[str], name: str) -> None:
+    """Raise UsageError if the header of a table may be a title, because it lacks the separator of the lines below."""
+    filled = {at: text for at, text in enumerate(below) if text.strip(' \r\n"' + SEPARATORS)}
+    widths = max(
+        ({at: len(_names(text, separator)) for at, text in filled.items()} for separator in SEPARATORS),
+        key=lambda found: sum(width > 1 for width in found.values()),
+    )
+    several = [width for width in widths.values() if width > 1]
+    if not several or 2 * len(several) < len(filled):
+        return
+    usual = max(several, key=several.count)
+    at = next(at for at, width in widths.items() if width == usual)
+    if len(table.columns) == 1 or len(_names(below[at], table.separator)) == 1:
+        own = table.separator if len(table.columns) > 1 else "," if "\t" in below[at] else "\t"
+        raise UsageError(
+            f"{name}:{table.above}: {shown(table.columns[0])} may be a title, because line {table.above + at + 1} has "
+            f"{usual} columns",
+            hint=f"if it is: --skip-lines {table.above + at}; if it is the header: --separator {_NAMED.get(own, own)}",
+        )
 
 
 def _header_lines(stream: TextIO, name: str) -> Iterator[str]:
@@ -595,6 +625,9 @@ def _csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterat
                 )
                 raise _refuse(name, above + 1, kind, error)
 
+        if table.keys is not None and layout.separator is None:
+            lines = _next_lines(stream, check_long)
+            _refuse_title(table, lines[:TITLE_LINES_MAX], name)
         while lines := lines or _next_lines(stream, check_long):
             batch = _plain_csv(lines, table, layout)
             if batch is None:
@@ -734,7 +767,7 @@ def _fit(cells: list[str], columns: list[str], separator: str, *, pad: bool) -> 
             "is the file complete? --pad-rows takes the missing cells as empty",
         )
     if len(cells) != width:
-        named = {"\t": "tab", ",": "comma", ";": "semicolon"}.get(separator, repr(separator))
+        named = _NAMED.get(separator, repr(separator))
         raise BadRow(
             f"{len(cells)} columns instead of {width}", f"a {named} inside a cell needs quotes around the cell"
         )
@@ -764,6 +797,8 @@ def _to_cell(value: bytes, kind: str, terminal: bool) -> str:
     if (terminal and not text.replace("\n", "").replace("\t", "").isprintable()) or (
         kind == "tsv" and "\t" in text and "\n" in text  # its lines could pass for rows
     ):
+        text = "\0"
+    if _INNER_FORMULA[kind].search(text):
         text = "\0"
     if "\0" in text or "\r" in text or (len(text) > CELL_CHARACTERS_MAX and "\n" in text):
         return "b64:" + base64.b64encode(value).decode("ascii")  # a CSV reader may change or refuse these

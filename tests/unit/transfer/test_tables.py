@@ -1,5 +1,6 @@
 """Import and export of JSON arrays and Parquet, and keys that are made from columns."""
 
+import csv
 import io
 import json
 import math
@@ -12,13 +13,14 @@ from unittest import mock
 
 import pyarrow
 import pyarrow.parquet
+import pydantic
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 import nokv
 from nokv.transfer import json_array, parquet
-from nokv.transfer.rows import Layout, read_rows
+from nokv.transfer.rows import Layout, read_rows, write_rows
 from tests.e2e.commands import call, ok
 
 
@@ -140,6 +142,78 @@ def test_the_types_of_parquet_reach_a_dataclass():
     pyarrow.parquet.write_table(pyarrow.table(columns), "f.parquet")
     ok("import", "f.parquet", "--workdir", "db", "--key-column", "day:date", "--key-column", "at:datetime")
     assert stored((date, datetime), Cells) == {(at.date(), at): cells}
+
+
+@dataclass
+class Person:
+    name: str
+    note: str | None
+    children: int | None
+    died: date | None
+
+
+class PersonModel(pydantic.BaseModel):
+    name: str
+    note: str | None
+    children: int | None
+    died: date | None
+
+
+@pytest.mark.parametrize("kind", [Person, PersonModel])
+def test_an_empty_cell_is_none_in_an_optional_field_that_takes_no_text(kind):
+    Path("f.csv").write_text("id,name,note,children,died\n1,Ada,x,3,1852-11-27\n2,,,,\n")
+    ok("import", "f.csv", "--workdir", "db", "--key-column", "id:int")
+    assert stored(int, kind) == {
+        1: kind(name="Ada", note="x", children=3, died=date(1852, 11, 27)),
+        2: kind(name="", note="", children=None, died=None),
+    }
+    Path("f.csv").write_text("shop,year,share\na,,0.5\n")
+    ok("import", "f.csv", "--workdir", "sales", "--number-rows")
+    with pytest.raises(nokv.Corruption, match="year"):
+        stored(int, Sale, "sales")
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t", "|"])
+@pytest.mark.parametrize("above", ["Sales\n", "Sales@@\n", "Sales\nMarch\n@@\n", "Sales, March\n\n"])
+def test_a_title_is_not_taken_for_the_header(separator, above):
+    above = above.replace(separator, "")
+    text = (above + 'id@name@cents\n1@Ada@"4,50"\n2@Grace@2\n').replace("@", separator)
+    with pytest.raises(nokv.UsageError) as refused:
+        list(read_rows(io.StringIO(text), "csv", "f", Layout(number_rows=True, pad_rows=True)))
+    assert f"--skip-lines {above.count(chr(10))};" in refused.value.hint
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "says"),
+    [("", "", ""), ("0,,\n", "4,Sum of all,\n", ""), (",,kg\n", "", "units"), ("", "Total,,9\n", "totals")],
+)
+def test_rows_of_units_and_totals_are_imported_with_a_warning(first, last, says):
+    Path("f.csv").write_text(f"id,name,weight\n{first}1,a,2.5\n2,b,\n3,c,6.5\n{last}")
+    done = call("import", "f.csv", "--workdir", "db", "--number-rows")
+    assert done.stderr.count("warning") == bool(says) and says in done.stderr
+    assert len(stored(int, json)) == 3 + bool(first) + bool(last)
+
+
+def test_a_table_of_one_column():
+    def cells(text, **layout):
+        found = read_rows(io.StringIO(text), "csv", "f", Layout(number_rows=True, **layout))
+        return [json.loads(row[1])["note"] for row in found]
+
+    assert cells('note\na\n"b, c"\nd;e\n') == ["a", "b, c", "d;e"]
+    with pytest.raises(nokv.UsageError) as refused:
+        cells("note\na;b\n")
+    assert "--separator tab" in refused.value.hint and cells("note\na;b\n", separator="\t") == ["a;b"]
+
+
+@pytest.mark.parametrize("kind", ["csv", "tsv"])
+@given(st.lists(st.sampled_from([*',;\t" a', "=a", "+a", "-a", "@a", "\n=a", "-1"]), max_size=5).map("".join))
+def test_no_choice_of_separators_gives_a_formula(kind, text):
+    stream, row = io.StringIO(), (text.encode(), text.encode(), None)
+    list(write_rows([row], stream, kind))
+    assert list(read_rows(io.StringIO(stream.getvalue()), kind, "f", Layout(quoted=True))) == [row]
+    for separator in ",;\t":
+        cells = [cell for line in csv.reader(io.StringIO(stream.getvalue()), delimiter=separator) for cell in line]
+        assert not [cell for cell in cells if cell.startswith(("=", "+a", "-a", "@", "-1+", "-1-"))]
 
 
 def test_a_damaged_parquet_file_is_refused():

@@ -12,7 +12,7 @@ import stat
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
@@ -24,10 +24,13 @@ from nokv.cli.target import Target, open_data, open_target, parse_bytes, target_
 from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, UsageError
 from nokv.literal import format_literal
+from nokv.transfer.bad_rows import shown
 from nokv.transfer.destination import check_format, promised_format, writing
 from nokv.transfer.directory import is_private
 from nokv.transfer.foreign import KINDS as FOREIGN
 from nokv.transfer.foreign import foreign_kind, open_foreign
+from nokv.transfer.odd_rows import OddRows
+from nokv.transfer.partitions import find_parts, partition_of
 from nokv.transfer.repeats import RepeatedKeys
 from nokv.transfer.rows import (
     CELL_CHARACTERS_MAX,
@@ -133,7 +136,16 @@ def _check_source(file: str | None, foreign: dict[str, str]) -> None:
     kind = foreign_kind(file)
     if kind is not None:
         raise UsageError(f"{file} is a {FOREIGN[kind]} database", hint=f"nokv import --from-{kind} {quoted(file)}")
-    raise UsageError(f"{file} is a directory", hint="import its files one by one")
+    if not any(map(_is_parquet, (part.path for part in find_parts(file)))):
+        hint = "import its files singly, each into its own --family if their keys or row numbers overlap"
+        raise UsageError(f"{file} is a directory without Parquet files", hint=hint)
+
+
+def _is_parquet(path: str) -> bool:
+    if not os.path.isfile(path):
+        return False
+    with open(path, "rb") as file:
+        return file.read(len(PARQUET_MAGIC)) == PARQUET_MAGIC
 
 
 class _DryRun:
@@ -294,7 +306,8 @@ def import_(
     FILE is JSON Lines, {"key": "...", "value": "..."}, one JSON array of such objects, or CSV or Parquet with the
     columns key and value. Text may be compressed with gzip. A value that is a JSON object, list or number is stored as
     JSON text. With --key-column or --number-rows, any table or sequence of objects can be imported. A key that is not
-    one column of text is encoded for `db.typed`.
+    one column of text is encoded for `db.typed`. A directory of Parquet files is one table, to which subdirectories
+    such as year=2023 add a column.
 
     A CSV cell b64:... holds bytes. The prefix text: is removed if the rest starts with b64:, text: or a formula
     character (= + - @), which reverses the escaping of `nokv export`.
@@ -367,21 +380,28 @@ def _existing_folder(workdir: str) -> str:
 def _import_file(
     db: BulkRows | _DryRun, file: str, kind: str | None, encoding: str | None, layout: Layout, repeats: RepeatedKeys
 ) -> tuple[int, str]:
-    """Import a file, and return the number of rows and the detected format."""
-    with reading(file) as (raw, size):
+    """Import a file or a directory of Parquet files, and return the number of rows and the detected format."""
+    is_folder = file != "-" and os.path.isdir(file)
+    with nullcontext((None, None)) if is_folder else reading(file) as (raw, size):
         progress = Progress("checked" if isinstance(db, _DryRun) else "imported", size)
 
         def position() -> int | None:
-            return None if size is None else raw.tell()
+            return None if raw is None or size is None else raw.tell()
 
         store = _Loader(db, progress, position, repeats)
         left_out: set[str] = set()
+        odd = OddRows()
         try:
             with _noting_progress(store), packed_errors(file):
                 kind, batches = _file_batches(raw, file, kind, encoding, layout, left_out)
-                store.all(batches)
+                store.all(odd.watch(batches) if kind in ("csv", "tsv") and layout.keys() is not None else batches)
         finally:
             progress.update(store.rows, position(), final=True)
+    for warning in odd.warnings():
+        note(f"warning  {warning}")
+    outside = ", ".join(map(shown, partition_of(file if is_folder else os.path.dirname(file))))
+    if outside and kind == "parquet" and layout.keys() is not None:
+        note(f"warning  the path names the column {outside}; only an import of the whole table stores that")
     if left_out:
         note(f"warning  these fields are not stored: {', '.join(sorted(left_out))}; --key-column stores whole objects")
     if store.expired:
@@ -390,17 +410,19 @@ def _import_file(
 
 
 def _file_batches(
-    raw: BinaryIO, file: str, kind: str | None, encoding: str | None, layout: Layout, left_out: set[str]
+    raw: BinaryIO | None, file: str, kind: str | None, encoding: str | None, layout: Layout, left_out: set[str]
 ) -> tuple[str, Iterator[list[Row]]]:
-    """Detect the format of a file, and return it with the rows."""
+    """Detect the format of a file, and return it with the rows. `raw` is None for a directory."""
     for_csv = layout != Layout(key_column=layout.key_column, number_rows=layout.number_rows)
     head = raw.peek(len(PARQUET_MAGIC)) if isinstance(raw, io.BufferedReader) else b""
-    if kind == "parquet" or (kind is None and (head.startswith(PARQUET_MAGIC) or promised_format(file) == "Parquet")):
-        from nokv.transfer.parquet import read_parquet
+    looks_like_parquet = head.startswith(PARQUET_MAGIC) or promised_format(file) == "Parquet"
+    if raw is None or kind == "parquet" or (kind is None and looks_like_parquet):
+        from nokv.transfer.parquet import read_parquet, read_parquet_folder
 
-        if for_csv or encoding:
+        if for_csv or encoding or kind not in (None, "parquet"):
             raise UsageError("this is Parquet: --encoding, --separator, --columns and the like are for text")
-        return "parquet", read_parquet(raw, file, layout.keys())
+        keys = layout.keys()
+        return "parquet", read_parquet_folder(file, keys) if raw is None else read_parquet(raw, file, keys)
     stream = open_text(raw, file, encoding)
     kind = kind or kind_of(file, beginning(stream))
     if for_csv and kind in ("jsonl", "json"):

@@ -1,0 +1,57 @@
+"""Notices a row of units below the header of a CSV table, and a row of totals at its end. Pure.
+
+Such rows are imported like any other, because they may be data. The user only gets a warning.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import deque
+from collections.abc import Iterable, Iterator
+
+from nokv.api.types import Row
+from nokv.transfer.bad_rows import shown
+
+__all__ = ["OddRows"]
+
+COMPARED_ROWS = 20
+_NUMBER = re.compile(r"\W{0,2}\d[\d\s.,'/:-]*(?:[eE][+-]?\d+)?\W{0,2}")  # also a date, or an amount with its sign
+_TOTAL = re.compile(r"(?:grand |sub)?(?:totals?|totale|totaal|sum|summe|suma|gesamt|итого|合计|合計)\W*", re.IGNORECASE)
+
+
+class OddRows:
+    """Keeps the first and the last rows of a table whose values are JSON objects of text cells."""
+
+    def __init__(self) -> None:
+        self._first: list[Row] = []
+        self._last: deque[Row] = deque(maxlen=COMPARED_ROWS)
+
+    def watch(self, batches: Iterable[list[Row]]) -> Iterator[list[Row]]:
+        for batch in batches:
+            self._first += batch[: COMPARED_ROWS - len(self._first)]
+            self._last.extend(batch[-COMPARED_ROWS:])
+            yield batch
+
+    def warnings(self) -> Iterator[str]:
+        if len(self._first) < 3:
+            return
+        first, *below = map(_cells, self._first)
+        *above, last = map(_cells, self._last)
+        over_numbers = _in_columns_of_numbers(first, below[:-1] if len(below) > 2 else below)
+        if any(over_numbers) and not any(map(_NUMBER.fullmatch, over_numbers)):
+            yield f"the first row was imported, but may hold units or a second header: {shown(', '.join(first))}"
+        label = next(filter(None, last), "")
+        is_labelled = label in _in_columns_of_numbers(last, above[1:]) and not _NUMBER.fullmatch(label)
+        if _TOTAL.fullmatch(label) or (is_labelled and "" in last):
+            yield f"the last row was imported, but may hold totals or a note: {shown(', '.join(last))}"
+
+
+def _cells(row: Row) -> list[str]:
+    return [cell.strip() for cell in json.loads(row[1]).values()]
+
+
+def _in_columns_of_numbers(cells: list[str], others: list[list[str]]) -> list[str]:
+    """Return those of `cells` whose column has numbers, and nothing else, in the other rows."""
+    columns = [list(filter(None, column)) for column in zip(*others, strict=True)]
+    return [cell for cell, column in zip(cells, columns, strict=True) if column and all(map(_NUMBER.fullmatch, column))]
