@@ -12,7 +12,7 @@ from collections.abc import Callable, ItemsView, Iterator, MutableMapping, Value
 from importlib import import_module
 from itertools import islice
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeAlias, TypeVar, cast
 
 from nokv._ext.shared.cacheget import CacheCore
 from nokv.cache.codec import (
@@ -32,6 +32,9 @@ from nokv.cache.objects import UnknownClass
 from nokv.cache.settings import SIZE_LIMIT_MIN, Settings
 from nokv.cache.store import FALLBACK, Batch, Store, scan
 from nokv.cache.sweeper import ENTRY_OVERHEAD
+from nokv.client.address import Address, AddressLike, locate
+from nokv.engine.copies import Ticket, is_last_copy, shared_copy, ticket_of, withdraw
+from nokv.engine.options import Options
 from nokv.env.paths import local_path
 from nokv.errors import NoKVError, NotFound, UsageError
 
@@ -40,23 +43,25 @@ if TYPE_CHECKING:
 
     from nokv.api import Store as Database
     from nokv.api import Transaction
+    from nokv.cache.memoize import Memoized
 
 __all__ = ["Cache"]
 
-F = TypeVar("F", bound=Callable[..., Any])
+P = ParamSpec("P")
 T = TypeVar("T")
 Expire: TypeAlias = "float | timedelta | None"
 
 STORED: Any = ...  # the default of a setting: what the cache has stored
 EXPIRE_S_MAX = 1e10  # a longer time means that the entry never expires
 SHORT_NAME_BYTES = 50_000  # a name of this length fits wherever the cache is
+CLIENT_OPTIONS = ("read", "shared", "timeout_s", "tls_dir", "versions")  # a directory ignores them
 HASHED = ord("h")  # the first byte of a key that stands for a long one
 
 
 class Cache(CacheCore, MutableMapping[Any, Any]):
     """A cache that any number of threads and processes use at once.
 
-    `location` is a directory, or the "host:port" of a cluster's coordinators. Beyond `size_limit` bytes, the least
+    `location` is a directory, or any other address that `nokv.connect` takes. Beyond `size_limit` bytes, the least
     recently used entries are evicted. The limit is stored with the cache, and is 1 GiB in a new one. With None, nothing
     is evicted, and damage raises an error instead of causing misses.
 
@@ -64,10 +69,12 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
     `dumps` and `loads`. With `read_only=True`, nothing is changed. `options` go to `nokv.open` or `nokv.connect`."""
 
     _store: Store  # in the view of a transaction, a Batch
+    _ticket: Ticket | None = None  # see engine/copies.py
+    _copies = 0
 
     def __init__(
         self,
-        location: str | os.PathLike[str],
+        location: AddressLike,
         *,
         size_limit: int | None = STORED,
         serializer: Any = "json",
@@ -89,15 +96,19 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         if "/" in namespace:
             raise UsageError(f"the namespace {namespace!r} contains a slash")
         self._serializer, self._given_serializer = make_serializer(serializer), serializer
-        self._options = options
-        remote = isinstance(location, str) and _is_address(location)
-        self.location: str = location if remote else os.path.abspath(local_path(location))
-        kind: type[Store] = DirectoryStore
-        if remote:
+        found = locate(location, names_are_paths=True)
+        if isinstance(found, Address):
             from nokv.cache.cluster import ClusterStore
 
-            kind = ClusterStore
-        self._store = store = kind(self.location, namespace, changes, options)
+            is_spelled_out = isinstance(location, str) and found.hosts[0] in location
+            self.location: str = location if is_spelled_out else found.url
+            self._options = _client_options(options, found)
+            store: Store = ClusterStore(self.location, namespace, changes, self._options)
+        else:
+            self.location = os.path.abspath(found)
+            self._options = {name: value for name, value in options.items() if name not in CLIENT_OPTIONS}
+            store = DirectoryStore(self.location, namespace, changes, self._options)
+        self._store = store
         self.read_only = store.read_only
         self._entries, self._texts = store.prefix + b"e", store.prefix + b"es"
         self._cut, self._name_bytes_max = len(self._entries), store.name_bytes_max
@@ -235,7 +246,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         name: str | None = None,
         key: Callable[..., Any] | None = None,
         wait: float | None = 60,
-    ) -> Callable[[F], F]:
+    ) -> Callable[[Callable[P, T]], Memoized[P, T]]:
         """Return a decorator that caches the results of a function or coroutine function. While one caller in any
         process computes a result, the others wait for it for up to `wait` seconds. None means no limit.
 
@@ -411,6 +422,10 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
     # -- the handle ---------------------------------------------------------------------------------------------------
     def close(self) -> None:
         """Release the directory or the connection."""
+        if self._copies and not is_last_copy(self):
+            return
+        if self._ticket is not None:
+            withdraw(self._ticket)
         self._store.closed = True
         self._store.release()
 
@@ -423,7 +438,8 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
     def __reduce__(self) -> Any:
         store, serializer = self._store, _portable(self._given_serializer)
         options = self._options | {FALLBACK: store.settings}
-        return _reopen, (type(self), self.location, store.pending, serializer, store.namespace, options)
+        arguments = self.location, store.pending, serializer, store.namespace, options
+        return _unpickled, (ticket_of(self), type(self), *arguments)
 
     def __eq__(self, other: object) -> bool:
         return self is other
@@ -432,6 +448,11 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
     def __repr__(self) -> str:
         return f"<nokv.Cache {self.location!r}>"
+
+
+def _unpickled(ticket: Ticket, kind: type[Cache], *arguments: Any) -> Cache:
+    """Return this process's copy of a cache. Caches in one location differ in many ways, so the ticket is the place."""
+    return shared_copy(ticket, ticket, None, lambda: _reopen(kind, *arguments))
 
 
 def _reopen(kind: type[Cache], *arguments: Any) -> Cache:
@@ -469,12 +490,13 @@ class _Values(ValuesView[Any]):
         return (value for _, value in self._mapping._pairs())
 
 
-def _is_address(location: str) -> bool:
-    if ":" not in location:
-        return False
-    import re
-
-    return re.fullmatch(r"[a-z]+://.+|[^/]+:\d+", location) is not None
+def _client_options(options: dict[str, Any], address: Address) -> dict[str, Any]:
+    """Return the options without those that only a directory has. `tls_dir` is made absolute, for other processes."""
+    ignored = {"create", "durability", "families", *Options.__annotations__}
+    kept = {name: value for name, value in options.items() if name not in ignored}
+    if isinstance(tls_dir := kept.get("tls_dir") or address.tls_dir, str | os.PathLike):
+        kept["tls_dir"] = os.path.abspath(local_path(tls_dir))
+    return kept
 
 
 def _deadline(expire: Expire) -> int:

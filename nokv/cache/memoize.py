@@ -17,7 +17,7 @@ import time
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nokv.cache.codec import SCALARS, Serializer, stable_repr
 from nokv.cache.objects import Use
@@ -247,6 +247,27 @@ class Memo:
             make, arguments = state["cache"]
             cache = _received[self._id] = make(*arguments)
         self.cache, self._serializer = cache, cache._serializer
+
+
+if TYPE_CHECKING:
+    from typing import ParamSpec, Protocol, Self, TypeVar, overload
+
+    P = ParamSpec("P")
+    R = TypeVar("R", covariant=True)
+
+    class Memoized(Protocol[P, R]):
+        """The result of `Cache.memoize`, for type checkers. It is a plain function."""
+
+        __name__: str
+        __qualname__: str
+
+        def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
+        def __cache_key__(self, *args: P.args, **kwargs: P.kwargs) -> str: ...
+        def __wrapped__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
+        @overload
+        def __get__(self, instance: None, owner: type, /) -> Self: ...
+        @overload
+        def __get__(self, instance: object, owner: type | None = None, /) -> Memoized[..., R]: ...
 
 
 def memoized(memo: Memo) -> Any:

@@ -50,10 +50,10 @@ def withdraw(ticket: Ticket) -> None:
 
 
 def kept(place: Hashable, ticket: Ticket, identity: object, open_handle: Callable[[], H]) -> H:
-    """Return the kept handle of `place` if it is open and has this ticket and identity, or else open and keep one."""
+    """Return the kept handle of `place` if it has this ticket and identity, or else open and keep one."""
     with _mutex:
         entry = _kept.pop(place, None)
-        if entry is None or entry[:2] != (ticket, identity) or entry[2].closed:
+        if entry is None or entry[:2] != (ticket, identity):
             entry = ticket, identity, open_handle()
         if ticket[0] != _process or ticket in _open_tickets:
             _kept[place] = entry

@@ -58,3 +58,19 @@ async def asyncio_directory(db: nokv.aio.AsyncDB) -> None:
         assert_type(await txn.pop(b"a", 0), bytes | int)
         await txn.ttl("a")  # type: ignore[arg-type]
     await db.typed(key=str, value=int).delete("a", expct=1)  # type: ignore[call-arg]
+
+
+def memoizing(cache: nokv.Cache) -> None:
+    @cache.memoize()
+    def report(year: int) -> str:
+        return str(year)
+
+    class Library:
+        @cache.memoize(key=lambda _self, year: year)
+        def books(self, year: int) -> int:
+            return year
+
+    assert_type(report(1843), str)
+    assert_type(Library().books(1843), int)
+    del cache[report.__cache_key__(1843)]
+    report("1843")  # type: ignore[arg-type]

@@ -1,5 +1,6 @@
 """The forms of addresses that `connect`, `connect_async` and `Cache` take."""
 
+import copy
 import json
 from pathlib import Path
 
@@ -52,6 +53,21 @@ async def test_a_directory_is_shared_on_request():
         assert db[b"a"] == b"1"
         with pytest.raises(nokv.Locked):
             nokv.connect("file:data")
+
+
+def test_a_cache_takes_the_same_addresses_and_ignores_the_options_of_the_other_kind():
+    options = {"shared": True, "timeout_s": 30, "durability": "process", "write_buffer_bytes": 1 << 20}
+    for count, form in enumerate(("file:data", f"file://{Path('data').absolute()}", "data", Path("data")), 1):
+        with nokv.Cache(form, **options) as cache:
+            assert cache.incr("opened") == count
+    local = LocalCluster.create("c", tls_dir="ca")
+    for form in ("c", "file:c", Path("c")):
+        with nokv.Cache(form, **options) as cache, copy.copy(cache) as other:
+            assert list(other._store._client.coordinators) == local.coordinator_addresses
+            assert other._store._client._inner.tls.directory == Path(local.client_tls_dir)
+    for form in ("data", ["a:1", "b:2"]):
+        with pytest.raises((TypeError, nokv.UsageError), match="timeuot"):
+            nokv.Cache(form, timeuot_s=1)
 
 
 def test_the_folder_of_a_local_cluster_gives_its_coordinators_and_its_certificate():

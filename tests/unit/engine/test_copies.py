@@ -106,3 +106,12 @@ def test_the_number_of_kept_handles_is_bounded(tmp_path, monkeypatch, opens):
         opens.clear()
         assert [len(copy.copy(db)) for db in (a, a, b, a)] == [0] * 4
         assert len(opens) == 3
+
+
+def test_the_copies_of_a_cache_open_it_once(tmp_path, opens):
+    with nokv.Cache(tmp_path) as cache:
+        opens.clear()
+        assert [copy.copy(cache).incr("tasks") for _ in range(5)] == [1, 2, 3, 4, 5] and len(opens) == 1
+        with copy.copy(cache) as first:
+            copy.copy(cache).close()
+            assert first["tasks"] == 5
