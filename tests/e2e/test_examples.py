@@ -1,4 +1,4 @@
-"""Every program in examples/ runs unchanged. They run in parallel, because the longest one waits for a cluster."""
+"""Every program in examples/ runs unchanged. test_web_service.py runs the one in examples/shop."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 LAST_LINES = {
     "cache.py": "after it expired",
-    "directory_and_cluster.py": "visit:0003 by ClusterClient",
     "event_log.py": "720 events without those before Wednesday",
-    "job_queue.py": "0 jobs wait, 0 are running",
     "prefix_index.py": "['The Tombs of Atuan']",
 }
 
@@ -42,7 +40,7 @@ def test_the_examples_run(tmp_path: Path) -> None:
     finally:
         for process in started:
             if process.poll() is None:
-                process.send_signal(signal.SIGINT)  # as Ctrl-C: the example stops its cluster
+                process.send_signal(signal.SIGINT)
                 process.communicate()
     for example, process, (printed, errors) in zip(examples, started, ended, strict=True):
         assert process.returncode == 0, f"{example.name}: {errors}"

@@ -59,31 +59,18 @@ def connect(cluster: ShiftedCluster) -> Any:
 
 def output_of(name: str, capsys: Any) -> list[str]:
     runpy.run_path(str(EXAMPLES / f"{name}.py"), run_name="__main__")
-    varying = r"worker [ABC]| *[\d.]+ ms|'asked at': '.*'"
+    varying = r" *[\d.]+ ms|'asked at': '.*'"
     return re.sub(varying, "", capsys.readouterr().out).splitlines()
 
 
 @IN_CI
-@pytest.mark.parametrize("name", ["cache", "event_log", "job_queue", "prefix_index"])
+@pytest.mark.parametrize("name", ["cache", "event_log", "prefix_index"])
 def test_an_example_prints_the_same(name: str, cluster: ShiftedCluster, monkeypatch: Any, capsys: Any) -> None:
     expected = sorted(output_of(name, capsys))
     with connect(cluster) as db:
         db.clear()
     monkeypatch.setattr(nokv, "open", lambda _folder: connect(cluster))
     assert sorted(output_of(name, capsys)) == expected != []
-
-
-@IN_CI
-def test_the_example_that_starts_its_own_cluster(monkeypatch: Any, capsys: Any) -> None:
-    def split_and_connect(address: str, connect: Any = nokv.connect) -> Any:
-        db = connect(address, timeout_s=TIMEOUT_S)
-        db.get(b"visits")  # waits until the coordinator knows the region
-        split([address], b"visit:0002", b"visits")
-        return db
-
-    monkeypatch.setattr(nokv, "connect", split_and_connect)
-    visits = [line.split() for line in output_of("directory_and_cluster", capsys)[-3:]]
-    assert visits == [["visit:0001", "by", "DB"], ["visit:0002", "by", "DB"], ["visit:0003", "by", "ClusterClient"]]
 
 
 class ClusterClock:
