@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
@@ -22,7 +23,8 @@ from nokv.client.absent import ABSENT
 from nokv.local.cluster import LocalCluster
 from scripts.dev import reference
 from tests.counts import count
-from tests.e2e.commands import ok
+from tests.e2e import differences
+from tests.e2e.commands import ROOT, ok
 from tests.model import programs
 from tests.support.waiting import until
 from tests.typing.shop import async_shop, shop
@@ -436,3 +438,33 @@ def test_every_verb_is_there_or_says_why_not(coordinators: tuple[str, ...], tmp_
             assert name in names
             with pytest.raises(nokv.NotSupported, match=name):
                 getattr(cluster, name)()
+
+
+@pytest.mark.long(ci=True)
+def test_the_table_of_differences(coordinators: tuple[str, ...], tmp_path: Path) -> None:
+    table = (
+        (ROOT / "docs" / "client.md").read_text().partition("except as this table says.\n\n")[2].partition("\n\n")[0]
+    )
+    rows = {cells[0]: cells[1:] for cells in (row.strip("| ").split(" | ") for row in table.splitlines()[2:])}
+    assert rows.keys() == {*differences.DIFFERENT, "only here"}
+
+    def names(db: Any) -> list[set[str]]:
+        family = db.family("named", create=True)
+        with db.snapshot() as view, db.transaction() as txn, db.scan() as scan, db.iterator() as cursor:
+            handles = [db, family, view, view.family("named"), txn, scan, cursor]
+            return [{name for name in dir(handle) if not name.startswith("_")} for handle in handles]
+
+    with nokv.connect(tmp_path / "data", shared=True) as directory, nokv.connect(coordinators, timeout_s=60) as cluster:
+
+        def outcomes(experiment: Callable[[Any], object]) -> list[object]:
+            return [differences.outcome(experiment, db) for db in (directory, cluster)]
+
+        for number, experiment in enumerate(differences.SAME):
+            here, there = outcomes(experiment)
+            assert here == there, f"SAME[{number}]"
+        for row, cases in differences.DIFFERENT.items():
+            assert [outcomes(experiment) for experiment, *_ in cases] == [expected for _, *expected in cases], row
+        listed = [set(re.findall(r"`(\w+)`", cell)) for cell in rows["only here"]]
+        for here, there in zip(names(directory), names(cluster), strict=True):
+            assert here - there <= listed[0] and there - here <= listed[1]
+        cluster.drop_family("named")
