@@ -104,6 +104,21 @@ async def main():
 asyncio.run(main())
 """
 
+EXITING = """
+import asyncio, gc, os, sys, nokv.client
+def main():
+    loop, db = asyncio.new_event_loop(), nokv.client.connect_async(sys.argv[1], timeout_s=60)
+    loop.run_until_complete(db.put(b"a", b"1"))
+    if not os.fork():
+        return  # the child drops the client and its loop, with the tasks that read the parent's streams
+    assert os.wait()[1] == 0
+    assert loop.run_until_complete(db.get(b"a")) == b"1" and db.stats["retries"] == 0
+    loop.run_until_complete(db.close())
+    loop.close()
+main()
+gc.collect()
+"""
+
 LAZY = """
 import sys, nokv, nokv.client.sync
 from nokv.client.forks import LAZY_MODULES
@@ -139,6 +154,10 @@ async def test_a_forked_child_uses_the_client_and_leaves_its_parent_alone(cluste
 async def test_an_asyncio_handle_survives_a_fork_and_pickling(cluster: Any, tmp_path: Path) -> None:
     for address in (cluster.coordinator_address, str(tmp_path / "data")):
         await run(FORKED_ASYNC, address)
+
+
+async def test_a_child_does_not_free_the_tasks_of_its_parent(cluster: Any) -> None:
+    await run(EXITING, cluster.coordinator_address)
 
 
 async def test_the_modules_that_calls_import_are_loaded_before_a_fork() -> None:
