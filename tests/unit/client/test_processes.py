@@ -19,8 +19,14 @@ import nokv
 from nokv.client import ClusterClient
 
 FORKED = """
-import ctypes, gc, os, sys, threading, unittest, warnings, nokv
+import gc, os, sys, threading, unittest, warnings, nokv
 warnings.filterwarnings("ignore", ".* is multi-threaded")  # Python 3.12 and later warn about this fork
+if sys.argv[2] == "in C":  # uWSGI forks without calling the hooks. To do just that here could leave the GIL locked.
+    register = os.register_at_fork
+    def register_others(**hooks):
+        if not sys._getframe(1).f_globals["__name__"].startswith("nokv.client"):
+            register(**hooks)
+    os.register_at_fork = register_others
 db = nokv.connect(sys.argv[1], timeout_s=60)
 db.put_many({b"a": b"1", b"b": b"2"})
 typed = db.typed(key=str, value=str)
@@ -44,8 +50,8 @@ def child(number):
     db.close()
     gc.collect()
 
-def fork(number, call=os.fork):
-    if not (pid := call()):
+def fork(number):
+    if not (pid := os.fork()):
         child(number)
         sys.exit()  # unlike os._exit, this frees whatever the interpreter can free
     assert os.waitpid(pid, 0)[1] == 0
@@ -57,10 +63,8 @@ def work(number):
         assert db.count(prefix=b"b") == 1
 
 ending, done = threading.Event(), [0, 0]
-if sys.argv[2] == "in C":  # as uWSGI forks, while no other thread wants the GIL
-    db.run(lambda txn: txn.put(b"c", txn.get(b"b")))
-    sys.setswitchinterval(1000)
-    fork(1, ctypes.PyDLL(None).fork)
+if sys.argv[2] == "in C":
+    fork(1)
 else:
     busy = [threading.Thread(target=work, args=(number,), daemon=True) for number in range(2)]
     for thread in busy:
