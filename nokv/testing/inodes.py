@@ -108,7 +108,8 @@ class Directory:
 
     def links(self, inode: Inode) -> int:
         """Return the number of names that `inode` has below this directory."""
-        return sum(node is inode for _, node in self.walk())
+        nodes = list(self.names.values())
+        return nodes.count(inode) + sum(node.links(inode) for node in nodes if type(node) is Directory)
 
     def walk(self) -> Iterator[tuple[str, Node]]:
         """Yield (relative path, node) for this directory and everything below it."""
