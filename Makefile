@@ -190,7 +190,8 @@ ASAN_TESTS_BESIDE ?= tests/redis_gateway tests/shared $(addprefix tests/unit/,co
 ASAN_ENV = UBSAN_OPTIONS=print_stacktrace=1 LSAN_OPTIONS="suppressions=$(CURDIR)/scripts/dev/lsan.txt:print_suppressions=0" \
   PYTHONMALLOC=malloc PYTHONPATH="$(CURDIR)/build/asan:$(CURDIR)/build/asan/shell" \
   LD_PRELOAD="$$($${CC:-gcc} -print-file-name=libasan.so) $$($${CC:-gcc} -print-file-name=libubsan.so)"
-ASAN_PYTEST = ../../$(PY) $(PYTEST) -n $(JOBS) --capture=sys -p no:cacheprovider -m "(not long or counted) and not e2e" --timeout 900 $(PYTEST_ARGS)
+ASAN_PYTEST = ../../$(PY) $(PYTEST) -n $(JOBS) --capture=sys -p no:cacheprovider --timeout 900 \
+  -m "(not long or long(ci=True) or counted) and not e2e" $(PYTEST_ARGS)
 ASAN_COPIED := nokv shell bench tests docs proto README.md pyproject.toml setup.py
 build-asan: $(VENV)/.test
 	rm -rf build/asan && mkdir -p build/asan

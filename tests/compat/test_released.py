@@ -34,7 +34,11 @@ CASES = [
 ]
 DIRECTORIES = [case for case in CASES if case.values[2]["shape"] == "standalone"]
 BACKUPS = [case for case in CASES if case.values[2]["shape"] == "backup"]
-CLUSTERS = [case for case in CASES if case.values[2]["shape"] in ("seeded", "cluster")]
+CLUSTERS = [
+    pytest.param(*case.values, id=case.id, marks=() if case.id == "803c394-seeded" else pytest.mark.long(ci=True))
+    for case in CASES
+    if case.values[2]["shape"] in ("seeded", "cluster")
+]
 
 
 def digest(pairs: Iterable[tuple[bytes, bytes]]) -> dict[str, Any]:

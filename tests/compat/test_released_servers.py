@@ -30,7 +30,9 @@ TABLE_VERSIONS = {"48beb85": 2, "a534cec": 3, "df4a954": 4}
 
 
 def cases(shape: str) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize(("release", "name", "want"), [c for c in CASES if c.values[2]["shape"] == shape])
+    first, *others = (case for case in CASES if case.values[2]["shape"] == shape)
+    in_gate = [pytest.param(*case.values, id=case.id, marks=pytest.mark.long(ci=True)) for case in others]
+    return pytest.mark.parametrize(("release", "name", "want"), [first, *in_gate])
 
 
 @contextmanager

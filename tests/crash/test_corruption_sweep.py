@@ -213,12 +213,14 @@ def test_the_store_is_what_the_sweep_needs() -> None:
     db.close()
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 def test_flipped_bits() -> None:
     """Depending on the test counts, flip one bit of every fifth byte, one bit of every byte, or every bit."""
     sweep(lambda path: bits(path, count(5, 1, 1), all_bits=count(0, 0, 1) == 1))
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 def test_cut_files() -> None:
     """Depending on the test counts, truncate each file to every seventh length or to every length."""
@@ -241,6 +243,7 @@ def test_a_manifest_without_its_last_edits() -> None:
         assert check(path, content[:size], f"{path}: cut to {size} bytes") == "refused"
 
 
+@pytest.mark.long(ci=True)
 def test_repair_of_a_cut_manifest_loses_nothing() -> None:
     """The tables and the log hold every key, however little is left of the manifest."""
     path = next(path for path in PATHS if "MANIFEST" in path)

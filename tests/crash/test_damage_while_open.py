@@ -57,6 +57,7 @@ def right_or_corruption(read, expected):
     return True
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(("table_format", "compression"), ENCODINGS)
 def test_no_damage_changes_an_answer(tmp_path, table_format, compression):
     small, compression = compression == "deltas", compression.replace("deltas", "lz4")

@@ -178,7 +178,7 @@ def test_crash_at_every_operation(part: int) -> None:
 
 
 @pytest.mark.counted
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", sampled(range(4), 4))
 def test_a_crash_inside_the_recovery(part: int) -> None:
     """Interrupt recovery at each of its disk operations. The next recovery must keep the same guarantees."""
     rng = random.Random(SEED + part)

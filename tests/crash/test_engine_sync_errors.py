@@ -15,7 +15,6 @@ import nokv
 from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CrashFiles
-from tests.counts import sampled
 from tests.crash.test_engine_crash_points import HISTORY, MAKES_DURABLE, OPERATIONS, OPTIONS, WORKLOAD, carry_out
 
 KINDS = ("sync", "sync_dir")
@@ -81,8 +80,9 @@ def check(kind: str, at: int, times: int | None) -> None:
         after.close()
 
 
-@pytest.mark.parametrize("times", sampled([None, 1], 2))
-@pytest.mark.parametrize("kind", sampled(KINDS, 2))
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("times", [None, 1])
+@pytest.mark.parametrize("kind", KINDS)
 def test_every_failed_sync_makes_it_read_only(kind: str, times: int | None) -> None:
     count = sync_calls(kind)
     assert count > 20

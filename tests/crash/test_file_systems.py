@@ -84,6 +84,7 @@ def write_until_refused(db: nokv.DB, acknowledged: dict[bytes, bytes], most: int
     pytest.fail("a full disk took everything")
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(("kind", "size"), [("tmpfs", 64 * MIB), ("ext4", 64 * MIB), ("btrfs", 200 * MIB)])
 def test_a_full_disk(mount: Mount, kind: str, size: int) -> None:
     folder = mount(kind, size)

@@ -84,6 +84,7 @@ class Engine:
             self.wal.retain("engine", needed)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.timeout(3000)
 def test_a_log_that_frees_what_was_not_synced_survives_any_crashes() -> None:

@@ -82,6 +82,7 @@ def test_on_a_full_disk_the_same_files_are_written_again(durability: str) -> Non
     check_power_loss(files, shown, "full")
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.timeout(3000)
 def test_every_sync_fails_in_its_turn_and_the_next_open_is_believed() -> None:

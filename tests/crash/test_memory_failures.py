@@ -45,7 +45,7 @@ def run(operation: str, kind: str, first: int, last: int, step: int, extra: dict
     return done.stdout
 
 
-@pytest.mark.parametrize("operation", sampled(OPERATIONS, 4))
+@pytest.mark.parametrize("operation", sampled(OPERATIONS, 10))
 def test_our_own_allocations(shim: Path, operation: str) -> None:
     allocator = "default" if sysconfig.get_config_var("Py_GIL_DISABLED") else "malloc"  # that build needs mimalloc
     out = run(operation, "native", 1, 5000, 1, {"LD_PRELOAD": str(shim), "PYTHONMALLOC": allocator})
@@ -55,7 +55,7 @@ def test_our_own_allocations(shim: Path, operation: str) -> None:
 
 
 @pytest.mark.counted
-@pytest.mark.parametrize("operation", sampled(OPERATIONS, 4))
+@pytest.mark.parametrize("operation", sampled(OPERATIONS, 10))
 def test_the_interpreters_allocations(operation: str) -> None:
     pytest.importorskip("_testcapi", reason="this Python was built without its test module")
     # Fail every allocation of a flush, because a failure inside threading.Event once left its lock held forever.

@@ -34,6 +34,7 @@ while True:
 """
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 def test_order_survives_sigkill(tmp_path: Path) -> None:
     """Each batch inserts two adjacent keys into the same gap, so that labels are constantly reassigned."""

@@ -70,6 +70,7 @@ READS: dict[str, Callable[[nokv.DB], object]] = {
 }
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("warm", [False, True])
 @pytest.mark.parametrize("name", READS)
 def test_a_table_that_was_cut_short(path: Path, name: str, warm: bool) -> None:
@@ -339,6 +340,7 @@ def test_a_signal_that_was_sent_ends_the_process_as_before(path: Path, quiet: No
     assert (done.returncode, done.stdout) == (-signal.SIGBUS, "typed\n")
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(
     "code",
     [

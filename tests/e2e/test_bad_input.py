@@ -21,6 +21,7 @@ from nokv.env.files import OsFiles
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.migrate.init import init
 from nokv.migrate.status import status
+from tests.e2e.commands import call
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
@@ -129,7 +130,7 @@ def test_a_port_in_use(tmp_path: Path) -> None:
     ],
 )
 def test_wrong_options(arguments: list[str], says: str) -> None:
-    one_error(command(*arguments), 2, says)
+    one_error(call(*arguments), 2, says)
 
 
 def test_sigterm_is_an_orderly_stop(tmp_path: Path) -> None:
@@ -146,6 +147,7 @@ def test_sigterm_is_an_orderly_stop(tmp_path: Path) -> None:
     assert process.returncode == 0, errors
 
 
+@pytest.mark.long(ci=True)
 def test_a_coordinator_with_its_own_meta_root(tmp_path: Path) -> None:  # also covers the alias `pd`
     where = address()
     process = subprocess.Popen(
@@ -165,6 +167,7 @@ def test_a_coordinator_with_its_own_meta_root(tmp_path: Path) -> None:  # also c
 
 
 # -- directories ------------------------------------------------------------------------------------------------------
+@pytest.mark.long(ci=True)
 def test_a_locked_directory(workdir: Path) -> None:
     with nokv.open(str(workdir)) as db:
         for arguments in (["put", "k", "v"], ["del", "k"], ["migrate", "init"], ["check"], ["repair"]):
@@ -177,46 +180,47 @@ def test_a_locked_directory(workdir: Path) -> None:
 
 
 def test_data_commands_on_a_directory(workdir: Path) -> None:
-    assert command("put", "k", "v", "--workdir", str(workdir)).returncode == 0
-    assert command("get", "k", "--workdir", str(workdir)).stdout == "v\n"
-    assert command("get", "k", "--raw", "--workdir", str(workdir)).stdout == "v"
+    assert call("put", "k", "v", "--workdir", str(workdir)).returncode == 0
+    assert call("get", "k", "--workdir", str(workdir)).stdout == "v\n"
+    assert call("get", "k", "--raw", "--workdir", str(workdir)).stdout == "v"
     before = names(workdir)
-    assert len(command("scan", "--limit", "0", "--workdir", str(workdir)).stdout.splitlines()) == 201
-    assert command("scan", "--prefix", "k", "--reverse", "--limit", "1", "--workdir", str(workdir)).stdout.startswith(
+    assert len(call("scan", "--limit", "0", "--workdir", str(workdir)).stdout.splitlines()) == 201
+    assert call("scan", "--prefix", "k", "--reverse", "--limit", "1", "--workdir", str(workdir)).stdout.startswith(
         '"key 99"  value'
     )
     assert names(workdir) == before
-    assert command("del", "k", "--workdir", str(workdir)).returncode == 0
-    one_error(command("get", "k", "--workdir", str(workdir)), 3, "no key k")
-    one_error(command("get", "k", "--workdir", str(workdir / "LOCK")), 2, "not a directory")
+    assert call("del", "k", "--workdir", str(workdir)).returncode == 0
+    one_error(call("get", "k", "--workdir", str(workdir)), 3, "no key k")
+    one_error(call("get", "k", "--workdir", str(workdir / "LOCK")), 2, "not a directory")
 
 
 def test_a_corrupt_directory(workdir: Path) -> None:
     current = workdir / "CURRENT"
     current.write_bytes(b"X" + current.read_bytes()[1:])
     before = names(workdir)
-    one_error(command("get", "k", "--workdir", str(workdir)), 6, "CURRENT")
-    one_error(command("manifest", "--workdir", str(workdir)), 6, "CURRENT")
-    assert command("migrate", "plan", "--workdir", str(workdir)).returncode == 4
+    one_error(call("get", "k", "--workdir", str(workdir)), 6, "CURRENT")
+    one_error(call("manifest", "--workdir", str(workdir)), 6, "CURRENT")
+    assert call("migrate", "plan", "--workdir", str(workdir)).returncode == 4
     assert names(workdir) == before
 
 
 def test_a_dead_coordinator(tmp_path: Path) -> None:
     where = address()
     for arguments in (["put", "k", "v"], ["get", "k"], ["scan"]):
-        one_error(command(*arguments, "--timeout", "1", "--coordinator", where), 5, where.rpartition(":")[2])
+        one_error(call(*arguments, "--timeout", "1", "--coordinator", where), 5, where.rpartition(":")[2])
     one_error(command("get", "k", "--timeout", "1", NOKV_COORDINATOR=where), 5, where.rpartition(":")[2])
 
 
 def test_cluster_up_with_a_wrong_seed(tmp_path: Path, workdir: Path) -> None:
     directory = str(tmp_path / "c")
-    one_error(command("cluster", "up", "--dir", directory, "--seed", str(workdir)), 2, "not promoted")
-    one_error(command("cluster", "up", "--dir", directory, "--seed", str(tmp_path / "none")), 3, "none")
+    one_error(call("cluster", "up", "--dir", directory, "--seed", str(workdir)), 2, "not promoted")
+    one_error(call("cluster", "up", "--dir", directory, "--seed", str(tmp_path / "none")), 3, "none")
     init(str(workdir), store_id=7)
-    one_error(command("cluster", "up", "--dir", directory, "--seed", str(workdir)), 2, "store 7")
+    one_error(call("cluster", "up", "--dir", directory, "--seed", str(workdir)), 2, "store 7")
     assert not Path(directory).exists()
 
 
+@pytest.mark.long(ci=True)
 def test_cluster_up_serves_a_seed_and_ctrl_c_stops_it(tmp_path: Path, workdir: Path) -> None:
     init(str(workdir))
     directory = tmp_path / "c"
@@ -257,6 +261,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", "-l", str(folder)], check=True)
 
 
+@pytest.mark.long(ci=True)
 def test_a_full_disk(small_disk: Path) -> None:
     workdir = small_disk / "db"
     with nokv.open(str(workdir)) as db:

@@ -116,6 +116,7 @@ def test_one_process_dies_during_expand_and_one_during_transfer(tmp_path: Path, 
     assert {record.state for record in cluster.records} == {"stopped"}
 
 
+@pytest.mark.long(ci=True)
 def test_interrupt_stops_everything(tmp_path: Path) -> None:
     pids: list[tuple[int, str]] = []
 

@@ -19,6 +19,7 @@ LAST_LINES = {
 }
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.e2e
 def test_the_examples_run(tmp_path: Path) -> None:
     examples = sorted((ROOT / "examples").glob("*.py"))

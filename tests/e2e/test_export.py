@@ -16,6 +16,7 @@ from tests.e2e.commands import ok
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
+@pytest.mark.long(ci=True)
 def test_a_cluster_exports_when_values_expire(tmp_path: Path) -> None:
     late = 1 << 45
     with nokv.open(tmp_path / "data") as db, db.write_batch() as batch:

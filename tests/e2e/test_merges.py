@@ -102,6 +102,7 @@ def test_regions_are_merged_while_their_leaders_die(cluster: LocalCluster) -> No
     assert ended.count(TransitionPhase.COMPLETED) == len(BORDERS)
 
 
+@pytest.mark.long(ci=True)
 def test_neighbours_on_different_stores_are_merged(cluster: LocalCluster) -> None:
     where = ("--dir", cluster.directory)
     cluster.start(cluster.add_store().name)
@@ -121,6 +122,7 @@ def test_neighbours_on_different_stores_are_merged(cluster: LocalCluster) -> Non
     assert sorted(replica["store_id"] for replica in region["replicas"]) == [2, 3, 4]
 
 
+@pytest.mark.long(ci=True)
 async def test_the_locks_of_a_dead_client_are_listed(cluster: LocalCluster) -> None:
     where = ("--dir", cluster.directory)
     await asyncio.to_thread(ok, "region", "split", *where, "--key", "m")
@@ -149,6 +151,7 @@ async def test_the_locks_of_a_dead_client_are_listed(cluster: LocalCluster) -> N
         await async_until(only_live_locks)
 
 
+@pytest.mark.long(ci=True)
 def test_check_names_the_store_that_differs(cluster: LocalCluster) -> None:
     coordinators = cluster.coordinator_addresses
     with nokv.connect(coordinators, timeout_s=30.0) as db:

@@ -57,6 +57,7 @@ def cluster(directory: Path) -> LocalCluster:
     return LocalCluster.load(directory)
 
 
+@pytest.mark.long(ci=True)
 def test_every_plane_insists_on_tls(cluster: LocalCluster) -> None:
     assert len(cluster.records) == 8
     for record in cluster.records:
@@ -65,6 +66,7 @@ def test_every_plane_insists_on_tls(cluster: LocalCluster) -> None:
         assert refusal(record.address, load_tls(cluster.client_tls_dir), "failed to connect") is None, record.name
 
 
+@pytest.mark.long(ci=True)
 def test_verbs_work_over_tls_and_are_refused_without(directory: Path, cluster: LocalCluster) -> None:
     status = answer("cluster", "status", "--dir", directory)
     assert {p["state"] for p in status["processes"]} == {"running"}
@@ -95,6 +97,7 @@ def test_verbs_work_over_tls_and_are_refused_without(directory: Path, cluster: L
         ok(*arguments, "--tls-dir", str(cluster.client_tls_dir))
 
 
+@pytest.mark.long(ci=True)
 def test_the_log_says_who_asked_and_holds_no_value(directory: Path, cluster: LocalCluster) -> None:
     canary = "canary-7f3a91"
     ok("put", "secret", canary, "--dir", directory)
@@ -107,6 +110,7 @@ def test_the_log_says_who_asked_and_holds_no_value(directory: Path, cluster: Loc
         assert "BEGIN" not in Path(f"/proc/{record.pid}/cmdline").read_text()
 
 
+@pytest.mark.long(ci=True)
 def test_every_plane_refuses_every_call_above_a_reader(directory: Path, cluster: LocalCluster) -> None:
     tls = load_tls(answer("cert", "issue", directory.parent / "ca", "looker", "--role", "reader")["directory"])
     refused = set()
@@ -122,6 +126,7 @@ def test_every_plane_refuses_every_call_above_a_reader(directory: Path, cluster:
     assert refused == above
 
 
+@pytest.mark.long(ci=True)
 def test_what_each_role_may_do(directory: Path, cluster: LocalCluster) -> None:
     ca, coordinators = directory.parent / "ca", cluster.coordinator_addresses
     for role in ("reader", "writer"):
@@ -151,6 +156,7 @@ def test_what_each_role_may_do(directory: Path, cluster: LocalCluster) -> None:
     assert "a write, asked by a-reader (reader)" in logs and "SplitRegion, asked by a-writer (writer)" in logs
 
 
+@pytest.mark.long(ci=True)
 async def test_a_reader_gets_past_locks_and_decides_nothing(directory: Path, cluster: LocalCluster) -> None:
     ca, coordinators = directory.parent / "ca", cluster.coordinator_addresses
     ok("cert", "issue", ca, "report", "--role", "reader")
@@ -186,6 +192,7 @@ async def test_a_reader_gets_past_locks_and_decides_nothing(directory: Path, clu
         assert await reader.get(b"tx/alive2") == b"v"
 
 
+@pytest.mark.long(ci=True)
 def test_the_death_of_the_lease_holder(directory: Path, cluster: LocalCluster) -> None:
     def events() -> list[str]:
         rows = answer("root", "log", "--kind", "lease", "--dir", directory)["rows"]
@@ -210,6 +217,7 @@ def test_the_death_of_the_lease_holder(directory: Path, cluster: LocalCluster) -
     assert all(g["holds"] for g in json.loads(audit)["guarantees"])
 
 
+@pytest.mark.long(ci=True)
 def test_status_begins_with_what_a_lost_process_costs(directory: Path, cluster: LocalCluster) -> None:
     asked = (["--dir", str(directory)], ["--coordinator", ",".join(cluster.coordinator_addresses), "--tls-dir",
              str(cluster.client_tls_dir)])  # fmt: skip
@@ -234,6 +242,7 @@ def test_status_begins_with_what_a_lost_process_costs(directory: Path, cluster: 
         until(lambda: answer("cluster", "status", "--dir", directory)["healthy"])
 
 
+@pytest.mark.long(ci=True)
 def test_health_and_readiness(cluster: LocalCluster) -> None:
     def asked(address: str, path: str) -> tuple[int, bytes]:
         try:
@@ -251,6 +260,7 @@ def test_health_and_readiness(cluster: LocalCluster) -> None:
             assert found[0] == 503 and time.monotonic() < deadline, (record.name, found)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(
     ("name", "method"),
     [
@@ -270,6 +280,7 @@ def test_a_huge_message_is_refused_before_it_is_read(cluster: LocalCluster, name
     assert is_oversize(str(failed.value.details()))
 
 
+@pytest.mark.long(ci=True)
 def test_a_second_process_cannot_share_a_port(directory: Path, cluster: LocalCluster, tmp_path: Path) -> None:
     root, coordinator, store = (cluster.get(f"{role}-1") for role in ("meta-root", "coordinator", "store"))
     for arguments in (
@@ -313,6 +324,7 @@ def topology(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.long(ci=True)
 def test_daemons_read_the_topology_file(topology: Path, tmp_path: Path) -> None:
     nokv.open(tmp_path / "store").close()
     ok("migrate", "init", "--workdir", tmp_path / "store", "--store", "7", "--peer", "701")
@@ -359,6 +371,7 @@ def test_what_a_topology_file_does_not_say(
     assert not (tmp_path / "never").exists()
 
 
+@pytest.mark.long(ci=True)
 def test_options_override_the_file(topology: Path, tmp_path: Path) -> None:
     ok("cluster", "up", "--dir", tmp_path / "c", "--config", topology, "--coordinators", "2", "--detach")
     found = LocalCluster.load(tmp_path / "c")

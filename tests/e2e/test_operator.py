@@ -36,6 +36,7 @@ def status(cluster: LocalCluster) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.long(ci=True)
 def test_a_dead_store_and_the_wrong_peer(cluster: LocalCluster) -> None:
     leader = until(lambda: (found := status(cluster))["healthy"] and found["regions"][0]["leader_peer"])
     dead, healthy = [peer for peer in (301, 201, 101) if peer != leader][:2]

@@ -17,6 +17,7 @@ from nokv.region import PeerRole
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
+@pytest.mark.long(ci=True)
 def test_a_killed_leader_or_command_repeats_no_finished_part(tmp_path: Path) -> None:
     rng, reports = random.Random(1), []
     with nokv.open(tmp_path / "data", table_bytes=128 << 10) as db:

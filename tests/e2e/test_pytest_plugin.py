@@ -24,6 +24,7 @@ def test_nothing_is_left_and_everybody_is_back(nokv_db, nokv_cluster):
 """
 
 
+@pytest.mark.long(ci=True)
 def test_the_example_of_the_page(tmp_path: Path) -> None:
     (example,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     (tmp_path / "test_example.py").write_text(example + LATER)

@@ -64,6 +64,7 @@ def test_the_recipe_that_moves_to_a_cluster(tmp_path: Path, environment: dict[st
     assert [line for line in done.stdout.splitlines() if line.isdigit()] == ["1", "2"]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.e2e
 @pytest.mark.timeout(240)
 def test_the_readme_runs(tmp_path: Path, environment: dict[str, str]) -> None:

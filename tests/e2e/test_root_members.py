@@ -103,6 +103,7 @@ def three(truth: Truth) -> dict[int, dict[str, Any]]:
     return truth.settled()
 
 
+@pytest.mark.long(ci=True)
 def test_a_new_disk_under_the_same_command(truth: Truth) -> None:
     status = three(truth)
     leader = status[1]["leader_id"]

@@ -94,7 +94,7 @@ ENGINE = [f"tests/unit/engine/test_{name}.py" for name in ("db", "scan", "transa
 @pytest.mark.parametrize(
     "tests",
     [
-        ENGINE[:1],
+        pytest.param(ENGINE[:1], marks=pytest.mark.long(ci=True)),
         pytest.param([*ENGINE[1:], "tests/model", "tests/shared/test_methods.py"], marks=pytest.mark.long),
     ],
     ids=["few", "many"],
@@ -128,6 +128,7 @@ def test_the_redis_server(tmp_path):
     serves(["redis", "--workdir", tmp_path, "--addr", f"{host}:{port}"], client)
 
 
+@pytest.mark.long(ci=True)
 def test_the_etcd_server(tmp_path):
     (address,) = free_addresses(1)
 
@@ -138,6 +139,7 @@ def test_the_etcd_server(tmp_path):
     serves(["etcd", "--workdir", tmp_path, "--addr", address], client)
 
 
+@pytest.mark.long(ci=True)
 def test_the_servers_of_a_cluster(tmp_path):
     sizes = ["--meta-roots", "1", "--coordinators", "1", "--stores", "1"]
     subprocess.run([*NOKV, "cluster", "up", "--dir", tmp_path / "c", *sizes, "--detach"], check=True)

@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 DATA = {b"key %04d" % n: b"value %d" % n * 5 for n in range(2000)}
 
 
+@pytest.mark.long(ci=True)
 def test_a_served_directory_goes_back_until_it_is_written(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with nokv.open(data) as db:
@@ -56,6 +57,7 @@ def test_a_served_directory_goes_back_until_it_is_written(tmp_path: Path) -> Non
         cluster.stop_all()
 
 
+@pytest.mark.long(ci=True)
 def test_a_directory_that_was_only_read_goes_back(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with nokv.open(data) as db:
@@ -160,6 +162,7 @@ def _write_until(stop: threading.Event, client: nokv.ClusterClient) -> None:
         client.put_many(dict.fromkeys((b"a counter", b"the counter"), b"%d" % number))
 
 
+@pytest.mark.long(ci=True)
 def test_the_page_on_backups_runs(tmp_path: Path) -> None:
     """Run each code block of docs/backup.md unchanged."""
     page = (ROOT / "docs" / "backup.md").read_text()

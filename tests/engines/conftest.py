@@ -66,7 +66,7 @@ def tikv(stand_in: TikvStandIn) -> str:
     return f"tikv://{stand_in.address}"
 
 
-@pytest.fixture(params=["directory", "cluster", "etcd", "tikv"])
+@pytest.fixture(params=["directory", pytest.param("cluster", marks=pytest.mark.long(ci=True)), "etcd", "tikv"])
 def address(request: pytest.FixtureRequest) -> str:
     return request.getfixturevalue(request.param)
 

@@ -149,6 +149,7 @@ def test_a_commit_of_tikv_without_an_answer_is_not_rolled_back(tikv: str, stand_
         assert dict(db) == {b"a": b"1", b"z": b"1"}
 
 
+@pytest.mark.long(ci=True)
 def test_a_program_that_forks_and_closes_nothing(tikv: str) -> None:
     program = f"""
 import os, nokv

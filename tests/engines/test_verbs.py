@@ -99,6 +99,7 @@ def test_it_is_a_mapping(db: Any) -> None:
         db.get(b"a")
 
 
+@pytest.mark.long(ci=True)
 def test_long_scans_show_one_moment(db: Any) -> None:
     pairs = [(b"%c%03d" % (letter, n), b"%d" % n) for letter in b"az" for n in range(400)]
     db.put_many(pairs)
@@ -109,6 +110,7 @@ def test_long_scans_show_one_moment(db: Any) -> None:
     assert list(forwards) == pairs[1:] and list(backwards) == pairs[-2::-1]
 
 
+@pytest.mark.long(ci=True)
 def test_more_large_values_than_one_message_holds(db: Any) -> None:
     pairs = {b"%d" % n: bytes([n]) * 900_000 for n in range(5)}
     db.put_many(pairs)
@@ -130,6 +132,7 @@ def test_a_write_in_between_is_a_conflict(db: Any, before: bytes | None, between
     assert db[b"z"] == b"batch"
 
 
+@pytest.mark.long(ci=True)
 def test_no_increment_is_lost(db: Any) -> None:
     def count(txn: Any) -> None:
         txn.put(b"n", b"%d" % (int(txn.get(b"n", b"0")) + 1))
@@ -195,6 +198,7 @@ def test_the_commands(address: str, tmp_path: Path) -> None:
     assert ok("get", "k", *there) == "v\n"
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("address", ["etcd", "tikv"], indirect=True)
 def test_the_shell(address: str, db: Any) -> None:
     db.put(b"k", b"stored")

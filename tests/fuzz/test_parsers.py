@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.counts import SIZE, SIZES
+from tests.counts import SIZE, SIZES, sampled
 from tests.fuzz.cluster_parsers import CLUSTER
 from tests.fuzz.engine_parsers import ENGINE
 from tests.sanitizer import own_allocator, without_leaks
@@ -57,7 +57,7 @@ def fuzz(server: subprocess.Popen[str], tmp_path: Path, *arguments: str) -> tupl
 
 
 @pytest.mark.counted
-@pytest.mark.parametrize("name", TARGETS)
+@pytest.mark.parametrize("name", sampled(TARGETS, 4))
 def test_a_parser_takes_any_bytes(server: subprocess.Popen[str], tmp_path: Path, name: str) -> None:
     cases = int(TARGETS[name]().cases[SIZES.index(SIZE)] * 1000)
     leaks = name == "etcd_json"  # protobuf leaks an enum descriptor
@@ -94,7 +94,8 @@ PLANTED = {
 }
 
 
-@pytest.mark.parametrize("bug", [pytest.param(bug, marks=own_allocator) for bug in PLANTED])
+@own_allocator
+@pytest.mark.parametrize("bug", sampled(PLANTED, 7))
 def test_planted_bugs_are_found(server: subprocess.Popen[str], tmp_path: Path, bug: str) -> None:
     limit = ["--hang-seconds", "0.3"] if bug == "hangs" else []
     code, said = fuzz(server, tmp_path, "planted", "--plant", bug, "--cases", "20000", *limit)

@@ -18,6 +18,7 @@ import nokv
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
+from tests.counts import sampled
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE
 
@@ -201,7 +202,7 @@ class Program:
             yield True
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", sampled(range(8), 4))
 @drawn_from(ENGINE)
 def test_open_readers_among_writes(seed):
     Program(seed).run(STEPS)

@@ -19,7 +19,7 @@ import nokv
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
-from tests.counts import count
+from tests.counts import count, sampled
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE
 
@@ -176,7 +176,7 @@ class Queue:
 
 
 @pytest.mark.counted
-@pytest.mark.parametrize("seed", range(count(20, 150, 20_000)))
+@pytest.mark.parametrize("seed", sampled(range(count(20, 150, 20_000)), 4))
 @drawn_from(ENGINE)
 def test_what_a_worker_finds(seed: int) -> None:
     queue = Queue(seed)
@@ -198,6 +198,8 @@ def test_what_a_worker_finds(seed: int) -> None:
     queue.db.close()
 
 
+@pytest.mark.long(ci=True)
+@pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(4, 20, 400)))
 def test_what_is_put_while_somebody_looks(seed: int, tmp_path: Any) -> None:
     """Writers run while a reader decompresses blocks. The run that the reader then caches must not hide their keys."""

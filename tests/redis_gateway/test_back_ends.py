@@ -33,6 +33,8 @@ from tests.redis_gateway.wire import Wire
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
+IN_GATE = pytest.mark.long(ci=True)
+CLUSTER = pytest.param("cluster", marks=IN_GATE)
 
 BEFORE_PROMOTION = [
     "SELECT 7",
@@ -101,12 +103,12 @@ def ports(request, tmp_path_factory):
         yield port
 
 
-@pytest.fixture(params=["directory", "cluster"])
+@pytest.fixture(params=["directory", CLUSTER])
 def port(request, ports):
     return ports(request.param)
 
 
-@pytest.fixture(params=["real", "directory", "cluster", "two gateways"])
+@pytest.fixture(params=["real", "directory", CLUSTER, pytest.param("two gateways", marks=IN_GATE)])
 def pair(request, ports):
     """Return two ports that serve the same data. The run on a real Redis validates the test's expectations."""
     return ports(request.param), ports("cluster" if request.param == "two gateways" else request.param)
@@ -119,7 +121,7 @@ def blocked(port, clients):
 
 # -- beside Redis -----------------------------------------------------------------------------------------------------
 @pytest.mark.counted
-@pytest.mark.parametrize(("name", "commands"), [("directory", 2000), ("cluster", 150)])
+@pytest.mark.parametrize(("name", "commands"), [("directory", 2000), pytest.param("cluster", 150, marks=IN_GATE)])
 def test_random_commands_get_the_answers_of_redis(ports, name, commands):
     for seed in range(count(4, 16, 128)):
         other = ports("two gateways") if name == "cluster" else None
@@ -127,7 +129,7 @@ def test_random_commands_get_the_answers_of_redis(ports, name, commands):
 
 
 @pytest.mark.counted
-@pytest.mark.parametrize(("name", "batches"), [("directory", 20), ("cluster", 2)])
+@pytest.mark.parametrize(("name", "batches"), [("directory", 20), pytest.param("cluster", 2, marks=IN_GATE)])
 def test_random_commands_on_expiring_fields_get_the_answers_of_redis_8(ports, name, batches):
     theirs, requests = ports("real 8"), differential.Requests(1, differential.FIELD_EXPIRY_TEMPLATES)
     both = ports(name), ports("two gateways" if name == "cluster" else name)
@@ -235,6 +237,7 @@ EXTREME_LINES = """
 """
 
 
+@pytest.mark.long(ci=True)
 def test_extreme_integers_get_the_answers_of_redis(ports):
     numbers, different = (2**63 - 1, 2**63 - 100, 2**40, 3, 100 - 2**63), []
     setup = [f"ZADD {key} " + " ".join(f"{n * step} m{n}" for n in range(300)) for key, step in (("z", 1), ("same", 0))]
@@ -259,6 +262,7 @@ def test_extreme_integers_get_the_answers_of_redis(ports):
     assert not different
 
 
+@pytest.mark.long(ci=True)
 def test_counters_and_places_get_the_answers_of_redis(ports):
     random = Random(3)
     requests = [["PFADD", "p", *range(at, at + size)] for at, size in enumerate([1] * 300 + [6000] + [1, 3000] * 200)]
@@ -283,6 +287,7 @@ def test_a_sparse_counter_has_the_bytes_that_it_has_in_redis(ports, size):
         assert ours("GET p") == theirs("GET p") and ours("STRLEN p") == theirs("STRLEN p")
 
 
+@pytest.mark.long(ci=True)
 def test_a_cluster_drops_the_rows_of_deleted_keys_and_expired_fields(cluster, ports):
     def rows():
         return len(list(db.scan(prefix=SPACES, values=False)))
@@ -440,6 +445,7 @@ def test_users_hold_at_every_gateway_and_in_transactions_and_scripts(pair):
             ann("GET k")
 
 
+@pytest.mark.long(ci=True)
 def test_rules_and_tracking_that_cannot_be_enforced_are_refused(ports):
     with Wire(ports("cluster")) as wire:
         for line in ("bob ~app:*", "bob &news", "bob (+get)", "bob +@all -@dangerous", "bob <none", "default off"):
@@ -494,6 +500,7 @@ def test_time_never_repeats_and_cursors_survive_being_a_lua_number(port):
         assert wire("EVAL", count, 0) == 40
 
 
+@pytest.mark.long(ci=True)
 def test_a_slow_script_holds_up_no_other_write_and_cannot_revive_a_key_that_was_seen_expired(ports):
     """The script extends the key and then waits, by reading the clock, until a reader has had time to see it gone."""
     script = """local extended = redis.call('pexpire', KEYS[1], 600000)
@@ -545,7 +552,7 @@ def test_names_and_elements_may_be_longer_than_a_row(port):
 
 # -- crashes and clusters ---------------------------------------------------------------------------------------------
 @pytest.mark.counted
-@pytest.mark.parametrize("name", ["directory", "cluster"])
+@pytest.mark.parametrize("name", ["directory", CLUSTER])
 def test_kill_9_of_the_gateway_loses_nothing_and_tears_nothing(request, tmp_path, name):
     options = ["--workdir", tmp_path]
     if name == "cluster":
@@ -579,6 +586,7 @@ def test_kill_9_of_each_store_and_of_the_coordinator_loses_nothing_and_tears_not
     writers.check(port)
 
 
+@pytest.mark.long(ci=True)
 def test_the_time_spent_waiting_for_the_coordinator_does_not_make_keys_expire_early(cluster, ports):
     coordinator = cluster.get("coordinator-1").pid
     with Wire(ports("cluster")) as wire:

@@ -406,6 +406,7 @@ async def test_the_parts_of_a_large_value_are_removed_only_after_the_value(steps
     assert set(steps.db) == {layout.CATALOG, Space(0).counters + b"\0"}
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("direct", [True, False], ids=["from a scan", "from a list"])
 @pytest.mark.parametrize("size", [1, 32, 33, 256, 257, 700])
 async def test_ranges_are_whole_across_chunks_and_beside_an_oversized_row(steps, size, direct):
@@ -558,6 +559,7 @@ LONG_COMMANDS = [
 ]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("line", LONG_COMMANDS)
 @pytest.mark.parametrize(
     ("other", "goes_on"),

@@ -38,9 +38,10 @@ for n in itertools.count(1):
 """
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("helper", [True, pytest.param(False, marks=pytest.mark.long(ci=True))])
+@pytest.mark.parametrize("helper", [True, False])
 def test_kills_lose_nothing_and_repeat_nothing(start, path, tmp_path, helper):
     kills, rng = count(6, 100, 1000), random.Random(1)
     (tmp_path / "acks").write_bytes(bytes(8 * (kills + 3)))

@@ -46,6 +46,7 @@ def test_more_seeds(first: int) -> None:
         play(seed)
 
 
+@pytest.mark.long(ci=True)
 def test_the_same_seed_gives_the_same_trace() -> None:
     traces = [ClusterSim(seed, seconds=1.0).run().trace for seed in (7, 7, 8)]
     assert traces[0] == traces[1] != traces[2]
@@ -103,6 +104,7 @@ def test_the_load_has_scans_without_a_timestamp_and_writes_that_expect_a_version
     pytest.fail(f"the load made only {seen}")
 
 
+@pytest.mark.long(ci=True)
 def test_command_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["cluster", "--seeds", "5:6"]) == 0
     out = capsys.readouterr().out

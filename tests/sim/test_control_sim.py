@@ -54,11 +54,13 @@ def test_more_seeds(first: int) -> None:
         play(seed)
 
 
-@pytest.mark.parametrize("seed", sampled(FOUND_BY, 6))
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("seed", FOUND_BY)
 def test_seeds_that_found_something(seed: int) -> None:
     play(seed)
 
 
+@pytest.mark.long(ci=True)
 def test_the_same_seed_gives_the_same_trace() -> None:
     traces = [[ControlSim(seed, seconds=1.0).run().trace for seed in range(2)] for _ in range(2)]
     assert traces[0] == traces[1]
@@ -88,6 +90,7 @@ def test_planted_bugs_are_found(name: str) -> None:  # `--mutants` prints this a
     pytest.fail(f"{name} survived 500 seeds")
 
 
+@pytest.mark.long(ci=True)
 def test_command_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["control", "--seeds", "3:4", "--twice"]) == 0
     out = capsys.readouterr().out

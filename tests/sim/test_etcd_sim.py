@@ -29,6 +29,7 @@ from tests.sim.control.disks import copied
 from tests.sim.etcd_world import SLOW_WRITE, World, simulate
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.timeout(7200)
 def test_random_faults() -> None:

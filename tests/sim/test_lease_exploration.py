@@ -47,6 +47,7 @@ def test_each_weakened_protocol_has_a_counterexample(name: str, capsys: pytest.C
     assert 10 < len(found.broken.trace) < 40
 
 
+@pytest.mark.long(ci=True)
 def test_the_command_prints_states_and_traces(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["lease", "--states", "3000"]) == 0
     output = capsys.readouterr().out

@@ -13,7 +13,7 @@ CI_SEEDS = 30
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long(ci=seed < CI_SEEDS)) for seed in range(4, SEEDS))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long(ci=seed < CI_SEEDS)) for seed in range(1, SEEDS))]
 )
 def test_seeds(seed):
     try:

@@ -55,6 +55,7 @@ def leaders(sim: LivenessSim) -> set[Any]:
     return {store for store, _ in sim.operator.leaders()}
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("timeout_s", [0.5, 5.0])
 def test_old_and_new_clients_get_past_a_frozen_coordinator(timeout_s: float) -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
@@ -91,6 +92,7 @@ def test_a_frozen_leader_costs_a_client_only_the_election(call: str) -> None:
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("call", ["get", "put", "new client"])
 def test_a_client_that_cannot_reach_the_leader_has_the_leadership_moved(call: str) -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
@@ -150,6 +152,7 @@ def test_a_client_waits_for_a_distant_coordinator_beside_a_frozen_one() -> None:
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("idle", [False, True])
 def test_a_store_without_a_coordinator_hands_its_regions_over(idle: bool) -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
@@ -163,6 +166,7 @@ def test_a_store_without_a_coordinator_hands_its_regions_over(idle: bool) -> Non
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_no_leader_moves_while_no_store_has_a_coordinator() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         before = {(peer.region_id, peer.term) for _, peer in sim.operator.leaders()}
@@ -214,6 +218,7 @@ def test_a_coordinator_that_cannot_reach_the_leading_meta_root_gets_the_lease() 
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("trouble", ["deaf", "cut off from the stores", "unheard by the stores", "stalling"])
 def test_a_lease_holder_that_can_only_renew_is_replaced(trouble: str) -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
@@ -246,6 +251,7 @@ def test_a_lease_holder_that_sees_its_renewals_but_gets_no_answer_is_replaced() 
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_a_coordinator_leaves_a_meta_root_that_hears_the_leader_but_no_commit() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
@@ -284,6 +290,7 @@ def hold_snapshots(network: SimNetwork, seconds: float) -> None:
     network._deliver_snapshot = lambda *arguments: network._loop.call_later(seconds, deliver, *arguments)
 
 
+@pytest.mark.long(ci=True)
 def test_a_store_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_before() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         leader, peer = next(pair for pair in sim.operator.leaders() if pair[1].region.contains(b"0-a"))
@@ -313,6 +320,7 @@ def test_a_store_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_bef
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("older_copy", [False, True])
 def test_a_store_that_missed_a_split_and_its_removal_keeps_its_vote_in_the_other_half(older_copy: bool) -> None:
     """A needless rebuild would leave the new region with two voters. Only an older copy may have forgotten a vote."""
@@ -369,6 +377,7 @@ def test_a_store_that_missed_a_split_and_its_removal_helps_to_elect_a_leader_for
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_a_meta_root_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_before() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         late = next(root for root in sim.roots if not root.leads)
@@ -548,6 +557,7 @@ def test_the_core_of_a_cluster_serves(first: int) -> None:
         LivenessSim(seed).run()
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seed", [180, 229])
 def test_a_seed_that_found_a_fault(seed: int) -> None:
     LivenessSim(seed).run()

@@ -72,6 +72,7 @@ def test_more_seeds(first: int) -> None:
         play(seed)
 
 
+@pytest.mark.long(ci=True)
 def test_the_same_seed_gives_the_same_trace() -> None:
     traces = [[RaftSim(seed).run().trace for seed in range(5)] for _ in range(2)]
     assert traces[0] == traces[1]
@@ -86,13 +87,13 @@ def test_planted_bugs_are_found(name: str) -> None:  # `--mutants` prints this a
     assert found.violation, f"{name} survived 500 seeds"
 
 
-@pytest.mark.parametrize("first", [0, pytest.param(10, marks=pytest.mark.long(ci=True))])
+@pytest.mark.parametrize("first", sampled(range(0, 20, 2), 10))
 def test_lease_reads_are_safe_while_clocks_keep_their_bound(first: int) -> None:
     """Clocks drift, processes pause and restart, leaders transfer, and elections happen as early as possible.
 
     With clocks outside the bound, the same schedules find stale reads (the planted bug `lease_with_wild_clocks`).
     """
-    for seed in range(first, first + 10):
+    for seed in range(first, first + 2):
         RaftSim(seed, bugs=Bugs(lease=True)).run()
 
 
@@ -100,7 +101,7 @@ PROFILES = ("lease", "storm", "echo", "learners", "left_behind", "joint", "quiet
 
 
 @pytest.mark.parametrize(
-    "name", sampled([name for name, bugs in MUTANTS.items() if any(getattr(bugs, p) for p in PROFILES)], 5)
+    "name", sampled([name for name, bugs in MUTANTS.items() if any(getattr(bugs, p) for p in PROFILES)], 15)
 )
 def test_the_profile_of_a_planted_bug_alone_finds_nothing(name: str) -> None:
     """The schedule that finds a bug must pass without the bug, which proves that the bug caused the violation."""
@@ -182,6 +183,7 @@ def test_a_recovery_relies_on_nothing_that_a_crash_may_take() -> None:
         assert disk.log.first_index() == disk.stored_snapshot().metadata.index + 1, operation
 
 
+@pytest.mark.long(ci=True)
 def test_command_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["raft", "--seeds", "0:2", "--twice"]) == 0
     out = capsys.readouterr().out

@@ -118,6 +118,7 @@ def snapshot(terminal: Terminal) -> None:
     terminal.run(f"snapshot status {terminal.folder}/s.db", varies=r"^\w+|\d+, [\d.]+ .?B")
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(
     "session", [put_get_del, txn, watch_and_compaction, lease, lock, elect, member, endpoint, snapshot]
 )

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.e2e
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "etcd.md"
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("client", ["pyetcd", "aetcd", "etcd3gw", "etcd3"])
 def test_example(client: str, tmp_path: Path) -> None:
     section = PAGE.read_text().partition("## Clients\n")[2].partition("\n## ")[0]

@@ -71,6 +71,7 @@ def contents(folder):
     return {path: hash(path.read_bytes()) for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.long(ci=True)
 def test_a_restored_directory_is_imported_once_and_left_intact(members, tmp_path):
     restore(tmp_path, "m0")
     before = contents(tmp_path / "m0/member")

@@ -27,6 +27,7 @@ def test_the_forms_are_up_to_date():
     assert not stale(gen_api.generate(PROTOCOLS)), "run python scripts/dev/gen_api.py"
 
 
+@pytest.mark.long(ci=True)
 def test_a_new_method_reaches_every_form(monkeypatch, tmp_path):
     """`first` is implemented like `popitem`, without the other forms."""
     implemented = gen_api._implemented

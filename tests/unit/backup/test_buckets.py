@@ -52,6 +52,7 @@ def check_restore(url, data):
     assert ok("digest", "--workdir", data.parent / "again") == ok("digest", "--workdir", data)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("fault", ["cut", "unavailable"])
 def test_every_request_is_repeated(bucket, data, fault):
     failed, methods = set(), set()
@@ -89,6 +90,7 @@ def test_a_request_without_an_answer_is_repeated(bucket, data, monkeypatch, meth
     check_restore(bucket.url, data)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("ending", [".sst", ".keys", ""])
 def test_archived_objects_are_stored_again(bucket, data, ending):
     ids = [create_from_open_directory(changed(data, n), bucket.url).backup.id for n in range(2)]
@@ -290,6 +292,7 @@ main()
 """
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("in_a_finalizer", [False, True])
 def test_sigterm_ends_a_stalled_upload(bucket, data, in_a_finalizer):
     """Each thread of an upload leaves a weak reference, in whose callback the handler may happen to run."""

@@ -14,7 +14,7 @@ from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
 from nokv.backup.storage import FolderStorage
 from nokv.transfer.directory import DirectoryRows
-from tests.counts import count
+from tests.counts import count, sampled
 
 
 def rows_of(db):
@@ -55,11 +55,8 @@ def change(db, rng):
             db.compact()
 
 
-MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.long(ci=True)) for seed in range(3, count(15, 60, 60))]
-
-
 @pytest.mark.counted
-@pytest.mark.parametrize("seed", [*range(3), *MORE_SEEDS])
+@pytest.mark.parametrize("seed", sampled(range(count(15, 60, 60)), 60))
 def test_every_backup_restores_to_its_rows(tmp_path, monkeypatch, seed):
     rng, place, moments = random.Random(seed), tmp_path / "place", {}
     for module, name, values in (
@@ -139,6 +136,7 @@ def test_two_bases_of_nearly_equal_rows_share_most_tables(db, tmp_path, monkeypa
     assert restored(tmp_path / "place", second) == rows_of(db)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("kind", ["sst", "keys", "blocks", "digests"])
 @pytest.mark.parametrize("run", [0, 1])
 @pytest.mark.parametrize("trusted", [False, True])

@@ -55,6 +55,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("state", READABLE)
 def test_every_copy_of_a_readable_directory_is_the_users_data(tmp_path, monkeypatch, state):
     monkeypatch.chdir(tmp_path)
@@ -140,6 +141,7 @@ def test_a_file_that_arrives_during_a_restore_stays(tmp_path):
     assert [(path.name, path.read_text()) for path in (tmp_path / "new").iterdir()] == [("LOCK", "mine")]
 
 
+@pytest.mark.long(ci=True)
 def test_a_restore_in_place_may_be_killed_at_every_rename(tmp_path):
     create_from_open_directory(fill(tmp_path / "data"), tmp_path / "place")
     program = (

@@ -78,6 +78,7 @@ def restored(place, backup_id):
     return found
 
 
+@pytest.mark.long(ci=True)
 def test_a_kill_at_every_file_operation(tmp_path: Path) -> None:
     place = tmp_path / "place"
     with nokv.open(tmp_path / "db") as db:

@@ -38,6 +38,7 @@ def test_a_damaged_source_gives_no_backup(tmp_path):
         verify(tmp_path / "place")
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("table_format", [2, 3, 4])
 def test_no_damaged_byte_of_a_source_reaches_a_backup(tmp_path, table_format):
     """Damage is an error, unless it is in a part that holds no live rows, such as a filter."""

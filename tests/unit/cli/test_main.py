@@ -182,6 +182,7 @@ def test_a_closed_pipe_is_silent() -> None:
     assert done.stderr == ""
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("arguments", ["scan --limit 0", "scan --limit 0 --output json", "get large", "export -"])
 def test_a_reader_that_goes_away_early_is_no_failure(arguments: str, tmp_path: Path) -> None:
     with nokv.open(tmp_path / "db") as db:

@@ -106,6 +106,7 @@ def test_an_interrupted_export_leaves_what_was_there(tmp_path: Path, monkeypatch
     assert file.read_text() == "precious\n"
 
 
+@pytest.mark.long(ci=True)
 def test_progress_is_shown_on_a_terminal_only(tmp_path: Path) -> None:
     with nokv.open(tmp_path / "db") as db:
         db.put_many({b"%05d" % i: b"x" * 50 for i in range(5000)})

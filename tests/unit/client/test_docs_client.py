@@ -15,6 +15,7 @@ from nokv.local.first_start import first_start
 ROOT = Path(__file__).resolve().parents[3]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.e2e
 def test_the_examples_work(tmp_path: Path) -> None:
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "client.md").read_text(), re.DOTALL)

@@ -230,6 +230,7 @@ PATTERNS: dict[str, Callable[[int], list[int]]] = {
 }
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("pattern", PATTERNS)
 @pytest.mark.parametrize("batched", [1, 70])
 def test_adversarial_orders(tmp_path: Path, pattern: str, batched: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -410,6 +411,7 @@ def test_approximate_sizes(tmp_path: Path) -> None:
         assert db.approximate_size(b"10", b"05") > 0
 
 
+@pytest.mark.long(ci=True)
 def test_threads(tmp_path: Path) -> None:
     """Writers insert interleaved keys beside readers. No write is lost, and each reader sees a complete,
     sorted list.

@@ -159,6 +159,7 @@ def walk(rng: random.Random, stored: list[bytes]) -> list[str]:
     return steps
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seed", range(12))
 def test_same_walks(tmp_path: Path, seed: int) -> None:
     print(f"seed {seed}")
@@ -234,6 +235,7 @@ def test_every_public_name(tmp_path: Path) -> None:
     assert scopes[0] == scopes[1]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("program", sorted(path.name for path in (SCRIPTS / "programs").glob("*.py")))
 def test_same_output_of_whole_programs(tmp_path: Path, program: str) -> None:
     outputs = []

@@ -15,6 +15,7 @@ from nokv.coordinator.view import ClusterView
 from nokv.metaroot.events import PeerAdded, PeerRemoved, RegionBootstrapped, RootEvent, StoreJoined, StoreLeft
 from nokv.region import Peer, PeerRole, Region, RegionEpoch, Store
 from tests import counts
+from tests.counts import sampled
 
 MB = 1_000_000
 
@@ -282,7 +283,7 @@ class World:
 
 
 @pytest.mark.counted
-@pytest.mark.parametrize("seed", range(counts.count(4, 12, 120)))
+@pytest.mark.parametrize("seed", sampled(range(counts.count(4, 12, 120)), 4))
 def test_a_cluster_comes_to_rest_with_everything_in_its_place(seed: int) -> None:
     """Stores join, die and drain, data grows, coordinators are replaced, and messages are lost."""
     rng = random.Random(seed)

@@ -19,6 +19,7 @@ from nokv.metaroot.events import (
 )
 from nokv.region import Peer, PeerRole, Region, RegionEpoch, Store
 from tests import counts
+from tests.counts import sampled
 
 SECOND = 1_000_000_000
 
@@ -84,6 +85,7 @@ class Cluster:
         return [sum(store == s for store in self.lead.values()) for s in self.stores]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(("stores", "regions"), [(3, 9), (3, 10), (5, 101), (2, 1)])
 def test_all_leaders_on_one_store_spread_to_within_one(stores: int, regions: int) -> None:
     cluster = Cluster(stores, regions, replicas=stores)
@@ -289,6 +291,7 @@ def test_spreading_can_be_forced() -> None:
     assert settle(cluster, 100) == 6 and cluster.counts() == [3, 3, 3]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seed", range(8))
 def test_leaders_come_to_rest_under_any_steady_load(seed: int) -> None:
     rng = random.Random(seed)
@@ -301,7 +304,7 @@ def test_leaders_come_to_rest_under_any_steady_load(seed: int) -> None:
 
 
 @pytest.mark.counted
-@pytest.mark.parametrize("seed", range(counts.count(10, 40, 400)))
+@pytest.mark.parametrize("seed", sampled(range(counts.count(10, 40, 400)), 10))
 def test_random_loads_come_nearer_to_each_other_and_then_rest(seed: int) -> None:
     rng = random.Random(seed)
     stores = rng.randint(2, 5)

@@ -410,6 +410,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", "-l", str(disk)], check=True)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("size", [200, 3000, 40_000])
 @pytest.mark.parametrize("sync", [False, True])
 def test_a_full_disk_loses_nothing_acknowledged(small_disk: Path, size: int, sync: bool) -> None:

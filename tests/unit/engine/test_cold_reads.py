@@ -43,6 +43,7 @@ def outcome_without_waiting(read):
         return NotInMemory
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seed", range(6))
 def test_a_read_that_must_not_wait_gives_the_right_answer_or_none(tmp_path, seed):
     """Reads are interrupted in every kind of table and cursor. That must not leave wrong skip caches behind."""
@@ -179,6 +180,7 @@ def test_a_piece_that_keeps_missing_is_read_as_a_whole(cold):
     assert bytes_read_by(map(cold.get, KEYS[:900])) < PIECE_BYTES // 4
 
 
+@pytest.mark.long(ci=True)
 @linux
 def test_no_more_pieces_are_read_once_one_has_been_evicted(cold, tmp_path):
     for _ in range(100):
@@ -215,6 +217,7 @@ def turns_during(reads: Iterable[object]) -> int:
     return shared
 
 
+@pytest.mark.long(ci=True)
 @linux
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("cold", [2, 3, 4], indirect=True)
@@ -229,6 +232,7 @@ def test_other_threads_run_while_a_read_waits_for_the_disk(cold, tmp_path, read)
     pytest.fail("the reads hold the GIL after an eviction")
 
 
+@pytest.mark.long(ci=True)
 @linux
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("cold", [2, 3, 4], indirect=True)
@@ -245,6 +249,7 @@ def let_the_clock_tick() -> None:
     time.sleep(0.1)  # a page is checked once per tick, and the credit for checks grows with time
 
 
+@pytest.mark.long(ci=True)
 @linux
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("cold", [2, 4], indirect=True)

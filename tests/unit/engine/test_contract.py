@@ -70,6 +70,7 @@ def test_the_same_calls_give_the_same_answers(tmp_path, kind):
         assert items(earlier) == pairs
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_job_and_each_name_goes_to_one_thread(tmp_path, kind):
     jobs = [b"%03d" % number for number in range(20 if "aio" in kind else 150)]

@@ -106,6 +106,7 @@ def large_values(db: Any) -> None:
 PASTS = [worked_off, worked_off_later, worked_off_and_flushed, expired, cleared, cleared_piece_by_piece, large_values]
 
 
+@pytest.mark.long(ci=True)
 @ASKED
 @pytest.mark.parametrize("past", PASTS)
 def test_asking_an_emptied_range(db: nokv.DB, past: Callable[[Any], None], ask: Callable[[Any], object]) -> None:

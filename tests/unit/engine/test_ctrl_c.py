@@ -85,6 +85,7 @@ VERBS: dict[str, Callable[[nokv.DB, Path], Any]] = {
 }
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("verb", VERBS)
 def test_the_handle_goes_on_working(tmp_path: Path, verb: str) -> None:
     with nokv.open(tmp_path / "other") as other:
@@ -204,6 +205,7 @@ with nokv.open(path) as db:
     subprocess.run([sys.executable, "-X", "faulthandler", "-c", program], env=environment, check=True, timeout=100)
 
 
+@pytest.mark.long(ci=True)
 def test_an_interrupted_open_gives_the_directory_back(tmp_path: Path) -> None:
     """Interrupt many opens and closes at random points. The next open must neither be refused nor fail."""
     program = f"""

@@ -530,6 +530,7 @@ def test_read_only_opening_changes_nothing(path: str) -> None:
     assert state() == before
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("end", ["db", "scan", "snapshot", "nothing", "exit"])
 def test_the_interpreter_ends_cleanly_whatever_is_left_open(path: str, end: str) -> None:
     code = f"""

@@ -44,6 +44,7 @@ def noise(size):
     return {b"%06d" % n: os.urandom(size) for n in range(12 * MIB // size)}
 
 
+@pytest.mark.long(ci=True)
 @KINDS
 @pytest.mark.parametrize("compression", ["lz4", "zstd"])
 @pytest.mark.parametrize("table_format", [2, 4])

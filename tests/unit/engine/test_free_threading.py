@@ -111,6 +111,7 @@ def test_readers_share_tables(tmp_path, table_format, compression):
         assert db.stats()["read"]["gets"] == 2 * ROUNDS
 
 
+@pytest.mark.long(ci=True)
 def test_readers_beside_a_writer_that_overwrites_flushes_and_closes(tmp_path):
     keys = [b"%06d" % n for n in range(600)]
     db = nokv.open(tmp_path, **SMALL)

@@ -21,6 +21,7 @@ WRITES = {"put": nokv.DB.put, "batch": batch, "put_many": lambda db, key, value:
 FREED = {"nokv.engine.write.writer.MemTable": MemTable, "nokv.engine.wal.log.SegmentWriter": SegmentWriter}
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("name", FREED)
 def test_no_write_is_lost_if_another_thread_flushes_meanwhile(tmp_path, monkeypatch, name, write):

@@ -33,6 +33,7 @@ STATES = [
 ]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("state", STATES)
 def test_every_operation_ends_in_an_answer_or_a_typed_error(state: str) -> None:
     program = Path(__file__).with_name("lifetime_cells.py")

@@ -33,6 +33,7 @@ def test_what_goes_in_comes_out(data: bytes) -> None:
     assert compress(data, len(small) - 1) is None or len(small) > len(data)
 
 
+@pytest.mark.long(ci=True)
 @given(data=DATA, place=st.integers(0, 1 << 16), byte=st.integers(0, 255), size=st.integers(0, 5000))
 @settings(max_examples=500, deadline=None)
 def test_damage_is_refused_or_gives_as_many_bytes(data: bytes, place: int, byte: int, size: int) -> None:

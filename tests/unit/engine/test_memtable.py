@@ -80,6 +80,7 @@ def test_order_made_now_and_then_is_the_order_made_at_the_end(
     assert [(entry[0], entry[3]) for entry in table.walk(reverse=True)] == sorted(newest.items(), reverse=True)
 
 
+@pytest.mark.long(ci=True)
 def test_writes_go_on_while_another_thread_makes_order() -> None:
     table = MemTable()
     keys = [b"%08d" % (n * 7919 % 100_003) for n in range(60_000)]

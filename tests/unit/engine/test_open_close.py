@@ -59,6 +59,7 @@ def test_what_is_lost_in_every_cycle_is_noticed() -> None:
     assert grows(lost.append, lambda: len(lost), 1000, 300).startswith("[400, 400, 400, 400, 400]")
 
 
+@pytest.mark.long(ci=True)
 @own_allocator
 @pytest.mark.counted
 def test_cycles_of_open_and_close_cost_nothing(tmp_path: Path) -> None:
@@ -110,6 +111,7 @@ def test_a_closed_database_holds_no_file_while_it_is_referenced(tmp_path: Path, 
         db.stats()
 
 
+@pytest.mark.long(ci=True)
 @own_allocator
 @pytest.mark.counted
 @pytest.mark.timeout(5000)
@@ -145,6 +147,7 @@ def test_cycles_of_handles_cost_nothing(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("durability", ["interval", "process"])
 def test_what_was_flushed_leaves_the_log(tmp_path: Path, durability: str) -> None:
     """Regression: a process that never synced kept every segment that it had written."""

@@ -269,6 +269,7 @@ def test_a_flush_may_be_most_of_a_second_late_before_a_writer_of_1_kb_values_sta
     assert pauses[0] == PAUSE_S_MAX and max(pauses) == RARE_PAUSE_S and sum(pauses) >= 0.8
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("batches", [False, True])
 def test_fewer_than_one_put_of_1_kb_in_a_thousand_pauses(tmp_path, monkeypatch, batches):
     pauses = []

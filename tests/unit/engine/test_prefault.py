@@ -89,6 +89,7 @@ def test_pages_that_were_written_leave_the_mapping_and_stay_in_the_file(tmp_path
     again.close()
 
 
+@pytest.mark.long(ci=True)
 @linux_only
 def test_a_mapping_is_let_go_before_it_is_closed(tmp_path: Path) -> None:
     """The prefaulter must not touch a later mapping at the same address, because anonymous memory would be zeroed."""

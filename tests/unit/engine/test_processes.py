@@ -10,7 +10,6 @@ import pytest
 
 import nokv
 from nokv.testing.executor import StepExecutor
-from tests.counts import sampled
 from tests.sanitizer import without_leaks
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -47,6 +46,7 @@ atexit.register(last)
         assert dict(db) == {b"last": b"1", b"very last": b"2"}
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("ending", ["db.close()", "del db", "pass", "sys.exit(0)"])
 def test_whatever_a_child_does_its_parent_goes_on(tmp_path: Path, ending: str) -> None:
     program = f"""
@@ -94,7 +94,8 @@ db.put(b"k", b"w")
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.parametrize("late", sampled([False, True], 2))
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("late", [False, True])
 def test_overwriting_does_not_fill_the_disk(tmp_path: Path, late: bool) -> None:
     """This also holds with a snapshot, with large values, in a family, and if each flush is as `late` as possible."""
     segment = 1 << 18

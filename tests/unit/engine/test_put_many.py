@@ -207,6 +207,7 @@ def test_a_list_that_others_change_while_we_wait_for_room(tmp_path: Path) -> Non
         assert dict(db.scan()) == found
 
 
+@pytest.mark.long(ci=True)
 @own_allocator
 def test_memory_of_a_flushed_memtable_serves_the_next_and_is_given_back(tmp_path: Path) -> None:
     """The pool keeps at most one memtable's memory, and none when the database is idle or closed."""

@@ -147,6 +147,7 @@ def test_every_refresh_beside_a_busy_writer_is_a_later_prefix(tmp_path: Path, ta
         assert look(db) == target
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("rounds", [3])
 def test_a_reader_outlives_killed_writers(tmp_path: Path, rounds: int) -> None:
     path = str(tmp_path / "db")
@@ -319,6 +320,7 @@ def crashed_images() -> Iterator[tuple[int, CrashFiles]]:
         yield k, files
 
 
+@pytest.mark.long(ci=True)
 def test_a_reader_and_a_recovering_writer_agree() -> None:
     """Whatever a crash leaves, a reader sees what the next writer recovers, and changes nothing."""
     checked = 0

@@ -14,7 +14,7 @@ from nokv.env.files import OsFiles
 from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
-from tests.counts import count
+from tests.counts import count, sampled
 
 OPTIONS = {"table_bytes": 4096, "block_bytes": 512, "l0_files_trigger": 4, "value_file_threshold": 300}
 
@@ -101,7 +101,7 @@ def check(path, files, model, **options):
         assert not [name for name in names if name.startswith("COMPACTION")]
 
 
-@pytest.mark.parametrize("write", [scattered, mixed])
+@pytest.mark.parametrize("write", sampled([scattered, mixed], 2))
 def test_processes_that_all_die_early_finish_a_compaction_together(write):
     files = CrashFiles()
     model = fill("db", files, write)
@@ -129,6 +129,7 @@ def test_progress_is_saved_also_where_nothing_is_written():
     check("db", files, model)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(3, 30, 300)))
 def test_deaths_and_power_losses_at_any_moment(seed):
@@ -149,6 +150,7 @@ def test_deaths_and_power_losses_at_any_moment(seed):
             check("db", image, model, **options)
 
 
+@pytest.mark.long(ci=True)
 def test_a_compaction_of_many_tables_saves_few_times():
     files = CrashFiles()
     fill("db", files, scattered)
@@ -232,6 +234,7 @@ def lose_the_manifest(path):
     nokv.repair(path)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(
     "meddle",
     [

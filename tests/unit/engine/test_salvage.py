@@ -8,6 +8,7 @@ import pytest
 import nokv
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles, CrashPoint
+from tests.counts import sampled
 
 WORDS = [random.Random(n).randbytes(4).hex().encode() for n in range(12)]
 KEYS = [b"key%04d" % n for n in range(300)]
@@ -67,8 +68,9 @@ def flipped(data, at):
     return data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("encoding", ENCODINGS)
-@pytest.mark.parametrize("step", [199, pytest.param(37, marks=pytest.mark.long(ci=True))])
+@pytest.mark.parametrize("step", [199, 37])
 def test_one_flipped_bit_loses_at_most_one_group(encoding, step):
     flip_bits(encoding, step)
 
@@ -90,7 +92,7 @@ def flip_bits(encoding, step):
         assert (changed, report.lost_ranges) == (0, ())
 
 
-@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("encoding", sampled(ENCODINGS, 5))
 def test_lost_sectors_and_a_lost_end_are_reported(encoding):
     files, path = make(encoding)
     data, rng = files.read_file(path), random.Random(2)

@@ -21,6 +21,7 @@ def cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+@pytest.mark.long(ci=True)
 @linux_only
 def test_a_busy_machine_does_not_starve_background_work(tmp_path: Path) -> None:
     """A thread that yields loses its time slice, and a competing process uses every slice that it gets."""

@@ -48,6 +48,7 @@ def with_files(size, ttl=None):
     return store, names
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.usefixtures("small_surveys")
 @pytest.mark.parametrize("size", [10_000, 30_000], ids=["in tables", "in value files"])
 @pytest.mark.parametrize("share", [1, 0.4])
@@ -82,6 +83,7 @@ def test_overwritten_small_values_go_when_the_database_is_idle():
     assert at_rest <= 1.3 * store.size() < busy
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("flushed", [False, True], ids=["in memory", "in level 0"])
 @pytest.mark.parametrize("compacted", [False, True], ids=["over level 0", "over level 1"])
 def test_scans_stop_paying_for_many_small_dead_entries_when_the_database_is_idle(compacted, flushed):
@@ -224,6 +226,7 @@ DELETES = {
 }
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(("size", "then"), [(30_000, "compact"), (100_000, "wait")])
 @pytest.mark.parametrize("how", DELETES)
 def test_deleting_on_a_full_disk_frees_space(tmp_path, monkeypatch, how, size, then):
@@ -244,6 +247,7 @@ def test_deleting_on_a_full_disk_frees_space(tmp_path, monkeypatch, how, size, t
         assert list(db) == [*left, b"later"] and not db.verify().damaged
 
 
+@pytest.mark.long(ci=True)
 def test_deletes_that_need_a_new_log_segment_leave_the_reserve_to_their_flush(tmp_path):
     options = {"write_buffer_bytes": 6 * MB, "wal_segment_bytes": 4 * MB, "durability": "process"}
     with nokv.open(tmp_path, files=SmallDisk(tmp_path, 50 * MB), **options) as db:

@@ -248,6 +248,7 @@ def test_export_writes_one_reader_s_view(entries: list[Entry], at: int, tombston
         assert forward(opened(bytes(file.data)).cursor()) == expected
 
 
+@pytest.mark.long(ci=True)
 @CODECS
 @given(entries=ENTRIES, extra=KEYS, given_sequence=st.integers(0, 30))
 def test_global_sequence(codec: str, entries: list[Entry], extra: bytes, given_sequence: int) -> None:
@@ -448,6 +449,7 @@ def reseal(data: bytearray, start: int, end: int) -> None:
     data[end : end + 4] = struct.pack("<I", crc32c(bytes(data[start:end])))
 
 
+@pytest.mark.long(ci=True)
 @CODECS
 @given(changes=st.lists(st.tuples(st.integers(0, 1 << 20), st.integers(0, 255)), min_size=1, max_size=4))
 @settings(max_examples=300, deadline=None)
@@ -570,6 +572,7 @@ def read_payload(payload: bytes) -> list[Entry] | None:
     return found if found and rises and not restarts else None
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("codec", ["none", "lz4"])
 @given(
     changes=st.lists(st.tuples(st.integers(0, 1 << 20), st.integers(0, 255)), max_size=3),
@@ -675,6 +678,7 @@ def test_a_failing_file_stops_the_build() -> None:
         builder.fill(cursor, VersionFilter(), 1 << 40)
 
 
+@pytest.mark.long(ci=True)
 def test_the_collector_may_take_everything_at_once() -> None:
     """The collector may clear a cycle of tables, versions, cursors and their buffers in any order."""
     data = build(SAMPLE, "zstd")
@@ -761,6 +765,7 @@ def _resident_bytes(path: Path) -> int:
     return found
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.skipif(not os.path.exists("/proc/self/smaps"), reason="reads /proc")
 @pytest.mark.parametrize("codec", ["none", "lz4"])
 def test_who_reads_all_of_a_table_leaves_little_of_it_in_memory(tmp_path: Path, codec: str) -> None:

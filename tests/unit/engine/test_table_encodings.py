@@ -69,6 +69,7 @@ def test_a_table_agrees_with_the_model(entries, extra, encoding, bloom, block):
     check_reads([(k, 7, kind, v) for k, _, kind, v in newest], made.get, made.cursor(), extra)
 
 
+@pytest.mark.long(ci=True)
 @every_encoding
 @pytest.mark.parametrize("seed", range(3))
 def test_records_of_every_shape_come_back(encoding, seed):
@@ -99,6 +100,7 @@ def test_records_of_every_shape_come_back(encoding, seed):
     assert all(made.get(other) is None for key in keys for other in (key + b"\0", key[:-1]) if other not in keys)
 
 
+@pytest.mark.long(ci=True)
 @every_encoding
 def test_every_flipped_bit_is_found_and_none_changes_an_answer(encoding):
     entries = small_entries(12)
@@ -176,6 +178,7 @@ def test_the_encoding_fits_the_data(tmp_path, shape, share):
     assert new < share * old
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("shape", SHAPES)
 def test_zstd_is_smaller_than_the_default(tmp_path, shape):
     default = size_after_compaction(tmp_path / "default", SHAPES[shape])

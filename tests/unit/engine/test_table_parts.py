@@ -103,6 +103,7 @@ def test_a_compaction_stops_at_a_damaged_index_and_rebuilds_a_filter(path: Path)
     assert {file.name: file.read_bytes() for file in path.glob("*.sst")} == before
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("part", ["none", "filter", "index"])
 def test_several_threads_need_the_same_table_first(path: Path, part: str) -> None:
     if part != "none":

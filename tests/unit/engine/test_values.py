@@ -262,6 +262,7 @@ def test_a_missing_file_fails_the_open_and_changes_nothing(path: str) -> None:
     assert before == {p.name: p.read_bytes() for p in Path(path).iterdir() if p.is_file()}
 
 
+@pytest.mark.long(ci=True)
 def test_every_flipped_bit_is_found_or_harmless(path: str) -> None:
     with nokv.open(path, **SMALL) as db:
         expected = {b"a": b"1" * 150, b"b": b"2" * 130}
@@ -413,6 +414,7 @@ def test_the_layout_is_what_the_page_says() -> None:
         ValueFile(newer + crc32c(newer).to_bytes(4, "little") + WHOLE[32:], "f")
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=400, deadline=None)
 @given(st.data())
 def test_hostile_bytes(data: st.DataObject) -> None:
@@ -436,6 +438,7 @@ def crash_images(count: int) -> Iterator[tuple[int, CrashFiles]]:
         yield k, files
 
 
+@pytest.mark.long(ci=True)
 def test_the_reference_names_a_file_that_is_there_after_any_crash() -> None:
     crashed = 0
     for k, files in crash_images(10_000):

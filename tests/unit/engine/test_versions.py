@@ -324,6 +324,7 @@ def model(rounds: int) -> dict[bytes, bytes]:
     return {key(i): b"%d:%d" % (r, i) for r in range(rounds) for i in range(r, r + 30)}
 
 
+@pytest.mark.long(ci=True)
 def test_crash_at_every_operation() -> None:  # flush, compaction, manifest roll
     files = StrictFiles()
     files.makedirs("db")
@@ -380,6 +381,7 @@ FAULTS = [
 ]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(("kind", "error"), FAULTS)
 def test_a_fault_at_every_call(kind: str, error: int | Literal["short", "lie"]) -> None:
     """After one failing call, the step raises or succeeds, and the data is a prefix of the history, also

@@ -170,6 +170,7 @@ def test_a_segment_whose_records_are_all_bad_is_missed(what: str) -> None:
         assert caught.value.path == path
 
 
+@pytest.mark.long(ci=True)
 def test_a_freed_segment_is_zeroed_only_after_its_old_name_is_durably_gone() -> None:
     """Otherwise a power loss could bring back the old name with zeroed contents, which looks like damage."""
 
@@ -436,6 +437,7 @@ def test_after_a_background_sync_a_busy_writer_goes_on_in_another_page(tmp_path:
     again.close()
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("appends_per_sync", [10_000, 20])
 def test_a_segment_is_filled_with_zeros_ahead_of_a_rapid_writer_only(tmp_path: Path, appends_per_sync: int) -> None:
     """A writer that syncs often would have to write a whole large page each time."""

@@ -194,6 +194,7 @@ class Watching:
         return self.told
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(1, 10, 200)))
 def test_keys_leases_and_watches(pair: Pair, seed: int) -> None:
@@ -244,6 +245,7 @@ def test_limits_and_alarms(pair: Pair) -> None:
     pair.ask("HashKV", revision=10_000)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(1, 5, 50)))
 def test_users_and_roles(pair: Pair, seed: int) -> None:

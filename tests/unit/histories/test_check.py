@@ -210,6 +210,7 @@ def test_odd_lines_are_an_answer_or_a_usage_error(model: str) -> None:
     assert 0 < answers < 1_500
 
 
+@pytest.mark.long(ci=True)
 def test_long_histories_take_seconds() -> None:
     """The sizes are small here; each check is linear apart from sorting."""
     registers = [

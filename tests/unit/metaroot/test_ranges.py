@@ -15,6 +15,7 @@ from nokv.region import Region
 KEYS = [b"%02d" % n for n in range(40)]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("block", [4, 8, 1024])
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())

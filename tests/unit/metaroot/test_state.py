@@ -504,6 +504,7 @@ def region_event(state: RootState, region: Region, kind: str, name: str, number:
     return ended[number % 4](pending.transition_id if pending is not None else name, region.region_id)
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=120, deadline=None)
 @given(st.data(), st.integers(1, 60))
 def test_likely_histories_fold(draw: st.DataObject, length: int) -> None:

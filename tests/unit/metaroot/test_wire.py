@@ -52,6 +52,7 @@ def _travels(event: RootEvent) -> bool:
     return True
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=300, deadline=None)
 @given(st.lists(VALID, min_size=1, max_size=5), st.integers(1, 5), st.integers(0, 1 << 63), st.integers(0, 9))
 def test_batches_come_back(events: list[RootEvent], proposer: int, request_id: int, expected: int) -> None:

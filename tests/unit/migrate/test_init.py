@@ -124,7 +124,7 @@ def test_every_milestone_has_its_own_hint(workdir: str) -> None:
     assert len(hints) == 6
 
 
-@pytest.mark.parametrize("milestone", sampled(MILESTONES, 2))
+@pytest.mark.parametrize("milestone", sampled(MILESTONES, 5))
 def test_kill_at_every_milestone(workdir: str, milestone: str) -> None:
     command = [sys.executable, "-m", "nokv.cli", "migrate", "init", "--workdir", workdir]
     environment = {**os.environ, "NOKV_FAILPOINT": f"{milestone}:kill"}
@@ -139,6 +139,7 @@ def promote_in_memory(files: CrashFiles | FaultFiles) -> None:
     init("db", store_id=1, region_id=1, peer_id=101, files=files, executor=StepExecutor(inline=True))
 
 
+@pytest.mark.long(ci=True)
 def test_a_crash_at_every_disk_operation() -> None:
     base = CrashFiles(seed=1)
     fill("db", base, StepExecutor(inline=True))
@@ -178,6 +179,7 @@ def test_a_crash_at_every_disk_operation() -> None:
 CHANGES = ("create", "open_log", "write", "sync", "makedirs", "rename", "remove", "rmdir", "link", "sync_dir")
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("kind", [*CHANGES, "map_file", "read_file", "listdir", "lock"])
 def test_an_error_at_every_disk_operation(kind: str) -> None:
     """Any failure raises a NoKV or OS error and leaves the recorded mode correct, and a rerun finishes the job."""

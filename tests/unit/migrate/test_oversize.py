@@ -16,6 +16,7 @@ from nokv.migrate.plan import plan
 LIMIT = 64 << 20
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("flushed", [True, False])
 def test_values_and_keys_above_the_limits_are_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flushed: bool

@@ -72,7 +72,7 @@ def test_an_interrupted_promotion_is_undone(tmp_path: Path, milestone: str) -> N
     check_standalone(workdir)
 
 
-@pytest.mark.parametrize("step", sampled(STEPS, 2))
+@pytest.mark.parametrize("step", sampled(STEPS, 5))
 def test_killed_after_every_step(seed: str, step: str) -> None:
     command = [sys.executable, "-m", "nokv.cli", "migrate", "rollback", "--workdir", seed, "--confirm", "db"]
     killed = subprocess.run(command, env={**os.environ, "NOKV_FAILPOINT": f"{step}:kill"}, check=False)
@@ -89,6 +89,7 @@ def test_killed_after_every_step(seed: str, step: str) -> None:
     check_standalone(seed)
 
 
+@pytest.mark.long(ci=True)
 def test_a_crash_at_every_disk_operation() -> None:
     base = CrashFiles(seed=1)
     fill("db", base, StepExecutor(inline=True))
@@ -119,6 +120,7 @@ def test_a_crash_at_every_disk_operation() -> None:
     assert all(modes.values()), modes
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("kind", ["create", "write", "sync", "rename", "remove", "rmdir", "sync_dir", "read_file"])
 def test_an_error_at_every_disk_operation(kind: str) -> None:
     """Running the same command again finishes the rollback, in the same process or after a power loss."""

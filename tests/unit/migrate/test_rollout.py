@@ -115,6 +115,7 @@ def test_again_changes_nothing(picture: Any) -> None:
     assert [t["outcome"] for t in result.targets] == ["already", "already"]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(
     "failpoint",
     ["before-expand-rollout-started", "expand-rollout-started", "before-expand-target-pending", "expand-target-pending",
@@ -256,6 +257,7 @@ def test_transfer(picture: Any, workdir: str) -> None:
     assert picture.calls == ["transfer 201"]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(
     ("fault", "says"),
     [("transfer-fails", "still peer 101"), ("target-sees-old-leader", "disagree")],
@@ -357,6 +359,7 @@ def test_a_removal_that_takes_the_majority_is_refused(picture: Any, workdir: str
     assert remove(picture, 301)["outcome"] == "removed"
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("verb", [transfer_leader, remove_peer])
 @pytest.mark.parametrize("electing", [False, True])
 def test_a_leader_and_the_members_that_it_has_not_heard_yet_are_waited_for(

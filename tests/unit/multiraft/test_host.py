@@ -54,6 +54,7 @@ def test_one_cycle_and_one_sync_for_all_groups_and_proposals() -> None:
     assert leader.log.records - records <= 4 * len(mine)
 
 
+@pytest.mark.long(ci=True)
 def test_idle_groups_cost_no_cycle_no_record_no_sync() -> None:
     cluster = Cluster(nodes=1, groups=2000)
     node = cluster.nodes[1]

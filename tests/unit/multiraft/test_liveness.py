@@ -46,6 +46,7 @@ class Pair:
                 side.check()
 
 
+@pytest.mark.long(ci=True)
 def test_agreeing_processes_wake_no_group_and_write_the_same_for_any_number_of_groups() -> None:
     pair = Pair()
     for group in range(1, 1001):

@@ -121,6 +121,7 @@ def test_what_wakes_a_group_and_only_that_one(waker: str) -> None:
     cluster.check()
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seed", range(5))
 def test_a_dead_leader_process_is_replaced_within_two_election_timeouts_and_a_beat(seed: int) -> None:
     cluster = resting(groups=30, seed=seed)
@@ -163,6 +164,7 @@ def test_groups_come_to_rest_without_a_process_which_catches_up_later(outage: st
     cluster.loop.run_until(lambda: quiet(cluster))
 
 
+@pytest.mark.long(ci=True)
 def test_few_elections_are_open_at_a_time_however_slow_the_answers_are() -> None:
     cluster = resting(groups=8 * SLOTS)
     cluster.kill(1)
@@ -176,6 +178,7 @@ def test_few_elections_are_open_at_a_time_however_slow_the_answers_are() -> None
     cluster.check()
 
 
+@pytest.mark.long(ci=True)
 def test_groups_without_a_quorum_do_not_delay_an_election() -> None:
     cluster = resting(groups=10 * SLOTS)
     *hopeless, last = cluster.groups

@@ -14,7 +14,7 @@ from nokv.errors import Corruption
 from nokv.multiraft.raftlog import RaftLog
 from nokv.raft.types import ConfState, Entry, HardState, SnapshotMetadata
 from nokv.testing.files import CrashFiles
-from tests.counts import count
+from tests.counts import count, sampled
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE, RAFT_LOG
 
@@ -157,7 +157,7 @@ class Driver:
 
 
 @pytest.mark.counted
-@pytest.mark.parametrize("seed", range(count(4, 24, 240)))
+@pytest.mark.parametrize("seed", sampled(range(count(4, 24, 240)), 4))
 @drawn_from(ENGINE, RAFT_LOG)
 def test_what_comes_back_is_what_was_saved(seed: int) -> None:
     driver = Driver(seed)

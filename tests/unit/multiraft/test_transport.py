@@ -241,6 +241,7 @@ class Stalled(raft_pb2_grpc.RaftTransportServicer):
         return raft_pb2.RaftBatchAck()
 
 
+@pytest.mark.long(ci=True)
 async def test_stalled_peer_bounds_memory_and_counts_drops() -> None:
     options = TransportOptions(
         send_timeout_s=0.2, backoff_initial_s=0.01, retries_max=0, queue_messages_max=50, queue_bytes_max=1 << 20

@@ -184,6 +184,7 @@ def sealed(body: bytes) -> bytes:
     return struct.pack("<II", 1, crc32c(body)) + body
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=300, deadline=None)
 @given(st.data())
 def test_damage_with_a_right_checksum_is_refused_or_decodes_to_itself(data: st.DataObject) -> None:

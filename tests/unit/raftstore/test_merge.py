@@ -145,7 +145,7 @@ STEPS: dict[str, Callable[[Sim, SimStore, int], bool]] = {
 }
 
 
-@pytest.mark.parametrize("flushed", sampled(["never", "before", "then"], 2))
+@pytest.mark.parametrize("flushed", sampled(["never", "before", "then"], 3))
 @pytest.mark.parametrize("who", ["leader", "follower", "all"])
 @pytest.mark.parametrize("step", list(STEPS))
 def test_a_store_dies_after_each_step(sim: Sim, step: str, who: str, flushed: str) -> None:

@@ -274,7 +274,7 @@ def whole(sim: Sim) -> int:
 
 # Seed 31 found a replica that was removed before it had applied a split. The other half's replica on that store was
 # then treated as lost.
-@pytest.mark.parametrize("seed", sampled([0, 2, 3, 4, 5, 6, 31], 4))
+@pytest.mark.parametrize("seed", sampled([0, 2, 3, 4, 5, 6, 31], 7))
 def test_seed(tmp_path: Path, seed: int) -> None:
     assert run(tmp_path, seed) > 2
 

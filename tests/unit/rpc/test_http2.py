@@ -130,6 +130,7 @@ async def test_one_answer(stub: Stub) -> None:
     assert await asyncio.gather(*(stub.Echo(b"%d" % i) for i in range(300))) == [b"%d" % i for i in range(300)]
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("size", [16_000, 16_379, 16_384, 65_531, 65_536, 1 << 20, 7 << 20])
 async def test_messages_of_any_size(stub: Stub, size: int) -> None:
     message = bytes(range(256)) * (size // 256) + b"x" * (size % 256)
@@ -178,6 +179,7 @@ async def test_a_server_ends_a_stream_that_its_client_keeps_open(stub: Stub) -> 
         await chat.write(b"more")
 
 
+@pytest.mark.long(ci=True)
 async def test_much_both_ways(stub: Stub) -> None:
     """Send more than all flow-control windows together can hold, and start reading late."""
     chat = stub.Chat()

@@ -428,6 +428,7 @@ async def test_a_woken_client_waits_for_the_disk_beside_others_and_keeps_its_tur
     assert await disk.stall(push(), meanwhile) == b"job" and await rival[0] == "$-1"
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize(
     "requests",
     [["SET {} v EX 3600"], ["HSET {} f v", "EXPIRE {} 3600"], ["HSETEX {} EX 3600 FIELDS 1 f v"]],

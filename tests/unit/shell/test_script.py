@@ -40,6 +40,7 @@ TEXT = 'put user:1 Jörg\r\n# don\'t\r\nput "a key" \'Ada "L" \\n\'\r\nput note 
 STORED = {b"user:1": "Jörg".encode(), b"a key": b'Ada "L" \\n', b"note": "one\u2028two\x0cthree".encode()}
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_script_from_a_file_and_from_standard_input(tmp_path: Path, encoding: str) -> None:
     script = tmp_path / "script.nokv"

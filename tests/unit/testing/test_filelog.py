@@ -147,6 +147,7 @@ def run_until_crash(seed: int, crash_at: int | None, steps: int = 12) -> tuple[C
     return files, [None] if driver is None else driver.allowed
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("mode", CRASH_MODES)
 @pytest.mark.parametrize("seed", range(3))
 def test_crash_at_every_operation(mode: CrashMode, seed: int) -> None:
@@ -341,6 +342,7 @@ def test_headers_that_are_not_ours() -> None:
         decode_file(ahead, 1, "p")
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=300, deadline=None)
 @given(st.data())
 def test_hostile_bytes(data: st.DataObject) -> None:

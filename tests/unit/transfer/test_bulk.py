@@ -115,6 +115,7 @@ def test_writes_during_a_read_do_not_show_in_it(bulk: BulkRows, expires_at_ms: i
     assert [first, *rows] == stored
 
 
+@pytest.mark.long(ci=True)
 def test_pages_are_bounded(cluster: FakeCluster) -> None:
     async def sizes(pages: AsyncIterator[Any]) -> list[int]:
         return [len(page) async for page in pages]

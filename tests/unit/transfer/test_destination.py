@@ -63,6 +63,7 @@ def test_a_named_pipe_is_written_into(tmp_path: Path, workdir: str) -> None:
     assert stat.S_ISFIFO((tmp_path / "pipe").lstat().st_mode)
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.parametrize("target", ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1", "out.jsonl"])
 def test_standard_output_is_written_where_it_stands(tmp_path: Path, workdir: str, target: str) -> None:
     """Earlier output of a script is kept, even if standard output is the named file itself."""
