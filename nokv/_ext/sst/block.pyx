@@ -9,8 +9,6 @@ A block's checksum, lengths, restart points and key order are checked every time
 It is then expanded (see block.pxd), so that readers search, compare and copy without decoding.
 """
 
-from cpython.buffer cimport PyBUF_READ
-from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp, memcpy, memset
@@ -19,7 +17,6 @@ from nokv._ext.sst.blockcache cimport PREFIX_KEPT, CachedBlock, cache_add, nokv_
 from nokv._ext.base.codec cimport Reader, get_fixed32, left, read_varint, reader, take
 from nokv._ext.base.cursor cimport (
     CURSOR_CORRUPT,
-    CURSOR_IO,
     CURSOR_NO_MEMORY,
     CURSOR_OK,
     Slice,
@@ -31,39 +28,11 @@ from nokv._ext.base.cursor cimport (
 )
 from nokv._ext.base.guard cimport is_lost
 from nokv._ext.base.lz4 cimport lz4_decompress
+from nokv._ext.sst.zstd cimport zstd_decompress
 
 
 cdef enum:
     ENTRY_LINES = 8                     # cache lines to prefetch; the processor's own prefetcher takes over from there
-
-
-cdef list idle_decompressors = []       # a decompressor is not thread-safe; list pop and append are atomic
-
-
-cdef int decode_zstd(const uint8_t* frame, size_t size, uint8_t* out, size_t raw_size) noexcept with gil:
-    try:
-        import zstandard
-
-        view = PyMemoryView_FromMemory(<char*>frame, <Py_ssize_t>size, PyBUF_READ)
-        try:
-            if zstandard.frame_content_size(view) != raw_size:
-                return CURSOR_CORRUPT
-            try:
-                decompressor = idle_decompressors.pop()
-            except IndexError:
-                decompressor = zstandard.ZstdDecompressor()
-            raw = decompressor.decompress(view, max_output_size=raw_size)
-            idle_decompressors.append(decompressor)
-        except zstandard.ZstdError:
-            return CURSOR_CORRUPT
-        if len(raw) != raw_size:
-            return CURSOR_CORRUPT
-        memcpy(out, <const uint8_t*><const char*>(<bytes>raw), raw_size)
-        return CURSOR_OK
-    except MemoryError:
-        return CURSOR_NO_MEMORY
-    except BaseException:               # no Python caller can receive it; the status keeps the result from being used
-        return CURSOR_IO
 
 
 cdef bint make_room(void** data, size_t* room, size_t need, size_t spare) noexcept nogil:
@@ -121,7 +90,7 @@ cdef int expand_block(TableData* t, const IndexEntry* entry, BlockRoom* room) no
     if not make_room(<void**>&room.raw, &room.raw_room, raw_size + 1, room.spare):
         return CURSOR_NO_MEMORY
     if codec == CODEC_ZSTD:
-        status = decode_zstd(stored, entry.stored_size, room.raw, raw_size)
+        status = zstd_decompress(NULL, stored, entry.stored_size, room.raw, raw_size)
     else:
         status = CURSOR_OK if lz4_decompress(stored, entry.stored_size, room.raw, raw_size) else CURSOR_CORRUPT
     if status == CURSOR_CORRUPT:

@@ -182,6 +182,13 @@ cdef inline CachedBlock* scratch_for(CacheData* cache, size_t size) noexcept nog
     return scratch
 
 
+cdef inline void return_scratch(CacheData* cache, CachedBlock* held) noexcept nogil:
+    """Turn a buffer that the caller holds into the borrowed one again."""
+    cdef CachedBlock** place = <CachedBlock**>own_buffer(<void**>&cache.scratch)
+    release_block(place[0])
+    place[0] = held
+
+
 cdef inline uint64_t next_candidate(const TableData* t, uint64_t hash, uint32_t* probes) noexcept nogil:
     """Return 1 + the offset of the next group that may hold the key, or 0. `probes` starts at 0 and counts the slots."""
     cdef const uint8_t* slots
@@ -264,7 +271,11 @@ cdef inline int get_from_group(TableData* t, Get* get, uint64_t offset) noexcept
         if status != CURSOR_OK:
             return status
         get.pin = scratch_for(t.cache, decompressed + GROUP_SLACK + DELTA_VALUE_ROOM)
-        status = CURSOR_NO_MEMORY if get.pin == NULL else decompress_group(t, &group, <uint8_t*>(get.pin + 1), decompressed)
+        if get.pin == NULL:
+            return CURSOR_NO_MEMORY
+        get.pin.references += 1         # Without libzstd, other threads run meanwhile, and must take another buffer.
+        status = decompress_group(t, &group, <uint8_t*>(get.pin + 1), decompressed)
+        return_scratch(t.cache, get.pin)
         if status != CURSOR_OK:
             return status
     if not read_first(&group) or not find_in_group(&group, get, &record):

@@ -224,7 +224,7 @@ cdef class Table:
         if self.version >= FORMAT_VERSION_RECORDS:
             self.t.data_end = self._open_records(self.t.data_end)
         if self.properties["codec"] == "zstd":
-            import zstandard  # noqa: F401   here, so that decode_zstd need not import anything new
+            load_zstd()
 
     cdef uint64_t _place_before(self, uint64_t end, uint64_t size, str name) except? 0:
         """Return the offset of a block that ends at `end` and has a payload of `size` bytes."""
@@ -239,8 +239,6 @@ cdef class Table:
         self.t.has_records = True
         self.t.has_format_4 = self.version >= 4
         self.t.has_zstd = self.t.has_format_4 and self.properties["codec"] == "zstd"
-        if self.t.has_zstd:
-            load_zstd()
         if size:
             end = self._place_before(end, size, "hash")
             if size % 4 or size < 4 * SLOT_WINDOW or size >> 34:

@@ -10,8 +10,8 @@ hiddenimports = [
     *sorted({f"nokv._ext.{path.parent.name}.{path.name.partition('.')[0]}" for path in _COMPILED}),
     *("nokv.api", "nokv.api.arguments", "nokv.api.types", "nokv.errors"),
     *("nokv.raft.errors", "nokv.raft.storage", "nokv.raft.types"),
-    *("_blake2", "_signal", "bisect", "collections", "copy", "datetime", "enum", "hashlib", "importlib.util"),
+    *("_blake2", "_signal", "bisect", "collections", "copy", "datetime", "enum", "hashlib", "importlib"),
     *("itertools", "logging", "mmap", "os", "re", "struct", "sys", "threading", "time", "types", "weakref", "zlib"),
-    *("hpack", "hpack.table", "msgspec.msgpack", "zstandard", "zstandard._cffi", "zstandard.backend_c"),
+    *("hpack", "hpack.table", "msgspec.msgpack", "zstandard", "zstandard.backend_c"),
 ]
 warn_on_missing_hiddenimports = False  # hpack and msgspec belong to extras

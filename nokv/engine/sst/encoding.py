@@ -173,8 +173,10 @@ def merge_encoding(inputs: Version, options: LsmOptions, compression: str, table
 
 def _train_zstd(inputs: Version, tables: Sequence[Table], outputs: int, options: LsmOptions, *, deltas: bool) -> bytes:
     """Return a dictionary for the groups of a compaction's output. It is empty if there is too little data."""
-    import zstandard
-
+    try:
+        import zstandard
+    except ImportError:  # The system's libzstd can write the tables all the same.
+        return b""
     least, most = ZSTD_DICTIONARY_BYTES
     size = min(sum(table.meta.size for table in tables) // outputs // ZSTD_DICTIONARY_DIVISOR, most)
     if size < least:

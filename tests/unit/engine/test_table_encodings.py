@@ -289,6 +289,7 @@ with nokv.open(sys.argv[1] + "/default") as db:
     db.compact()
 assert "zstandard" not in sys.modules
 nokv._ext.sst.zstd.libraries = lambda: ["/absent.so"]
+sys.modules["zstandard"] = None
 try:
     nokv.open(sys.argv[1] + "/zstd")
 except nokv.NotSupported as error:
