@@ -20,6 +20,7 @@ from nokv.cache.keyspace import MARK
 from nokv.cache.settings import Settings, decode_settings, limit_of
 from nokv.cache.sweeper import stored_stamp
 from nokv.engine.directory.contents import CACHE_LABEL, CACHE_LABEL_MAGIC
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.files import OsFiles
 
 __all__ = ["Label", "generation_path", "generations", "is_entry", "survey"]
@@ -56,6 +57,7 @@ class Label:
         self.other_data = False  # the database holds more than these caches
         self.foreign_top = False  # the files of generation 0 may be something else than a cache
         self._saved = b""
+        fill_standard_descriptors()
         with contextlib.suppress(OSError), open(os.open(self._path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
             self._saved = file.read(LABEL_BYTES_MAX)
         self.decode(self._saved)

@@ -32,6 +32,7 @@ except ImportError:  # no command works without click
 from nokv.cli.examples import epilog_of
 from nokv.cli.paths import interpret_paths
 from nokv.env.collector import begin_startup
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import NoKVError, NotFound, UsageError
 
 if TYPE_CHECKING:
@@ -270,6 +271,7 @@ def run_command(
 
     If `report` is given, `report(error, why)` is called instead of printing the error.
     """
+    fill_standard_descriptors()
     with _terminating_cleanly():
         return _run_command(command, argv, name, report)
 

@@ -10,6 +10,7 @@ from concurrent.futures import CancelledError
 from typing import Any, TypeVar
 
 from nokv.client.forks import register
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import Closed, Forked, UsageError
 
 __all__ = ["LoopThread"]
@@ -35,6 +36,7 @@ class LoopThread:
 
     def __init__(self, name: str) -> None:
         self.pid = os.getpid()
+        fill_standard_descriptors()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._main, name=name, daemon=True)
         self._thread.start()

@@ -43,6 +43,7 @@ from nokv._ext.base.disk import (
     write_all,
     zero,
 )
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.ports import Buffer, Files, WritableFile
 
 __all__ = [
@@ -100,6 +101,7 @@ def may_link(files: Files, source: str, target: str) -> bool:
 
 def open_to_read(files: Files, path: str) -> BinaryIO:
     """Open a file of the operating system, for a caller that needs its descriptor."""
+    fill_standard_descriptors()
     return open(files._open(path, os.O_RDONLY) if isinstance(files, OsFiles) else path, "rb", buffering=0)
 
 
@@ -534,6 +536,7 @@ class OsFiles:
     def _open(self, path: str, flags: int) -> int:
         at, name = self._place(path)
         try:
+            fill_standard_descriptors()
             return os.open(name, flags | os.O_CLOEXEC, 0o644, dir_fd=at.fd)
         except OSError as error:
             error.filename = path

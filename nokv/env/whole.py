@@ -15,6 +15,7 @@ from typing import BinaryIO
 
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.disk import sync_data
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.files import OsFiles, file_mode
 from nokv.env.ownership import begins_with, in_the_way, partial_path
 from nokv.env.ports import Buffer, Files, WritableFile
@@ -48,6 +49,7 @@ def replacing(path: str, mode: int = 0o666) -> Iterator[BinaryIO]:
 
     The file has the permissions `mode`, less the umask, from its first byte on."""
     temporary = f"{path}.{os.urandom(4).hex()}.partial"
+    fill_standard_descriptors()
     descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode)
     try:
         with open(descriptor, "w+b") as stream:

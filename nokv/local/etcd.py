@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import Future
 from typing import Any
 
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.paths import local_path
 from nokv.etcd.server import EtcdConfig, EtcdServer
 from nokv.metaroot.server import ServerPorts
@@ -46,6 +47,7 @@ class EtcdThread:
 
     def _run(self, config: EtcdConfig) -> None:
         try:
+            fill_standard_descriptors()
             asyncio.run(self._serve(config))
         except BaseException as error:  # re-raised by the constructor or by `close`
             if self._started.done():

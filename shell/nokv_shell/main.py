@@ -6,11 +6,14 @@ import importlib.util
 import os
 import sys
 
+from nokv.env.descriptors import fill_standard_descriptors
+
 __all__ = ["main"]
 
 
 def main() -> int:
     """Run the shell and return its exit code, which has the same meaning as that of `nokv`."""
+    fill_standard_descriptors()
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # silence gRPC's log of failed handshakes; we report the cause
     missing = [name for name in ("click", "prompt_toolkit", "pygments") if importlib.util.find_spec(name) is None]
     if missing:

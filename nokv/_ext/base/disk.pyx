@@ -54,6 +54,20 @@ cdef extern from *:
     #include <unistd.h>
     #include "sandbox.h"
 
+    /* Open a placeholder on each of the descriptors 0 to 2 that is closed, for the reasons in nokv/env/descriptors.py. */
+    static void nokv_fill_standard_descriptors(void) {
+        for (int number = 0; number <= STDERR_FILENO; number++) {
+            int placeholder;
+            if (fcntl(number, F_GETFD) >= 0) continue;
+            placeholder = open("/dev/null", O_RDONLY | O_CLOEXEC);
+            if (placeholder < 0) placeholder = open("/", O_RDONLY | O_CLOEXEC);
+            if (placeholder > STDERR_FILENO) close(placeholder);        /* another thread was faster */
+        }
+    }
+
+    /* Like openat, but the result is never the descriptor of a standard stream. */
+    #define nokv_openat(...) (nokv_fill_standard_descriptors(), openat(__VA_ARGS__))
+
     /* Device, inode, hard links, ns of the last change, size. 0, or errno. */
     static int nokv_about(int at, const char* path, int follow, long long* found) {
         struct stat about;
@@ -74,7 +88,7 @@ cdef extern from *:
     static int nokv_open_file(int at, const char* path, long long* size) {
         struct stat about;
         int failed, fd;
-        do fd = openat(at, path, O_RDONLY | O_CLOEXEC); while (fd < 0 && errno == EINTR);
+        do fd = nokv_openat(at, path, O_RDONLY | O_CLOEXEC); while (fd < 0 && errno == EINTR);
         if (fd < 0) return -errno;
         failed = fstat(fd, &about) != 0 ? errno : S_ISDIR(about.st_mode) ? EISDIR : 0;
         if (failed) {
@@ -121,7 +135,7 @@ cdef extern from *:
     }
 
     static int nokv_sync_directory(int at, const char* path) {
-        int failed, fd = openat(at, path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+        int failed, fd = nokv_openat(at, path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
         if (fd < 0) return errno;
         failed = fsync(fd) == 0 ? 0 : errno;
         close(fd);
@@ -178,7 +192,7 @@ cdef extern from *:
 
     static int nokv_begin_listing(int at, const char* path, void** listing) {
         int failed, fd;
-        do fd = openat(at, path, O_RDONLY | O_DIRECTORY | O_CLOEXEC); while (fd < 0 && errno == EINTR);
+        do fd = nokv_openat(at, path, O_RDONLY | O_DIRECTORY | O_CLOEXEC); while (fd < 0 && errno == EINTR);
         if (fd < 0) return errno;
         *listing = fdopendir(fd);
         if (*listing != NULL) return 0;
@@ -204,7 +218,7 @@ cdef extern from *:
     /* The descriptor, or -errno. */
     static int nokv_open_directory(int at, const char* path) {
         int fd;
-        do fd = openat(at, path, O_RDONLY | O_DIRECTORY | O_CLOEXEC); while (fd < 0 && errno == EINTR);
+        do fd = nokv_openat(at, path, O_RDONLY | O_DIRECTORY | O_CLOEXEC); while (fd < 0 && errno == EINTR);
         return fd < 0 ? -errno : fd;
     }
 
@@ -271,7 +285,7 @@ cdef extern from *:
         struct stat parent;
         int fd, known = nokv_parent(at, path, &parent);
         mode_t model = nokv_database_mode(at, path), mode = model ? 0600 : known ? (parent.st_mode & 0644) | 0600 : 0644;
-        do fd = openat(at, path, flags | O_CREAT | O_EXCL | O_CLOEXEC, mode); while (fd < 0 && errno == EINTR);
+        do fd = nokv_openat(at, path, flags | O_CREAT | O_EXCL | O_CLOEXEC, mode); while (fd < 0 && errno == EINTR);
         if (fd < 0) return -errno;
         nokv_inherit(fd, known ? &parent : NULL, model, 1);
         return fd;
@@ -299,7 +313,7 @@ cdef extern from *:
         void* p;
         int failed = 0, fd;
         if (fresh) fd = nokv_open_new(at, path, O_RDWR);
-        else do fd = openat(at, path, O_RDWR | O_CLOEXEC); while (fd < 0 && errno == EINTR);
+        else do fd = nokv_openat(at, path, O_RDWR | O_CLOEXEC); while (fd < 0 && errno == EINTR);
         if (fd < 0) return fresh ? -fd : errno;
         if (fresh) do failed = nokv_allocate(fd, (long long)capacity); while (failed == EINTR);
         else if (fstat(fd, &about) != 0) failed = errno;
@@ -337,6 +351,7 @@ cdef extern from *:
     }
     """
     int AT_FDCWD
+    void nokv_fill_standard_descriptors() noexcept nogil
     bint nokv_may_chown() noexcept nogil
     int nokv_allocate(int fd, long long size) noexcept nogil
     void nokv_touch(const char* p, size_t size) noexcept nogil
@@ -524,6 +539,11 @@ def inherit(int fd, Directory at not None, str name not None, *, bint permission
     the mode of its database's files, as far as this user may. `create_file` and `LogMap` do this by themselves."""
     cdef bytes encoded = c_path(name)
     nokv_inherit_at(fd, at.fd, encoded, permissions)
+
+
+def fill_standard_descriptors():
+    """Do what `nokv.env.descriptors` does, for compiled code, which cannot import it."""
+    nokv_fill_standard_descriptors()
 
 
 def may_chown():

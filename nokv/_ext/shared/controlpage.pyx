@@ -29,6 +29,7 @@ from nokv._ext.threads.clock cimport nokv_monotonic_ns
 import os
 import time
 
+from nokv._ext.base.disk import fill_standard_descriptors
 from nokv.errors import Busy, Closed, Corruption, UsageError
 
 cdef extern from *:
@@ -179,6 +180,7 @@ cdef class Descriptor:
         cdef bytes encoded = os.fsencode(name)
         cdef int failure
         unlist(&self.entry)
+        fill_standard_descriptors()
         self.entry.fd = openat(at, encoded, flags | O_CLOEXEC, 0o644)   # keeps the GIL, so no fork happens before it is listed
         if self.entry.fd < 0:
             failure = errno

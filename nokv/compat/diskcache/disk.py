@@ -8,6 +8,7 @@ from functools import cached_property
 from typing import Any
 
 from nokv.cache.codec import encode_key
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import NotSupported, UsageError
 
 __all__ = ["ENOVAL", "UNKNOWN", "Disk", "JSONDisk"]
@@ -45,6 +46,7 @@ class _Reader(io.BytesIO):
         """The path of a temporary copy. It lasts until the cache is closed, or NAMED_FILES_MAX others were made."""
         import tempfile
 
+        fill_standard_descriptors()
         self._kept.append(file := tempfile.NamedTemporaryFile(prefix="nokv-value-"))  # noqa: SIM115
         file.write(self._value)
         file.flush()

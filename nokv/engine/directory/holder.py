@@ -8,6 +8,7 @@ import os
 from time import sleep
 
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import Locked
 
 __all__ = ["DYING_S", "has_shared_lock", "is_shared", "refusal", "wait_for_helper"]
@@ -52,6 +53,7 @@ def is_shared(path: str) -> bool:
 
 def has_shared_lock(path: str) -> bool:
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        fill_standard_descriptors()
         stack.callback(os.close, fd := os.open(path, os.O_RDONLY))
         stack.callback(fcntl.flock, fd, fcntl.LOCK_UN)  # the child of another thread may have a copy of `fd`
         try:

@@ -13,6 +13,7 @@ from typing import Any
 from nokv._ext.shared.controlpage import ControlPage
 from nokv.engine.shared.folder import STOPPED_S, Folder, Word
 from nokv.engine.shared.requests import BEAT_S, connect, read_message
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import Busy, Indeterminate
 
 __all__ = ["StallTimer", "continue_helper", "send"]
@@ -22,12 +23,14 @@ ONCE = frozenset({"drop_family", "ingest"})  # requests that must not be repeate
 
 def send(folder: Folder, request: bytes, operation: str, timer: StallTimer) -> list[Any] | None:
     """Send a request to the holder and return the answer. Return None if it should be sent again."""
+    fill_standard_descriptors()
     with socket.socket(socket.AF_UNIX) as connection:
         term = folder.page[Word.TERM]
         return _exchange(connection, request, operation, term, timer) if connect(connection, folder) else None
 
 
 def continue_helper(folder: Folder) -> None:
+    fill_standard_descriptors()
     with socket.socket(socket.AF_UNIX) as connection:
         if connect(connection, folder):
             _continue_peer(connection)

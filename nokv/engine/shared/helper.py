@@ -16,6 +16,7 @@ import resource
 import signal
 import threading
 import time
+from functools import partial
 from typing import NoReturn
 
 from nokv._ext.shared.controlpage import Descriptor
@@ -36,25 +37,27 @@ STARTER_POLL_S = 0.5
 
 
 def main(directory: int, settings: str) -> NoReturn:
+    report = partial(_report, os.dup(1))
+    os.dup2(2, 1)  # That is the null device. Nothing that is printed may reach the socket.
     name_helper()
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # for all threads; one of them waits for it
     _lift_limits()
-    _report(encode("begun"))
+    report(encode("begun"))
     arguments = json.loads(settings)
     try:
         member = _join(directory, arguments["path"], arguments["options"])
     except Exception as error:  # the member that started us raises it
-        _report(encode_error(error))
+        report(encode_error(error))
         os._exit(1)
     if member.holder is not None:
         for wait in (_end_with_members, _end_on_sigterm):
             threading.Thread(target=wait, args=(member,), name="nokv-end", daemon=True).start()
     else:
         member.leave()  # another helper was faster
-    _report(encode("ok", None))
+    report(encode("ok", None))
     _end_with_starter(member, arguments.get("slot", 0))
     while not member.has_left(threading.TIMEOUT_MAX):
         pass
@@ -119,6 +122,6 @@ def _lift_limits() -> None:
                 resource.setrlimit(limit, (value, value))
 
 
-def _report(message: bytes) -> None:
+def _report(descriptor: int, message: bytes) -> None:
     with contextlib.suppress(OSError):  # the member has ended meanwhile
-        os.write(1, message)
+        os.write(descriptor, message)

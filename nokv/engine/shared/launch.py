@@ -21,6 +21,7 @@ from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.folder import TIMEOUT_S
 from nokv.engine.shared.orphans import reap_helpers
 from nokv.engine.shared.requests import BEAT_S, outcome, read_message
+from nokv.env.descriptors import fill_standard_descriptors
 
 __all__ = ["LIMITS", "is_limited", "spawn_helper", "start_helper"]
 
@@ -89,11 +90,11 @@ def _run(python: str, setup: Setup, waiting: Callable[[], object] | None, slot: 
         command = ["/bin/sh", "-c", '"$@" &', "sh", python, "nokv helper"]
         environment = os.environ | {"PYINSTALLER_RESET_ENVIRONMENT": "1"}
     with contextlib.ExitStack() as stack:
-        # In a daemon that has closed its standard streams, the directory may have one of their numbers.
         directory = fcntl.fcntl(setup.files.held_directory().fd, fcntl.F_DUPFD_CLOEXEC, 3)
         stack.callback(os.close, directory)
         arguments = [str(directory), settings, *paths]
         with _spawning:
+            fill_standard_descriptors()
             ours, theirs = socket.socketpair()
             stack.enter_context(ours)
             with theirs:

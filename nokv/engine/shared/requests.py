@@ -22,6 +22,7 @@ from nokv import errors
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.threads import gilhandoff
 from nokv.engine.shared.folder import SOCKET, TIMEOUT_S, Folder
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import Corruption, InvariantError, NoKVError, UsageError
 
 __all__ = ["Server", "connect", "encode", "encode_error", "outcome", "read_message"]
@@ -112,6 +113,7 @@ class Server:
         self._stopping = False
         self._serving: list[threading.Thread] = []
         self._thread = threading.Thread(target=self._listen, name="nokv-holder", daemon=True)
+        fill_standard_descriptors()
         self.listener = socket.socket(socket.AF_UNIX)
         try:
             with contextlib.suppress(FileNotFoundError):
@@ -134,6 +136,7 @@ class Server:
     def _listen(self) -> None:
         while not self._stopping:
             try:
+                fill_standard_descriptors()
                 connection, _ = self.listener.accept()
                 self._begin(connection)
             except TimeoutError:
@@ -182,6 +185,7 @@ class Server:
     def stop(self) -> None:
         """Stop accepting requests, and finish those that have begun."""
         self._stopping = True
+        fill_standard_descriptors()
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as knock:
             if not connect(knock, self._folder):  # the socket's name has been removed
                 self.listener.shutdown(socket.SHUT_RDWR)

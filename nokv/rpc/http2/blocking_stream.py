@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.rpc.http2.core import Core, ErrorCode, Headers, encode_headers
 from nokv.rpc.http2.keepalive import CHECK_S, is_unreachable, watch
 from nokv.rpc.http2.metadata import (
@@ -65,6 +66,7 @@ class BlockingStream:
     ) -> None:
         headers = opening(address, path, secure=context is not None) + encode_headers(to_headers(metadata))
         deadline = time.monotonic() + timeout_s
+        fill_standard_descriptors()
         sockaddrs = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
         for tried, (family, _, _, _, sockaddr) in enumerate(sockaddrs, 1):
             now = time.monotonic()

@@ -13,6 +13,7 @@ import socket
 import ssl
 from collections.abc import Callable
 
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.rpc.http2.connection import Connection
 from nokv.rpc.http2.core import Core
 from nokv.rpc.http2.secure import TlsTransport, wait_for_handshake
@@ -92,6 +93,7 @@ async def _attempt(
         decided.set()
         on_lost(conn)
 
+    fill_standard_descriptors()
     conn = Connection(Core(None, message_bytes_max=message_bytes_max), lost)
     conn.on_change = lambda _: decided.set()
     try:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from nokv.env.descriptors import fill_standard_descriptors
 from nokv.rpc.http2.calls import Call, Method, TaskCall, UnaryCall
 from nokv.rpc.http2.connection import Connection
 from nokv.rpc.http2.core import Core, ErrorCode, Handler, Headers, Stream, encode_headers
@@ -183,6 +184,7 @@ class Server:
             if accepted % ACCEPTS_IN_A_ROW == 0 or self._surplus:
                 await asyncio.sleep(0)  # `sock_accept` does not yield while connections are waiting
             try:
+                fill_standard_descriptors()
                 connection, peer = await loop.sock_accept(listener)
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
