@@ -10,13 +10,14 @@ from typing import Any
 
 import pytest
 
+from nokv._ext.sst.residency import NotInMemory
 from nokv.etcd.calls import Caller
 from nokv.etcd.core.commands import Op
 from nokv.etcd.core.leases import Leases
 from nokv.etcd.core.machine import Machine
-from nokv.etcd.core.watches import Watches
+from nokv.etcd.core.watches import Watches, WatchStream
 from nokv.etcd.member.expiries import Expiries
-from nokv.etcd.member.node import LEASE_GRACE_S, EtcdNode
+from nokv.etcd.member.node import LEASE_GRACE_S, SWEEP_WAIT_S_MAX, EtcdNode
 from nokv.etcd.member.peers import Introduction
 from nokv.etcd.member.requests import answer
 from nokv.multiraft.membership.driver import RENEW_S, MembershipDriver
@@ -446,3 +447,36 @@ def test_a_restarted_follower_tells_the_time_that_a_lease_has_left() -> None:
         assert 20 <= (await world.call(follower, "LeaseTimeToLive", ID=5)).TTL <= 30
 
     World().run(scenario)
+
+
+@pytest.mark.parametrize("reads", [True, False])
+@pytest.mark.parametrize("delay", ["disk", "large change"])
+def test_a_compaction_waits_for_a_watcher_that_was_up_to_date(
+    delay: str, reads: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def on_disk(*_arguments: Any) -> None:
+        raise NotInMemory
+
+    async def steps(world: World) -> None:
+        node, keys = world.members[1].server.node, [b"k%d" % number for number in range(5)]
+        for key in keys:
+            await world.call(1, "Put", key=key, value=b"old")
+        stream = WatchStream(node.watches, lambda: None)
+        stream.create(pb.WatchCreateRequest(key=b"k0", range_end=b"k9", prev_kv=True))
+        if delay == "disk":
+            monkeypatch.setattr(Watches, "_encode_all", on_disk)
+        else:
+            monkeypatch.setattr("nokv.etcd.core.watches.PUBLISHED_EVENTS_MAX", 3)
+        await world.call(1, "DeleteRange", key=b"k0", range_end=b"k9")
+        revision = (await world.call(1, "Put", key=b"done")).header.revision
+        await world.call(1, "Compact", revision=revision)
+        await asyncio.sleep(1)
+        if not reads:
+            await world.until(lambda: node.machine.keyspace.is_swept(revision), SWEEP_WAIT_S_MAX)
+        stream.catch_up()
+        _, response = map(pb.WatchResponse.FromString, iter(stream.take, None))
+        assert response.canceled != reads
+        assert [(one.kv.key, one.prev_kv.value) for one in response.events] == [(key, b"old") for key in keys] * reads
+        await world.until(lambda: node.machine.keyspace.is_swept(revision), 1)
+
+    scenario(1)(steps)()

@@ -3,6 +3,9 @@
 A watcher is either current or behind. A current watcher is in the index and receives events as they are applied. A
 watcher that starts in the past, or whose stream is full, is behind. It stores only a revision, and reads the history
 when its client has taken the queued responses. A slow client therefore uses bounded memory and delays no others.
+
+A current watcher also falls behind if a change is very large, or if a previous value has to come from the disk. That is
+not its client's fault, so it is *excused*: a compaction does not cancel it, and the sweep waits until it has caught up.
 """
 
 from __future__ import annotations
@@ -155,6 +158,16 @@ class Watches:
         self.index = _Index()
         self.history = HistoryIndex()
         self.events_sent = 0
+        self.excused: dict[_Watcher, None] = {}
+        """The owner must not sweep while `needs_compacted` is true, but may clear this to stop waiting."""
+
+    def needs_compacted(self) -> bool:
+        """Return True if an excused watcher has yet to read history that is compacted."""
+        return any(watcher.next_revision <= self.keyspace.compacted for watcher in self.excused)
+
+    def compacted_for(self, watcher: _Watcher) -> int:
+        """Return the compacted revision as it applies to this watcher."""
+        return 0 if watcher in self.excused else self.keyspace.compacted
 
     def publish(self, keyspace: Keyspace | None = None) -> None:
         """Deliver the keyspace's new events. Call this after each change, before any other method or a sweep.
@@ -184,6 +197,7 @@ class Watches:
                         bodies = without_waiting(self._encode_all, wanted, watcher.shape)
                     except NotInMemory:  # for a previous value
                         stream.fall_behind(watcher, start)
+                        self.excused[watcher] = None
                         continue
                     encoded[watcher.shape, start] = bodies
                 for body in bodies:
@@ -206,6 +220,7 @@ class Watches:
             if (room := room - count) >= 0:
                 found[span] = [events[at] for at in sorted(order[first : first + count])]
             else:
+                self.excused.update(self.index.watchers[span])
                 self._fall_behind(span, events[0][0])
         return found
 
@@ -214,6 +229,7 @@ class Watches:
         for span in list(self.index.watchers):
             self._fall_behind(span, self.keyspace.revision + 1)
         self.keyspace = keyspace
+        self.excused.clear()  # The new history may have been swept.
 
     def _fall_behind(self, span: _Span, revision: int) -> None:
         for watcher in list(self.index.watchers[span]):
@@ -240,11 +256,11 @@ class Watches:
         return len(data)
 
 
-def _load_history(watcher: _Watcher, start: bytes, keyspace: Keyspace) -> None:
+def _load_history(watcher: _Watcher, start: bytes, compacted: int, keyspace: Keyspace) -> None:
     """Read the next events of a watcher, which brings them into memory. Any thread may do that."""
     for position in HistoryIndex().find(keyspace, *watcher.span, start)[0][:CATCH_UP_COST]:
         event = keyspace.event_at(position)
-        keyspace.encode_event(event, with_previous=watcher.shape[2] and event[0] > keyspace.compacted)
+        keyspace.encode_event(event, with_previous=watcher.shape[2] and event[0] > compacted)
 
 
 class WatchStream:
@@ -357,7 +373,7 @@ class WatchStream:
         watches, keyspace, budget = self._watches, self._watches.keyspace, CATCH_UP_COST
         while self.behind and budget > 0 and not self.full and self.missed is None:
             watcher = next(iter(self.behind.values()))
-            if watcher.next_revision < keyspace.compacted:
+            if watcher.next_revision < watches.compacted_for(watcher):
                 self._remove(watcher)
                 self._respond(watcher.watch_id, _CANCELED + number(5, keyspace.compacted))
                 budget -= 1
@@ -368,6 +384,7 @@ class WatchStream:
             del self.behind[watcher.watch_id]
             if watcher.next_revision > keyspace.revision:
                 watches.index.add(watcher)
+                watches.excused.pop(watcher, None)
             else:
                 self.behind[watcher.watch_id] = watcher
         self._report_progress()
@@ -377,7 +394,7 @@ class WatchStream:
         watches, keyspace = self._watches, self._watches.keyspace
         bodies = watcher.unsent or _Bodies(watcher.shape[3])
         at, end = POSITION.pack(watcher.next_revision, watcher.next_change), POSITION.pack(keyspace.revision + 1, 0)
-        cost = 1
+        cost, compacted = 1, watches.compacted_for(watcher)
         try:
             while at < end and cost <= budget:
                 positions, following, searching = watches.history.find(keyspace, *watcher.span, at)
@@ -386,14 +403,14 @@ class WatchStream:
                 for at in positions:
                     if encoding > budget:
                         break
-                    size = watches.encode(keyspace.event_at(at), watcher.shape, keyspace.compacted, bodies)
+                    size = watches.encode(keyspace.event_at(at), watcher.shape, compacted, bodies)
                     encoding += 1 + size // BYTES_PER_UNIT
                     watches.events_sent += 1
                 else:
                     at = following
                 cost += encoding
         except NotInMemory:
-            self.missed = partial(_load_history, watcher, at)
+            self.missed = partial(_load_history, watcher, at, compacted)
         watcher.next_revision, watcher.next_change = POSITION.unpack(at)
         if watcher.next_revision > bodies.revision:
             bodies.close()
@@ -427,5 +444,6 @@ class WatchStream:
 
     def _remove(self, watcher: _Watcher) -> None:
         del self.watchers[watcher.watch_id]
+        self._watches.excused.pop(watcher, None)
         if self.behind.pop(watcher.watch_id, None) is None:
             self._watches.index.remove(watcher)

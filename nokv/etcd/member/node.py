@@ -51,6 +51,8 @@ STALL_S = 0.5
 LEASE_GRACE_S = 2.0
 """A new leader expires no lease for this long after its first entry, so that clients can find a working member."""
 SWEEP_RECORDS, SWEEP_BYTES = 200, 1 << 20
+SWEEP_WAIT_S_MAX = 30.0
+"""The sweep waits this long for watchers that were up to date (`core/watches.py`). Then they are cancelled."""
 HISTORY_INDEX_S = 30.0
 """The history index is dropped at this interval, unless a watcher is behind."""
 POLL_S = 0.01
@@ -105,6 +107,7 @@ class EtcdNode(GroupCallbacks):
         self._compacted_s = self._now_s
         self._flush_scheduled = False
         self._sweeping = False
+        self._sweep_wait_ends_s = math.inf
         self._revisions: deque[tuple[float, int]] = deque()  # (time, revision), sampled ten times per `keep_s`
         self._reads_resume = False
         self._tasks: set[asyncio.Task[None]] = set()
@@ -397,9 +400,8 @@ class EtcdNode(GroupCallbacks):
     def _sweep(self, *, loaded: bool = False) -> None:
         """Sweep compacted rows, one batch per event-loop iteration, so that requests continue meanwhile."""
         keyspace = self.machine.keyspace
-        self._sweeping = not (
-            self.stopped or self.installing or self._applier.paused or keyspace.is_swept(keyspace.compacted)
-        )
+        idle = self.stopped or self.installing or self._applier.paused or keyspace.is_swept(keyspace.compacted)
+        self._sweeping = not idle and not self._sweep_waits()
         if not self._sweeping:
             return
         try:
@@ -411,6 +413,15 @@ class EtcdNode(GroupCallbacks):
         else:
             self.directory.write()
             self._loop.call_soon(self._guarded, self._sweep)
+
+    def _sweep_waits(self) -> bool:
+        if self.watches.needs_compacted():
+            self._sweep_wait_ends_s = min(self._sweep_wait_ends_s, self._now_s + SWEEP_WAIT_S_MAX)
+            if self._now_s < self._sweep_wait_ends_s:
+                return True
+            self.watches.excused.clear()
+        self._sweep_wait_ends_s = math.inf
+        return False
 
     # -- statistics ----------------------------------------------------------------------------------------------------
     def stats(self) -> dict[str, int]:
