@@ -403,6 +403,21 @@ def test_watch_sees_a_key_that_came_and_went(pair, writes):
             assert watcher.many("MULTI", "EXEC")[1] == expected
 
 
+def test_pipelined_subscriptions_take_effect_at_once_and_before_later_commands(pair):
+    rooms = [b"room:%d" % number for number in range(50)]
+    with Wire(pair[0]) as listener, Wire(pair[0]) as near, Wire(pair[1]) as far:
+        listener("HELLO 3")
+        listener.send(*(["SUBSCRIBE", room] for room in rooms[:-1]), "PING", ["SUBSCRIBE", rooms[-1]], "SET ready 1")
+        replies = [listener.read()]
+        assert near("PUBLISH", rooms[-1], "near") == 1
+        until(lambda: far("GET ready") == b"1")
+        assert far("PUBLISH", rooms[-1], "far") == 1
+        replies += [listener.read() for _ in range(53)]
+    confirmations = [(">", b"subscribe", room, number) for number, room in enumerate(rooms, 1)]
+    assert replies[:51] == [*confirmations[:-1], "+PONG", confirmations[-1]]
+    assert [reply[3] for reply in replies[51:] if reply != "+OK"] == [b"near", b"far"]
+
+
 def test_messages_and_events_of_both_gateways_arrive_in_the_order_of_their_replies(pair):
     with Wire(pair[0]) as one, Wire(pair[1]) as other, Wire(pair[1]) as listener:
         listener.many("CONFIG SET notify-keyspace-events KA", "SUBSCRIBE __keyspace@0__:k")

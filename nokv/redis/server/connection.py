@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import deque
 from collections.abc import Sequence
 from functools import partial
+from typing import cast
 
 from nokv._ext.redis.dispatch import COMMANDS, OUTPUT_BYTES_LIMIT, PAUSE, Session, find_command
 from nokv._ext.redis.parser import REQUEST_BYTES_LIMIT, ProtocolError
@@ -61,7 +63,9 @@ class Connection(Session, asyncio.Protocol):
         self._unsent_bytes = 0  # at the last call of `idle_s`
         self._pipeline_max = PIPELINE_MAX
         self._serving = False  # `_serve` is on the stack
-        self._announcing = False
+        # On a cluster: for each change of topics that other gateways cannot see yet, the output up to its confirmation.
+        self._unannounced: deque[bytes] = deque()
+        self._awaits_announcement = False
         self._is_throttled = False  # its next request is waiting for room
         self._lost = False
 
@@ -103,7 +107,7 @@ class Connection(Session, asyncio.Protocol):
         self.server.loop.call_soon(self._serve)
 
     def flush(self) -> None:
-        if self._announcing or (self.server.syncs_first and self.server.hold(self)):
+        if self._unannounced or (self.server.syncs_first and self.server.hold(self)):
             return
         data = self.output.take()
         if not self.transport.is_closing():
@@ -139,7 +143,10 @@ class Connection(Session, asyncio.Protocol):
         self.output.add(message)
 
     def unsent_bytes(self) -> int:
-        return 0 if self._lost else len(self.output) + self.transport.get_write_buffer_size()
+        if self._lost:
+            return 0
+        held = sum(map(len, self._unannounced)) if self._unannounced else 0
+        return held + len(self.output) + int(self.transport.get_write_buffer_size())
 
     def idle_s(self) -> float:
         """A client is not idle while its command runs, or while it reads a long reply."""
@@ -217,7 +224,7 @@ class Connection(Session, asyncio.Protocol):
             self.reset()
 
     def resume(self) -> None:
-        self.busy = self._announcing = False
+        self.busy = False
         if not self._serving:
             self._serve()
 
@@ -231,6 +238,10 @@ class Connection(Session, asyncio.Protocol):
 
     def _dispatch(self, words: list[bytes]) -> None:
         if not words:
+            return
+        if self._unannounced and not self._may_pass_announcement(words):
+            self.ahead.appendleft(words)
+            self.busy = self._awaits_announcement = True
             return
         server = self.server
         has_waited, self._is_throttled = self._is_throttled, False
@@ -259,6 +270,15 @@ class Connection(Session, asyncio.Protocol):
             self._send(reply)
         else:
             self._submit([(command, words)])
+
+    def _may_pass_announcement(self, words: list[bytes]) -> bool:
+        """Return True for a further subscription, which must not miss the messages that are published meanwhile.
+
+        A command on data has to wait, or another gateway could see its effect before the subscription."""
+        if len(self._unannounced) >= PIPELINE_MAX or self.unsent_bytes() > OUTPUT_BYTES_LIMIT:
+            return False
+        command = find_command(words)
+        return command is not None and "subscribed" in cast("Command", command).flags
 
     def _must_wait(self, command: Command) -> bool:
         """Return True if the command may add data, and that has to wait for an eviction."""
@@ -421,8 +441,18 @@ class Connection(Session, asyncio.Protocol):
     def announce(self, topics: list[bytes]) -> None:
         """Hold back the client's confirmation until the other gateways know that these topics have changed."""
         if topics and self.server.peers is not None:
-            self.busy = self._announcing = True
-            self.server.peers.announce(topics, self.resume)
+            self._unannounced.append(self.output.take())
+            self.server.peers.announce(topics, self._announced)
+
+    def _announced(self) -> None:
+        confirmed = self._unannounced.popleft()
+        if not self.transport.is_closing():
+            self.transport.write(confirmed)
+        if self._awaits_announcement:
+            self._awaits_announcement = False
+            self.resume()
+        else:
+            self.flush()
 
     def watch(self, versions: dict[bytes, KeyVersion]) -> None:
         for key, version in versions.items():
