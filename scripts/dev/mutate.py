@@ -313,6 +313,7 @@ def main() -> int:
     parser.add_argument("--percent", type=float, default=90, help="the share of mutants that must be caught")
     run = Run(parser.parse_args())
     os.chdir(ROOT)
+    os.environ["NOKV_TEST_COUNTS"] = "few"  # The tests, and their counts, are a part of those of `make test`.
     sys.path.insert(0, str(ROOT))
     ignored = [f"--ignore=tests/sim/test_{name}.py" for name in OTHER_SIMULATORS]
     code = pytest.main(
