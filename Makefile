@@ -123,11 +123,11 @@ test-full: build $(VENV)/.test
 LOWEST := build/lowest
 LOWEST_TESTS := tests/e2e/test_bad_input.py tests/e2e/test_main_job.py::test_the_demo_command tests/redis_gateway/test_server.py \
   $(addprefix tests/unit/,backup cli client dashboard etcd/test_server.py rpc shell engine/test_table.py)
-test-lowest: build
+test-lowest: DIST := $(LOWEST)-wheel
+test-lowest: wheel
 	$(PY) -m venv --clear $(LOWEST)
-	$(LOWEST)/bin/pip --disable-pip-version-check --quiet install $$($(PY) scripts/dev/lowest.py) -r requirements/build.txt \
+	$(LOWEST)/bin/pip --disable-pip-version-check --quiet install $$($(PY) scripts/dev/lowest.py) build/wheel/*.whl \
 	  $$(grep -E '^(pytest|hypothesis|pexpect|pyte|plyvel|rocksdict|redis)' requirements/test.txt | cut -d';' -f1)
-	$(LOWEST)/bin/pip --disable-pip-version-check --quiet install --no-deps --no-build-isolation --editable .
 	$(LOWEST)/bin/python -m pytest -n $(TEST_JOBS) --dist loadfile -m "not long" $(LOWEST_TESTS) $(PYTEST_ARGS)
 
 demo: build
