@@ -26,6 +26,7 @@ import nokv
 from nokv.engine.options import make_options
 from nokv.engine.shared import folder, launch, tail
 from nokv.engine.shared.holder import Setup
+from nokv.engine.tree import ingest
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from nokv.testing.clock import FakeClock
@@ -98,7 +99,7 @@ def test_a_checkpoint_survives_a_compaction_of_its_tables(join, tmp_path):
     with db._flushed() as versions:
         db.clear()
         db.compact()
-        nokv.engine.tree.ingest.link_tables(versions, str(tmp_path / "linked"))
+        ingest.link_tables(versions, str(tmp_path / "linked"))
     assert len(os.listdir(tmp_path / "linked")) == 2
 
 
