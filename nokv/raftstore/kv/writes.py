@@ -252,7 +252,7 @@ class WriteQueue:
             proposal_id = store.new_id()
             self._proposed[proposal_id] = _Proposal(writes[: len(groups)], floor_reads)
             writes, floor_reads = writes[len(groups) :], []
-            if size > WHOLE_BYTES_MAX:
+            if len(groups) == 1 and size > WHOLE_BYTES_MAX:
                 self._parts, self._parts_of = cut(proposal_id, floor, *groups[0]), proposal_id
                 self._plain = writes
                 self.propose_parts()
