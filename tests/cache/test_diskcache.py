@@ -19,7 +19,10 @@ import pytest
 
 import nokv
 from nokv.compat import diskcache
+from tests.counts import count
 from tests.shared.processes import ENVIRONMENT
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import CACHE, ENGINE, SHARED
 from tests.support.waiting import until
 
 
@@ -36,8 +39,11 @@ def outcome(call, *arguments):
         return next(kind for kind in (KeyError, IndexError, ValueError) if isinstance(error, kind))
 
 
-def test_random_calls_agree_with_diskcache(cache, tmp_path):
-    rng = random.Random(1)
+@pytest.mark.counted
+@pytest.mark.parametrize("seed", range(2, 2 + count(1, 10, 200)))
+@drawn_from(CACHE, ENGINE, SHARED)
+def test_random_calls_agree_with_diskcache(tmp_path, seed):
+    rng = random.Random(seed)
     calls = [
         lambda c, k, n: c.set(k, n, tag=n % 2),
         lambda c, k, n: c.add(k, n),
@@ -51,7 +57,7 @@ def test_random_calls_agree_with_diskcache(cache, tmp_path):
         lambda c, k, n: list(c.iterkeys(reverse=n % 2)),
         lambda c, k, n: c.evict(1) if n < 9 else c.stats(reset=n < 20),
     ]
-    with peer.Cache(tmp_path / "peer", sqlite_synchronous=0) as theirs:
+    with diskcache.Cache(tmp_path / "cache") as cache, peer.Cache(tmp_path / "peer", sqlite_synchronous=0) as theirs:
         for _ in range(800):
             call, key, number = rng.choice(calls), rng.choice([-2, -10, -1.5, "a", "b", b"a"]), rng.randrange(99)
             assert outcome(call, cache, key, number) == outcome(call, theirs, key, number)

@@ -26,6 +26,8 @@ from tests.counts import count
 from tests.e2e import differences
 from tests.e2e.commands import ROOT, ok
 from tests.model import programs
+from tests.support.knobs import draw, knobs
+from tests.support.knobs.table import CLIENT, ENGINE
 from tests.support.waiting import until
 from tests.typing.shop import async_shop, shop
 
@@ -392,9 +394,10 @@ async def test_random_programs_mean_the_same(place: str, asynchronous: bool, req
         every_misuse = [(None, programs.misuse, number) for number in range(len(programs.MISUSE))]
         for seed in range(asynchronous, 2 * count(1, 6, 200), 2):
             steps = programs.program(seed, 100) + every_misuse
-            found, expected = await programs.run(db, steps), await programs.run(programs.Model(), steps)
-            for number, step in enumerate([*steps, "the contents at the end"]):
-                assert found[number] == expected[number], f"seed {seed}, step {number}: {step}"
+            with knobs(draw(seed, CLIENT, ENGINE)):
+                found, expected = await programs.run(db, steps), await programs.run(programs.Model(), steps)
+                for number, step in enumerate([*steps, "the contents at the end"]):
+                    assert found[number] == expected[number], f"seed {seed}, step {number}: {step}"
 
 
 # -- what only one of them has ----------------------------------------------------------------------------------------

@@ -18,6 +18,8 @@ import nokv
 from nokv.testing.clock import FakeClock
 from tests.counts import count
 from tests.shared.processes import ENVIRONMENT, SMALL, both_holders
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import ENGINE, SHARED
 
 KEYS = [b"%d" % n for n in range(8)]
 
@@ -25,6 +27,7 @@ KEYS = [b"%d" % n for n in range(8)]
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(2, 20, 400)))
 @both_holders
+@drawn_from(ENGINE, SHARED)
 def test_handles_that_come_and_go_agree_with_a_dict(join, path, seed):
     rng, model, snapshots = random.Random(seed), {}, []
     options = {**SMALL, "write_buffer_bytes": 32 << 10, "wal_segment_bytes": 16 << 10}

@@ -16,6 +16,8 @@ from tests.sim.control.world import ControlReport, ControlSim
 from tests.sim.mutants import MUTANTS
 from tests.sim.raft import RaftSim
 from tests.sim.values import SimReport, Violation
+from tests.support.knobs import draw, knobs
+from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
 
 __all__ = ["SYSTEMS", "Found", "Outcome", "System", "first_found", "run_seed"]
 
@@ -32,6 +34,8 @@ class System:
 
     run: Callable[[int, str], Report]
     mutants: Sequence[str]
+    draws_knobs: bool = True
+    """Runs with a planted bug never draw knobs, so that the seeds that find the bug do not depend on the table."""
 
 
 @dataclass(slots=True)
@@ -83,23 +87,25 @@ def _run_watch(seed: int, mutant: str) -> ClusterReport:
 
 
 SYSTEMS = {
-    "raft": System(_run_raft, tuple(MUTANTS)),
+    "raft": System(_run_raft, tuple(MUTANTS), draws_knobs=False),
     "control": System(_run_control, tuple(CONTROL_MUTANTS)),
     "cluster": System(_run_cluster, tuple(CLUSTER_MUTANTS)),
     "ledger": System(_run_ledger, tuple(LEDGER_MUTANTS)),
-    "liveness": System(_run_liveness, ()),
+    "liveness": System(_run_liveness, (), draws_knobs=False),
     "watch": System(_run_watch, ()),
 }
 
 
 def run_seed(system: str, seed: int, mutant: str, twice: bool) -> Outcome:
     run = SYSTEMS[system].run
+    drawn = draw(seed, CLUSTER, every=SIMULATED_EVERY) if SYSTEMS[system].draws_knobs and not mutant else {}
     try:
-        report = run(seed, mutant)
-        if twice and run(seed, mutant).trace != report.trace:
-            raise Violation("the same seed gave another trace")
+        with knobs(drawn):
+            report = run(seed, mutant)
+            if twice and run(seed, mutant).trace != report.trace:
+                raise Violation("the same seed gave another trace")
     except Violation as violation:
-        return Outcome(seed, None, violation=str(violation))
+        return Outcome(seed, None, violation=f"{violation}\nknobs({drawn})" if drawn else str(violation))
     except Exception:
         return Outcome(seed, None, error=traceback.format_exc())
     return Outcome(seed, report)

@@ -16,6 +16,8 @@ from tests.sim.cluster.mutants import CLUSTER_MUTANTS
 from tests.sim.cluster.world import ClusterSim
 from tests.sim.control.mutants import planted
 from tests.sim.values import Violation
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
 
 SEEDS = 300
 CI_SEEDS = 100
@@ -24,6 +26,7 @@ TIME_BUGS = ("writes_dated_early", "snapshots_pass_writes", "undated_spans_ignor
 """Only the seeds that concentrate on timestamps are tried for these (`ClusterSim.only_ordered`)."""
 
 
+@drawn_from(CLUSTER, every=SIMULATED_EVERY)
 def play(seed: int) -> None:
     try:
         report = ClusterSim(seed).run()

@@ -10,6 +10,8 @@ from tests.sim.cluster import mutants as cluster_mutants
 from tests.sim.control.mutants import CONTROL_MUTANTS, planted
 from tests.sim.control.world import ControlSim
 from tests.sim.values import Violation
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
 
 FOUND_BY: dict[int, str] = {
     23: "calls whose time is short always began at the first meta-root: stopped, it hid the others for ever",
@@ -33,6 +35,7 @@ SLICE = {
 """Seeds that are known to find each mutant quickly. The full search is a long test."""
 
 
+@drawn_from(CLUSTER, every=SIMULATED_EVERY)
 def play(seed: int) -> None:
     try:
         report = ControlSim(seed).run()
@@ -57,7 +60,7 @@ def test_more_seeds(first: int) -> None:
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seed", FOUND_BY)
 def test_seeds_that_found_something(seed: int) -> None:
-    play(seed)
+    play.__wrapped__(seed)  # without knobs, which would change the schedule
 
 
 @pytest.mark.long(ci=True)

@@ -28,13 +28,16 @@ from nokv.testing.files import CrashFiles
 from tests.counts import count
 from tests.sim.control.disks import copied
 from tests.sim.etcd_world import SLOW_WRITE, World, simulate
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import ENGINE, ETCD, RAFT_LOG
 
 
 @pytest.mark.long(ci=True)
 @pytest.mark.counted
 @pytest.mark.timeout(7200)
 def test_random_faults() -> None:
-    seen = sum(map(simulate, range(count(5, 100, 3000))), Counter())
+    play = drawn_from(ENGINE, ETCD, RAFT_LOG)(simulate)
+    seen = sum(map(play, range(count(5, 100, 3000))), Counter())
     assert all(seen[name] for name in ("snapshots", "expiries", "compactions", "events", "disk", "renewals")), seen
 
 

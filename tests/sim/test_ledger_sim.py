@@ -7,6 +7,8 @@ import pytest
 from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
 from tests.sim.control.mutants import planted
 from tests.sim.values import Violation
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
 
 SEEDS = 200
 CI_SEEDS = 30
@@ -15,6 +17,7 @@ CI_SEEDS = 30
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long(ci=seed < CI_SEEDS)) for seed in range(1, SEEDS))]
 )
+@drawn_from(CLUSTER, every=SIMULATED_EVERY)
 def test_seeds(seed):
     try:
         report = LedgerSim(seed).run()

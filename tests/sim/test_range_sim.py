@@ -7,6 +7,8 @@ import pytest
 from tests.sim.cluster.ranges import RANGE_MUTANTS, RangeSim
 from tests.sim.control.mutants import planted
 from tests.sim.values import Violation
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
 
 SEEDS = 100
 CI_SEEDS = 6
@@ -15,6 +17,7 @@ CI_SEEDS = 6
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long(ci=seed < CI_SEEDS)) for seed in range(1, SEEDS))]
 )
+@drawn_from(CLUSTER, every=SIMULATED_EVERY)
 def test_seeds(seed: int) -> None:
     sim = RangeSim(seed)
     assert sim.run().compared > 0

@@ -4,33 +4,37 @@ import pytest
 
 from nokv.coordinator.write_leases import WriteLeases
 from nokv.raftstore import watchers
-from nokv.raftstore.kv import recent
 from tests.counts import sampled
 from tests.sim.cluster.watching import WatchSim
 from tests.sim.values import Violation
+from tests.support.knobs import drawn_from, knobs
+from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
 
 SEEDS = 200
 
 
-def play(seed, monkeypatch):
+@drawn_from(CLUSTER, every=SIMULATED_EVERY)
+def play(seed):
+    values = {}
     if seed % 2:  # so that watchers fall behind the index
-        monkeypatch.setattr(recent, "COMMITS_MAX", 4)
+        values["raftstore.kv.recent.COMMITS_MAX"] = 4
     if seed % 3 == 0:  # so that other threads look at the locks
-        monkeypatch.setattr(watchers, "RANGE_LOCKS_MAX", 1)
-    sim = WatchSim(seed)
-    sim.run()
+        values["raftstore.watchers.RANGE_LOCKS_MAX"] = 1
+    with knobs(values):
+        sim = WatchSim(seed)
+        sim.run()
     assert len(sim.changes) > len(sim.resumed) > 1
 
 
 @pytest.mark.parametrize("seed", sampled(range(6), 6))
-def test_the_first_seeds(seed, monkeypatch):
-    play(seed, monkeypatch)
+def test_the_first_seeds(seed):
+    play(seed)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(6, SEEDS))
-def test_more_seeds(seed, monkeypatch):
-    play(seed, monkeypatch)
+def test_more_seeds(seed):
+    play(seed)
 
 
 @pytest.mark.long

@@ -29,13 +29,20 @@ cdef enum:
     ARGUMENTS_ON_STACK = 32
     SPELLINGS_MAX = 4096
     OUTPUT_BYTES_MAX = 65536
-    TURN_NS = 2000000
-    BATCH_BYTES_MAX = 262144
-    BATCH_REQUESTS_MAX = 64
     FEW_ROWS = 16
-    FEW_ROWS_REQUESTS_MAX = 1024        # requests that rewrite the same few rows gain from a longer batch
     LONG_COMMAND_WORDS_MAX = 1024       # the time of a larger request follows from its size, so it stays on the event loop
     ROW_BYTES = 64                      # what a row takes in the memtable beside its key and value
+
+cdef int64_t TURN_NS = 2000000
+cdef int64_t BATCH_BYTES_MAX = 262144
+cdef Py_ssize_t BATCH_REQUESTS_MAX = 64
+cdef Py_ssize_t FEW_ROWS_REQUESTS_MAX = 1024    # requests that rewrite the same few rows gain from a longer batch
+_KNOBS = {
+    "TURN_NS": <size_t>&TURN_NS,
+    "BATCH_BYTES_MAX": <size_t>&BATCH_BYTES_MAX,
+    "BATCH_REQUESTS_MAX": <size_t>&BATCH_REQUESTS_MAX,
+    "FEW_ROWS_REQUESTS_MAX": <size_t>&FEW_ROWS_REQUESTS_MAX,
+}
 
 OUTPUT_BYTES_LIMIT = OUTPUT_BYTES_MAX
 COMMANDS = {}

@@ -23,9 +23,11 @@ from nokv.errors import Corruption
 cdef enum:
     HEAD_BYTES = 13                     # kind, expiry, stamp
     ID_BYTES = 12
-    DELETED_AT_ONCE_MAX = 32
     USES_MAX = 31
     USE_DECAY_MS = 60000
+
+cdef int64_t DELETED_AT_ONCE_MAX = 32
+_KNOBS = {"DELETED_AT_ONCE_MAX": <size_t>&DELETED_AT_ONCE_MAX}
 
 cdef int[8] FIELD_COUNTS = [0, 0, 0, 1, 1, 1, 6, 1]
 cdef tuple EVENT_CLASSES = tuple("$$hszlt")

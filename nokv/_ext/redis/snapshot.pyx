@@ -16,10 +16,12 @@ from nokv._ext.redis.rows cimport part
 cdef enum:
     CACHE_BYTES_MAX = 67108864
     ROW_BYTES = 200
-    READ_AHEAD_AFTER_FETCHES = 16
-    READ_AHEAD_ROWS = 256
     SECTION_BYTES = 8                   # rows that share this many first bytes are of one sort, such as the heads of a database
     COLLECTION_BYTES = 20               # a section and an id
+
+cdef Py_ssize_t READ_AHEAD_AFTER_FETCHES = 16
+cdef Py_ssize_t READ_AHEAD_ROWS = 256
+_KNOBS = {"READ_AHEAD_AFTER_FETCHES": <size_t>&READ_AHEAD_AFTER_FETCHES, "READ_AHEAD_ROWS": <size_t>&READ_AHEAD_ROWS}
 
 CACHE_BYTES_LIMIT = CACHE_BYTES_MAX
 Scan = namedtuple("Scan", "start end reverse limit")

@@ -24,10 +24,17 @@ cdef enum:
     PART_BYTES = 1048576
     POINTER_BYTES = 32
     MOVED_BYTES_MAX = 1073741824
-    PAGE_ROWS = 1000
-    PAGE_BYTES = 1048576
-    EMPTY_RANGES_MAX = 16
-    ROWS_PER_CHECK = 2048
+
+cdef Py_ssize_t PAGE_ROWS = 1000
+cdef Py_ssize_t PAGE_BYTES = 1048576
+cdef Py_ssize_t EMPTY_RANGES_MAX = 16
+cdef Py_ssize_t ROWS_PER_CHECK = 2048
+_KNOBS = {
+    "PAGE_ROWS": <size_t>&PAGE_ROWS,
+    "PAGE_BYTES": <size_t>&PAGE_BYTES,
+    "EMPTY_RANGES_MAX": <size_t>&EMPTY_RANGES_MAX,
+    "ROWS_PER_CHECK": <size_t>&ROWS_PER_CHECK,
+}
 
 PARTS = b"\xffRx"
 PART_OWNERS = b"\xffRo"

@@ -165,7 +165,7 @@ class Keyspace:
         end: bytes,
         revision: int = 0,
         *,
-        size: int = SLICE_KEYS,
+        size: int | None = None,
         size_max: int = 0,
         names_only: bool = False,
     ) -> Iterator[Heads]:
@@ -177,6 +177,7 @@ class Keyspace:
         if not end:
             yield self.heads(key, end, revision)
             return
+        size = size or SLICE_KEYS
         past = self._is_past(revision)
         later = POSITION.pack(revision + 1, 0) if past else b""
         while True:

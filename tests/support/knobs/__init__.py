@@ -21,9 +21,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import wraps
 from importlib import import_module
+from inspect import signature
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 from tests.support.knobs.sources import importers, obstacles, split
 from tests.support.knobs.startup.sitecustomize import VARIABLE, exchange
@@ -36,8 +36,13 @@ SHARES = (0.0, 0.2, 0.5, 0.9)
 """A seed changes one of these shares of the knobs. One extreme value can hide the code behind another."""
 
 
-def draw(seed: int, *tables: Table) -> dict[str, float]:
-    """Return values for some knobs of the tables. A new entry in a table does not change the draws of the others."""
+def draw(seed: int, *tables: Table, every: int = 1) -> dict[str, float]:
+    """Return values for some knobs of the tables. A new entry in a table does not change the draws of the others.
+
+    Only the last of `every` consecutive seeds draws anything. That is for tests that small batches make much slower.
+    """
+    if (seed + 1) % every:
+        return {}
     share = random.Random(f"knobs {seed}").choice(SHARES)
     drawn = {}
     for table in tables:
@@ -48,14 +53,15 @@ def draw(seed: int, *tables: Table) -> dict[str, float]:
     return drawn
 
 
-def drawn_from(*tables: Table) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Decorate a function whose first argument is `seed`, so that it runs with the knobs of that seed."""
+def drawn_from(*tables: Table, every: int = 1) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Decorate a function that has an argument `seed`, so that it runs with the knobs of that seed."""
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(function)
-        def with_knobs(seed: int, *arguments: Any, **keywords: Any) -> Any:
-            with knobs(draw(seed, *tables)):
-                return function(seed, *arguments, **keywords)
+        def with_knobs(*arguments: Any, **keywords: Any) -> Any:
+            seed = signature(function).bind(*arguments, **keywords).arguments["seed"]
+            with knobs(draw(seed, *tables, every=every)):
+                return function(*arguments, **keywords)
 
         return with_knobs
 
@@ -76,7 +82,8 @@ def knobs(values: Mapping[str, float]) -> Iterator[None]:
             settings = {**values, "engine.shared.launch.PROGRAM": _helper_program()}
             for name, value in settings.items():
                 stack.callback(_set, name, _set(name, value))
-            stack.enter_context(patch.dict(os.environ, _child_environment(settings)))
+            for variable, text in _child_environment(settings).items():
+                stack.callback(_set_variable, variable, _set_variable(variable, text))
         try:
             yield
         except BaseException as error:
@@ -91,6 +98,14 @@ def _set(name: str, value: object) -> object:
     for importer in importers(module, constant):
         if importer in sys.modules:
             setattr(sys.modules[importer], constant, value)
+    return previous
+
+
+def _set_variable(variable: str, text: str | None) -> str | None:
+    """Set an environment variable, or remove it if `text` is None, and return its previous value."""
+    previous = os.environ.pop(variable, None)
+    if text is not None:
+        os.environ[variable] = text
     return previous
 
 

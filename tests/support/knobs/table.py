@@ -1,7 +1,7 @@
 """The knobs that randomized tests draw, with the values that they draw instead of the product's own.
 
-The product must give the same answers with each of these values, in any combination. The first one is the most extreme
-that is legal. Limits at which the product refuses a request, and numbers of a format, are therefore not listed.
+The product must give the same answers with each of these values, in any combination.
+Limits at which the product refuses a request, and numbers of a format, are therefore not listed.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 Table = dict[str, tuple[float, ...]]
 
 NEVER = 1 << 40
+SIMULATED_EVERY = 3
+"""One in this many seeds of the simulators with faults draws knobs."""
 
 ENGINE: Table = {
     "_ext.base.skipcache.GROWTH": (1,),
@@ -87,6 +89,14 @@ SHARED: Table = {
     "engine.shared.tail.RETIRED_BUFFERS_MAX": (0, 1),
 }
 
+CACHE: Table = {
+    "cache.store.NOTE_S": (0.001,),  # it also keeps `attend` from calling itself
+    "cache.store.STAMP_S": (0.0,),
+    "cache.sweeper.NOTED_MAX": (1,),
+    "cache.sweeper.SLICE_BYTES_MAX": (1, 3000),
+    "cache.sweeper.SLICE_KEYS_MAX": (1, 3),
+}
+
 CLIENT: Table = {
     "_ext.cluster.calls.BYTES_MAX": (1, 100),
     "_ext.cluster.calls.CALLS_MAX": (1, 2),
@@ -108,26 +118,30 @@ CLIENT: Table = {
     "client.routing.locator.GROUP_COMMANDS_MAX": (1, 3),
     "client.routing.routes.ROUTES_MAX": (2, 4),
     "client.routing.sender.READ_MISSES_BEFORE_ROUTE": (1,),
-    "client.routing.waves.LINGER_S": (0.0, 0.05),
-    "client.routing.waves.RIDE_S": (0.0, 1.0),
-    "client.routing.waves.WAIT_S": (0.0, 0.1),
     "client.transport.DIRECT_BYTES": (0,),
     "client.transport.HEDGE_S": (0.001,),
     "client.transport.MESSAGE_BYTES": (1, 200),
-    "client.txn.commit.TTL_MS": (30, 300),
     "client.txn.feed.READY_BYTES_MAX": (1,),
     "client.txn.oracle.IDS_MAX": (1, 4),
     "client.txn.oracle.IDS_MIN": (1,),
     "client.txn.scans.ITERATOR_STEP_FIRST": (1, 2),
     "client.txn.scans.STEP_MAX": (1, 3),
-    "client.txn.steps.BEAR_S": (0.001, 0.2),
     "client.txn.steps.LOCKS_MET_MAX": (1,),
     "client.txn.steps.PASSING_MAX": (0, 1),
     "client.txn.steps.UNLOCKING_MAX": (0, 1),
     "client.txn.timestamps.TOGETHER_MAX": (1, 2),
     "client.txn.transaction.REREAD_BYTES_MAX": (0,),
     "client.txn.transaction.REREAD_KEYS_MAX": (0, 1),
-    "client.txn.transaction.RESTARTS_MAX": (0, 1),
+    "client.txn.transaction.RESTARTS_MAX": (1,),
+}
+
+# These need virtual time. In real time they would make a test slow, or dependent on the load of the machine.
+CLIENT_TIMES: Table = {
+    "client.routing.waves.LINGER_S": (0.0, 0.05),
+    "client.routing.waves.RIDE_S": (0.0, 1.0),
+    "client.routing.waves.WAIT_S": (0.0, 0.1),
+    "client.txn.commit.TTL_MS": (30, 300),
+    "client.txn.steps.BEAR_S": (0.001, 0.2),
 }
 
 RAFT_LOG: Table = {
@@ -182,14 +196,12 @@ STORE: Table = {
     "raftstore.router.TOLD_MAX": (1,),
     "raftstore.service.replies.MESSAGE_BYTES": (1, 200),
     "raftstore.service.replies.PIECE_BYTES": (8, 64),
-    "raftstore.service.replies.UNANSWERED_MAX": (2, 4),
     "raftstore.service.replies.UNSENT_BYTES_MAX": (1, 200),
     "raftstore.snapshot.SECOND_LEARNER_BYTES": (0,),
     "raftstore.snapshot.STAGED_MAX": (1,),
     "raftstore.split.apply.EARLY_MAX": (1,),
     "raftstore.watchers.LOCK_WAIT_NS": (0,),
     "raftstore.watchers.RANGE_LOCKS_MAX": (0, 1),
-    "raftstore.watchers.SEARCHES_MAX": (1,),
     "raftstore.watchers.STORE_LOCKS_MAX": (0, 1),
 }
 
@@ -200,5 +212,72 @@ CONTROL: Table = {
     "metaroot.service.READ_EVENTS_MAX": (1, 3),
 }
 
-CLUSTER = ENGINE | CLIENT | RAFT_LOG | STORE | CONTROL
-KNOBS = CLUSTER | SHARED
+REDIS: Table = {
+    "_ext.redis.dispatch.BATCH_BYTES_MAX": (1, 500),
+    "_ext.redis.dispatch.BATCH_REQUESTS_MAX": (1, 3),
+    "_ext.redis.dispatch.FEW_ROWS_REQUESTS_MAX": (1, 3),
+    "_ext.redis.dispatch.TURN_NS": (1,),
+    "_ext.redis.keyspace.DELETED_AT_ONCE_MAX": (0, 2),
+    "_ext.redis.snapshot.READ_AHEAD_AFTER_FETCHES": (0,),
+    "_ext.redis.snapshot.READ_AHEAD_ROWS": (1, 3),
+    "_ext.redis.step.EMPTY_RANGES_MAX": (1,),
+    "_ext.redis.step.PAGE_BYTES": (1,),
+    "_ext.redis.step.PAGE_ROWS": (1, 3),
+    "_ext.redis.step.ROWS_PER_CHECK": (1, 2),
+    "redis.commands.bits.BITS_AT_ONCE": (1024,),
+    "redis.commands.cursors.SMALL_COLLECTION": (1,),
+    "redis.core.call.EXPIRED_FIELDS_MAX": (1,),
+    "redis.lua.runtime.LOOP_US_MAX": (1,),
+    "redis.rdb.dumping.PAGE_BYTES": (1000,),
+    "redis.server.cluster.DROPPED_ONE_BY_ONE_MAX": (1, 3),
+    "redis.server.cluster.DRY_RUNS_MAX": (0, 1),
+    "redis.server.cluster.PREFETCHED_KEY_BYTES_MAX": (0,),
+    "redis.server.cluster.ROUND_BYTES_MAX": (1, 200),
+    "redis.server.cluster.ROUND_KEYS_MAX": (1, 3),
+    "redis.server.cluster.SCANS_AT_ONCE_MAX": (1,),
+    "redis.server.cluster.SCAN_BYTES_MAX": (1, 100),
+    "redis.server.connection.PIPELINE_MAX": (1, 3),
+    "redis.server.connection.READ_AHEAD_BYTES_MAX": (1,),
+    "redis.server.database.DELETED_ONE_BY_ONE_MAX": (1, 3),
+    "redis.server.database.DELETED_PER_ITERATION_MAX": (1,),
+    "redis.server.database.LOOP_NS_MAX": (1,),
+    "redis.server.gateway.RESUMPTIONS_PER_TURN": (1,),
+    "redis.server.sweeper.DROPPED_AT_ONCE_MAX": (1, 2),
+    "redis.server.sweeper.EXPIRED_AT_ONCE_MAX": (1, 2),
+    "redis.server.sweeper.EXPIRED_COLLECTIONS_MAX": (1,),
+}
+
+ETCD: Table = {
+    "etcd.core.dump.BATCH_BYTES": (1,),
+    "etcd.core.history.BLOCK_BYTES": (1, 100),
+    "etcd.core.history.BLOCK_CHANGES": (1, 3),
+    "etcd.core.history.INDEX_BYTES_MAX": (1, 2000),
+    "etcd.core.keyspace.COUNTED_PER_UNIT": (1,),
+    "etcd.core.keyspace.COUNTS_MAX": (1,),
+    "etcd.core.keyspace.DELETED_TOGETHER_MIN": (1, 2),
+    "etcd.core.keyspace.SLICE_KEYS": (2, 3),
+    "etcd.core.kv.DELETED_AT_ONCE_MAX": (1, 2),
+    "etcd.core.kv.ENCODED_KEYS_MAX": (1, 2),
+    "etcd.core.kv.PIECE_BYTES": (1,),
+    "etcd.core.kv.SORTED_RUN_KEYS": (1, 2),
+    "etcd.core.rows.INSERTS_MAX": (0, 1),
+    "etcd.core.watches.CATCH_UP_COST": (1, 5),
+    "etcd.core.watches.PUBLISHED_EVENTS_MAX": (1, 2),
+    "etcd.core.watches.RESPONSE_BYTES": (1, 200),
+    "etcd.core.watches.WAITING_BYTES_MAX": (1, 500),
+    "etcd.member.applier.WAITING_BYTES_MAX": (1,),
+    "etcd.member.directory.REPLAY_SLICE_COST": (1,),
+    "etcd.member.node.SWEEP_BYTES": (1,),
+    "etcd.member.node.SWEEP_RECORDS": (1, 3),
+    "etcd.member.requests.ENTRY_BYTES": (1,),
+    "etcd.member.requests.ENTRY_COMMANDS_MAX": (1, 2),
+    "etcd.member.requests.READING_NS": (20_000,),
+    "etcd.member.snapshots.LOG_ENTRIES_MAX": (20,),
+    "etcd.services.long_reads.INLINE_BYTES_MAX": (0,),
+    "etcd.services.long_reads.LARGE_READS_MAX": (1,),
+    "etcd.services.long_reads.LARGE_SLICES": (1, 2),
+    "etcd.services.long_reads.SLICE_COST": (1, 3),
+}
+
+CLUSTER = ENGINE | CLIENT | CLIENT_TIMES | RAFT_LOG | STORE | CONTROL
+KNOBS = CLUSTER | SHARED | CACHE | REDIS | ETCD

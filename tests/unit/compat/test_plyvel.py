@@ -20,6 +20,8 @@ from typing import Any
 import pytest
 
 import nokv.compat.plyvel as ours
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import ENGINE
 
 plyvel = pytest.importorskip("plyvel")
 KINDS = (
@@ -161,6 +163,7 @@ def walk(rng: random.Random, stored: list[bytes]) -> list[str]:
 
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seed", range(12))
+@drawn_from(ENGINE)
 def test_same_walks(tmp_path: Path, seed: int) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)

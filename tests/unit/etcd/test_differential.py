@@ -17,6 +17,8 @@ from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.etcd import METHODS, EtcdStub
 from tests.counts import count
 from tests.etcd_peer import connected, real_etcd
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import ETCD
 
 # Use at most 12 keys. Go sorts that few by insertion, so ties have a predictable order.
 KEYS = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"a0", b"b", b"b" * 200, b"c", b"\xff", b"\xff\xff"]
@@ -196,7 +198,8 @@ class Watching:
 
 @pytest.mark.long(ci=True)
 @pytest.mark.counted
-@pytest.mark.parametrize("seed", range(count(1, 10, 200)))
+@pytest.mark.parametrize("seed", range(2, 2 + count(1, 10, 200)))
+@drawn_from(ETCD)
 def test_keys_leases_and_watches(pair: Pair, seed: int) -> None:
     rng, compacted = Requests(seed), 0
     for _ in range(count(5, 12, 12)):

@@ -18,6 +18,8 @@ from nokv.mvcc.counting import present_version
 from nokv.mvcc.ranges import RangeKind, RangeRecord, encode_range
 from nokv.mvcc.view import RegionView
 from nokv.raftstore.kv import scans
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import ENGINE, STORE
 
 KEYS = [b"", b"a", b"a\0", b"b", RESERVED[:-1], RESERVED, RESERVED + b"\0\0\0\x10a", AREA_END, b"\xff" * 20]
 SPACES = [PLAIN, Keyspace("one", 16), Keyspace("two", 17), Keyspace("created", 256)]
@@ -41,6 +43,7 @@ def test_ranges_are_joined() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
+@drawn_from(ENGINE, STORE)
 def test_readers_agree_with_a_model_before_and_after_a_sweep(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     with nokv.open(tmp_path, families=("one", "two", *MVCC_FAMILIES)) as db:

@@ -15,6 +15,8 @@ from nokv._ext.cluster.sweep import find_larger, sweep
 from nokv.errors import Corruption
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, MVCC_FAMILIES, MvccReader
 from tests.counts import count
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import ENGINE, STORE
 
 PUT, DELETE, ROLLBACK, LOCK = 1, 2, 3, 4
 MS = 1 << 18  # a millisecond of timestamps
@@ -73,6 +75,7 @@ def versions(tmp_path: Path) -> Versions:
 
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(10, 60, 600)))
+@drawn_from(ENGINE, STORE)
 def test_readers_above_the_safe_point_see_no_difference(versions: Versions, seed: int) -> None:
     print(f"seed {seed}")
     random = Random(seed)

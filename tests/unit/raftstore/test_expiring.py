@@ -14,6 +14,8 @@ from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE
 from nokv.mvcc.requests import StepKind
 from nokv.mvcc.steps import Outcome
 from tests.counts import sampled
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import CLUSTER
 
 from .sim import Sim
 from .test_transactions import do
@@ -132,6 +134,7 @@ def test_two_phases_keep_the_time(sim: Sim) -> None:
 
 
 @pytest.mark.parametrize("seed", sampled(range(4), 4))
+@drawn_from(CLUSTER)
 def test_expired_values_are_removed_and_replicas_stay_equal(sim: Sim, seed: int) -> None:
     """Each store sweeps on its own schedule, and what readers see depends only on the log."""
     print(f"seed {seed}")

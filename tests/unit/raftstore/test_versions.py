@@ -16,6 +16,8 @@ from nokv.mvcc.counting import present_version
 from nokv.mvcc.requests import StepKind, decode_answer
 from nokv.mvcc.steps import Answer, Outcome
 from tests.counts import sampled
+from tests.support.knobs import drawn_from
+from tests.support.knobs.table import CLUSTER
 
 from .sim import Sim
 from .test_expiring import START_MS, tell_time
@@ -128,6 +130,7 @@ def test_promoted_values_that_expire_have_no_version(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", sampled(range(5), 3))
+@drawn_from(CLUSTER)
 def test_any_writes_against_a_model(sim: Sim, seed: int) -> None:
     """Run writes of all kinds, interleaved with splits, merges, restarts, new replicas and sweeps."""
     print(f"seed {seed}")
