@@ -42,7 +42,9 @@ def has_ended(pid):
         return True
 
 
-def test_a_short_program_needs_no_process_no_thread_and_few_modules(path):
+def test_a_short_program_needs_no_process_no_thread_and_few_modules(memory_path):
+    """A member starts a helper if its own syncs take long, as they do on a disk that other tests use."""
+    path = memory_path / "data"
     for run in (1, 2):
         words = subprocess.check_output([sys.executable, "-c", SHORT_PROGRAM, path], env=ENVIRONMENT, text=True).split()
         assert words[:2] == [str(run), "1"] and not UNNEEDED & set(words)
