@@ -113,6 +113,13 @@ class EngineModel(StoreModel):
         self.open()
 
     @rule()
+    def read_only_handle(self) -> None:
+        with nokv.open("db", files=self.files, clock=self.clock, read_only=True) as reader:
+            for family, state in self.expected.items():
+                target = reader.family(family) if family else reader
+                assert list(target.scan(reverse=True)) == sorted(state.items(), reverse=True)
+
+    @rule()
     def verify(self) -> None:
         assert self.db.verify().damaged == ()
         self.db._versions.check()
