@@ -192,7 +192,7 @@ ASAN_ENV = UBSAN_OPTIONS=print_stacktrace=1 LSAN_OPTIONS="suppressions=$(CURDIR)
   LD_PRELOAD="$$($${CC:-gcc} -print-file-name=libasan.so) $$($${CC:-gcc} -print-file-name=libubsan.so)"
 ASAN_PYTEST = ../../$(PY) $(PYTEST) -n $(JOBS) --capture=sys -p no:cacheprovider --timeout 900 \
   -m "(not long or long(ci=True) or counted) and not e2e" $(PYTEST_ARGS)
-ASAN_COPIED := nokv shell bench tests docs proto README.md pyproject.toml setup.py
+ASAN_COPIED := nokv shell bench tests docs proto README.md LICENSE pyproject.toml setup.py
 build-asan: $(VENV)/.test
 	rm -rf build/asan && mkdir -p build/asan
 	find $(ASAN_COPIED) -name __pycache__ -prune -o ! -type d ! -name '*.so' ! -path 'nokv/_ext/*.c' -print | \
