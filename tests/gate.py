@@ -56,8 +56,9 @@ def _is_in_gate(item: pytest.Item) -> bool:
     return next((mark.kwargs["ci"] for mark in marks if "ci" in mark.kwargs), not marks)
 
 
-def pytest_collection_finish() -> None:
-    # Some tests start pytest for another project, which does not know these options.
+def pytest_collectstart() -> None:
+    # Some tests start pytest for another project, which does not know these options. The variable goes before any test
+    # module is imported, because those may copy the environment.
     os.environ.pop("PYTEST_ADDOPTS", None)
 
 
