@@ -10,7 +10,9 @@ import pytest
 from nokv._ext.cluster.command import pack_gets, unpack_results
 from nokv.errors import NotLeader
 from tests.sim.cluster.clients import connect
+from tests.sim.cluster.stage import A, Z, play
 from tests.sim.cluster.world import ClusterSim
+from tests.support.knobs import knobs
 from tests.unit.raftstore.sim import submit
 
 
@@ -62,3 +64,16 @@ def test_the_answer_is_held_and_counted_until_the_check_ends(then):
 
     with sim.founded():
         sim.finish("the get", program(), 60)
+
+
+def test_a_read_over_several_regions_is_whole_if_the_first_region_fills_the_answer():
+    async def script(stage):
+        db = await stage.client()
+        await db.delete_range(b"7-", b"8-")  # a region with a range record is read with a cursor of its own
+        await db.put_many({A: b"the first", Z: b"the second"})
+        await stage.cleaned_up(db)
+        for _ in range(3):
+            assert await asyncio.gather(db.get(A), db.get(Z)) == [b"the first", b"the second"]
+
+    with knobs({"raftstore.kv.scans.ANSWER_BYTES_MAX": 4}):
+        play(script)

@@ -23,7 +23,7 @@ from nokv._ext.cluster import command
 from nokv.control import LeaderReport, StoreOperation, StoreRecord, StoreReport
 from nokv.engine.directory.mode import ModeRecord, read_mode, write_mode
 from nokv.env.files import OsFiles
-from nokv.errors import InvariantError, ModeError, PreconditionFailed, Unavailable
+from nokv.errors import Busy, InvariantError, ModeError, PreconditionFailed, Unavailable
 from nokv.metaroot.changes import Transition, transitions
 from nokv.metaroot.events import (
     ClusterNamed,
@@ -41,9 +41,10 @@ from nokv.raftstore.lifecycle import bootstrap
 from nokv.raftstore.membership.plan import plan_addition
 from nokv.raftstore.node import StoreConfig, StoreNode
 from nokv.raftstore.ports import ControlPort
-from nokv.raftstore.snapshot import decode_manifest
+from nokv.raftstore.snapshot import RegionSnapshots, decode_manifest
 from nokv.region import Peer, Region, Store
 from tests.support.addresses import free_address
+from tests.support.knobs import knobs
 from tests.unit.raftstore.sim import submit
 
 PLAIN = {b"key-%05d" % i: b"value-%d" % i for i in range(2000)}
@@ -508,6 +509,28 @@ async def test_a_snapshot_stream_that_lies_is_refused(cluster: Cluster) -> None:
         assert error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED
     assert cluster.nodes[2].regions() == []
     assert not list(cluster.directory.rglob("escape*"))
+
+
+async def test_a_snapshot_is_sent_again_after_too_many_were_waiting(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin, refusals = RegionSnapshots.begin, []
+
+    def busy_at_first(self: Any, offer: Any) -> Any:
+        if refusals:
+            return begin(self, offer)
+        with knobs({"raftstore.snapshot.STAGED_MAX": 0}), pytest.raises(Busy) as refusal:
+            begin(self, offer)
+        refusals.append(refusal.value)
+        raise refusal.value
+
+    monkeypatch.setattr(RegionSnapshots, "begin", busy_at_first)
+    seed(cluster.directory / "store-1", {b"k": b"v"})
+    await cluster.start(1)
+    await cluster.leads(1)
+    second = await cluster.start(2)
+    await cluster.expand(2, 201)
+    assert refusals and len(second.regions()) == 1
 
 
 async def test_a_peer_that_never_answers_does_not_stop_the_ticks(
