@@ -18,6 +18,7 @@ from nokv.client.cluster import TOGETHER_BYTES_MAX
 from nokv.client.sync import ClusterClient
 from nokv.client.txn import steps
 from nokv.pb import kv_pb2
+from tests.support.knobs import knobs
 
 
 @pytest.fixture(autouse=True)
@@ -165,14 +166,16 @@ async def test_a_store_that_restarts_costs_no_write(cluster: Any, db: ClusterCli
     assert cluster.data() == {b"k": b"2"}
 
 
-async def test_threads_share_the_client(cluster: Any, db: ClusterClient) -> None:
+@pytest.mark.parametrize("wave_bytes_max", [direct.WAVE_BYTES_MAX, 1])
+async def test_threads_share_the_client(cluster: Any, db: ClusterClient, wave_bytes_max: int) -> None:
     def work(name: int) -> None:
         for number in range(50):
             key = b"%d/%d" % (name, number)
             db.put(key, key)
             assert db.get(key) == key
 
-    await asyncio.gather(*(blocking(lambda name=name: work(name)) for name in range(4)))
+    with knobs({"client.direct.WAVE_BYTES_MAX": wave_bytes_max}):
+        await asyncio.gather(*(blocking(lambda name=name: work(name)) for name in range(4)))
     assert len(cluster.data()) == 200
 
 
