@@ -194,15 +194,26 @@ def compare(
             system.measure(work, callers, WARM_UP_S, regions)
     rounds = 1 if work in BULK else options.rounds
     runs = [[system.measure(work, callers, options.seconds, regions) for system in systems] for _ in range(rounds)]
-    ratio = statistics.median(ours.per_s / etcd.per_s for ours, etcd in runs)
-
-    def both(name: str, form: str) -> str:
-        medians = (statistics.median(getattr(run[at], name) for run in runs) for at in range(2))
-        return " / ".join(format(median, form) for median in medians)
-
-    figures = both("per_s", ",.0f"), f"{ratio:.2f}", both("cpu_us", ",.0f"), both("p99_ms", ",.1f")
+    ratio, figures = summarize(runs)
     print("| " + " | ".join((label, work, callers, *figures)) + " |", flush=True)
     return ratio
+
+
+def summarize(runs: Sequence[Sequence[Result]]) -> tuple[float, list[str]]:
+    """Return the ratio of a row and the cells with its figures. Each run is a pair of results: NoKV's and etcd's.
+
+    The ratio is that of the two median rates, so that a reader gets it by dividing the rates in the cell beside it.
+    """
+
+    def medians(name: str) -> list[float]:
+        return [statistics.median(getattr(run[side], name) for run in runs) for side in range(2)]
+
+    def cell(name: str, form: str) -> str:
+        return " / ".join(format(median, form) for median in medians(name))
+
+    our_rate, etcd_rate = medians("per_s")
+    ratio = our_rate / etcd_rate
+    return ratio, [cell("per_s", ",.0f"), f"{ratio:.2f}", cell("cpu_us", ",.0f"), cell("p99_ms", ",.1f")]
 
 
 def start_nokv(stack: ExitStack, directory: Path, workers: Workers, *flags: str) -> tuple[LocalCluster, System]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bench import manual
+from bench import cluster, manual
 from tests.test_layers import ROWS
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -79,6 +79,46 @@ def test_each_table_has_one_header_and_rows_of_its_width(page: Path) -> None:
 def test_the_excerpts_and_charts_are_those_of_the_appendix() -> None:
     for path, content in manual.derived((ROOT / manual.APPENDIX).read_text()).items():
         assert (ROOT / path).read_text() == content, "run: python -m bench.manual"
+
+
+def _unrounded(figure: str) -> tuple[float, float]:
+    """Return the smallest and the largest number that a figure such as "1,287", "1.12M" or "2.4x" may stand for."""
+    digits = figure.replace(",", "").rstrip("kMx")
+    unit = {"k": 1e3, "M": 1e6}.get(figure[-1], 1)
+    error = 0.5 / 10 ** len(digits.partition(".")[2])
+    return (float(digits) - error) * unit, (float(digits) + error) * unit
+
+
+@pytest.mark.parametrize(
+    ("part", "rate_columns", "ratio_column"),
+    [
+        ("cluster", ["per second"], "nokv / etcd"),
+        ("shared", ["nokv", "lmdb", "diskcache", "sqlite3"], "ours / best peer"),
+        ("cache", ["nokv.Cache", "diskcache"], "ratio"),
+        ("rpc", ["NoKV calls/s", "grpcio calls/s"], "ratio"),
+        ("redis", ["NoKV, 1000/s", "Redis, 1000/s"], "of Redis"),
+        ("redis-settings", ["NoKV, 1000/s", "Redis, 1000/s"], "ratio"),
+        ("threads", ["2 threads", "1 thread"], "ratio"),
+    ],
+)
+def test_each_ratio_follows_from_the_rates_beside_it(part: str, rate_columns: list[str], ratio_column: str) -> None:
+    """The ratio must be the first rate divided by the best of the others, apart from rounding."""
+    header, *rows = manual.select((ROOT / manual.APPENDIX).read_text(), manual.Excerpt(part))
+    for row in rows:
+        cells = dict(zip(header, row, strict=True))
+        ours, *peers = [_unrounded(rate) for column in rate_columns for rate in cells[column].split(" / ")]
+        our_low, our_high = ours
+        peer_low, peer_high = max(peers)
+        ratio_low, ratio_high = _unrounded(cells[ratio_column])
+        assert our_low / peer_high <= ratio_high, row
+        assert our_high / peer_low >= ratio_low, row
+
+
+def test_the_cluster_benchmark_divides_the_rates_that_it_prints() -> None:
+    rates = [(300, 200), (400, 100), (500, 600)]  # The median of these three ratios is 1.5.
+    runs = [[cluster.Result(rate, cpu_us=1, p99_ms=1) for rate in pair] for pair in rates]
+    ratio, cells = cluster.summarize(runs)
+    assert (ratio, cells[:2]) == (2.0, ["400 / 200", "2.00"])
 
 
 def test_publishing_replaces_one_part_and_refuses_tables_that_run_into_each_other(tmp_path: Path) -> None:
