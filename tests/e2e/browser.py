@@ -17,6 +17,11 @@ SCREENSHOTS = os.environ.get("NOKV_SCREENSHOTS")
 FLAGS = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"]
 WIDE, NARROW = {"width": 1440, "height": 900}, {"width": 360, "height": 740}
 PATIENCE_MS = 60_000
+HIDE_VERSIONS = """() => {
+    const sheet = new CSSStyleSheet();  // The page's content security policy refuses a <style> element.
+    sheet.replaceSync("#stores .version, #stores h2 small { visibility: hidden }");
+    document.adoptedStyleSheets = [sheet];
+}"""
 
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium on PATH, or NOKV_CHROMIUM")
 
@@ -42,5 +47,7 @@ def check_accessible(page: Page) -> None:
 
 
 def screenshot(page: Page, name: str, *, whole: bool = True) -> None:
+    """Save a picture for the manual. It leaves out the version numbers, which the next release would make wrong."""
     if SCREENSHOTS:
+        page.evaluate(HIDE_VERSIONS)
         page.screenshot(path=Path(SCREENSHOTS) / f"dashboard-{name}.png", full_page=whole)
