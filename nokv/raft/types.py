@@ -120,7 +120,7 @@ ROLE_TRANSITIONS: dict[tuple[NodeRole, NodeRole], str] = {
     (NodeRole.CANDIDATE, NodeRole.FOLLOWER): "a leader, a higher term, or a quorum against it",
     (NodeRole.LEADER, NodeRole.FOLLOWER): "a higher term, no active quorum, or its removal",
 }
-"""The legal role transitions and their causes. The diagram in docs/raft.md is generated from this."""
+"""The legal role transitions and their causes. A table in docs/raft.md is generated from this."""
 
 
 @dataclass(slots=True)
