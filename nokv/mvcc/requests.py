@@ -1,4 +1,4 @@
-"""The requests for the steps of transactions: one class for all kinds, its encoding, and the dispatch to each step.
+"""The requests for the steps of transactions: a class for each kind, their encoding, and the dispatch to each step.
 
 `steps.py` describes what each step does. The layout of the bytes is in docs/formats/command.md.
 """
@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
 from hashlib import blake2b
 from typing import ClassVar
@@ -28,9 +28,22 @@ __all__ = [
     "GROUPED_KINDS",
     "LOCKS_AT_ONCE",
     "STEP_RECORDS_BYTES_MAX",
+    "CheckKeys",
+    "CheckStatus",
+    "CommitAtOnce",
+    "CommitLocks",
+    "Forget",
+    "Heartbeat",
+    "LockRanges",
+    "Prewrite",
+    "PutIfVersion",
     "Records",
+    "Resolve",
+    "RollBack",
     "Step",
+    "StepGroup",
     "StepKind",
+    "WriteStep",
     "check_step",
     "decode_answer",
     "decode_step",
@@ -55,165 +68,359 @@ class StepKind(Enum):
     COMMIT = 3
     ROLL_BACK = 4
     RESOLVE = 5
-    """Commit the transaction's locks in the region at `ts`, or roll them back if `ts` is 0.
-
-    If the step has a key, it starts at that key.
-    """
     CHECK_STATUS = 6
     HEARTBEAT = 7
     FORGET = 8
     PUT_IF_VERSION = 9
-    """Write or delete one key if it has the version `ts`. From then on the region counts versions."""
     LOCK_RANGES = 10
-    """Each mutation is a range to delete, as (low, high). RESOLVE finishes the locks. `flag` drops their family."""
     GROUP = 11
-    """Each mutation is the first key of another step, with that step as its value. The results are their answers."""
     CHECK_KEYS = 12
-    """Find out whether a parallel commit has locked these keys. With `flag`, a missing lock rolls it back."""
 
 
+GROUPED_KINDS = (StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE, StepKind.COMMIT, StepKind.FORGET, StepKind.PUT_IF_VERSION)
+"""The kinds of step that a `StepGroup` may hold."""
+
+
+# -- the kinds of step ------------------------------------------------------------------------------------------------
 @dataclass(slots=True)
 class Step:
-    """A client's request to carry out one step of a transaction in one region.
+    """A client's request to carry out one step of a transaction in one region. Each kind is a subclass."""
 
-    `mutations` holds the keys of the step. Their values are used by the kinds that write them: COMMIT_AT_ONCE, PREWRITE
-    and PUT_IF_VERSION. CHECK_STATUS, HEARTBEAT and FORGET name only the primary key.
-    """
-
-    kind: StepKind
+    kind: ClassVar[StepKind]
     start_ts: int
+    """The timestamp at which the transaction began, which also identifies it."""
     mutations: Sequence[Mutation]
-    primary: bytes = b""
-    """The transaction's primary key, for the steps that take locks."""
-    ts: int = 0
-    """The commit timestamp. CHECK_STATUS: the current timestamp. PUT_IF_VERSION: the expected version.
+    """The keys of the step, each with a value or None. The kinds that write no values ignore them."""
 
-    COMMIT_AT_ONCE with `checks`: a time to live in milliseconds for all values, or 0.
-    """
-    reader_ts: int = 0
-    """CHECK_STATUS: the timestamp of the blocked reader. PUT_IF_VERSION: the expected stamp (counting.py)."""
-    ttl_ms: int = 0
-    flag: bool = False
-    """A flag whose meaning depends on the kind.
-
-    - COMMIT: keep a record of the outcome.
-    - CHECK_STATUS: the lock that the reader met has expired.
-    - COMMIT_AT_ONCE and PREWRITE: the transaction has read nothing. With `checks`: the step waits behind a lock.
-    - PUT_IF_VERSION: compare the stamp instead of the version.
-    """
-    expiries: dict[bytes, int] = field(default_factory=dict)
-    """For each written key that has a time to live, the Unix time in milliseconds at which its value expires."""
-    checks: dict[bytes, bytes] | None = None
-    """COMMIT_AT_ONCE and PREWRITE: the `digest_of` the value that each key must have.
-
-    Unless it is None, only these checks can conflict. `start_ts` then merely identifies the transaction, and
-    `reader_ts` is a timestamp that the cluster had reached before the first attempt.
-    """
-    secondaries: list[bytes] | None = None
-    """PREWRITE of a parallel commit: all keys of the transaction except the primary key, if the step locks that."""
-    members: Sequence[Step] = ()
-    """GROUP: the decoded steps."""
+    @property
+    def parts(self) -> Sequence[Step]:
+        """The members of a group, or else this step alone."""
+        return (self,)
 
     @property
     def keys(self) -> list[bytes]:
-        """The keys that the step writes or checks. FORGET has none, because no other step depends on it."""
+        """The keys that the step writes or checks. `Forget` has none, because no other step depends on it."""
         keys: list[bytes] = []
-        for step in self.members or (self,):
-            if step.kind is not _FORGET:
-                for key, _ in step.mutations:
-                    keys.append(key)
-                if step.checks:
-                    keys += step.checks
+        for step in self.parts:
+            if type(step) is Forget:
+                continue
+            for key, _ in step.mutations:
+                keys.append(key)
+            if isinstance(step, WriteStep) and step.checks:
+                keys += step.checks
         return keys
+
+    @property
+    def is_parallel(self) -> bool:
+        """True if the step takes locks of a parallel commit."""
+        return False
 
     @property
     def is_dated(self) -> bool:
         """True if the step needs a timestamp that is later than all that were handed out before it arrived."""
-        if self.members:
+        if isinstance(self, StepGroup):
             return any(member.is_dated for member in reversed(self.members))  # dated members tend to come last
-        return self.kind in _DATED or self.secondaries is not None
+        return self.kind in _DATED or self.is_parallel
 
     def first_key(self, default: bytes) -> bytes:
+        """Return the first key of the step, or `default` if it has no key."""
         return self.mutations[0][0] if self.mutations else default
 
 
-_TAKES_KEYS = frozenset((StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE, StepKind.PUT_IF_VERSION, StepKind.LOCK_RANGES))
+@dataclass(slots=True)
+class WriteStep(Step):
+    """The fields of the two steps that bring a transaction's values and check it for conflicts."""
+
+    _: KW_ONLY
+    waits_for_locks: bool = False
+    """True if the step queues behind another transaction's lock instead of being refused.
+
+    Commits since `start_ts` are then no conflict, so the transaction must have read nothing, or have `checks`.
+    """
+    expiries: dict[bytes, int] = field(default_factory=dict)
+    """For each written key that has a time to live, the Unix time in milliseconds at which its value expires."""
+    checks: dict[bytes, bytes] | None = None
+    """For a commit by value, the `digest_of` the value that each key must have.
+
+    Unless it is None, only these checks can conflict, and `start_ts` merely identifies the transaction.
+    """
+    after_ts: int = 0
+    """For a commit by value, a timestamp that the cluster had reached before the first attempt."""
+
+    @property
+    def is_blind(self) -> bool:
+        """True if a commit of one of the keys since `start_ts` is no conflict."""
+        return self.waits_for_locks or self.checks is not None
+
+
+@dataclass(slots=True, kw_only=True)
+class CommitAtOnce(WriteStep):
+    """Commit a transaction whose keys are all in this region, without taking locks."""
+
+    kind = StepKind.COMMIT_AT_ONCE
+    value_ttl_ms: int = 0
+    """For a commit by value, a time to live for all values that counts from the commit and replaces `expiries`."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Prewrite(WriteStep):
+    """Lock keys, and store their new values with the locks."""
+
+    kind = StepKind.PREWRITE
+    primary: bytes
+    """The key whose region records the outcome of the transaction."""
+    lock_ttl_ms: int
+    """The locks expire this long after the time of `start_ts`."""
+    secondaries: list[bytes] | None = None
+    """None unless the commit is parallel. The step that locks `primary` lists all other keys, and the others none."""
+
+    @property
+    def is_parallel(self) -> bool:
+        return self.secondaries is not None
+
+
+@dataclass(slots=True, kw_only=True)
+class CommitLocks(Step):
+    """Turn the transaction's locks on these keys into commit records."""
+
+    kind = StepKind.COMMIT
+    commit_ts: int
+    records_outcome: bool = False
+    """True if a record of the outcome stays at the first key, for the readers that meet the other locks."""
+
+
+@dataclass(slots=True)
+class RollBack(Step):
+    """Remove the transaction's locks on these keys, and refuse those that arrive later."""
+
+    kind = StepKind.ROLL_BACK
+
+
+@dataclass(slots=True, kw_only=True)
+class Resolve(Step):
+    """Finish the locks of a decided transaction in the region. If the step has a key, it starts at that key."""
+
+    kind = StepKind.RESOLVE
+    commit_ts: int
+    """The timestamp at which the transaction has committed, or 0 if it was rolled back."""
+
+
+@dataclass(slots=True, kw_only=True)
+class CheckStatus(Step):
+    """Find out whether a transaction is alive, committed or rolled back. The only key is its primary key."""
+
+    kind = StepKind.CHECK_STATUS
+    now_ts: int
+    """The current timestamp, which decides whether the primary key's lock has expired."""
+    reader_ts: int = 0
+    """The timestamp of the blocked reader, or 0. A live transaction is made to commit after it."""
+    lock_expired: bool = False
+    """True if the lock that the caller has met has expired."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Heartbeat(Step):
+    """Extend the life of a transaction's lock on its primary key, which is the only key."""
+
+    kind = StepKind.HEARTBEAT
+    lock_ttl_ms: int
+
+
+@dataclass(slots=True)
+class Forget(Step):
+    """Remove the record of a transaction's outcome from the only key, because no lock needs it any more."""
+
+    kind = StepKind.FORGET
+
+
+@dataclass(slots=True, kw_only=True)
+class PutIfVersion(Step):
+    """Write or delete one key if it has the expected version. From then on the region counts versions."""
+
+    kind = StepKind.PUT_IF_VERSION
+    expected_version: int
+    expected_stamp: int | None = None
+    """Unless it is None, the key's stamp (counting.py) is compared instead of its version."""
+    expiries: dict[bytes, int] = field(default_factory=dict)
+    """If the key has a time to live, the Unix time in milliseconds at which its value expires."""
+
+
+@dataclass(slots=True, kw_only=True)
+class LockRanges(Step):
+    """Lock ranges in order to delete them. Each mutation is a range, as (low, high). `Resolve` finishes the locks."""
+
+    kind = StepKind.LOCK_RANGES
+    primary: bytes
+    lock_ttl_ms: int
+    drops_family: bool = False
+    """True if the commit marks the family of the ranges as dropped."""
+
+
+@dataclass(slots=True, kw_only=True)
+class CheckKeys(Step):
+    """Find out whether a parallel commit has locked these keys."""
+
+    kind = StepKind.CHECK_KEYS
+    lock_expired: bool = False
+    """True if the transaction's locks have expired, so that a missing lock rolls it back."""
+
+
+@dataclass(slots=True)
+class StepGroup(Step):
+    """Steps of any number of transactions that share one request. Its results are their answers."""
+
+    kind = StepKind.GROUP
+    start_ts: int = field(default=1, init=False)  # a group has none, but the encoding does not allow 0
+    mutations: Sequence[Mutation] = field(default=(), init=False)
+    members: Sequence[Step]
+
+    @property
+    def parts(self) -> Sequence[Step]:
+        return self.members
+
+
 _DATED = (StepKind.COMMIT_AT_ONCE, StepKind.PUT_IF_VERSION, StepKind.CHECK_KEYS)
-_PREWRITE, _COMMIT_AT_ONCE, _FORGET = StepKind.PREWRITE, StepKind.COMMIT_AT_ONCE, StepKind.FORGET
-_PUT_IF_VERSION = StepKind.PUT_IF_VERSION
-_ABOUT_THE_PRIMARY = (StepKind.CHECK_STATUS, StepKind.HEARTBEAT, StepKind.FORGET)
-_ON_LOCKS = (StepKind.PREWRITE, StepKind.COMMIT, StepKind.ROLL_BACK)
-GROUPED_KINDS = (StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE, StepKind.COMMIT, StepKind.FORGET, StepKind.PUT_IF_VERSION)
-"""The kinds of step that a GROUP may hold."""
 _KINDS = {kind.value: kind for kind in StepKind}
 _OUTCOMES = {outcome.value: outcome for outcome in Outcome}
+_BAD_GROUP = "malformed step: a group is empty, or holds a step that must be sent alone"
 
 
 def digest_of(value: bytes | None) -> bytes:
-    """Return the bytes that stand for a value in `Step.checks`. They are empty for a missing key."""
+    """Return the bytes that stand for a value in `WriteStep.checks`. They are empty for a missing key."""
     return b"" if value is None else blake2b(value, digest_size=32).digest()
 
 
+# -- the encoding -----------------------------------------------------------------------------------------------------
+# All kinds share one layout. Only `encode_step` and `decode_step` know what its `flag`, `ts` and `reader_ts` hold.
 def encode_step(step: Step) -> bytes:
+    """Encode a step. The fields of the layout that its kind does not use are zero or empty."""
+    flag = False
+    ts = reader_ts = ttl_ms = 0
+    primary = b""
+    mutations = step.mutations
+    expiries: dict[bytes, int] = {}
+    checks = secondaries = None
+    if isinstance(step, WriteStep):
+        flag = step.waits_for_locks
+        reader_ts = step.after_ts
+        expiries = step.expiries
+        checks = step.checks
+    if isinstance(step, CommitAtOnce):
+        ts = step.value_ttl_ms
+    elif isinstance(step, Prewrite):
+        ttl_ms = step.lock_ttl_ms
+        primary = step.primary
+        secondaries = step.secondaries
+    elif isinstance(step, CommitLocks):
+        flag = step.records_outcome
+        ts = step.commit_ts
+    elif isinstance(step, PutIfVersion):
+        flag = step.expected_stamp is not None
+        ts = step.expected_version
+        reader_ts = step.expected_stamp or 0
+        expiries = step.expiries
+    elif isinstance(step, Resolve):
+        ts = step.commit_ts
+    elif isinstance(step, CheckStatus):
+        flag = step.lock_expired
+        ts = step.now_ts
+        reader_ts = step.reader_ts
+    elif isinstance(step, Heartbeat):
+        ttl_ms = step.lock_ttl_ms
+    elif isinstance(step, LockRanges):
+        flag = step.drops_family
+        ttl_ms = step.lock_ttl_ms
+        primary = step.primary
+    elif isinstance(step, CheckKeys):
+        flag = step.lock_expired
+    elif isinstance(step, StepGroup):
+        mutations = [(member.first_key(b""), encode_step(member)) for member in step.members]
     return pack_step(
-        step.kind._value_,
-        step.flag,
-        step.start_ts,
-        step.ts,
-        step.reader_ts,
-        step.ttl_ms,
-        step.primary,
-        step.mutations,
-        step.expiries,
-        step.checks,
-        step.secondaries,
+        step.kind._value_, flag, step.start_ts, ts, reader_ts, ttl_ms, primary, mutations, expiries, checks, secondaries
     )
 
 
-def decode_step(group: bytes, start: bytes, end: bytes) -> Step:
-    """Decode a step. Raises UsageError if it is malformed, and KeyNotInRegion if a key is outside [start, end)."""
-    step = _decoded(group, start, end)
-    if step.kind is StepKind.GROUP:
-        step.members = [_decoded(packed or b"", start, end) for _, packed in step.mutations]
-        if not step.members or [
-            member for member in step.members if member.kind not in GROUPED_KINDS or not member.mutations
-        ]:
-            raise UsageError("malformed step: a group is empty, or holds a step that must be sent alone")
-    return step
+def decode_step(data: bytes, start: bytes, end: bytes, *, in_group: bool = False) -> Step:
+    """Decode a step. Raises UsageError if it is malformed, and KeyNotInRegion if a key is outside [start, end).
 
-
-def _decoded(group: bytes, start: bytes, end: bytes) -> Step:
-    kind, flag, start_ts, ts, reader_ts, ttl_ms, primary, mutations, expiries, checks, secondaries = unpack_step(
-        group, start, end
-    )
-    step = Step(_KINDS[kind], start_ts, mutations, primary, ts, reader_ts, ttl_ms, flag, expiries, checks, secondaries)
-    if step.kind is not _PREWRITE and (
-        secondaries is not None or (checks is not None and step.kind is not _COMMIT_AT_ONCE)
-    ):
+    The fields of the layout that the step's kind does not use are ignored.
+    """
+    fields = unpack_step(data, start, end)
+    number, flag, start_ts, ts, reader_ts, ttl_ms, primary, mutations, expiries, checks, secondaries = fields
+    kind = _KINDS[number]
+    if in_group and (kind not in GROUPED_KINDS or not mutations):
+        raise UsageError(_BAD_GROUP)
+    if kind is CommitAtOnce.kind and secondaries is None:
+        return CommitAtOnce(
+            start_ts,
+            mutations,
+            waits_for_locks=flag,
+            expiries=expiries,
+            checks=checks,
+            after_ts=reader_ts,
+            value_ttl_ms=ts,
+        )
+    if kind is Prewrite.kind:
+        return Prewrite(
+            start_ts,
+            mutations,
+            waits_for_locks=flag,
+            expiries=expiries,
+            checks=checks,
+            after_ts=reader_ts,
+            primary=primary,
+            lock_ttl_ms=ttl_ms,
+            secondaries=secondaries,
+        )
+    if checks is not None or secondaries is not None:
         raise UsageError("malformed step: this kind has no checks or secondary keys")
-    return step
+    if kind is StepGroup.kind:
+        if not mutations:
+            raise UsageError(_BAD_GROUP)
+        return StepGroup([decode_step(packed or b"", start, end, in_group=True) for _, packed in mutations])
+    if kind is CommitLocks.kind:
+        return CommitLocks(start_ts, mutations, commit_ts=ts, records_outcome=flag)
+    if kind is Forget.kind:
+        return Forget(start_ts, mutations)
+    if kind is PutIfVersion.kind:
+        stamp = reader_ts if flag else None
+        return PutIfVersion(start_ts, mutations, expected_version=ts, expected_stamp=stamp, expiries=expiries)
+    if kind is RollBack.kind:
+        return RollBack(start_ts, mutations)
+    if kind is Resolve.kind:
+        return Resolve(start_ts, mutations, commit_ts=ts)
+    if kind is CheckStatus.kind:
+        return CheckStatus(start_ts, mutations, now_ts=ts, reader_ts=reader_ts, lock_expired=flag)
+    if kind is Heartbeat.kind:
+        return Heartbeat(start_ts, mutations, lock_ttl_ms=ttl_ms)
+    if kind is LockRanges.kind:
+        return LockRanges(start_ts, mutations, primary=primary, lock_ttl_ms=ttl_ms, drops_family=flag)
+    assert kind is CheckKeys.kind
+    return CheckKeys(start_ts, mutations, lock_expired=flag)
 
 
 def check_step(step: Step) -> int:
     """Raise UsageError for a step that decodes but makes no sense. Return the largest timestamp that it names."""
     newest_ts = primaries_bytes = 0
-    for one in step.members or (step,):
-        kind = one.kind
-        if kind is _COMMIT_AT_ONCE:  # its `ts` is a time to live
-            newest_ts = max(newest_ts, one.start_ts, one.reader_ts)
-        elif kind is _PUT_IF_VERSION:  # its other numbers are the caller's version
-            if len(one.mutations) != 1 or one.ts >= TIMESTAMP_LIMIT:
-                raise UsageError("malformed step: a write that expects a version has one key and a version below 2**63")
-            newest_ts = max(newest_ts, one.start_ts)
-        else:
-            newest_ts = max(newest_ts, one.start_ts, one.ts, one.reader_ts)
-            count = len(one.mutations)
-            primaries_bytes += len(one.primary) * count
-            if count > 1 and kind in _ON_LOCKS and len(dict(one.mutations)) < count:  # each mention would copy the lock
-                raise UsageError("malformed step: it names a key twice")
-    if step.kind in _ABOUT_THE_PRIMARY and not step.mutations:
+    for part in step.parts:
+        count = len(part.mutations)
+        newest_ts = max(newest_ts, part.start_ts)
+        if isinstance(part, WriteStep):
+            newest_ts = max(newest_ts, part.after_ts)
+        elif isinstance(part, (CommitLocks, Resolve)):
+            newest_ts = max(newest_ts, part.commit_ts)
+        elif isinstance(part, CheckStatus):
+            newest_ts = max(newest_ts, part.now_ts, part.reader_ts)
+        elif isinstance(part, PutIfVersion) and (count != 1 or part.expected_version >= TIMESTAMP_LIMIT):
+            raise UsageError("malformed step: a write that expects a version has one key and a version below 2**63")
+        if isinstance(part, (Prewrite, LockRanges)):
+            primaries_bytes += len(part.primary) * count
+        # Each mention of a key would copy its lock.
+        if count > 1 and isinstance(part, (Prewrite, CommitLocks, RollBack)) and len(dict(part.mutations)) < count:
+            raise UsageError("malformed step: it names a key twice")
+    if not step.mutations and isinstance(step, (CheckStatus, Heartbeat, Forget)):
         raise UsageError("malformed step: the primary key is missing")
-    if step.kind is StepKind.RESOLVE and 0 < step.ts <= step.start_ts:
+    if isinstance(step, Resolve) and 0 < step.commit_ts <= step.start_ts:
         raise UsageError("malformed step: a transaction cannot commit before it has begun")
     if newest_ts >= TIMESTAMP_LIMIT:
         raise UsageError("malformed step: a timestamp is out of range")
@@ -234,6 +441,7 @@ def decode_answer(data: bytes) -> Answer:
     return Answer(_OUTCOMES[outcome], ts, key, lock, version)
 
 
+# -- carrying steps out ------------------------------------------------------------------------------------------------
 class Records(list[tuple[int, bytes, bytes | None]]):
     """The puts and deletes of steps, in the form that a region's log carries.
 
@@ -275,34 +483,17 @@ def carry_out(
     the region counts versions. `reader` reads the same view for the checks of a step. A time to live counts from
     `now_ms`, or from the commit if that is later. See `steps.commit_at_once` for `written`.
     """
-    start_ts, by_value = step.start_ts, step.checks is not None
-    after_ts = max(step.reader_ts, 1) if by_value else 0
-    primary = step.mutations[0][0] if step.mutations else b""
+    start_ts = step.start_ts
     if isinstance(view, RegionView):
         view = view.for_transaction(start_ts)
-        if step.kind in _TAKES_KEYS:
+        if isinstance(step, (WriteStep, PutIfVersion, LockRanges)):
             view.ranges.check_not_dropped((key for key, _ in step.mutations), TS_MAX)
-        elif step.kind is StepKind.RESOLVE:
-            range_steps.resolve_ranges(view, records, start_ts=start_ts, commit_ts=step.ts)
-    match step.kind:
-        case StepKind.LOCK_RANGES:
-            assert isinstance(view, RegionView)
-            return range_steps.lock_ranges(
-                view,
-                records,
-                range_steps.checked_ranges(step.mutations, end, drops=step.flag),
-                start_ts=start_ts,
-                primary=step.primary,
-                ttl_ms=step.ttl_ms,
-                min_commit_ts=next_ts,
-                collected_ts=collected_ts,
-                drops=step.flag,
-            )
-        case StepKind.COMMIT_AT_ONCE:
-            commit_ts, expiries = max(next_ts, start_ts + 1, after_ts + 1), step.expiries
-            if by_value and step.ts:
-                expires_ms = min(max(now_ms, physical_ms(commit_ts)) + 1 + step.ts, EXPIRY_MS_LIMIT)
-                expiries = {key: expires_ms for key, _ in step.mutations}
+        elif isinstance(step, Resolve):
+            range_steps.resolve_ranges(view, records, start_ts=start_ts, commit_ts=step.commit_ts)
+    match step:
+        case CommitAtOnce():
+            after_ts = _after_ts(step)
+            commit_ts = max(next_ts, start_ts + 1, after_ts + 1)
             answer = steps.commit_at_once(
                 view,
                 records,
@@ -310,67 +501,86 @@ def carry_out(
                 start_ts=start_ts,
                 commit_ts=commit_ts,
                 collected_ts=collected_ts,
-                expiries=expiries,
+                expiries=_expiries(step, commit_ts, now_ms),
                 counts=counts,
-                blind=step.flag or by_value,
+                blind=step.is_blind,
                 after_ts=after_ts,
                 written=written,
             )
             return _checked(step, answer, records, reader or MvccReader(view)) if step.checks and records else answer
-        case StepKind.PUT_IF_VERSION:
+        case PutIfVersion():
             return _put_if_version(step, view, records, max(next_ts, start_ts + 1), collected_ts, counts)
-        case StepKind.PREWRITE:
+        case Prewrite():
             answer = steps.prewrite(
                 view,
                 records,
                 step.mutations,
                 start_ts=start_ts,
                 primary=step.primary,
-                ttl_ms=step.ttl_ms,
+                ttl_ms=step.lock_ttl_ms,
                 min_commit_ts=next_ts,
                 collected_ts=collected_ts,
                 expiries=step.expiries,
-                blind=step.flag or by_value,
-                after_ts=after_ts,
+                blind=step.is_blind,
+                after_ts=_after_ts(step),
                 secondaries=step.secondaries,
             )
             return _checked(step, answer, records, reader or MvccReader(view)) if step.checks and records else answer
-        case StepKind.COMMIT:
+        case CommitLocks():
             return steps.commit(
                 view,
                 records,
                 step.keys,
                 start_ts=start_ts,
-                commit_ts=step.ts,
+                commit_ts=step.commit_ts,
                 collected_ts=collected_ts,
-                recorded=step.flag,
+                recorded=step.records_outcome,
                 counts=counts,
             )
-        case StepKind.ROLL_BACK:
+        case Forget():
+            return steps.forget(records, step.first_key(b""), start_ts=start_ts)
+        case RollBack():
             return steps.roll_back(view, records, step.keys, start_ts=start_ts, collected_ts=collected_ts)
-        case StepKind.RESOLVE:
-            first = step.first_key(start)
+        case Resolve():
             done, more = steps.resolve(
-                view, records, first, end, start_ts=start_ts, commit_ts=step.ts, limit=LOCKS_AT_ONCE, counts=counts
+                view,
+                records,
+                step.first_key(start),
+                end,
+                start_ts=start_ts,
+                commit_ts=step.commit_ts,
+                limit=LOCKS_AT_ONCE,
+                counts=counts,
             )
             return Answer(Outcome.ALIVE if more else Outcome.DONE, done)
-        case StepKind.CHECK_STATUS:
+        case CheckStatus():
             return steps.check_status(
                 view,
                 records,
-                primary,
+                step.first_key(b""),
                 start_ts=start_ts,
-                now_ts=step.ts,
+                now_ts=step.now_ts,
                 reader_ts=step.reader_ts,
-                expired=step.flag,
+                expired=step.lock_expired,
             )
-        case StepKind.HEARTBEAT:
-            return steps.heartbeat(view, records, primary, start_ts=start_ts, ttl_ms=step.ttl_ms)
-        case StepKind.FORGET:
-            return steps.forget(records, primary, start_ts=start_ts)
-        case StepKind.CHECK_KEYS:
-            return steps.check_keys(view, records, step.keys, start_ts=start_ts, expired=step.flag)
-        case StepKind.GROUP:
+        case Heartbeat():
+            return steps.heartbeat(view, records, step.first_key(b""), start_ts=start_ts, ttl_ms=step.lock_ttl_ms)
+        case CheckKeys():
+            return steps.check_keys(view, records, step.keys, start_ts=start_ts, expired=step.lock_expired)
+        case LockRanges():
+            assert isinstance(view, RegionView)
+            return range_steps.lock_ranges(
+                view,
+                records,
+                range_steps.checked_ranges(step.mutations, end, drops=step.drops_family),
+                start_ts=start_ts,
+                primary=step.primary,
+                ttl_ms=step.lock_ttl_ms,
+                min_commit_ts=next_ts,
+                collected_ts=collected_ts,
+                drops=step.drops_family,
+            )
+        case _:
             raise UsageError("the members of a group are carried out one by one")
 
 
@@ -386,15 +596,31 @@ def carry_out_usual(
         run.run_usual(steps, view.engine, view.family_ids, locked, view.promoted.get, digest_of, collected_ts, now_ms)
 
 
-def _checked(step: Step, answer: Answer, records: Records, reader: MvccReader) -> Answer:
+def _after_ts(step: WriteStep) -> int:
+    """Return the `after_ts` for steps.py, which is 0 unless the commit is by value."""
+    return 0 if step.checks is None else max(step.after_ts, 1)
+
+
+def _expiries(step: CommitAtOnce, commit_ts: int, now_ms: int) -> dict[bytes, int]:
+    """Return the times at which the values of a one-step commit expire."""
+    if step.checks is None or not step.value_ttl_ms:
+        return step.expiries
+    committed_ms = max(now_ms, physical_ms(commit_ts)) + 1
+    expires_ms = min(committed_ms + step.value_ttl_ms, EXPIRY_MS_LIMIT)
+    return {key: expires_ms for key, _ in step.mutations}
+
+
+def _checked(step: WriteStep, answer: Answer, records: Records, reader: MvccReader) -> Answer:
     """Return `answer` if every checked key has the expected value. Otherwise discard the records and say why."""
     assert step.checks is not None
-    keys, lifetimes = list(step.checks), Lifetimes(physical_ms(answer.ts))
+    keys = list(step.checks)
+    lifetimes = Lifetimes(physical_ms(answer.ts))
     for key, value in zip(keys, reader.get_many(keys, passing=(step.start_ts,), lifetimes=lifetimes), strict=True):
         if isinstance(value, KeyLocked):
             assert isinstance(value.lock, tuple)
+            _, lock = value.lock
             records.clear()
-            return Answer(Outcome.LOCKED, decode_lock(value.lock[1]).start_ts, key, value.lock[1])
+            return Answer(Outcome.LOCKED, decode_lock(lock).start_ts, key, lock)
         if digest_of(value) != step.checks[key]:
             records.clear()
             return Answer(Outcome.CONFLICT, key=key)
@@ -402,7 +628,7 @@ def _checked(step: Step, answer: Answer, records: Records, reader: MvccReader) -
 
 
 def _put_if_version(
-    step: Step, view: ReadView, records: Records, commit_ts: int, collected_ts: int, counts: bool
+    step: PutIfVersion, view: ReadView, records: Records, commit_ts: int, collected_ts: int, counts: bool
 ) -> Answer:
     if not counts:
         records.count_versions()
@@ -412,8 +638,8 @@ def _put_if_version(
         step.mutations[0],
         start_ts=step.start_ts,
         commit_ts=commit_ts,
-        expected=step.ts,
-        expected_stamp=step.reader_ts if step.flag else None,
+        expected=step.expected_version,
+        expected_stamp=step.expected_stamp,
         collected_ts=collected_ts,
-        expires_ms=step.expiries.get(step.mutations[0][0], 0),
+        expires_ms=step.expiries.get(step.first_key(b""), 0),
     )

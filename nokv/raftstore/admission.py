@@ -13,7 +13,7 @@ from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.cluster.transaction import is_step
 from nokv.errors import Busy, DeadlineExceeded, KeyNotInRegion, NoKVError, NotLeader, StoreNotMatch, UsageError
 from nokv.mvcc.changes import SCAN_CHANGES
-from nokv.mvcc.requests import Step, StepKind, check_step, decode_step
+from nokv.mvcc.requests import Step, StepGroup, check_step, decode_step
 from nokv.raftstore.checked_reads import CheckedReads, RegionRead
 from nokv.raftstore.context import StoreContext
 from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, admission_outcome
@@ -90,7 +90,7 @@ class Admission:
         if len(commands) > STEP_BYTES_MAX:
             raise UsageError(f"a step of a transaction has at most {STEP_BYTES_MAX:,} bytes")
         step = request.step = decode_step(commands, region.start_key, region.end_key)
-        request.count = len(step.members)
+        request.count = len(step.members) if isinstance(step, StepGroup) else 0
         self._store.timestamps.check_read(check_step(step), peer.applied.max_ts)
 
     def _decode_read(self, request: KvRequest, peer: StorePeer, group: RegionCommands) -> None:
@@ -185,14 +185,14 @@ class Admission:
         if not peer.is_leader:
             raise peer.not_leader()
         region = peer.region
-        keys = request.touched_keys().union([member.mutations[0][0] for member in step.members])
+        members = step.members if isinstance(step, StepGroup) else ()
+        keys = request.touched_keys().union([member.mutations[0][0] for member in members])
         if min(keys) < region.start_key or (region.end_key and max(keys) >= region.end_key):
             raise KeyNotInRegion(f"a key is not in the range of region {region_id}")
-        request.count, request.range_version = len(step.members), region.epoch.version
+        request.count, request.range_version = len(members), region.epoch.version
         self._queue(request, peer)
 
     def submit_group(self, region_id: int, steps: list[Step], reply: Reply) -> None:
         """Like `submit_part`, for steps of the store itself."""
         deadline_ns = self._store.now_ns() + self._store.options.deadline_ms_default * 1_000_000
-        group = Step(StepKind.GROUP, 1, (), members=steps)
-        self.submit_part(region_id, KvRequest(region_id, True, b"", reply, deadline_ns, step=group))
+        self.submit_part(region_id, KvRequest(region_id, True, b"", reply, deadline_ns, step=StepGroup(steps)))

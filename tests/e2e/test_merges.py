@@ -21,7 +21,9 @@ from nokv.local.demo import Ledger, Writer, verify_entries
 from nokv.local.first_start import first_start
 from nokv.metaroot.events import TransitionPhase
 from nokv.mvcc import FAMILY_WRITE
-from nokv.mvcc.requests import Step, StepKind
+from nokv.mvcc.requests import (
+    Prewrite,
+)
 from nokv.operator import views
 from nokv.operator.leader import Waiter
 from nokv.operator.merge import merge_regions, regions_at
@@ -136,7 +138,7 @@ async def test_the_locks_of_a_dead_client_are_listed(cluster: LocalCluster) -> N
         async def prewrite(*keys: bytes, ttl_ms: int) -> None:
             start_ts = await db.timestamp()
             for key in keys:
-                step = Step(StepKind.PREWRITE, start_ts, [(key, b"v")], primary=keys[0], ttl_ms=ttl_ms)
+                step = Prewrite(start_ts, [(key, b"v")], primary=keys[0], lock_ttl_ms=ttl_ms)
                 await db.backend.steps.one(key, step, db.backend.deadlines.deadline(None))
 
         await prewrite(b"a", b"b", b"z", ttl_ms=600_000)  # The stores remove expired locks by themselves.

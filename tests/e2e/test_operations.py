@@ -26,7 +26,12 @@ from nokv.client.routing.attempt import Again
 from nokv.errors import NotTrusted, UsageError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.mvcc.requests import Step, StepKind, encode_step
+from nokv.mvcc.requests import (
+    CommitLocks,
+    Prewrite,
+    Resolve,
+    encode_step,
+)
 from nokv.rpc.blocking import open_blocking_channel
 from nokv.rpc.roles import RULES
 from nokv.rpc.tls import load_tls, refusal
@@ -168,13 +173,11 @@ async def test_a_reader_gets_past_locks_and_decides_nothing(directory: Path, clu
         # The stores roll back an expired transaction by themselves, so only the dead one may have a short life.
         for name, ttl_ms in ((b"tx/committed", 600_000), (b"tx/dead", 1), (b"tx/alive", 600_000)):
             start_ts, writes = await writer.timestamp(), [(name, b"v"), (name + b"2", b"v")]
-            await writer.backend.steps.one(
-                name, Step(StepKind.PREWRITE, start_ts, writes, name, ttl_ms=ttl_ms), deadline
-            )
+            await writer.backend.steps.one(name, Prewrite(start_ts, writes, primary=name, lock_ttl_ms=ttl_ms), deadline)
             if name == b"tx/committed":
-                commit = Step(StepKind.COMMIT, start_ts, [(name, None)], ts=await writer.timestamp(), flag=True)
+                commit = CommitLocks(start_ts, [(name, None)], commit_ts=await writer.timestamp(), records_outcome=True)
                 await writer.backend.steps.one(name, commit, deadline)
-        resolve = Step(StepKind.RESOLVE, start_ts, [], ts=await reader.timestamp())
+        resolve = Resolve(start_ts, [], commit_ts=await reader.timestamp())
         with pytest.raises(nokv.ReadOnly):
             await reader.backend.steps.one(name, resolve, deadline)
 
@@ -187,7 +190,7 @@ async def test_a_reader_gets_past_locks_and_decides_nothing(directory: Path, clu
             with pytest.raises(UsageError):
                 await async_until(partial(send_as_read, commands), retry_on=Again)
         assert [key async for key, _ in reader.scan(prefix=b"tx/")] == [b"tx/committed", b"tx/committed2"]
-        commit = Step(StepKind.COMMIT, start_ts, writes, ts=await writer.timestamp())
+        commit = CommitLocks(start_ts, writes, commit_ts=await writer.timestamp())
         await writer.backend.steps.one(name, commit, deadline)
         assert await reader.get(b"tx/alive2") == b"v"
 

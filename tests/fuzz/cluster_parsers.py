@@ -19,7 +19,15 @@ from nokv.multiraft.liveness import BUCKETS, Beat, decode_beat, encode_beat
 from nokv.multiraft.wire import CODEC, decode_messages, encode_messages
 from nokv.mvcc.changes import decode_page, encode_page
 from nokv.mvcc.locks import Lock, decode_lock, decode_pending, encode_lock, encode_outcome, encode_pending
-from nokv.mvcc.requests import Step, StepKind, decode_answer, decode_step, encode_answer, encode_step
+from nokv.mvcc.requests import (
+    Resolve,
+    StepGroup,
+    StepKind,
+    decode_answer,
+    decode_step,
+    encode_answer,
+    encode_step,
+)
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange, decode_conf_change, encode_conf_change
 from nokv.raft.types import (
@@ -52,6 +60,7 @@ from tests.fuzz.rdb_parser import rdb
 from tests.fuzz.references import Pieces, Refused
 from tests.fuzz.target import Target, put32, seal_tail
 from tests.sim.filelog import RECORD_BASE, RECORD_SYNCED, decode_file, encode_file
+from tests.support.steps import packed_step
 
 # -- commands and versions --------------------------------------------------------------------------------------------
 WRITES = [(b"a", b"1"), (b"b", None), (b"", b"x" * 200), (b"c" * 30, b"")]
@@ -164,13 +173,13 @@ def reference_command(data: bytes) -> dict[str, Any]:
 
 
 def steps() -> list[bytes]:
-    step = Step(StepKind.PREWRITE, 1 << 40, WRITES, b"primary", 5, 6, 3000, True, {b"a": 77})
+    step = packed_step(StepKind.PREWRITE, 1 << 40, WRITES, b"primary", 5, 6, 3000, True, {b"a": 77})
     answers = [Answer(Outcome.LOCKED, 7, b"k", b"lock"), Answer(Outcome.DONE), Answer(Outcome.CONFLICT, version=9)]
     return [
-        encode_step(step),
-        encode_step(Step(StepKind.RESOLVE, 9, [])),
-        parallel := encode_step(Step(StepKind.PREWRITE, 9, WRITES, checks={b"a": b"digest"}, secondaries=[b"z", b""])),
-        encode_step(Step(StepKind.GROUP, 1, [(b"a", parallel), (b"a", encode_step(step))])),
+        step,
+        encode_step(Resolve(9, [], commit_ts=0)),
+        parallel := packed_step(StepKind.PREWRITE, 9, WRITES, checks={b"a": b"digest"}, secondaries=[b"z", b""]),
+        packed_step(StepKind.GROUP, 1, [(b"a", parallel), (b"a", step)]),
         encode_pending(9, [b"z", b""]),
         *map(encode_answer, answers),
         transaction.pack_records(9, 100, [(1, b"k", b"v"), (2, b"", None), (3, b"x" * 40, b"")]),
@@ -196,7 +205,8 @@ def parse_step(data: memoryview) -> None:
         except (UsageError, Corruption):
             continue
         assert decode(encode(found)) == found  # type: ignore[operator]
-        assert len(encode(found)) <= len(whole)  # type: ignore[operator]
+        if not isinstance(found, StepGroup):  # a group is encoded with the first keys of its members, whatever it had
+            assert len(encode(found)) <= len(whole)  # type: ignore[operator]
     batch, locked = WriteBatch(), set[bytes]()
     records = transaction.apply_records(whole, batch, 1, 2, 3, locked)
     assert transaction.holds_records(whole) or records is None

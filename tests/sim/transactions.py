@@ -36,7 +36,13 @@ from nokv.errors import (
 from nokv.mvcc import TS_MAX, MvccReader
 from nokv.mvcc import steps as mvcc_steps
 from nokv.mvcc.locks import is_outcome, lock_key
-from nokv.mvcc.requests import Records, carry_out, decode_step, encode_answer
+from nokv.mvcc.requests import (
+    CheckStatus,
+    Records,
+    carry_out,
+    decode_step,
+    encode_answer,
+)
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.pb import kv_pb2
 from nokv.region import Peer, Region, RegionEpoch
@@ -206,7 +212,7 @@ class World:
                 rows.pop(key, None)
             else:
                 rows[key] = value
-        if answer.outcome is Outcome.ALIVE and step.reader_ts:
+        if answer.outcome is Outcome.ALIVE and isinstance(step, CheckStatus) and step.reader_ts:
             self.count("pushed")
         self.count(f"{step.kind.name.lower()}: {answer.outcome.name.lower()}")
         if answer.outcome is Outcome.DONE and step.kind.value in (1, 3):

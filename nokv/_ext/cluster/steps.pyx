@@ -115,10 +115,10 @@ cdef class GroupRun:
     cdef uint64_t run_step(self, step, uint64_t collected_ts, uint64_t now_ms) except? 0:
         """Add the records of a step, and return the timestamp of its answer. Return TS_MAX if the step is unusual."""
         cdef int kind = step.kind._value_
-        cdef uint64_t start_ts = step.start_ts, step_ts = step.ts, reader_ts = step.reader_ts, ts
+        cdef uint64_t start_ts = step.start_ts, after_ts = 0, value_ttl_ms = 0, ts
         cdef bint visible = True
         mutations = step.mutations
-        if not mutations or start_ts >= TIMESTAMP_LIMIT or step_ts >= TIMESTAMP_LIMIT or reader_ts >= TIMESTAMP_LIMIT:
+        if not mutations or start_ts >= TIMESTAMP_LIMIT:
             return TS_MAX
         if kind == FORGET:
             self.add(LOCK, key_at(mutations[0][0], start_ts), None)
@@ -128,23 +128,25 @@ cdef class GroupRun:
             if key in self.written:
                 return TS_MAX
         if kind == COMMIT:
-            if not self.commit(mutations, start_ts, step_ts, step.flag):
+            ts = step.commit_ts
+            if ts >= TIMESTAMP_LIMIT or not self.commit(mutations, start_ts, ts, step.records_outcome):
                 return TS_MAX
-            ts = step_ts
         elif (kind == COMMIT_AT_ONCE or kind == PREWRITE) and start_ts >= collected_ts:
             checks = step.checks
-            if checks is None:
-                reader_ts = step_ts = 0
-            elif not reader_ts:
-                reader_ts = 1
-            ts = max(self.newest_ts, start_ts, reader_ts) + 1
-            overtaken = self.check(mutations, checks, start_ts, reader_ts, ts)
-            if overtaken is None or (overtaken and checks is None and not step.flag):
+            if checks is not None:
+                after_ts = step.after_ts or 1
+                if kind == COMMIT_AT_ONCE:
+                    value_ttl_ms = step.value_ttl_ms
+                if after_ts >= TIMESTAMP_LIMIT or value_ttl_ms >= TIMESTAMP_LIMIT:
+                    return TS_MAX
+            ts = max(self.newest_ts, start_ts, after_ts) + 1
+            overtaken = self.check(mutations, checks, start_ts, after_ts, ts)
+            if overtaken is None or (overtaken and checks is None and not step.waits_for_locks):
                 return TS_MAX
             if kind == PREWRITE:
                 visible = self.prewrite(step, start_ts, ts, overtaken)
             else:
-                expires_ms = min(max(now_ms, ts >> LOGICAL_BITS) + 1 + step_ts, EXPIRY_LIMIT) if step_ts else 0
+                expires_ms = min(max(now_ms, ts >> LOGICAL_BITS) + 1 + value_ttl_ms, EXPIRY_LIMIT) if value_ttl_ms else 0
                 self.commit_at_once(step, start_ts, ts, expires_ms, overtaken)
             if kind == PREWRITE and checks:
                 self.exclusive.update(checks)
@@ -277,7 +279,7 @@ cdef class GroupRun:
         """Add the locks. Return True if they belong to a parallel commit."""
         cdef dict expiries = step.expiries
         cdef bytes key, value, primary = step.primary
-        cdef uint32_t ttl_ms = step.ttl_ms
+        cdef uint32_t ttl_ms = step.lock_ttl_ms
         cdef uint64_t expires_ms
         cdef uint8_t[LOCK_HEADER_BYTES] head
         cdef uint8_t[8] expiry

@@ -5,13 +5,15 @@
                                           if one store leads them all, that takes one request and the store cleans up
     otherwise                             lock, repeat the reads, then commit the primary key
 
-docs/transactions.md explains why every reader sees the commit as atomic.
+The first write in key order is the transaction's primary key, whose region records the outcome. Keys are passed
+around as their positions in the list of writes. docs/transactions.md explains why every reader sees the commit as
+atomic.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -29,7 +31,16 @@ from nokv.client.txn.readset import RangeRead, ReadSet
 from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
 from nokv.client.txn.timestamps import UNREAD_MS
 from nokv.errors import Conflict, Corruption, InvariantError, KeyLocked, NoKVError
-from nokv.mvcc.requests import Step, StepKind, digest_of
+from nokv.mvcc.requests import (
+    CommitAtOnce,
+    CommitLocks,
+    Forget,
+    Heartbeat,
+    Prewrite,
+    RollBack,
+    Step,
+    digest_of,
+)
 from nokv.mvcc.steps import Answer, Mutation, Outcome
 
 __all__ = ["Committer"]
@@ -38,13 +49,26 @@ TTL_MS = 3_000
 """A client that sends no heartbeat for this long counts as dead."""
 FINISH_S = 10.0
 """The time limit for the cleanup after the outcome is certain. Readers finish whatever is left."""
+PRIMARY = 0
+"""The position of the primary key among the writes."""
 
 Parts = list[tuple[Route, list[int]]]
 """The route of each region, with the positions of its keys."""
 
 
 class Committer:
-    """One attempt to commit one transaction. A commit in one request may run on the thread of a blocking caller."""
+    """One attempt to commit one transaction. A commit in one request may run on the thread of a blocking caller.
+
+    Every path that needs more first moves to the client's event loop, with `on_loop`. Two fields hold what is known
+    about the outcome. `_committed_ts` is 0 until the transaction is known to have committed. `_doubt.unsure` is True
+    while a request that may have committed it is unanswered, and then no error may claim that nothing was written.
+
+    These invariants hold, and `check` asserts them:
+
+    - `_committed_ts` is 0 or greater than `_start_ts`.
+    - A parallel commit has no reads to repeat and no ranges, because it happens as soon as its last lock exists.
+    - If the reads were repeated, at `_checked_ts`, the transaction commits at exactly that timestamp or not at all.
+    """
 
     def __init__(
         self,
@@ -84,24 +108,40 @@ class Committer:
         """
         with self._doubt:
             try:
-                simple = self._ranges is None and (self._reads is None or self._values is not None)
-                parts = self._steps.divide(self._keys()) if simple and first is None else None
-                if not simple or (parts and len(parts) > 1) or not await self._at_once(parts, first, deadline):
-                    await self._with_locks(parts if parts and len(parts) > 1 else None, deadline)
+                await self._choose_protocol(first, deadline)
             except Conflict:
-                if self._values is None or not self._doubt.unsure or not await self._fence(deadline):
+                may_still_commit = self._values is not None and self._doubt.unsure
+                if not may_still_commit or not await self._fence(deadline):
                     raise
             finally:
                 self._commit.hold.released = True
         return self._committed_ts
 
-    def _keys(self) -> Sequence[Mutation]:
-        """Return the writes, and the keys that a commit by value only checks."""
-        return [*self._writes, *((key, None) for key in self._reads.values)] if self._reads else self._writes
+    def check(self) -> None:
+        """Assert the invariants of the class. The simulator calls this after every commit."""
+        assert self._committed_ts == 0 or self._committed_ts > self._start_ts
+        if self._parallel:
+            assert self._reads is None
+            assert self._ranges is None
+        if self._checked_ts:
+            assert self._committed_ts in (0, self._checked_ts)
+
+    async def _choose_protocol(self, first: tuple[int, Any] | None, deadline: float) -> None:
+        """Commit in one step if one region can decide alone, and otherwise with locks."""
+        must_repeat_reads = self._reads is not None and self._values is None
+        if must_repeat_reads or self._ranges is not None:
+            await self._with_locks(None, deadline)
+            return
+        parts = self._steps.divide(self._written_and_checked()) if first is None else None
+        if parts and len(parts) > 1:
+            await self._with_locks(parts, deadline)
+        elif not await self._at_once(parts, first, deadline):
+            await self._with_locks(None, deadline)
 
     async def _with_locks(self, parts: Parts | None, deadline: float) -> None:
-        simple = self._reads is None and self._ranges is None and not self._doubt.unsure
-        self._parallel = simple and (parts is not None or is_small(self._writes))
+        """Commit in parallel if that is possible, and otherwise in two phases. `parts` is None if it is not known."""
+        locks_decide = self._reads is None and self._ranges is None and not self._doubt.unsure
+        self._parallel = locks_decide and (parts is not None or is_small(self._writes))
         if self._parallel:
             await self._in_parallel(parts or self._steps.divide(self._writes) or [], deadline)
         else:
@@ -113,16 +153,18 @@ class Committer:
 
         Without the rollback record, a delayed request could still succeed once its keys have their old values again.
         """
-        self._committed_ts = commit_ts_of(await self._steps.roll_back(self._writes[0][0], self._start_ts, deadline))
+        answer = await self._steps.roll_back(self._primary, self._start_ts, deadline)
+        self._committed_ts = commit_ts_of(answer)
         return self._committed_ts != 0
 
     async def _decide(self, route: Route, step: Step, deadline: float) -> Answer:
         """Send a step that may commit the transaction, and track whether its outcome is in doubt."""
         answer = await self._steps.ask(route, step, deadline, self._doubt)
-        self._decided(answer)
+        self._note_decision(answer)
         return answer
 
-    def _decided(self, answer: Answer) -> None:
+    def _note_decision(self, answer: Answer) -> None:
+        """Take in the answer to a step that may commit the transaction. Raise unless it has committed or still can."""
         if answer.outcome in (Outcome.DONE, Outcome.COMMITTED):
             self._committed_ts = answer.ts
         elif answer.outcome is Outcome.TOO_OLD and self._doubt.unsure:
@@ -131,33 +173,73 @@ class Committer:
             raise _lost(answer)
         self._doubt.unsure = False
 
+    # -- the keys -----------------------------------------------------------------------------------------------------
+    @property
+    def _primary(self) -> bytes:
+        key, _ = self._writes[PRIMARY]
+        return key
+
+    def _written_keys(self) -> list[bytes]:
+        return [key for key, _ in self._writes]
+
+    def _written_and_checked(self) -> Sequence[Mutation]:
+        """Return the writes, and the keys that a commit by value only checks."""
+        if not self._reads:
+            return self._writes
+        only_checked = [(key, None) for key in self._reads.values]
+        return [*self._writes, *only_checked]
+
+    def _keys_at(self, positions: Iterable[int]) -> list[Mutation]:
+        """Return the keys of these writes without their values, for the steps that follow the prewrite."""
+        writes = [self._writes[at] for at in positions]
+        return [(key, None) for key, _ in writes]
+
+    def _positions_except(self, positions: set[int]) -> list[int]:
+        return [at for at in range(len(self._writes)) if at not in positions]
+
     def _expiries_of(self, writes: Sequence[Mutation]) -> dict[bytes, int]:
-        return {key: self._expiries[key] for key, _ in writes if key in self._expiries} if self._expiries else {}
+        if not self._expiries:
+            return {}
+        return {key: self._expiries[key] for key, _ in writes if key in self._expiries}
 
     # -- one region ---------------------------------------------------------------------------------------------------
     async def _at_once(self, parts: Parts | None, first: tuple[int, Any] | None, deadline: float) -> bool:
         """Try to commit in one step. Return False if the keys are in several regions or need several messages."""
-        writes, values, answer = self._writes, self._values, None
+        answer = None
         if first is not None:
-            self._after_ts = first[0]
-        step = Step(StepKind.COMMIT_AT_ONCE, self._start_ts, writes, flag=not self._has_read)
-        step.expiries = self._expiries_of(writes)
-        if values is not None:  # it holds no lock, so it may wait for one
-            step.flag, step.ts, step.reader_ts = True, self._commit.ttl_ms, self._after_ts
-            step.checks = {key: digest_of(value) for key, value in values.items()}
-        if first is not None:
-            answer = self._steps.answer_of(step, first[1], self._doubt)
-        elif parts:
-            answer = await self._steps.once(parts[0][0], step, deadline, self._doubt)
-        if answer is not None:
-            self._decided(answer)
-            return True
-        keys, divided = self._keys(), False
+            self._after_ts, result = first
+            step = self._at_once_step()
+            answer = self._steps.answer_of(step, result, self._doubt)
+        else:
+            step = self._at_once_step()
+            if parts:
+                route, _ = parts[0]
+                answer = await self._steps.once(route, step, deadline, self._doubt)
+        if answer is None:
+            return await self._at_once_with_retries(step, deadline)
+        self._note_decision(answer)
+        return True
 
-        async def act(route: Route, positions: list[int]) -> None:
-            nonlocal divided
+    def _at_once_step(self) -> CommitAtOnce:
+        step = CommitAtOnce(
+            self._start_ts, self._writes, waits_for_locks=not self._has_read, expiries=self._expiries_of(self._writes)
+        )
+        if self._values is not None:
+            step.waits_for_locks = True  # it holds no lock, so it may wait for one
+            step.value_ttl_ms = self._commit.ttl_ms
+            step.after_ts = self._after_ts
+            step.checks = {key: digest_of(value) for key, value in self._values.items()}
+        return step
+
+    async def _at_once_with_retries(self, step: CommitAtOnce, deadline: float) -> bool:
+        """Repeat the step until it is answered. Return False if the keys turn out not to fit into one request."""
+        keys = self._written_and_checked()
+        fits = True
+
+        async def send(route: Route, positions: list[int]) -> None:
+            nonlocal fits
             if len(positions) < len(keys):
-                divided = True
+                fits = False
                 return
             try:
                 await self._decide(route, step, deadline)
@@ -167,8 +249,8 @@ class Committer:
 
         await self._sender.deadlines.on_loop()
         self._oracle.keep(self._commit.hold)
-        await self._sender.everywhere(keys, act, deadline)
-        return not divided
+        await self._sender.everywhere(keys, send, deadline)
+        return fits
 
     # -- several regions, in parallel ---------------------------------------------------------------------------------
     async def _in_parallel(self, parts: Parts, deadline: float) -> None:
@@ -176,33 +258,35 @@ class Committer:
         one_store = self._steps.on_one_store(parts)
         on_loop = self._sender.deadlines.on_loop
         try:
+            # 1. Try to take all locks in one wave.
             earliest, locked = await self._lock_together(parts, deadline, one_store=one_store)
-            if len(locked) == len(self._writes) and one_store:
+            has_all_locks = len(locked) == len(self._writes)
+            if has_all_locks and one_store:
                 self._committed_ts = earliest
                 return  # the store cleans up
+            # 2. Take the missing locks, with retries.
             await on_loop()
-            if len(locked) < len(self._writes):
-                beating = self._stay_alive()
+            if not has_all_locks:
+                heartbeats = self._stay_alive()
                 try:
                     earliest = max(earliest, await self._prewrite(deadline, locked))
                 finally:
-                    beating.cancel()
+                    heartbeats.cancel()
             self._committed_ts = earliest
         except NoKVError as error:
             await on_loop()
-            if not self._doubt.unsure and not isinstance(error, Corruption):  # some key will never be locked
-                self._unlock(self._settle())
-                raise
-            self._doubt.unsure = True
-            await self._recover(deadline)
-            if not self._committed_ts:
-                self._unlock(self._settle())
+            may_have_all_locks = self._doubt.unsure or isinstance(error, Corruption)
+            if may_have_all_locks:
+                await self._recover(deadline)
+            if not may_have_all_locks or not self._committed_ts:
+                self._clean_up_with(self._settle())
                 raise
         except (Exception, asyncio.CancelledError):
             await on_loop()
-            self._unlock(self._recover_and_settle())
+            self._clean_up_with(self._recover_and_settle())
             raise
-        self._unlock(self._commit_all())
+        # 3. The transaction has committed, so the caller need not wait for its commit records.
+        self._clean_up_with(self._commit_all())
 
     async def _lock_together(self, parts: Parts, deadline: float, *, one_store: bool) -> tuple[int, set[int]]:
         """Try once to lock all keys in one wave. Return the earliest commit timestamp and the locked positions."""
@@ -210,8 +294,10 @@ class Committer:
         locked: set[int] = set()
         # Writers that have read nothing wait for locks, so they must queue in the same order in every region. That only
         # holds on one store, and while none of them has had to retry. Otherwise the primary key is locked first.
-        if not self._has_read and (self._steps.contended or not one_store):
+        waits_for_locks = not self._has_read
+        if waits_for_locks and (self._steps.contended or not one_store):
             return earliest, locked
+
         steps = [(route, self._prewrite_step(positions)) for route, positions in parts]
         self._doubt.unsure = True  # until every region has answered
         if one_store:
@@ -221,156 +307,108 @@ class Committer:
             futures = [self._steps.submit(route, step, deadline) for route, step in steps]
             results = [await future for future in futures]
         self._doubt.unsure = UNSURE in results
+
         for (_, positions), (_, step), result in zip(parts, steps, results, strict=True):
-            if (answer := self._steps.answer_of(step, result, self._doubt)) is not None:
-                if answer.outcome is not Outcome.DONE:
-                    raise _lost(answer)
-                earliest = max(earliest, answer.ts)
-                locked.update(positions)
-        if locked and 0 not in locked and not self._has_read and self._steps.contended and not self._doubt.unsure:
-            key = self._writes[0][0]  # its owner may be waiting for the locks that this transaction has
-            raise conflict_on(key, "another transaction writes {}")
+            answer = self._steps.answer_of(step, result, self._doubt)
+            if answer is None:
+                continue  # the caller sends this step again
+            if answer.outcome is not Outcome.DONE:
+                raise _lost(answer)
+            earliest = max(earliest, answer.ts)
+            locked.update(positions)
+
+        # The owner of the primary key's lock may be waiting for the locks that this transaction has taken.
+        may_deadlock = waits_for_locks and bool(locked) and PRIMARY not in locked
+        if may_deadlock and self._steps.contended and not self._doubt.unsure:
+            raise conflict_on(self._primary, "another transaction writes {}")
         return earliest, locked
 
     async def _recover(self, deadline: float) -> None:
         """Decide the transaction as a reader would after its client's death, because some locks are in doubt."""
-        keys = [key for key, _ in self._writes]
+        self._doubt.unsure = True
         try:
-            status = await self._steps.decide(keys, self._start_ts, deadline, expired=True)
+            status = await self._steps.decide(self._written_keys(), self._start_ts, deadline, expired=True)
         except (Exception, asyncio.CancelledError):
-            self._unlock(self._recover_and_settle())
+            self._clean_up_with(self._recover_and_settle())
             raise
         self._committed_ts = commit_ts_of(status)
         self._doubt.unsure = False
 
     async def _recover_and_settle(self) -> None:
-        keys, deadline = [key for key, _ in self._writes], self._sender.deadlines.now() + FINISH_S
-        await self._steps.decide(keys, self._start_ts, deadline, expired=True)
+        """Decide a parallel commit whose caller has given up, and remove its locks."""
+        await self._steps.decide(self._written_keys(), self._start_ts, self._cleanup_deadline(), expired=True)
         await self._settle()
 
     async def _commit_all(self) -> None:
         """Record the outcome of a parallel commit at its primary key, and then commit the other keys."""
-        keys: list[Mutation] = [(key, None) for key, _ in self._writes]
-        answer, done = None, [0]
-        if parts := self._steps.divide(keys):
-            route, done = parts[0]
-            step = Step(StepKind.COMMIT, self._start_ts, [keys[at] for at in done], ts=self._committed_ts, flag=True)
+        answer = None
+        committed = [PRIMARY]
+        if parts := self._steps.divide(self._keys_at(range(len(self._writes)))):
+            route, committed = parts[0]  # the primary key's region
+            step = self._primary_commit_step(committed, self._committed_ts)
             answer = self._steps.answer_of(step, await self._submit(route, step), Doubt())
         if answer is None:
-            step, done = Step(StepKind.COMMIT, self._start_ts, keys[:1], ts=self._committed_ts, flag=True), [0]
-            answer = await self._steps.one(self._writes[0][0], step, self._sender.deadlines.now() + FINISH_S)
+            committed = [PRIMARY]
+            step = self._primary_commit_step(committed, self._committed_ts)
+            answer = await self._steps.one(self._primary, step, self._cleanup_deadline())
         if answer.outcome is Outcome.TOO_OLD:
             return  # the outcome record is gone, so every key has been committed
         if answer.outcome is not Outcome.DONE or answer.ts != self._committed_ts:
             raise InvariantError(f"transaction {self._start_ts} committed at {self._committed_ts}, but is {answer}")
-        await self._commit_others(set(done))
+        await self._commit_others(set(committed))
 
     # -- several regions, in two phases -------------------------------------------------------------------------------
     async def _two_phases(self, deadline: float) -> None:
-        beating = self._stay_alive()
+        """Lock everything, and then commit the primary key. The other keys are committed in the background."""
+        heartbeats = self._stay_alive()
         try:
             earliest = await self._lock_all(deadline)
             if self._committed_ts:  # the one-step commit had succeeded before the region was split
                 return
-            done = await self._commit_primary(earliest, deadline)
+            committed = await self._commit_primary(earliest, deadline)
         except (Exception, asyncio.CancelledError):
-            self._unlock(self._settle())
+            self._clean_up_with(self._settle())
             raise
         finally:
-            beating.cancel()
-        self._unlock(self._commit_others(done))
+            heartbeats.cancel()
+        self._clean_up_with(self._commit_others(committed))
 
     async def _lock_all(self, deadline: float) -> int:
         """Lock the keys and the ranges, and return the earliest possible commit timestamp."""
+        lock_keys = partial(self._prewrite, deadline, set())
         if self._ranges is None:
-            return await self._prewrite(deadline, set())
-        lock_ranges = partial(self._ranges.lock, self._lock_step, self._give_way, deadline)
+            return await lock_keys()
+        lock_ranges = partial(self._ranges.lock, self._start_ts, self._primary, self._ttl_ms, self._give_way, deadline)
         if self._has_read or len(self._writes) > 1 or self._steps.contended:
-            return max(await self._prewrite(deadline, set()), await lock_ranges())
+            return max(await lock_keys(), await lock_ranges())
         # A plain range delete takes both at once. If two of them block each other, the later one gives way.
-        both = [asyncio.ensure_future(work) for work in (self._prewrite(deadline, set()), lock_ranges())]
+        tasks = [asyncio.ensure_future(lock_keys()), asyncio.ensure_future(lock_ranges())]
         try:
-            return max(await asyncio.gather(*both))
+            return max(await asyncio.gather(*tasks))
         finally:
-            for task in both:
+            for task in tasks:
                 task.cancel()
-
-    def _prewrite_step(self, positions: list[int]) -> Step:
-        writes, values = [self._writes[at] for at in positions], self._values
-        step = Step(StepKind.PREWRITE, self._start_ts, writes, self._writes[0][0], ttl_ms=self._ttl_ms())
-        step.flag, step.expiries = not self._has_read, self._expiries_of(writes)
-        if values is not None:
-            step.reader_ts = self._after_ts
-            step.checks = {key: digest_of(values[key]) for key, _ in writes if key in values}
-        if self._parallel:
-            step.secondaries = [key for key, _ in self._writes[1:]] if 0 in positions else []
-        return step
-
-    async def _prewrite(self, deadline: float, locked: set[int]) -> int:
-        """Lock every key whose position is not in `locked`, and return the earliest possible commit timestamp."""
-        earliest, doubt = 0, self._doubt if self._parallel else None  # each lock may be the one that commits
-
-        async def act(route: Route, positions: list[int]) -> None:
-            nonlocal earliest
-            try:
-                answer = await self._steps.ask(route, self._prewrite_step(positions), deadline, doubt)
-            except Again as again:
-                self._give_way(again.cause)
-                self._stop_if_overtaken(again.cause)
-                raise
-            if answer.outcome is Outcome.COMMITTED:
-                self._committed_ts = answer.ts
-            elif answer.outcome is Outcome.TOO_OLD and self._doubt.unsure:
-                raise forgotten()  # an earlier attempt may have committed, in parallel or in one step
-            elif answer.outcome is not Outcome.DONE:
-                raise _lost(answer)
-            earliest = max(earliest, answer.ts)
-            locked.update(positions)
-
-        async def lock_primary(route: Route, positions: list[int]) -> None:
-            if 0 in positions:
-                await act(route, positions)
-
-        if not self._has_read and 0 not in locked:  # such writers queue at the primary key, holding no other lock
-            await self._sender.everywhere(self._writes, lock_primary, deadline)
-        rest = [at for at in range(len(self._writes)) if at not in locked]
-        await self._sender.everywhere(
-            [self._writes[at] for at in rest], lambda route, part: act(route, [rest[at] for at in part]), deadline
-        )
-        return earliest
-
-    def _lock_step(self) -> Step:
-        return Step(StepKind.PREWRITE, self._start_ts, [], primary=self._writes[0][0], ttl_ms=self._ttl_ms())
-
-    def _give_way(self, error: NoKVError) -> None:
-        """Raise Conflict if an older, live transaction holds the lock. Only the older one waits, to avoid deadlocks."""
-        if self._doubt.unsure and not self._parallel:
-            return  # it may have committed in one step already, so Conflict could be wrong
-        if isinstance(error, KeyLocked) and self._steps.is_alive(error, older_than=self._start_ts):
-            raise conflict_on(error.lock[0], "an earlier transaction writes {}") from None  # type: ignore[index]
-
-    def _stop_if_overtaken(self, error: NoKVError) -> None:
-        """Raise Conflict if the transaction has read, and one transaction after another locks a key that it needs."""
-        if self._has_read and not self._doubt.unsure and self._overtaking.shows_in(error):
-            raise conflict_on(error.lock[0], "other transactions keep writing {}") from None  # type: ignore[attr-defined]
 
     async def _commit_primary(self, earliest: int, deadline: float) -> set[int]:
         """Commit the primary key and the keys that are sent in the same request. Return their positions."""
-        done: set[int] = set()
+        committed: set[int] = set()
 
-        async def act(route: Route, positions: list[int]) -> None:
+        async def commit(route: Route, positions: list[int]) -> None:
             nonlocal earliest
-            if 0 not in positions:
+            if PRIMARY not in positions:
                 return
             while not self._committed_ts:
                 commit_ts = await self._commit_timestamp(earliest, deadline)
-                keys = [(self._writes[at][0], None) for at in positions]
-                step = Step(StepKind.COMMIT, self._start_ts, keys, ts=commit_ts, flag=True)
-                earliest = (await self._decide(route, step, deadline)).ts
-            done.update(positions)
+                answer = await self._decide(route, self._primary_commit_step(positions, commit_ts), deadline)
+                earliest = answer.ts  # if a reader has pushed the commit, the next attempt needs this timestamp
+            committed.update(positions)
 
-        await self._sender.everywhere(self._writes, act, deadline)
-        return done
+        await self._sender.everywhere(self._writes, commit, deadline)
+        return committed
+
+    def _primary_commit_step(self, positions: list[int], commit_ts: int) -> CommitLocks:
+        """Return the step that commits these keys, of which the first is the primary key, and records the outcome."""
+        return CommitLocks(self._start_ts, self._keys_at(positions), commit_ts=commit_ts, records_outcome=True)
 
     async def _commit_timestamp(self, earliest: int, deadline: float) -> int:
         """Return a commit_ts of at least `earliest`, at which everything that the transaction read is unchanged."""
@@ -379,7 +417,7 @@ class Committer:
         # A commit whose answer was lost is repeated at the same timestamp. A new check could meet its own writes.
         while not self._checked_ts or self._checked_ts < earliest:
             timestamp = await self._oracle.timestamp(deadline, UNREAD_MS)
-            self._steps.checking[timestamp] = self._start_ts
+            self._steps.checking[timestamp] = self._start_ts  # lets these reads pass the transaction's own locks
             if self._checked_ts:
                 self._steps.pushed.add(timestamp)
             try:
@@ -393,110 +431,211 @@ class Committer:
     async def _check_reads(self, reads: ReadSet, timestamp: int, deadline: float) -> None:
         """Repeat the reads at `timestamp`, and raise Conflict if an answer differs."""
         keys = list(reads.values)
-        for key, value in zip(keys, await self._reader.read_keys(keys, timestamp, deadline, False), strict=True):
+        values = await self._reader.read_keys(keys, timestamp, deadline, False)
+        for key, value in zip(keys, values, strict=True):
             if value != reads.values[key]:
                 raise conflict_on(key, "{} has changed since it was read")
         for key, expiry in reads.expiries.items():
             from nokv.client.txn.listings import read_expiries
 
-            if (await read_expiries(self._sender, key, key + b"\0", timestamp, deadline)).get(key) != expiry:
+            expiries = await read_expiries(self._sender, key, key + b"\0", timestamp, deadline)
+            if expiries.get(key) != expiry:
                 raise conflict_on(key, "{} has another time to live now")
         for read in reads.ranges:
-            again, limit = RangeRead(read.low, read.high, reverse=read.reverse), None if read.complete else read.count
-            if limit != 0:
-                scan = Scan(read.low, read.high, read.reverse, limit)
-                async for page in self._reader.pages_until(scan, timestamp, deadline):
-                    for key, value in page:
-                        again.add(key, value)
-            if not read.same_pairs(again):
+            if not read.same_pairs(await self._scan_again(read, timestamp, deadline)):
                 raise Conflict(
                     "a range has changed since it was scanned", first=read.low, end=read.high or None, hint=RUN_AGAIN
                 )
 
-    async def _commit_others(self, done: set[int]) -> None:
-        deadline = self._sender.deadlines.now() + FINISH_S
-        others = [(key, None) for at, (key, _) in enumerate(self._writes) if at not in done]
-        finished = await self._finish_keys(StepKind.COMMIT, others, self._committed_ts, deadline)
-        if self._ranges is not None:
-            await self._ranges.resolve(self._start_ts, self._committed_ts, deadline)
-        if finished:  # otherwise locks may be left, and their readers need the outcome
-            self._finishing.start(self._finish_keys(StepKind.FORGET, [(self._writes[0][0], None)], 0, deadline))
+    async def _scan_again(self, read: RangeRead, timestamp: int, deadline: float) -> RangeRead:
+        """Repeat a scan at `timestamp`, as far as the transaction had followed it."""
+        again = RangeRead(read.low, read.high, reverse=read.reverse)
+        limit = None if read.complete else read.count
+        if limit != 0:
+            scan = Scan(read.low, read.high, read.reverse, limit)
+            async for page in self._reader.pages_until(scan, timestamp, deadline):
+                for key, value in page:
+                    again.add(key, value)
+        return again
+
+    # -- taking locks, for both protocols -----------------------------------------------------------------------------
+    def _prewrite_step(self, positions: list[int]) -> Prewrite:
+        writes = [self._writes[at] for at in positions]
+        step = Prewrite(
+            self._start_ts,
+            writes,
+            primary=self._primary,
+            lock_ttl_ms=self._ttl_ms(),
+            waits_for_locks=not self._has_read,
+            expiries=self._expiries_of(writes),
+        )
+        if self._values is not None:
+            step.after_ts = self._after_ts
+            step.checks = {key: digest_of(self._values[key]) for key, _ in writes if key in self._values}
+        if self._parallel:
+            step.secondaries = self._written_keys()[1:] if PRIMARY in positions else []
+        return step
+
+    async def _prewrite(self, deadline: float, locked: set[int]) -> int:
+        """Lock every key whose position is not in `locked`, and return the earliest possible commit timestamp."""
+        earliest = 0
+
+        async def lock(route: Route, positions: list[int]) -> None:
+            nonlocal earliest
+            region_earliest = await self._lock_in_region(route, positions, deadline)
+            earliest = max(earliest, region_earliest)
+            locked.update(positions)
+
+        async def lock_primary(route: Route, positions: list[int]) -> None:
+            if PRIMARY in positions:
+                await lock(route, positions)
+
+        # A writer that has read nothing waits for locks. It queues at its primary key while it holds no other lock.
+        if not self._has_read and PRIMARY not in locked:
+            await self._sender.everywhere(self._writes, lock_primary, deadline)
+        missing = self._positions_except(locked)
+
+        async def lock_missing(route: Route, indexes: list[int]) -> None:
+            await lock(route, [missing[index] for index in indexes])
+
+        await self._sender.everywhere([self._writes[at] for at in missing], lock_missing, deadline)
+        return earliest
+
+    async def _lock_in_region(self, route: Route, positions: list[int], deadline: float) -> int:
+        """Send one prewrite, and return the earliest commit timestamp. Raise Again if it must be repeated."""
+        doubt = self._doubt if self._parallel else None  # each lock of a parallel commit may be the one that commits
+        try:
+            answer = await self._steps.ask(route, self._prewrite_step(positions), deadline, doubt)
+        except Again as again:
+            self._give_way(again.cause)
+            self._stop_if_overtaken(again.cause)
+            raise
+        if answer.outcome is Outcome.COMMITTED:
+            self._committed_ts = answer.ts
+        elif answer.outcome is Outcome.TOO_OLD and self._doubt.unsure:
+            raise forgotten()  # an earlier attempt may have committed, in parallel or in one step
+        elif answer.outcome is not Outcome.DONE:
+            raise _lost(answer)
+        return answer.ts
+
+    def _give_way(self, error: NoKVError) -> None:
+        """Raise Conflict if an older, live transaction holds the lock. Only the older one waits, to avoid deadlocks."""
+        if self._doubt.unsure and not self._parallel:
+            return  # it may have committed in one step already, so Conflict could be wrong
+        if isinstance(error, KeyLocked) and self._steps.is_alive(error, older_than=self._start_ts):
+            raise conflict_on(_locked_key(error), "an earlier transaction writes {}") from None
+
+    def _stop_if_overtaken(self, error: NoKVError) -> None:
+        """Raise Conflict if the transaction has read, and one transaction after another locks a key that it needs."""
+        if self._has_read and not self._doubt.unsure and self._overtaking.shows_in(error):
+            raise conflict_on(_locked_key(error), "other transactions keep writing {}") from None
 
     # -- cleaning up --------------------------------------------------------------------------------------------------
-    def _unlock(self, work: Coroutine[Any, Any, None]) -> None:
-        self._steps.unlocks(self._start_ts, self._finishing.start(work))
+    def _clean_up_with(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work`, which removes the transaction's locks, in the background."""
+        task = self._finishing.start(work)
+        self._steps.unlocks(self._start_ts, task)
+
+    def _cleanup_deadline(self) -> float:
+        return self._sender.deadlines.now() + FINISH_S
 
     def _submit(self, route: Route, step: Step) -> asyncio.Future[Any]:
         """Submit a step of the clean-up, with the deadline that most other calls of its wave have."""
         deadlines = self._sender.deadlines
         return self._steps.submit(route, step, deadlines.now() + deadlines.timeout_s)
 
-    async def _finish_keys(self, kind: StepKind, keys: Sequence[Mutation], commit_ts: int, deadline: float) -> bool:
-        """Send a step of this kind to the regions of `keys`: in the next wave, and then until it is answered.
+    async def _commit_others(self, committed: set[int]) -> None:
+        """Commit the ranges, and the keys whose positions are not in `committed`. Then remove the outcome record."""
+        deadline = self._cleanup_deadline()
+        others = self._keys_at(self._positions_except(committed))
+        commit_step = partial(CommitLocks, self._start_ts, commit_ts=self._committed_ts)
+        finished = await self._finish_keys(commit_step, others, deadline)
+        if self._ranges is not None:
+            await self._ranges.resolve(self._start_ts, self._committed_ts, deadline)
+        if finished:  # otherwise locks may be left, and their readers need the outcome
+            forget_step = partial(Forget, self._start_ts)
+            self._finishing.start(self._finish_keys(forget_step, self._keys_at([PRIMARY]), deadline))
+
+    async def _finish_keys(
+        self, step_for: Callable[[list[Mutation]], Step], keys: Sequence[Mutation], deadline: float
+    ) -> bool:
+        """Send each region the step for its part of `keys`: in the next wave, and then until it is answered.
 
         Return False if a region has refused it. That happens if one of its keys was committed by a reader, and the
         commit record has been collected since.
         """
-        parts, answers = self._steps.divide(keys), []
-        if parts is not None:
-            steps = [Step(kind, self._start_ts, [keys[at] for at in part], ts=commit_ts) for _, part in parts]
-            futures = [self._submit(route, step) for (route, _), step in zip(parts, steps, strict=True)]
-            left: list[Mutation] = []
-            for step, future in zip(steps, futures, strict=True):
-                if (answer := self._steps.answer_of(step, await future, Doubt())) is None:
-                    left += step.mutations
+        answers: list[Answer] = []
+        unanswered: list[Mutation] = []
+        parts = self._steps.divide(keys)
+        if parts is None:
+            unanswered += keys
+        else:
+            steps = [(route, step_for([keys[at] for at in positions])) for route, positions in parts]
+            futures = [(step, self._submit(route, step)) for route, step in steps]
+            for step, future in futures:
+                answer = self._steps.answer_of(step, await future, Doubt())
+                if answer is None:
+                    unanswered += step.mutations
                 else:
                     answers.append(answer)
-            keys = left
 
-        async def act(route: Route, positions: list[int]) -> None:
-            step = Step(kind, self._start_ts, [keys[at] for at in positions], ts=commit_ts)
+        async def send_again(route: Route, positions: list[int]) -> None:
+            step = step_for([unanswered[at] for at in positions])
             answers.append(await self._steps.ask(route, step, deadline))
 
-        if keys:
-            await self._sender.everywhere(keys, act, deadline)
+        if unanswered:
+            await self._sender.everywhere(unanswered, send_again, deadline)
         return all(answer.outcome is Outcome.DONE for answer in answers)
 
     async def _settle(self) -> None:
         """Clean up after the caller has given up. Roll back, unless the primary key turns out to be committed."""
         deadline = asyncio.get_running_loop().time() + FINISH_S
-        answer = await self._steps.roll_back(self._writes[0][0], self._start_ts, deadline)
+        answer = await self._steps.roll_back(self._primary, self._start_ts, deadline)
         if answer.outcome is Outcome.COMMITTED:
             self._committed_ts = answer.ts
             await self._commit_others(set())
             return
 
-        async def act(route: Route, positions: list[int]) -> None:
-            keys = [(self._writes[at][0], None) for at in positions]
-            await self._steps.ask(route, Step(StepKind.ROLL_BACK, self._start_ts, keys), deadline)
+        async def roll_back(route: Route, positions: list[int]) -> None:
+            await self._steps.ask(route, RollBack(self._start_ts, self._keys_at(positions)), deadline)
 
         if self._ranges is not None:
             await self._ranges.resolve(self._start_ts, 0, deadline)
-        await self._sender.everywhere(self._writes, act, deadline)
+        await self._sender.everywhere(self._writes, roll_back, deadline)
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     def _ttl_ms(self) -> int:
         """Return the ttl for the transaction's locks, which counts from start_ts."""
-        return int((self._sender.deadlines.now() - self._commit.began_s) * 1000) + TTL_MS
+        age_s = self._sender.deadlines.now() - self._commit.began_s
+        return int(age_s * 1000) + TTL_MS
 
     def _stay_alive(self) -> asyncio.Task[None]:
         """Keep the transaction's records from being collected, and start its heartbeats."""
         self._oracle.keep(self._commit.hold)
-        return asyncio.get_running_loop().create_task(self._heartbeats())
+        return asyncio.get_running_loop().create_task(self._send_heartbeats())
 
-    async def _heartbeats(self) -> None:
-        primary = self._writes[0][0]
+    async def _send_heartbeats(self) -> None:
+        """Extend the primary key's lock three times per time to live, until the task is cancelled."""
         while True:
             await asyncio.sleep(TTL_MS / 3000)
             deadline = asyncio.get_running_loop().time() + TTL_MS / 1000
-            step = Step(StepKind.HEARTBEAT, self._start_ts, [(primary, None)], ttl_ms=self._ttl_ms())
+            step = Heartbeat(self._start_ts, self._keys_at([PRIMARY]), lock_ttl_ms=self._ttl_ms())
             try:
-                await self._steps.one(primary, step, deadline)
+                await self._steps.one(self._primary, step, deadline)
             except NoKVError:
                 continue  # try again; if a reader rolls us back meanwhile, the commit reports it
 
 
 def _lost(answer: Answer) -> Conflict:
+    """Return the error for an answer which shows that the transaction can no longer commit."""
     if answer.outcome is Outcome.TOO_OLD:
         return Conflict("the transaction began too long ago", first=answer.key, hint=RUN_AGAIN)
     return Conflict("the locks of the transaction expired, and it was rolled back", first=answer.key, hint=RUN_AGAIN)
+
+
+def _locked_key(error: NoKVError) -> bytes:
+    """Return the key that a KeyLocked error is about."""
+    assert isinstance(error, KeyLocked)
+    assert isinstance(error.lock, tuple)
+    key: bytes = error.lock[0]
+    return key

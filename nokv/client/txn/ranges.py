@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.client.backend import RUN_AGAIN
@@ -13,7 +12,7 @@ from nokv.client.routing.sender import Sender
 from nokv.client.txn.steps import Steps
 from nokv.errors import Conflict, NoKVError, UsageError
 from nokv.keyspace import KeyRange, intersection
-from nokv.mvcc.requests import Step, StepKind
+from nokv.mvcc.requests import LockRanges, Resolve
 from nokv.mvcc.steps import Outcome
 
 __all__ = ["RangeLocks", "in_each_region"]
@@ -36,16 +35,23 @@ class RangeLocks:
         self._ranges = ranges
         self._drops = drops
 
-    async def lock(self, prewrite: Callable[[], Step], give_way: Callable[[NoKVError], None], deadline: float) -> int:
+    async def lock(
+        self,
+        start_ts: int,
+        primary: bytes,
+        ttl_ms: Callable[[], int],
+        give_way: Callable[[NoKVError], None],
+        deadline: float,
+    ) -> int:
         """Lock the ranges, and return the earliest commit timestamp.
 
-        `prewrite()` returns a step with the transaction's start_ts, primary key and current ttl. `give_way(cause)` is
-        called before each retry, and raises Conflict if the transaction must not wait."""
+        `ttl_ms()` returns the current time to live of the transaction's locks. `give_way(cause)` is called before each
+        retry, and raises Conflict if the transaction must not wait."""
         earliest = 0
 
         async def act(route: Route, parts: list[KeyRange]) -> None:
             nonlocal earliest
-            step = replace(prewrite(), kind=StepKind.LOCK_RANGES, mutations=parts, flag=self._drops)
+            step = LockRanges(start_ts, parts, primary=primary, lock_ttl_ms=ttl_ms(), drops_family=self._drops)
             try:
                 answer = await self._steps.ask(route, step, deadline)
             except Again as again:
@@ -62,7 +68,7 @@ class RangeLocks:
         """Turn the locks into tombstones, or remove them if `commit_ts` is 0. The primary key must be decided."""
 
         async def act(route: Route, _: list[KeyRange]) -> None:
-            await self._steps.ask(route, Step(StepKind.RESOLVE, start_ts, [], ts=commit_ts), deadline)
+            await self._steps.ask(route, Resolve(start_ts, [], commit_ts=commit_ts), deadline)
 
         await in_each_region(self._sender, self._ranges, act, deadline)
 

@@ -24,7 +24,21 @@ from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.timestamps import UNREAD_MS
 from nokv.errors import Corruption, Indeterminate, KeyLocked, ReadOnly, RetryError, Unavailable, UsageError
 from nokv.mvcc.locks import Lock, decode_lock, decode_pending
-from nokv.mvcc.requests import Step, StepKind, decode_answer, digest_of, encode_step
+from nokv.mvcc.requests import (
+    CheckKeys,
+    CheckStatus,
+    CommitLocks,
+    Forget,
+    Prewrite,
+    PutIfVersion,
+    Resolve,
+    RollBack,
+    Step,
+    StepKind,
+    decode_answer,
+    digest_of,
+    encode_step,
+)
 from nokv.mvcc.steps import Answer, Mutation, Outcome
 from nokv.pb import kv_pb2
 from nokv.timestamps import physical_ms
@@ -71,7 +85,7 @@ class Steps:
         self._ids_too_old_until_s = self._sender.deadlines.now() + CONTENDED_S
 
     def _is_locked(self, step: Step, answer: Answer) -> bool:
-        if answer.outcome is Outcome.LOCKED and step.kind is StepKind.PREWRITE and step.flag:
+        if answer.outcome is Outcome.LOCKED and _is_waiting_prewrite(step):
             self._contended_until_s = self._sender.deadlines.now() + CONTENDED_S
         return answer.outcome is Outcome.LOCKED
 
@@ -113,7 +127,7 @@ class Steps:
     def call_by_value(self, commit: Commit, after_ts: int, deadline: float) -> Call | None:
         """Return the call for a commit by value that writes all it has read, or None unless one region can take it.
 
-        This is the step of `Committer._at_once`, without the objects that only a second attempt needs."""
+        It encodes the `CommitAtOnce` of `Committer` directly, without the objects that only a second attempt needs."""
         writes = commit.writes
         route = self._sender.cache.find(writes[0][0]) if writes and not commit.expiries else None
         if route is None or not route.leader_address or not is_small(writes):
@@ -143,12 +157,12 @@ class Steps:
     def submit(self, route: Route, step: Step, deadline: float) -> asyncio.Future[Any]:
         """Like `once`, but return a future of the result that `answer_of` takes."""
         call = _call(route, step, deadline)
-        if step.kind is StepKind.FORGET:
+        if isinstance(step, Forget):
             return self._waves.ride(call)
-        return self._waves.submit(call, unlocks=step.kind is StepKind.COMMIT)
+        return self._waves.submit(call, unlocks=isinstance(step, CommitLocks))
 
     def answer_of(self, step: Step, result: Any, doubt: Doubt) -> Answer | None:
-        if type(result) is bytes and step.kind is StepKind.PREWRITE and (ts := done_ts(result)):
+        if type(result) is bytes and isinstance(step, Prewrite) and (ts := done_ts(result)):
             return Answer(Outcome.DONE, ts)
         if result is UNSURE:
             doubt.unsure = True
@@ -169,7 +183,7 @@ class Steps:
 
     async def roll_back(self, primary: bytes, start_ts: int, deadline: float) -> Answer:
         """Keep a transaction from committing from now on. Return ROLLED_BACK, COMMITTED or TOO_OLD."""
-        return await self.one(primary, Step(StepKind.ROLL_BACK, start_ts, [(primary, None)]), deadline)
+        return await self.one(primary, RollBack(start_ts, [(primary, None)]), deadline)
 
     # -- parallel commits ---------------------------------------------------------------------------------------------
     async def decide(self, keys: Sequence[bytes], start_ts: int, deadline: float, *, expired: bool) -> Answer:
@@ -181,7 +195,7 @@ class Steps:
         mutations, answers = [(key, None) for key in keys], []
 
         async def act(route: Route, positions: list[int]) -> None:
-            step = Step(StepKind.CHECK_KEYS, start_ts, [mutations[at] for at in positions], flag=expired)
+            step = CheckKeys(start_ts, [mutations[at] for at in positions], lock_expired=expired)
             answers.append(await self.ask(route, step, deadline))
 
         await self._sender.everywhere(mutations, act, deadline)
@@ -194,7 +208,9 @@ class Steps:
             return Answer(Outcome.ALIVE)
         else:
             commit_ts = max(answer.ts for answer in answers)
-        await self.one(keys[0], Step(StepKind.COMMIT, start_ts, mutations[:1], ts=commit_ts, flag=True), deadline)
+        await self.one(
+            keys[0], CommitLocks(start_ts, mutations[:1], commit_ts=commit_ts, records_outcome=True), deadline
+        )
         return Answer(Outcome.COMMITTED, commit_ts)
 
     def unlocks(self, start_ts: int, task: asyncio.Task[None]) -> None:
@@ -274,9 +290,7 @@ class Steps:
         """
         now_ts = await self._oracle.timestamp(deadline, UNREAD_MS)
         expired = lock.expires_ms() < physical_ms(now_ts)
-        ask = Step(
-            StepKind.CHECK_STATUS, lock.start_ts, [(lock.primary, None)], ts=now_ts, reader_ts=read_ts, flag=expired
-        )
+        ask = CheckStatus(lock.start_ts, [(lock.primary, None)], now_ts=now_ts, reader_ts=read_ts, lock_expired=expired)
         status = await self.one(lock.primary, ask, deadline)
         if status.outcome is Outcome.ALIVE and status.lock:
             keys = [lock.primary, *decode_pending(status.lock)]
@@ -287,7 +301,7 @@ class Steps:
             return status.ts
         commit_ts = status.ts if status.outcome is Outcome.COMMITTED else 0
         first = [(key, None)] if len(key) <= WRITE_KEY_MAX else []  # a range lock may block a longer key
-        await self.one(key, Step(StepKind.RESOLVE, lock.start_ts, first, ts=commit_ts), deadline)
+        await self.one(key, Resolve(lock.start_ts, first, commit_ts=commit_ts), deadline)
         return 0
 
 
@@ -312,8 +326,12 @@ def _call(route: Route, step: Step, deadline: float) -> Call:
 
 
 def _kind_of(step: Step) -> CallKind:
-    queues = step.flag and step.kind is StepKind.PREWRITE  # it must keep its place behind a lock, in every region
-    return CallKind.LONE_STEP if queues else CallKind.STEP
+    # A prewrite that waits must keep its place behind a lock in every region, which a member of a group cannot.
+    return CallKind.LONE_STEP if _is_waiting_prewrite(step) else CallKind.STEP
+
+
+def _is_waiting_prewrite(step: Step) -> bool:
+    return isinstance(step, Prewrite) and step.waits_for_locks
 
 
 def _decoded(step: Step, packed: bytes) -> Answer:
@@ -322,7 +340,7 @@ def _decoded(step: Step, packed: bytes) -> Answer:
         answer = decode_answer(packed)
     except UsageError as error:
         raise Corruption(f"a store's answer is malformed: {error}") from error
-    if answer.outcome is Outcome.CONFLICT and step.kind is not StepKind.PUT_IF_VERSION:
+    if answer.outcome is Outcome.CONFLICT and not isinstance(step, PutIfVersion):
         raise conflict_on(answer.key, "{} was written since this transaction began")
     return answer
 

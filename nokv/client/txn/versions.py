@@ -16,7 +16,7 @@ from nokv.client.txn.holds import Hold
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
 from nokv.errors import AmbiguousTimestamp, Corruption, PreconditionFailed
-from nokv.mvcc.requests import Step, StepKind
+from nokv.mvcc.requests import PutIfVersion
 from nokv.mvcc.steps import Answer, Outcome
 
 __all__ = ["Version", "get_versioned", "write_expecting"]
@@ -107,8 +107,14 @@ async def write_expecting(
             began_s = sender.deadlines.now()  # the wait for a coordinator must not prolong the time to live
         now_ms = hold.time_ms + int((sender.deadlines.now() - began_s) * 1000)
         expiries = {} if ttl is None else {key: expiry_after(now_ms, ttl)}
-        step = Step(StepKind.PUT_IF_VERSION, hold.timestamp, [(key, value)], ts=int(wanted), expiries=expiries)
-        step.flag, step.reader_ts = bool(wanted.stamp) or wanted == 0, wanted.stamp
+        by_stamp = bool(wanted.stamp) or wanted == 0
+        step = PutIfVersion(
+            hold.timestamp,
+            [(key, value)],
+            expected_version=int(wanted),
+            expected_stamp=wanted.stamp if by_stamp else None,
+            expiries=expiries,
+        )
         try:
             answer = await _attempt(sender, oracle, steps, step, hold, deadline)
         finally:
@@ -127,7 +133,9 @@ def _version(number: int, stamp: int, *, unique: bool) -> int:
     return stamp if unique else Version(number, stamp)
 
 
-async def _attempt(sender: Sender, oracle: Oracle, steps: Steps, step: Step, hold: Hold, deadline: float) -> Answer:
+async def _attempt(
+    sender: Sender, oracle: Oracle, steps: Steps, step: PutIfVersion, hold: Hold, deadline: float
+) -> Answer:
     ((key, value),), doubt = step.mutations, Doubt()
     with doubt:
         parts = steps.divide(step.mutations)
@@ -139,7 +147,7 @@ async def _attempt(sender: Sender, oracle: Oracle, steps: Steps, step: Step, hol
         # An unanswered attempt may still arrive, and would succeed if the value that is in its way has expired.
         may_succeed = answer.outcome is Outcome.CONFLICT and doubt.unsure
         if may_succeed and (commit_ts := commit_ts_of(await steps.roll_back(key, step.start_ts, deadline))):
-            return Answer(Outcome.COMMITTED, commit_ts, version=0 if value is None else step.ts + 1)
+            return Answer(Outcome.COMMITTED, commit_ts, version=0 if value is None else step.expected_version + 1)
     if answer.outcome is Outcome.TOO_OLD:
         if doubt.unsure:
             raise forgotten()

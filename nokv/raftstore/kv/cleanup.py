@@ -18,7 +18,7 @@ from functools import partial
 from nokv._ext.cluster.command import unpack_results
 from nokv._ext.cluster.transaction import done_ts
 from nokv.errors import NoKVError
-from nokv.mvcc.requests import Step, StepKind, decode_answer
+from nokv.mvcc.requests import CommitLocks, Forget, LockRanges, Step, decode_answer
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.raftstore.kv.calls import KvRequest, Reply
 
@@ -31,7 +31,6 @@ SendStep = Callable[[Step], Awaitable[Answer]]
 
 RIDE_TICKS = 4
 """Riders wait this many ticks for another entry to share. Sending them sooner adds entries to rarely written logs."""
-_COMMIT, _FORGET = StepKind.COMMIT, StepKind.FORGET
 
 
 @dataclass(slots=True, eq=False)
@@ -87,7 +86,7 @@ class CommitCleanup:
         commit.locks = len(commit.regions)
         for key, region_id in commit.regions.items():
             self.commits[key] = commit
-            step = Step(_COMMIT, commit.start_ts, ((key, None),), b"", commit_ts, flag=True)
+            step = CommitLocks(commit.start_ts, ((key, None),), commit_ts=commit_ts, records_outcome=True)
             self._riders.setdefault(region_id, []).append((step, commit))
         if commit.urgent:
             self._hurry(commit)
@@ -97,7 +96,7 @@ class CommitCleanup:
         if not commit.locks:
             self._release(commit)
             for key, region_id in commit.regions.items():
-                self._riders.setdefault(region_id, []).append((Step(_FORGET, commit.start_ts, ((key, None),)), commit))
+                self._riders.setdefault(region_id, []).append((Forget(commit.start_ts, ((key, None),)), commit))
 
     def _release(self, commit: LocalCommit) -> None:
         """Stop holding back the requests for the keys of a commit."""
@@ -137,7 +136,7 @@ class CommitCleanup:
     def keys_of(self, request: KvRequest) -> Collection[bytes]:
         """Return the keys of a request for `defer`. A scan has those of its range that a commit is locking."""
         if request.write:
-            if request.step is not None and request.step.kind is StepKind.LOCK_RANGES:
+            if isinstance(request.step, LockRanges):
                 return list(self.commits)
             return request.touched_keys()
         keys: list[bytes] = []
@@ -174,8 +173,8 @@ class CommitCleanup:
             if not isinstance(result, bytes):
                 self._release(commit)
                 self.forward(rider)
-            elif step.kind is _COMMIT:
-                if done_ts(result) == step.ts:
+            elif isinstance(step, CommitLocks):
+                if done_ts(result) == step.commit_ts:
                     self._committed(commit)
                 else:
                     self._refused(rider, decode_answer(result))
@@ -216,13 +215,16 @@ class CommitCleanup:
             return
         finally:
             self._under_way -= 1
-        if step.kind is _COMMIT:
-            if answer.outcome is Outcome.DONE and answer.ts == step.ts:
+        if isinstance(step, CommitLocks):
+            if answer.outcome is Outcome.DONE and answer.ts == step.commit_ts:
                 self._committed(commit)
             else:
                 self._refused(rider, answer)
 
     def _refused(self, rider: Rider, answer: Answer) -> None:
         step, commit = rider
-        logger.error("transaction %d committed at %d, but one of its keys is %s", commit.start_ts, step.ts, answer)
+        assert isinstance(step, CommitLocks)
+        logger.error(
+            "transaction %d committed at %d, but one of its keys is %s", commit.start_ts, step.commit_ts, answer
+        )
         self._release(commit)

@@ -23,9 +23,16 @@ from nokv.mvcc.locks import LockedKeys
 from nokv.mvcc.requests import (
     LOCKS_AT_ONCE,
     STEP_RECORDS_BYTES_MAX,
+    CheckStatus,
+    CommitAtOnce,
+    LockRanges,
+    PutIfVersion,
     Records,
+    Resolve,
     Step,
+    StepGroup,
     StepKind,
+    WriteStep,
     carry_out,
     carry_out_usual,
     encode_answer,
@@ -38,8 +45,7 @@ from nokv.raftstore.kv.calls import KvRequest
 __all__ = ["Decisions", "StepQueue", "Write"]
 
 _COMMITS = (StepKind.COMMIT_AT_ONCE, StepKind.COMMIT, StepKind.PUT_IF_VERSION)
-_CHECK_CONFLICTS = (StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE)
-_NEW_WRITES = (*_CHECK_CONFLICTS, StepKind.PUT_IF_VERSION, StepKind.GROUP)
+_NEW_WRITES = (StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE, StepKind.PUT_IF_VERSION, StepKind.GROUP)
 RECORDS_BYTES_MAX = 4 << 20
 """The steps of one flush share an entry up to about this size."""
 ANSWERS_BYTES_MAX = 24 << 20
@@ -176,9 +182,9 @@ class StepQueue:
             assert step is not None
             try:
                 busy = in_flight
-                if step.kind is StepKind.RESOLVE:
+                if isinstance(step, Resolve):
                     request.keys = self._locks_of(step)
-                elif step.kind is StepKind.LOCK_RANGES:
+                elif isinstance(step, LockRanges):
                     request.keys = {_EVERY_KEY}
                     busy = in_flight - {step.primary}  # the transaction's own lock orders the writes of that key
                 keys = request.touched_keys()
@@ -209,27 +215,29 @@ class StepQueue:
         """Add the step to `decided`, or park it. Return True if it wrote records."""
         records, newest_ts = Records(), decided.newest_ts
         run = GroupRun(records, newest_ts)
-        self._run_usual(run, step.members or (step,), decided)
-        if step.members or run.results:
+        parts = step.parts
+        is_group = isinstance(step, StepGroup)
+        self._run_usual(run, parts, decided)
+        if is_group or run.results:
             answers_bytes = 0
-            while len(run.results) < len(step.members):
-                self._run_member(run, step.members[len(run.results)], decided)
+            while len(run.results) < len(parts):
+                self._run_member(run, parts[len(run.results)], decided)
                 answers_bytes += len(run.results[-1] or b"")
                 if answers_bytes > ANSWERS_BYTES_MAX:
                     raise UsageError(f"the answers to a group of steps have at most {ANSWERS_BYTES_MAX:,} bytes")
-                self._run_usual(run, step.members, decided)
-            request.results = pack_results(run.results) if step.members else run.results[0] or b""
+                self._run_usual(run, parts, decided)
+            request.results = pack_results(run.results) if is_group else run.results[0] or b""
             request.commit_ts, newest_ts = run.commit_ts, run.newest_ts  # a read waits if it may see any member
         else:
             answer = self._answer_of(step, records, newest_ts + 1, decided.now_ms)
-            queues = step.kind is StepKind.PUT_IF_VERSION or (step.flag and step.kind in _CHECK_CONFLICTS)
-            queues |= step.kind is StepKind.LOCK_RANGES and not records  # it has met the lock of another range
+            queues = isinstance(step, PutIfVersion) or (isinstance(step, WriteStep) and step.waits_for_locks)
+            queues |= isinstance(step, LockRanges) and not records  # it has met the lock of another range
             if queues and answer.outcome is Outcome.LOCKED and self._park(request, answer.key, answer.ts, now_ns):
                 return False
             request.results = encode_answer(answer)
             if records:
                 request.commit_ts = _commit_ts(step, answer)
-                resolved_ts = step.ts if step.kind is StepKind.RESOLVE else 0  # no later write may hide below it
+                resolved_ts = step.commit_ts if isinstance(step, Resolve) else 0  # no later write may hide below it
                 newest_ts = max(newest_ts, request.commit_ts, resolved_ts, step.start_ts)
         if not records:
             decided.unchanged.append(request)
@@ -268,10 +276,11 @@ class StepQueue:
         """
         keys, written = step.keys, run.written
         if not written.isdisjoint(keys):
-            if step.checks and (changed := next((key for key in step.checks if key in written), None)) is not None:
+            checks = step.checks if isinstance(step, WriteStep) else None
+            if checks and (changed := next((key for key in checks if key in written), None)) is not None:
                 run.results.append(encode_answer(Answer(Outcome.CONFLICT, key=changed)))
                 return
-            overwrites = step.checks is not None and step.kind is StepKind.COMMIT_AT_ONCE
+            overwrites = checks is not None and isinstance(step, CommitAtOnce)
             if not overwrites or self.counts or self._applier.counts_versions or not run.exclusive.isdisjoint(keys):
                 run.results.append(None)
                 return
@@ -281,7 +290,7 @@ class StepQueue:
         if own:
             run.records.extend(own)
             written.update([key for key, _ in step.mutations] if keys else ())
-            if step.kind is not StepKind.COMMIT_AT_ONCE:
+            if not isinstance(step, CommitAtOnce):
                 run.exclusive.update(keys)
             commit_ts = _commit_ts(step, answer)
             if commit_ts and not 0 < run.commit_ts < commit_ts:
@@ -295,12 +304,12 @@ class StepQueue:
         region, collected_ts = applier.region, applier.collected_ts
         assert region is not None
         if spans := applier.state.undated:
-            by_time = step.kind in _CHECK_CONFLICTS and not step.flag and step.checks is None
+            by_time = isinstance(step, WriteStep) and not step.is_blind
             if by_time and undated.covers(spans, step.start_ts):
                 collected_ts = max(collected_ts, step.start_ts + 1)  # an undated write could hide below its start_ts
-            if step.secondaries is not None and undated.is_open(spans):
+            if step.is_parallel and undated.is_open(spans):
                 collected_ts = max(collected_ts, step.start_ts + 1)  # its lock could not be dated
-        if step.kind is StepKind.CHECK_STATUS and self._pushes.get(step.start_ts, 0) >= PUSHES_MAX:
+        if isinstance(step, CheckStatus) and self._pushes.get(step.start_ts, 0) >= PUSHES_MAX:
             step = replace(step, reader_ts=0)
         answer = carry_out(
             step,
@@ -315,7 +324,7 @@ class StepQueue:
             now_ms=now_ms,
             written=written,
         )
-        if step.kind is StepKind.PUT_IF_VERSION:
+        if isinstance(step, PutIfVersion):
             if self.counts and not applier.counts_versions:
                 records.count_versions()  # Raft may have dropped the entry that said so first
             self.counts = True
@@ -373,7 +382,7 @@ class StepQueue:
 
 def _commit_ts(step: Step, answer: Answer) -> int:
     """Return the earliest timestamp at which the records of this step become visible, or 0 if a later step decides."""
-    commits = step.kind in _COMMITS or step.secondaries is not None
+    commits = step.kind in _COMMITS or step.is_parallel
     return answer.ts if commits and answer.outcome is Outcome.DONE else 0
 
 

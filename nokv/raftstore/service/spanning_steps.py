@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from nokv._ext.cluster.command import pack_results, unpack_results
 from nokv._ext.cluster.transaction import done_ts
 from nokv.errors import Corruption, DeadlineExceeded, Indeterminate, NoKVError, UsageError
-from nokv.mvcc.requests import Step, StepKind
+from nokv.mvcc.requests import Prewrite, Step, StepGroup
 from nokv.raftstore.kv.calls import KvRequest
 from nokv.raftstore.kv.cleanup import LocalCommit, Rider
 
@@ -23,7 +23,6 @@ __all__ = ["SpanningSteps"]
 
 UNSURE = 0
 """The result of a step whose outcome is unknown. A step that certainly had no effect has the result None."""
-_PREWRITE = StepKind.PREWRITE
 
 
 class SpanningSteps:
@@ -45,7 +44,7 @@ class SpanningSteps:
         store, request = self._store, self._request
         try:
             group = store.admission.decode_spanning(request, store_id, ts_reached=ts_reached)
-            if len(group.members) != len(self._regions):
+            if not isinstance(group, StepGroup) or len(group.members) != len(self._regions):
                 raise UsageError("a write over several regions is a group of steps, and names the region of each")
         except NoKVError as error:
             request.reply(request, error, b"", 0)
@@ -65,24 +64,24 @@ class SpanningSteps:
         steps, cleanup = self._steps, self._store.cleanup
         groups: dict[int, list[int]] = {}
         for at, step in enumerate(steps):
-            if step.secondaries is not None and step.mutations[0][0] == step.primary:
-                self._note_commit(at)
-            if step.flag and step.kind is _PREWRITE:  # it must keep its place behind a lock, which a group cannot
-                self._submit_part(self._regions[at], step, [at], [])
-            else:
-                groups.setdefault(self._regions[at], []).append(at)
+            if isinstance(step, Prewrite):
+                if step.is_parallel and step.first_key(b"") == step.primary:
+                    self._note_commit(step, at)
+                if step.waits_for_locks:  # it must keep its place behind a lock, which a group cannot
+                    self._submit_part(self._regions[at], step, [at], [])
+                    continue
+            groups.setdefault(self._regions[at], []).append(at)
         for region_id, positions in groups.items():
             riders = cleanup.take(region_id)
-            members = [step for step, _ in riders] + [steps[at] for at in positions]
-            self._submit_part(region_id, Step(StepKind.GROUP, 1, (), members=members), positions, riders)
+            members: list[Step] = [step for step, _ in riders] + [steps[at] for at in positions]
+            self._submit_part(region_id, StepGroup(members), positions, riders)
         self._part_done()
 
-    def _note_commit(self, first: int) -> None:
+    def _note_commit(self, primary: Prewrite, first: int) -> None:
         """Tell the clean-up about the parallel commit of the step at `first`, if all its other prewrites follow."""
         steps, end = self._steps, first
-        primary = steps[first]
         regions: dict[bytes, int] = {}
-        while end < len(steps) and steps[end].start_ts == primary.start_ts and steps[end].secondaries is not None:
+        while end < len(steps) and steps[end].start_ts == primary.start_ts and steps[end].is_parallel:
             for key, _ in steps[end].mutations:
                 regions[key] = self._regions[end]
             end += 1

@@ -7,15 +7,20 @@ timestamps  No commit in a region is newer than the region's `max_ts`, so the ne
 epochs      The epoch of a region never decreases on one disk.
 truth       At the end, the meta-root log has exactly the leaders' regions, and they cover every key once.
 plans       No region is split or merged before the meta-root log has the plan.
+
+`checked_commits` also checks the invariants of each commit of a client, when that commit ends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import combinations, pairwise
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 from nokv._ext.cluster.mvcc import encode_key, split_versioned_key
+from nokv.client.txn.commit import Committer
 from nokv.metaroot.events import (
     RegionMergeCommitted,
     RegionMergePlanned,
@@ -33,7 +38,22 @@ if TYPE_CHECKING:
     from nokv.raftstore.peer import StorePeer
     from tests.sim.cluster.node import StoreProcess
 
-__all__ = ["ClusterChecks", "confirmed_leaders", "covers_all"]
+__all__ = ["ClusterChecks", "checked_commits", "confirmed_leaders", "covers_all"]
+
+
+@contextmanager
+def checked_commits() -> Iterator[None]:
+    """Call `Committer.check` after every commit that ends during the block, whatever its outcome."""
+    commit = Committer.commit
+
+    async def commit_and_check(committer: Committer, *arguments: Any) -> int:
+        try:
+            return await commit(committer, *arguments)
+        finally:
+            committer.check()
+
+    with patch.object(Committer, "commit", commit_and_check):
+        yield
 
 
 def hosted(stores: list[StoreProcess]) -> list[tuple[StoreProcess, StorePeer]]:

@@ -23,7 +23,11 @@ from nokv.mvcc import requests as requests_module
 from nokv.mvcc import steps as steps_module
 from nokv.mvcc.counting import present_stamp
 from nokv.mvcc.locks import LockedKeys
-from nokv.mvcc.requests import Step, StepKind
+from nokv.mvcc.requests import (
+    CommitLocks,
+    Step,
+    StepKind,
+)
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.raftstore import snapshot as snapshot_module
 from nokv.raftstore.applier import Applied, Applier
@@ -55,7 +59,7 @@ def _secondaries_first(original: Any) -> Any:
 
         async def act(route: Any, positions: list[int]) -> None:
             keys = [others[at] for at in positions]
-            await self._steps.ask(route, Step(StepKind.COMMIT, self._start_ts, keys, ts=commit_ts), deadline)
+            await self._steps.ask(route, CommitLocks(self._start_ts, keys, commit_ts=commit_ts), deadline)
 
         await self._sender.everywhere(others, act, deadline)
         done: set[int] = await original(self, commit_ts, deadline)
@@ -126,7 +130,7 @@ def _store_finishes_half(original: Any) -> Any:
 
 def _locks_undated(original: Any) -> Any:
     """The locks of a parallel commit do not wait for a timestamp."""
-    return property(lambda step: step.secondaries is None and original.fget(step))
+    return property(lambda step: not step.is_parallel and original.fget(step))
 
 
 def _regions_unconfirmed(original: Any) -> Any:

@@ -9,7 +9,10 @@ from typing import Any
 
 from nokv._ext.cluster.transaction import is_step
 from nokv.client import AsyncClusterClient
-from nokv.mvcc.requests import Step, decode_step
+from nokv.mvcc.requests import (
+    Step,
+    decode_step,
+)
 from nokv.mvcc.steps import scan_locks
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
@@ -30,7 +33,7 @@ class Tap:
 
         def tapped(route: Any, commands: bytes, **options: Any) -> Awaitable[Any]:
             step = decode_step(commands, b"", b"") if is_step(commands) else None
-            steps = [] if step is None else list(step.members or [step])
+            steps = [] if step is None else list(step.parts)
             plain = "write" if options["write"] else "read at" if options["read_ts"] else "read"
             self.requests.append("+".join(sorted({one.kind.name for one in steps})) or plain)
             return self.intercept(steps, partial(attempt, route, commands, **options))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -18,23 +19,24 @@ from nokv.client.routing.attempt import Again
 from nokv.client.txn.timestamps import AHEAD
 from nokv.errors import Indeterminate, KeyLocked, NoKVError
 from nokv.mvcc.locks import is_lock, is_outcome
-from nokv.mvcc.requests import Step, StepKind, decode_answer, decode_step
+from nokv.mvcc.requests import (
+    CheckStatus,
+    Resolve,
+    Step,
+    StepGroup,
+    StepKind,
+    decode_answer,
+    decode_step,
+)
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.stage import Stage
 from tests.sim.cluster.world import PAUSE_S, ClusterSim
+from tests.support.steps import decoded_step
 
 __all__ = ["Transcript", "transcribe"]
 
 Send = Callable[[], Awaitable[Any]]
-FLAGS = {
-    StepKind.COMMIT_AT_ONCE: "waits",
-    StepKind.PREWRITE: "waits",
-    StepKind.COMMIT: "recorded",
-    StepKind.CHECK_STATUS: "expired",
-    StepKind.CHECK_KEYS: "expired",
-    StepKind.PUT_IF_VERSION: "by stamp",
-    StepKind.LOCK_RANGES: "drops",
-}
+FLAGS = {"waits_for_locks": "waits", "records_outcome": "recorded", "lock_expired": "expired", "drops_family": "drops"}
 SCAN_FLAGS = ("reverse", "keys", "versions", "locks", "families")
 
 
@@ -160,7 +162,7 @@ class Transcript(Stage):
 
     async def step(self, kind: StepKind, start_ts: int, key: bytes, **fields: Any) -> Any:
         backend = self.other.backend
-        step = Step(kind, start_ts, [(key, b"theirs" if kind is StepKind.PREWRITE else None)], **fields)
+        step = decoded_step(kind, start_ts, [(key, b"theirs" if kind is StepKind.PREWRITE else None)], **fields)
         return await backend.steps.one(key, step, backend.deadlines.deadline(None))
 
     async def lock(self, *keys: bytes, ttl_ms: int = 60_000, start_ts: int = 0, **fields: Any) -> int:
@@ -201,7 +203,7 @@ class Transcript(Stage):
         except Exception as error:
             self.lines[at] += f" -> {type(error.cause if isinstance(error, Again) else error).__name__}"
             raise
-        results = [packed] if step is not None and not step.members else unpack_results(packed)
+        results = [packed] if step is not None and not isinstance(step, StepGroup) else unpack_results(packed)
         if step is not None:
             outcomes = [decode_answer(one).outcome.name if isinstance(one, bytes) else "left out" for one in results]
             self.lines[at] += f" -> {listed(outcomes)}"
@@ -211,7 +213,7 @@ class Transcript(Stage):
 
     def _request(self, step: Step | None, commands: bytes, write: bool, read_ts: int) -> str:
         if step is not None:
-            return " | ".join(map(self._step, step.members or [step]))
+            return " | ".join(map(self._step, step.parts))
         if write:
             return "write " + listed([f"{text(key)}={text(value)}" for key, value in unpack_writes(commands)])
         reads, all_gets = unpack_reads(commands, b"", b"")
@@ -222,20 +224,22 @@ class Transcript(Stage):
         name = self._names.setdefault(step.start_ts, f"T{len(self._names) + 1}")
         words = [name, step.kind.name]
         words.append(listed([text(key) + (f"={text(value)}" if value else "") for key, value in step.mutations]))
-        details = [FLAGS.get(step.kind, "flag")] * step.flag
-        if step.primary:
-            details.append(f"primary {text(step.primary)}")
-        if step.secondaries is not None:
-            details.append(f"parallel {listed([*map(text, step.secondaries)])}".strip())
-        if step.checks is not None:
-            details.append(f"by value {listed([*map(text, step.checks)])}".strip())
-        if step.ttl_ms:
-            details.append(f"lives {step.ttl_ms // 1000} s")
-        if step.expiries:
-            details.append(f"expiring {listed([*map(text, step.expiries)])}")
-        if step.kind is StepKind.RESOLVE:
-            details.append("commits" if step.ts else "rolls back")
-        if step.kind is StepKind.CHECK_STATUS and step.reader_ts:
+        fields = asdict(step)
+        details = [word for name, word in FLAGS.items() if fields.get(name)]
+        if fields.get("expected_stamp") is not None:
+            details.append("by stamp")
+        if fields.get("primary"):
+            details.append(f"primary {text(fields['primary'])}")
+        for name, word in (("secondaries", "parallel"), ("checks", "by value")):
+            if fields.get(name) is not None:
+                details.append(f"{word} {listed([*map(text, fields[name])])}".strip())
+        if fields.get("lock_ttl_ms"):
+            details.append(f"lives {fields['lock_ttl_ms'] // 1000} s")
+        if fields.get("expiries"):
+            details.append(f"expiring {listed([*map(text, fields['expiries'])])}")
+        if isinstance(step, Resolve):
+            details.append("commits" if step.commit_ts else "rolls back")
+        if isinstance(step, CheckStatus) and step.reader_ts:
             details.append("pushes")
         return " ".join(filter(None, words)) + (f" ({', '.join(details)})" if details else "")
 

@@ -37,7 +37,7 @@ from nokv.region import Peer, Region
 from nokv.rpc.http2.status import RpcError
 from nokv.testing.executor import StepExecutor
 from nokv.testing.network import SimNetwork
-from tests.sim.cluster.checks import ClusterChecks, confirmed_leaders
+from tests.sim.cluster.checks import ClusterChecks, checked_commits, confirmed_leaders
 from tests.sim.cluster.clients import ACCOUNTS, COUNTERS, OPENING, REGISTERS, SimClient, Told, connect
 from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.node import StorePort, StoreProcess
@@ -228,7 +228,7 @@ class ClusterSim:
     def founded(self) -> Iterator[None]:
         """Start the cluster and create its first regions, without clients. Tear it down when the block ends."""
         gc.disable()  # The timing of finalizers must not depend on what ran before.
-        with self.loop.running(), watched_log(self.loop.problems):
+        with self.loop.running(), watched_log(self.loop.problems), checked_commits():
             try:
                 self._found()
                 for process in self.processes.values():

@@ -27,7 +27,17 @@ from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX
 from nokv.mvcc.counting import present_stamp, present_version
 from nokv.mvcc.locks import decode_lock
 from nokv.mvcc.reader import MvccReader
-from nokv.mvcc.requests import Records, Step, StepKind, carry_out, decode_step, encode_answer
+from nokv.mvcc.requests import (
+    CheckStatus,
+    CommitLocks,
+    Records,
+    Step,
+    StepGroup,
+    StepKind,
+    carry_out,
+    decode_step,
+    encode_answer,
+)
 from nokv.mvcc.steps import SHORT_VALUE_MAX, Answer, Outcome, scan_locks
 from nokv.pb import (
     admin_pb2,
@@ -205,7 +215,7 @@ class FakeStore(kv_pb2_grpc.KvServicer):
 
     def step(self, group: kv_pb2.RegionCommands, region: Region) -> bytes:
         step = decode_step(group.commands, region.start_key, region.end_key)
-        if step.members:
+        if isinstance(step, StepGroup):
             return pack_results([self.carry_out(member, group, region) for member in step.members])
         return self.carry_out(step, group, region)
 
@@ -215,13 +225,15 @@ class FakeStore(kv_pb2_grpc.KvServicer):
         if step.kind is StepKind.LOCK_RANGES:
             cluster.range_locks.setdefault(step.start_ts, []).extend(step.mutations)
             return encode_answer(Answer(Outcome.DONE, cluster.clock + 1))
-        if step.kind is StepKind.COMMIT and step.flag:
+        if isinstance(step, CommitLocks) and step.records_outcome:
             for low, high in cluster.range_locks.pop(step.start_ts, ()):
                 for key, versions in cluster.versions.items():
                     if low <= key and (not high or key < high):
-                        versions.append((step.ts, None))
-                        cluster.records.family("write").rows[versioned_key(key, step.ts)] = encode_write(2, 1, None)
-        step_ts = step.ts if step.kind not in (StepKind.PUT_IF_VERSION, StepKind.COMMIT_AT_ONCE) else 0
+                        versions.append((step.commit_ts, None))
+                        cluster.records.family("write").rows[versioned_key(key, step.commit_ts)] = encode_write(
+                            2, 1, None
+                        )
+        step_ts = step.now_ts if isinstance(step, CheckStatus) else getattr(step, "commit_ts", 0)
         cluster.clock = max(cluster.clock, step_ts, group.read_ts) + 1
         bounds = {"start": region.start_key, "end": region.end_key, "reader": MvccReader(cluster.records)}
         answer = carry_out(step, cluster.records, records, next_ts=cluster.clock, collected_ts=0, counts=True, **bounds)

@@ -6,7 +6,10 @@ from functools import partial
 import pytest
 
 from nokv.errors import Conflict, Indeterminate, NoKVError
-from nokv.mvcc.requests import Step, StepKind
+from nokv.mvcc.requests import (
+    CommitLocks,
+    StepKind,
+)
 from nokv.mvcc.steps import scan_locks
 from tests.sim.cluster.stage import A, B, Tap, Z, play
 
@@ -165,7 +168,7 @@ def test_the_outcome_stays_while_a_key_of_the_transaction_is_locked():
         async with db.transaction() as txn:
             await txn.get(B)  # so that it commits in two phases
             txn.put_many(dict.fromkeys([A, Z, last], b"mine"))
-        step = Step(StepKind.COMMIT, stage_lock(stage).start_ts, [(Z, None)], ts=db.seen_ts)
+        step = CommitLocks(stage_lock(stage).start_ts, [(Z, None)], commit_ts=db.seen_ts)
         await other.backend.steps.one(Z, step, other.backend.deadlines.deadline(None))
         await overwrite_and_collect(stage, other, [A, Z])
         assert stage.locks() == [last]

@@ -13,8 +13,20 @@ import pytest
 from nokv._ext.cluster.command import WRITE_KEY_MAX, pack_reads, pack_writes
 from nokv.client.routing.attempt import Again
 from nokv.errors import UsageError
-from nokv.mvcc.requests import GROUPED_KINDS, Step, StepKind, encode_step
+from nokv.mvcc.requests import (
+    GROUPED_KINDS,
+    CheckStatus,
+    CommitAtOnce,
+    CommitLocks,
+    Prewrite,
+    PutIfVersion,
+    Resolve,
+    StepGroup,
+    StepKind,
+    encode_step,
+)
 from tests.sim.cluster.stage import A, B, Z, play
+from tests.support.steps import decoded_step, packed_step
 
 NUMBERS = (0, 1, 2**31, 2**32 - 1, 2**62, 2**63 - 1, 2**63, 2**64 - 1)
 LONGEST_WRITTEN, LONGEST_READ = b"1" * WRITE_KEY_MAX, b"1" * 65_536
@@ -30,10 +42,6 @@ async def send(db, commands, *, write=True, read_ts=0, key_regions=()):
     return await sender.attempt(sender.cache.find(A), commands, write=write, **options)
 
 
-def group_of(steps):
-    return Step(StepKind.GROUP, 1, [(step.first_key(b""), encode_step(step)) for step in steps])
-
-
 def any_step(rng, now, kinds):
     def number():
         return rng.choice(NUMBERS) if rng.random() < 0.2 else rng.choice((0, now, now + 1, now + 2**20))
@@ -42,14 +50,16 @@ def any_step(rng, now, kinds):
         return rng.choices(KEYS, (3, 9, 9, 1, 1), k=rng.choice((0, 1, 1, 1, 2)))
 
     mutations = [(key, rng.choice((None, b"3", b"3" * 2000))) for key in keys()]
-    step = Step(rng.choice(kinds), number() or now, mutations, rng.choice(KEYS[:4]), number(), number())
-    step.ttl_ms, step.flag = rng.choice(NUMBERS[:4]), rng.random() < 0.5
-    step.expiries = {key: rng.choice(NUMBERS) for key in keys()}
-    if step.kind in (StepKind.PREWRITE, StepKind.COMMIT_AT_ONCE) and rng.random() < 0.5:
-        step.checks = dict.fromkeys(keys(), b"")
-    if step.kind is StepKind.PREWRITE and rng.random() < 0.5:
-        step.secondaries, step.primary = keys(), step.first_key(b"")
-    return step
+    kind, start_ts = rng.choice(kinds), number() or now
+    fields = {"primary": rng.choice(KEYS[:4]), "ts": number(), "reader_ts": number()}
+    fields |= {"ttl_ms": rng.choice(NUMBERS[:4]), "flag": rng.random() < 0.5}
+    fields["expiries"] = {key: rng.choice(NUMBERS) for key in keys()}
+    first_key = mutations[0][0] if mutations else b""
+    if kind in (StepKind.PREWRITE, StepKind.COMMIT_AT_ONCE) and rng.random() < 0.5:
+        fields["checks"] = dict.fromkeys(keys(), b"")
+    if kind is StepKind.PREWRITE and rng.random() < 0.5:
+        fields |= {"secondaries": keys(), "primary": first_key}
+    return first_key, packed_step(kind, start_ts, mutations, **fields)
 
 
 def any_read(rng):
@@ -66,9 +76,9 @@ def any_request(rng, db, now, regions):
     if choice < 2:
         commands = pack_reads([any_read(rng) for _ in range(count)])
     elif choice == 2:
-        commands = encode_step(any_step(rng, now, list(StepKind)))
+        _, commands = any_step(rng, now, list(StepKind))
     elif choice == 3:
-        commands = encode_step(group_of([any_step(rng, now, GROUPED_KINDS) for _ in range(count)]))
+        commands = packed_step(StepKind.GROUP, 1, [any_step(rng, now, GROUPED_KINDS) for _ in range(count)])
     else:
         commands = pack_writes([(rng.choice(KEYS), b"") for _ in range(count)])
     read_ts = rng.choice((0, 0, now, rng.choice(NUMBERS)))
@@ -77,18 +87,18 @@ def any_request(rng, db, now, regions):
 
 async def refused_steps(stage, db, regions):
     now = await db.timestamp()
-    await send(db, encode_step(Step(StepKind.PUT_IF_VERSION, now, [(b"4", b"")])))
+    await send(db, encode_step(PutIfVersion(now, [(b"4", b"")], expected_version=0)))
     entries = stage.log_work()[0]
     steps = [
-        Step(StepKind.PUT_IF_VERSION, now, [(b"4", b"")], ts=2**64 - 1),
-        Step(StepKind.CHECK_STATUS, now, [], flag=True),
-        Step(StepKind.RESOLVE, now, [], ts=1),
-        Step(StepKind.COMMIT, now, [(A, None)], ts=2**62),
-        Step(StepKind.COMMIT_AT_ONCE, now, [(A, b"")], reader_ts=2**62, checks={}),
-        *(Step(kind, 2**62, [(A, b"4")], A) for kind in StepKind if kind is not StepKind.GROUP),
+        PutIfVersion(now, [(b"4", b"")], expected_version=2**64 - 1),
+        CheckStatus(now, [], now_ts=0, lock_expired=True),
+        Resolve(now, [], commit_ts=1),
+        CommitLocks(now, [(A, None)], commit_ts=2**62),
+        CommitAtOnce(now, [(A, b"")], after_ts=2**62, checks={}),
+        *(decoded_step(kind, 2**62, [(A, b"4")], A) for kind in StepKind if kind is not StepKind.GROUP),
     ]
     for step in steps:
-        requests = [(step, ()), (group_of([step]), regions[:1])] if step.kind in GROUPED_KINDS else [(step, ())]
+        requests = [(step, ()), (StepGroup([step]), regions[:1])] if step.kind in GROUPED_KINDS else [(step, ())]
         for request, key_regions in requests:
             with pytest.raises(UsageError):
                 await until_not_busy(partial(send, db, encode_step(request), key_regions=key_regions))
@@ -121,13 +131,15 @@ async def records_beyond_an_entry(stage, db):
     keys, value, began = [b"41", b"42", b"43"], bytes(2 << 20), await db.timestamp()
     await db.put_many(dict.fromkeys(keys, b""))
     for key in keys:
-        await send(db, encode_step(Step(StepKind.PREWRITE, began, [(key, value)], keys[0], ttl_ms=9000, flag=True)))
+        await send(
+            db, encode_step(Prewrite(began, [(key, value)], primary=keys[0], lock_ttl_ms=9000, waits_for_locks=True))
+        )
     now = await db.timestamp()
     with pytest.MonkeyPatch.context() as patch, pytest.raises(UsageError, match="writes at most"):
         patch.setattr("nokv.raftstore.kv.transactions.STEP_RECORDS_BYTES_MAX", 2 * len(value))
-        await send(db, encode_step(Step(StepKind.COMMIT, began, [(key, None) for key in keys], ts=now)))
+        await send(db, encode_step(CommitLocks(began, [(key, None) for key in keys], commit_ts=now)))
     for left in (2, 1, 0):
-        await send(db, encode_step(Step(StepKind.RESOLVE, began, [])))
+        await send(db, encode_step(Resolve(began, [], commit_ts=0)))
         assert len(stage.locks()) == left
 
 

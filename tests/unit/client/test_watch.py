@@ -11,12 +11,15 @@ from nokv.client.txn import feed
 from nokv.client.txn.ordering import ChangeOrder
 from nokv.errors import Closed, EpochNotMatch, FellBehind, KeyLocked, UsageError
 from nokv.mvcc.changes import ChangePage, RawChange, decode_page, encode_page
-from nokv.mvcc.requests import Step, StepKind
+from nokv.mvcc.requests import (
+    StepKind,
+)
 from nokv.raftstore import admission, watchers
 from nokv.raftstore.kv import recent
 from nokv.raftstore.service import handlers
 from nokv.transfer import cluster as transfer
 from tests.sim.cluster.stage import A, B, Z, play
+from tests.support.steps import decoded_step
 
 
 async def taken(watcher, count):
@@ -65,7 +68,7 @@ async def the_locks_of_other_transactions(stage, patch):
     db, backend = await stage.client(), (await stage.client()).backend
 
     def step(kind, start_ts, key, **fields):
-        one = Step(kind, start_ts, [(key, b"theirs" if kind is StepKind.PREWRITE else None)], **fields)
+        one = decoded_step(kind, start_ts, [(key, b"theirs" if kind is StepKind.PREWRITE else None)], **fields)
         return backend.steps.one(key, one, backend.deadlines.deadline(None))
 
     async with db.watch() as watcher:

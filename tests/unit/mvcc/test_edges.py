@@ -13,9 +13,18 @@ from nokv.mvcc.counting import present_stamp, present_version
 from nokv.mvcc.locks import KIND_DELETE, KIND_PUT, Lock, decode_lock, encode_lock
 from nokv.mvcc.range_steps import checked_ranges
 from nokv.mvcc.ranges import RangeDeletes, RangeKind, RangeRecord, decode_range, encode_range
-from nokv.mvcc.requests import TIMESTAMP_LIMIT, Step, StepKind, check_step, decode_step, digest_of, encode_step
+from nokv.mvcc.requests import (
+    TIMESTAMP_LIMIT,
+    StepGroup,
+    StepKind,
+    check_step,
+    decode_step,
+    digest_of,
+    encode_step,
+)
 from nokv.mvcc.steps import Outcome, scan_locks
 from nokv.mvcc.view import RegionView
+from tests.support.steps import decoded_step, packed_step
 from tests.unit.mvcc.test_transactions import KEY, LONG, OTHER, SECOND, START, Region
 from tests.unit.mvcc.test_transactions import write as apply
 
@@ -149,11 +158,11 @@ def test_the_ranges_that_a_region_may_lock():
 
 # -- the form of a step -----------------------------------------------------------------------------------------------
 def step(kind, *keys, **fields):
-    return Step(kind, fields.pop("start_ts", 1), [(key, b"") for key in keys], **fields)
+    return decoded_step(kind, fields.pop("start_ts", 1), [(key, b"") for key in keys], **fields)
 
 
 def group(*members):
-    return Step(StepKind.GROUP, 1, [(b"k", encode_step(member)) for member in members])
+    return StepGroup(members)
 
 
 @pytest.mark.parametrize(
@@ -193,16 +202,17 @@ def test_the_primary_keys_of_all_locks_are_bounded(monkeypatch):
 @pytest.mark.parametrize(
     "one",
     [
-        group(),
-        group(step(AT_ONCE, KEY), step(StepKind.ROLL_BACK, KEY)),
-        group(step(AT_ONCE)),
-        step(AT_ONCE, KEY, secondaries=[]),
-        step(COMMIT, KEY, checks={}),
+        encode_step(group()),
+        encode_step(group(step(AT_ONCE, KEY), step(StepKind.ROLL_BACK, KEY))),
+        encode_step(group(step(AT_ONCE))),
+        encode_step(group(group(step(AT_ONCE, KEY)))),
+        packed_step(AT_ONCE, 1, [(KEY, b"")], secondaries=[]),
+        packed_step(COMMIT, 1, [(KEY, b"")], checks={}),
     ],
 )
 def test_steps_whose_parts_do_not_fit_together(one):
     with pytest.raises(UsageError):
-        decode_step(encode_step(one), b"", b"")
+        decode_step(one, b"", b"")
 
 
 def test_what_a_step_needs():

@@ -20,8 +20,8 @@ from nokv.errors import Corruption, KeyLocked, KeyNotInRegion, UsageError
 from nokv.mvcc import MvccReader
 from nokv.mvcc.locks import Lock, decode_lock, decode_outcome, encode_lock, encode_outcome
 from nokv.mvcc.requests import (
+    Prewrite,
     Records,
-    Step,
     StepKind,
     carry_out,
     check_step,
@@ -31,6 +31,7 @@ from nokv.mvcc.requests import (
     encode_step,
 )
 from nokv.mvcc.steps import Answer, Outcome, scan_locks
+from tests.support.steps import decoded_step, packed_step
 from tests.unit.mvcc.test_mvcc import DictView
 
 DOCS = Path(__file__).parents[3] / "docs" / "transactions.md"
@@ -64,8 +65,7 @@ class Region:
         self, kind: StepKind, start_ts: int = START, *keys: bytes, value: bytes | None = b"v", **more: int
     ) -> Answer:
         mutations = [(key, value) for key in keys or (KEY,)]
-        step = Step(kind, start_ts, mutations, **{"primary": KEY, "ttl_ms": 3000, **more})  # type: ignore[arg-type]
-        step = decode_step(encode_step(step), b"", b"")
+        step = decoded_step(kind, start_ts, mutations, **{"primary": KEY, "ttl_ms": 3000, **more})
         records = Records()
         answer = carry_out(
             step,
@@ -257,7 +257,7 @@ def test_round_trips(start_ts: int, key: bytes, value: bytes | None, ttl_ms: int
     lock = Lock(start_ts, key, ttl_ms, start_ts + 1, 2 if value is None else 1, value, 0 if value is None else ttl_ms)
     assert decode_lock(encode_lock(lock)) == lock
     assert decode_outcome(encode_outcome(start_ts, start_ts + 1)) == start_ts + 1
-    step = Step(StepKind.PREWRITE, start_ts, [(key, value), (b"x" + key, None)], key, 1, 2, ttl_ms, True)
+    step = Prewrite(start_ts, [(key, value), (b"x" + key, None)], primary=key, lock_ttl_ms=ttl_ms, after_ts=2)
     if value is not None and ttl_ms:
         step.expiries[key] = ttl_ms
     assert decode_step(encode_step(step), b"", b"") == step
@@ -323,7 +323,7 @@ def test_an_absurd_step_is_answered_or_refused_with_a_usage_error(kind: StepKind
     ):
         region, records = Region(), Records()
         region.do(StepKind.PREWRITE, START, *([KEY] if checks is None else [OTHER]))
-        packed = encode_step(Step(kind, start_ts, keys, KEY, ts, reader_ts, 3000, checks=checks))
+        packed = packed_step(kind, start_ts, keys, KEY, ts, reader_ts, 3000, checks=checks)
         with suppress(UsageError):
             step = decode_step(packed, b"", b"")
             check_step(step)

@@ -12,8 +12,8 @@ from nokv._ext.cluster.steps import GroupRun
 from nokv.mvcc import MVCC_FAMILIES, MvccReader
 from nokv.mvcc.locks import LockedKeys
 from nokv.mvcc.requests import (
+    CommitAtOnce,
     Records,
-    Step,
     StepKind,
     carry_out,
     carry_out_usual,
@@ -24,6 +24,7 @@ from nokv.mvcc.requests import (
 )
 from nokv.mvcc.steps import scan_locks
 from nokv.mvcc.view import RegionView
+from tests.support.steps import decoded_step
 
 KEYS = [b"", b"a", b"12345678", b"promoted", b"z" * 40]
 MS = 1 << 18
@@ -37,7 +38,9 @@ def random_step(rng, db, now_ts, earlier):
         keys = [(each, None) for each, other in locks if other.start_ts == lock.start_ts or rng.random() < 0.1]
         kind = rng.choice([StepKind.COMMIT] * 4 + [StepKind.ROLL_BACK, StepKind.FORGET])
         commit_ts = lock.min_commit_ts + rng.randrange(-1, 4)
-        return Step(kind, lock.start_ts, rng.choice([keys, [(key, None)]]), ts=commit_ts, flag=rng.random() < 0.5)
+        return decoded_step(
+            kind, lock.start_ts, rng.choice([keys, [(key, None)]]), ts=commit_ts, flag=rng.random() < 0.5
+        )
     if earlier and rng.random() < 0.15:
         return rng.choice(earlier[-8:])
     keys = rng.sample(KEYS, rng.choice([1, 1, 2, 3]))
@@ -46,7 +49,7 @@ def random_step(rng, db, now_ts, earlier):
     ]
     kind = rng.choice([StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE])
     start_ts = now_ts - rng.choice([0, 0, 1, 2, 5, 3 * MS, 30 * MS])
-    step = Step(kind, start_ts, writes, ttl_ms=rng.randrange(1 << 32), flag=rng.random() < 0.5)
+    step = decoded_step(kind, start_ts, writes, ttl_ms=rng.randrange(1 << 32), flag=rng.random() < 0.5)
     step.expiries = {key: now_ts // MS + rng.randrange(9) for key, _ in writes if rng.random() < 0.3}
     if kind is StepKind.PREWRITE:
         step.primary, step.secondaries = rng.choice([keys[0], b"elsewhere"]), rng.choice([None, [], KEYS[1:3]])
@@ -56,8 +59,9 @@ def random_step(rng, db, now_ts, earlier):
         step.checks = {
             key: digest_of(one if type(one) is bytes else None) for key, one in zip(read, values, strict=True)
         }
-        step.reader_ts = rng.choice([0, start_ts, now_ts - MS, now_ts])
-        step.ts = rng.choice([0, 0, 3, 1 << 62]) if kind is StepKind.COMMIT_AT_ONCE else 0
+        step.after_ts = rng.choice([0, start_ts, now_ts - MS, now_ts])
+        if kind is StepKind.COMMIT_AT_ONCE:
+            step.value_ttl_ms = rng.choice([0, 0, 3, 1 << 62])
     return step
 
 
@@ -80,7 +84,7 @@ def test_the_compiled_steps_write_and_answer_the_same(tmp_path, seed):
             if run.results:
                 usual[step.kind] += 1
                 assert (run.results, run.records) == ([encode_answer(answer)], records), (number, step)
-                visible = step.kind in (StepKind.COMMIT_AT_ONCE, StepKind.COMMIT) or step.secondaries is not None
+                visible = step.kind in (StepKind.COMMIT_AT_ONCE, StepKind.COMMIT) or step.is_parallel
                 assert run.commit_ts == (answer.ts if visible else 0)
                 assert run.newest_ts == max(now_ts, run.commit_ts, step.start_ts)
             else:
@@ -101,8 +105,8 @@ def test_a_run_stops_at_a_key_that_it_has_written(tmp_path):
     with nokv.open(tmp_path / "db") as db:
         for name in MVCC_FAMILIES:
             db.family(name, create=True)
-        first = Step(StepKind.COMMIT_AT_ONCE, 5, [(b"a", b"")], checks={})
+        first = CommitAtOnce(5, [(b"a", b"")], checks={})
         for writes, checks in (([(b"a", b"")], {}), ([(b"b", b"")], {b"a": b""})):
-            run, steps = GroupRun([], 9), [first, Step(StepKind.COMMIT_AT_ONCE, 6, writes, checks=checks)]
+            run, steps = GroupRun([], 9), [first, CommitAtOnce(6, writes, checks=checks)]
             carry_out_usual(run, steps, RegionView(db), set(), collected_ts=0, now_ms=0)
             assert len(run.results) == len(run.records) == 1 and run.written == {b"a"}

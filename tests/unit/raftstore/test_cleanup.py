@@ -11,7 +11,11 @@ from nokv._ext.cluster.command import pack_results
 from nokv.errors import NotLeader, Unavailable
 from nokv.mvcc.locks import KIND_PUT, Lock, LockedKeys, encode_lock, lock_key
 from nokv.mvcc.ranges import RangeKind, RangeRecord, encode_range
-from nokv.mvcc.requests import Step, StepKind, encode_answer
+from nokv.mvcc.requests import (
+    CommitLocks,
+    StepKind,
+    encode_answer,
+)
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.mvcc.view import RegionView
 from nokv.raftstore.kv import reaper
@@ -19,6 +23,7 @@ from nokv.raftstore.kv.calls import KvRequest
 from nokv.raftstore.kv.cleanup import RIDE_TICKS, CommitCleanup, LocalCommit
 from nokv.region import Region
 from tests.sim.control.host import VirtualLoop
+from tests.support.steps import decoded_step
 from tests.unit.mvcc.test_mvcc import DictView
 
 COMMIT_TS = 50
@@ -58,7 +63,9 @@ def test_keys_are_committed_with_outcomes_that_go_when_all_are_committed():
     assert store.cleanup.flush()
     store.locked()
     assert store.sent == [] and not store.cleanup.flush()
-    assert [(step.start_ts, step.ts, step.flag) for _, (step,), _ in store.sent] == [(10, COMMIT_TS, True)] * 2
+    assert [(step.start_ts, step.commit_ts, step.records_outcome) for _, (step,), _ in store.sent] == [
+        (10, COMMIT_TS, True)
+    ] * 2
     assert store.answer(1) == [(1, "COMMIT", b"a")]
     assert not store.cleanup.flush() and len(store.sent) == 1 and set(store.cleanup.commits) == {b"a", b"z"}
     assert store.answer() == [(2, "COMMIT", b"z")] and store.cleanup.commits == {}
@@ -151,7 +158,7 @@ def test_steps_for_a_region_that_has_moved_are_sent_as_a_client_would(failure):
 
     async def send(step):
         assert not store.cleanup.flush()
-        return Answer(Outcome.DONE, step.ts)
+        return Answer(Outcome.DONE, step.commit_ts if isinstance(step, CommitLocks) else 0)
 
     async def fail(step):
         raise Unavailable("no leader")
@@ -172,8 +179,8 @@ def test_the_keys_for_which_a_request_waits():
     store.locked(keys=(b"a", b"c", b"z"))
     assert keys(reads=[b"q", (b"a", b"c", 0, 0)]) == [b"a", b"q"]
     assert keys(reads=[(b"b", b"", 0, 0)]) == [b"c", b"z"]
-    assert keys(True, step=Step(StepKind.LOCK_RANGES, 1, [(b"x", b"y")])) == [b"a", b"c", b"z"]
-    assert keys(True, step=Step(StepKind.PREWRITE, 1, [(b"x", b"y")])) == [b"x"]
+    assert keys(True, step=decoded_step(StepKind.LOCK_RANGES, 1, [(b"x", b"y")])) == [b"a", b"c", b"z"]
+    assert keys(True, step=decoded_step(StepKind.PREWRITE, 1, [(b"x", b"y")])) == [b"x"]
 
 
 # -- the reaper -------------------------------------------------------------------------------------------------------

@@ -8,7 +8,9 @@ from typing import Any, cast
 import pytest
 
 from nokv._ext.cluster.command import pack_writes
-from nokv.mvcc.requests import Step, StepKind
+from nokv.mvcc.requests import (
+    RollBack,
+)
 from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.split import hotkeys
 from nokv.raftstore.split.hotkeys import KeyNotes, load_middle
@@ -64,7 +66,7 @@ def test_the_keys_of_all_kinds_of_requests_are_noted(monkeypatch: pytest.MonkeyP
     notes = KeyNotes()
     notes.note(request(True, commands=pack_writes([(b"b", b"1"), (b"a", None)])))
     notes.note(request(False, reads=[b"c", (b"d", b"x", 10, 0)]))
-    notes.note(request(True, step=Step(StepKind.ROLL_BACK, 1, [(b"e", None)])))
+    notes.note(request(True, step=RollBack(1, [(b"e", None)])))
     assert notes.keys == [b"a", b"b", b"c", b"d", b"e"]
     monkeypatch.setattr(hotkeys, "NOTED_MAX", 6)
     notes.note(request(False, reads=[b"f", b"g"]))

@@ -11,10 +11,17 @@ import pytest
 from nokv._ext.cluster.calls import SCANS_MAX
 from nokv._ext.cluster.command import pack_gets, pack_reads, unpack_results
 from nokv.errors import KeyLocked, UsageError
-from nokv.mvcc.requests import Step, StepKind, encode_step
+from nokv.mvcc.requests import (
+    CommitAtOnce,
+    CommitLocks,
+    Prewrite,
+    RollBack,
+    StepGroup,
+    encode_step,
+)
 from nokv.raftstore.kv.scans import ANSWER_BYTES_MAX
 from tests.sim.cluster.stage import A, B, play
-from tests.unit.client.test_extreme_values import group_of, send
+from tests.unit.client.test_extreme_values import send
 
 VALUE, TIMES = bytes(256 << 10), 400
 LIMIT = 4 << 20
@@ -54,7 +61,7 @@ async def values(db):
 async def locks(db):
     began = await db.timestamp()
     await db.put(A, b"")  # the lock of an overwritten key holds its long value
-    await send(db, encode_step(Step(StepKind.PREWRITE, began, [(A, VALUE)], A, ttl_ms=60_000, flag=True)))
+    await send(db, encode_step(Prewrite(began, [(A, VALUE)], primary=A, lock_ttl_ms=60_000, waits_for_locks=True)))
     with little_memory():
         reply, packed = await send(db, pack_gets([B] + [A] * TIMES), write=False)
     first, *others = unpack_results(packed)
@@ -62,12 +69,12 @@ async def locks(db):
     assert [type(result) for result in others] == [KeyLocked] * (ANSWER_BYTES_MAX // len(VALUE))
     now = await db.timestamp()
     for step in (
-        Step(StepKind.COMMIT, began, [(A, None)] * TIMES, ts=now),
-        Step(StepKind.ROLL_BACK, began, [(A, None)] * TIMES),
-        Step(StepKind.PREWRITE, now, [(B, b"")] * TIMES, B, secondaries=[bytes(4096)] * 64),
+        CommitLocks(began, [(A, None)] * TIMES, commit_ts=now),
+        RollBack(began, [(A, None)] * TIMES),
+        Prewrite(now, [(B, b"")] * TIMES, primary=B, lock_ttl_ms=0, secondaries=[bytes(4096)] * 64),
     ):
         await refused(db, "names a key twice", encode_step(step), write=True)
-    group = group_of([Step(StepKind.COMMIT_AT_ONCE, now, [(key, b"new")]) for key in [B] + [A] * TIMES])
+    group = StepGroup([CommitAtOnce(now, [(key, b"new")]) for key in [B] + [A] * TIMES])
     await refused(db, "answers to a group", encode_step(group), write=True)
     assert await db.get(B) is None
 

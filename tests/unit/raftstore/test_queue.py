@@ -20,7 +20,13 @@ from nokv.errors import (
 )
 from nokv.mvcc import MVCC_FAMILIES, TS_MAX
 from nokv.mvcc.locks import LockedKeys
-from nokv.mvcc.requests import Step, StepKind, decode_answer, decode_step, encode_step
+from nokv.mvcc.requests import (
+    StepGroup,
+    StepKind,
+    decode_answer,
+    decode_step,
+    encode_step,
+)
 from nokv.mvcc.steps import Outcome
 from nokv.raft import ReadState
 from nokv.raft.types import Entry
@@ -32,6 +38,7 @@ from nokv.raftstore.localmeta import ApplyState, LocalMeta
 from nokv.region import Region
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
+from tests.support.steps import decoded_step
 
 MS = 1 << 18
 NOW = 1000 * MS
@@ -106,7 +113,7 @@ class Leader:
             reply.commit_ts = commit_ts
             if error is not None:
                 reply.outcome = type(error)
-            elif request.step is not None and not request.step.members:
+            elif request.step is not None and not isinstance(request.step, StepGroup):
                 reply.outcome = decode_answer(results).outcome
             elif request.step is not None:
                 reply.outcome = [one and decode_answer(one).outcome for one in command.unpack_results(results)]
@@ -131,7 +138,7 @@ class Leader:
         return self.submit(b"", write=True, step=step(*arguments, **fields), deadline_ns=deadline_ns, read_ts=read_ts)
 
     def group(self, *steps):
-        packed = encode_step(Step(StepKind.GROUP, 1, [(one.mutations[0][0], encode_step(one)) for one in steps]))
+        packed = encode_step(StepGroup(steps))
         return self.submit(b"", write=True, step=decode_step(packed, b"", b""), count=len(steps))
 
     def commit(self, count=99):
@@ -158,7 +165,9 @@ class Leader:
 
 
 def step(kind, start_ts, *keys, value=b"v", **fields):
-    return Step(kind, start_ts, [(key, value) for key in keys], **{"primary": keys[0], "ttl_ms": 3000, **fields})
+    return decoded_step(
+        kind, start_ts, [(key, value) for key in keys], **{"primary": keys[0], "ttl_ms": 3000, **fields}
+    )
 
 
 def outcomes(*submitted):

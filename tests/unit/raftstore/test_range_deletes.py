@@ -12,7 +12,14 @@ import pytest
 from nokv.errors import KeyLocked, KeyNotInRegion, NotFound, UsageError
 from nokv.keyspace import Keyspace
 from nokv.mvcc import FAMILY_LOCK, FAMILY_WRITE
-from nokv.mvcc.requests import Step, StepKind, decode_answer, encode_step
+from nokv.mvcc.requests import (
+    LockRanges,
+    Resolve,
+    Step,
+    StepKind,
+    decode_answer,
+    encode_step,
+)
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.raftstore.kv import garbage
 from nokv.raftstore.kv.transactions import StepQueue
@@ -37,12 +44,12 @@ def send(sim: Sim, step: Step, region_id: int = 1) -> Answer:
 
 
 def lock(sim: Sim, low: bytes, high: bytes, start_ts: int = START, **more: Any) -> Answer:
-    return send(sim, Step(StepKind.LOCK_RANGES, start_ts, [(low, high)], primary=low, ttl_ms=3000, **more))
+    return send(sim, LockRanges(start_ts, [(low, high)], primary=low, lock_ttl_ms=3000, **more))
 
 
 def delete(sim: Sim, low: bytes, high: bytes, start_ts: int = START, **more: Any) -> int:
     commit_ts = lock(sim, low, high, start_ts, **more).ts
-    send(sim, Step(StepKind.RESOLVE, start_ts, [], ts=commit_ts))
+    send(sim, Resolve(start_ts, [], commit_ts=commit_ts))
     return commit_ts
 
 
@@ -63,9 +70,9 @@ def test_a_range_lock_waits_for_transactions_and_keeps_new_ones_out(sim: Sim) ->
 def test_ranges_follow_a_split_a_merge_a_snapshot_and_a_restart(sim: Sim) -> None:
     commit_ts = lock(sim, b"", b"y").ts
     child = sim.split(b"m")[1].region_id
-    send(sim, Step(StepKind.RESOLVE, START, [], ts=commit_ts))
+    send(sim, Resolve(START, [], commit_ts=commit_ts))
     assert sim.get([b"a"]) == [None] and isinstance(sim.get([b"n"], region_id=child)[0], KeyLocked)
-    send(sim, Step(StepKind.RESOLVE, START, [], ts=commit_ts), child)
+    send(sim, Resolve(START, [], commit_ts=commit_ts), child)
     sim.merge(1, child)
     sim.expand(sim.empty(2).store_id, 102)
     sim.stores[1].store.timestamps.safe_point = commit_ts  # one replica collects, and the other does not
@@ -100,7 +107,7 @@ def test_a_dropped_family_stays_closed(sim: Sim) -> None:
     space = Keyspace("dropped", 256)
     written_ts = sim.put({space.wrap(b"k"): b"v"})
     assert sim.scan(b"z") == ([(b"z", b"promoted")], False)
-    dropped_ts = delete(sim, *space.bounds(b"", b""), flag=True)
+    dropped_ts = delete(sim, *space.bounds(b"", b""), drops_family=True)
     assert sim.get([space.wrap(b"k")], ts=written_ts) == [b"v"]
     collect(sim, dropped_ts)
     assert records(sim.stores[1]) == 0
@@ -116,7 +123,7 @@ def test_a_dropped_family_stays_closed(sim: Sim) -> None:
 
 
 def test_writes_beside_a_dropped_family_are_not_checked_key_by_key(sim: Sim, monkeypatch: pytest.MonkeyPatch) -> None:
-    delete(sim, *Keyspace("dropped", 256).bounds(b"", b""), flag=True)
+    delete(sim, *Keyspace("dropped", 256).bounds(b"", b""), drops_family=True)
     monkeypatch.delattr(StepQueue, "sort")
     sim.put({b"a": b"v", Keyspace("kept", 257).wrap(b"k"): b"v"})
 
@@ -127,4 +134,4 @@ def test_what_a_store_refuses(sim: Sim) -> None:
         lock(sim, b"a", b"")
     for low, high, drops in ((b"b", b"a", False), (b"a", b"b", True)):
         with pytest.raises(UsageError):
-            lock(sim, low, high, flag=drops)
+            lock(sim, low, high, drops_family=drops)

@@ -14,7 +14,10 @@ from nokv.coordinator.safepoint import SafePoint
 from nokv.coordinator.tso import TsoAllocator
 from nokv.errors import Indeterminate
 from nokv.mvcc import requests as mvcc_requests
-from nokv.mvcc.requests import Step, StepKind
+from nokv.mvcc.requests import (
+    Prewrite,
+    RollBack,
+)
 from nokv.raftstore.kv import transactions
 from nokv.timestamps import compose, logical, physical_ms
 from tests.sim.cluster.checks import confirmed_leaders
@@ -150,10 +153,10 @@ def test_writers_of_many_clients_recover_from_a_slow_lock():
         routes = [await db.known_route(key) for key in (b"0", b"z")]
         assert routes[0].region != routes[1].region and routes[0].leader_address == routes[1].leader_address
         steps, start_ts, deadline = db.backend.steps, await db.timestamp(), db.backend.deadlines.deadline(None)
-        await steps.one(b"0", Step(StepKind.PREWRITE, start_ts, [(b"0", b"")], b"0", ttl_ms=3000), deadline)
+        await steps.one(b"0", Prewrite(start_ts, [(b"0", b"")], primary=b"0", lock_ttl_ms=3000), deadline)
         writing = asyncio.gather(*map(write, clients))
         await asyncio.sleep(0.5)
-        await steps.one(b"0", Step(StepKind.ROLL_BACK, start_ts, [(b"0", None)]), deadline)
+        await steps.one(b"0", RollBack(start_ts, [(b"0", None)]), deadline)
         await writing
         assert done[-1] - done[0] < 3
 

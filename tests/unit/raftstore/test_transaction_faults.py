@@ -18,11 +18,15 @@ import pytest
 from nokv._ext.cluster import command
 from nokv.errors import KeyLocked
 from nokv.mvcc.locks import decode_lock
-from nokv.mvcc.requests import Step, StepKind, decode_answer, encode_step
+from nokv.mvcc.requests import (
+    StepKind,
+    decode_answer,
+)
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.raftstore.kv.transactions import StepQueue
 from nokv.raftstore.store import StoreOptions
 from tests.counts import sampled
+from tests.support.steps import packed_step
 from tests.unit.raftstore.sim import Sim
 from tests.unit.raftstore.test_faults import fault
 
@@ -47,7 +51,7 @@ class Bank:
         return self.last_ts
 
     def step(self, kind: StepKind, start_ts: int, keys: dict[bytes, bytes | None], **more: Any) -> Call:
-        results = yield True, encode_step(Step(kind, start_ts, list(keys.items()), **more)), self.last_ts
+        results = yield True, packed_step(kind, start_ts, list(keys.items()), **more), self.last_ts
         return decode_answer(results)  # type: ignore[return-value]
 
     def read(self, ts: int) -> Generator[Any, Any, list[int]]:

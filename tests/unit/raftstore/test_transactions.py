@@ -11,8 +11,12 @@ import pytest
 from nokv._ext.cluster import command
 from nokv._ext.cluster.mvcc import encode_key
 from nokv.errors import Corruption, KeyLocked, NotLeader, UsageError
-from nokv.mvcc.requests import Step, StepKind, decode_answer, encode_step
+from nokv.mvcc.requests import (
+    StepKind,
+    decode_answer,
+)
 from nokv.mvcc.steps import Answer, Outcome
+from tests.support.steps import packed_step
 
 from .sim import Sim, SimStore
 
@@ -34,7 +38,7 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
 
 def step(kind: StepKind, start_ts: int, *keys: bytes, value: bytes | None = b"v", **more: Any) -> bytes:
     mutations = [(key, value) for key in keys]
-    return encode_step(Step(kind, start_ts, mutations, **{"primary": keys[0] if keys else b"", "ttl_ms": 3000} | more))
+    return packed_step(kind, start_ts, mutations, **{"primary": keys[0] if keys else b"", "ttl_ms": 3000} | more)
 
 
 def do(sim: Sim, kind: StepKind, start_ts: int, *keys: bytes, at: SimStore | None = None, **more: Any) -> Answer:
