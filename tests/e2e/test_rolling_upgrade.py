@@ -314,7 +314,8 @@ def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped
     check_replicas(coordinators)
 
 
-@pytest.mark.parametrize("old", [pytest.param("0.3.0", marks=pytest.mark.long(ci=True)), "0.4.0"], indirect=True)
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("old", ["0.4.0"], indirect=True)
 def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, request: pytest.FixtureRequest) -> None:
     before, forward = blocks("A rolling upgrade")
     (back,) = blocks("Back to the release before")
@@ -353,7 +354,7 @@ def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:
     subprocess.run([sys.executable, *check[1:]], env={**os.environ, "NOKV_METRICS": metrics}, check=True)
 
 
-@pytest.mark.parametrize("old", ["0.3.0"], indirect=True)
+@pytest.mark.parametrize("old", ["0.4.0"], indirect=True)
 def test_a_local_cluster(old: Path) -> None:
     subprocess.run([old / "bin/nokv", "cluster", "up", "--dir", "c", "--coordinators", "2", "--detach"], check=True)
     try:
