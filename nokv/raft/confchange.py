@@ -182,23 +182,17 @@ def _decode_v2(data: bytes) -> ConfChangeV2:
 
 
 _KIND_LABELS = {
-    ConfChangeKind.ADD_VOTER: "ConfChangeAddNode",
-    ConfChangeKind.REMOVE: "ConfChangeRemoveNode",
-    ConfChangeKind.UPDATE: "ConfChangeUpdateNode",
-    ConfChangeKind.ADD_LEARNER: "ConfChangeAddLearnerNode",
-}
-_TRANSITION_LABELS = {
-    ConfChangeTransition.AUTO: "ConfChangeTransitionAuto",
-    ConfChangeTransition.JOINT_IMPLICIT: "ConfChangeTransitionJointImplicit",
-    ConfChangeTransition.JOINT_EXPLICIT: "ConfChangeTransitionJointExplicit",
+    ConfChangeKind.ADD_VOTER: "add voter",
+    ConfChangeKind.REMOVE: "remove member",
+    ConfChangeKind.UPDATE: "update member",
+    ConfChangeKind.ADD_LEARNER: "add learner",
 }
 
 
 def describe_conf_change(change: ConfChange | ConfChangeV2) -> str:
-    """Format a change for a log line, always in the notation of ConfChangeV2."""
-    v2 = change.as_v2()
-    changes = "".join(f" changes:{{type:{_KIND_LABELS[c.kind]} node_id:{c.node_id}}}" for c in v2.changes)
-    return f"transition:{_TRANSITION_LABELS[v2.transition]}{changes}"
+    """Describe a change for a log line, such as "add voter 4, remove member 1"."""
+    parts = [f"{_KIND_LABELS[single.kind]} {single.node_id}" for single in change.as_v2().changes]
+    return ", ".join(parts) or "end the joint membership"
 
 
 # -- computing the next configuration ----------------------------------------------------------------------------------
@@ -228,10 +222,10 @@ class Changer:
         """
         config = self._config
         if config.is_joint:
-            raise ConfChangeError("config is already joint")
+            raise ConfChangeError("an earlier change of the membership is not finished")
         if not config.incoming:
             # An empty outgoing half would be indistinguishable from not being joint.
-            raise ConfChangeError("can't make a zero-voter config joint")
+            raise ConfChangeError("a group without voters must get its first voter in a change of its own")
         config.outgoing = set(config.incoming)
         self._apply(changes)
         config.auto_leave = auto_leave
@@ -240,7 +234,7 @@ class Changer:
     def leave_joint(self) -> tuple[Configuration, ProgressMap]:
         config = self._config
         if not config.is_joint:
-            raise ConfChangeError("can't leave a non-joint config")
+            raise ConfChangeError("there is no joint membership to end")
         for node_id in config.learners_next:
             config.learners.add(node_id)
             self._own_progress(node_id).is_learner = True
@@ -256,11 +250,11 @@ class Changer:
         """Apply `changes` directly. At most one voter may differ, so that old and new quorums always overlap."""
         config = self._config
         if config.is_joint:
-            raise ConfChangeError("can't apply simple config change in joint config")
+            raise ConfChangeError("the joint membership of an earlier change must end first")
         before = set(config.incoming)
         self._apply(changes)
         if len(before ^ config.incoming) > 1:
-            raise ConfChangeError("more than one voter changed without entering joint config")
+            raise ConfChangeError("a change of several voters needs a joint membership")
         return self._checked()
 
     # -- helpers -------------------------------------------------------------------------------------------------------
@@ -276,7 +270,7 @@ class Changer:
             elif change.kind is ConfChangeKind.REMOVE:
                 self._remove(node_id)
         if not self._config.incoming:
-            raise ConfChangeError("removed all voters")
+            raise ConfChangeError("the change would leave the group without a voter")
 
     def _make_voter(self, node_id: int) -> None:
         config = self._config

@@ -22,8 +22,8 @@ Only `RawNode` should hold a RaftCore. It is single-threaded, and every call run
 collect in `state.messages`. Responses to votes and appends, including a member's responses to itself, collect in
 `state.after_append` instead, and may be sent only when the state and entries that they acknowledge are durable.
 
-The behaviour, including the log lines, follows etcd-io/raft and passes its interaction tests. Comments cite the Raft
-paper and Ongaro's thesis where these explain a rule.
+The behaviour follows etcd-io/raft, and passes its interaction tests. Comments cite the Raft paper and
+Ongaro's thesis where these explain a rule.
 """
 
 from __future__ import annotations
@@ -122,24 +122,24 @@ class RaftCore:
         commit = max(hard_state.commit, config.applied, log.committed)
         if commit > log.last_index():
             raise LogLost(
-                f"{state.id:x} stored commit {commit} is beyond the last index {log.last_index()}: the log lost entries"
+                f"member {state.id} has lost entries: it had committed {commit}, but its log ends at {log.last_index()}"
             )
         log.committed = commit
         if config.applied:
             log.applied_to(config.applied, 0)
         self.elections.become_follower(state.term, NO_NODE)
         if state.logger is not None:
-            peers = ",".join(f"{node_id:x}" for node_id in sorted(state.membership.voters))
             last_term, last_index = log.last_id()
             state.logger.info(
-                f"newRaft {state.id:x} [peers: [{peers}], term: {state.term}, commit: {log.committed}, "
-                f"applied: {log.applied}, lastindex: {last_index}, lastterm: {last_term}]"
+                f"member {state.id} starts in term {state.term}: its log ends at entry {last_index} of term "
+                f"{last_term}, is committed up to {log.committed}, and is applied up to {log.applied}"
             )
 
     def check(self) -> None:
         """Assert the invariants that hold between any two calls."""
         state = self.state
         state.log.check()
+        self.replication.thrift.check()
         assert state.role is not _LEADER or state.leader == state.id
         assert state.role is not _FOLLOWER or state.leader != state.id
         if state.activity is Activity.QUIET_LEADER:
@@ -235,7 +235,9 @@ class RaftCore:
             pass  # This applies only to followers.
         elif (progress := state.progress.get(message.sender)) is None:
             if state.logger is not None:
-                state.logger.debug(f"{state.id:x} no progress available for {message.sender:x}")
+                state.logger.debug(
+                    f"member {state.id} ignores {kind.label} from {message.sender}, which is not a member"
+                )
         elif kind is _APP_RESP:
             if message.reject:
                 progress.recent_active = True
@@ -305,12 +307,9 @@ class RaftCore:
         if kind in _VOTES and message.context != CAMPAIGN_TRANSFER and self._in_lease():
             # The leader is still active, so the sender must have lost contact with it (thesis, section 4.2.3).
             if logger is not None:
-                last_term, last_index = state.log.last_id()
                 logger.info(
-                    f"{state.id:x} [logterm: {last_term}, index: {last_index}, vote: {state.vote:x}] ignored "
-                    f"{kind.label} from {message.sender:x} [logterm: {message.log_term}, index: {message.index}] at "
-                    f"term {state.term}: lease is not expired (remaining ticks: "
-                    f"{state.config.election_ticks - state.election_elapsed})"
+                    f"member {state.id} does not answer member {message.sender}, which wants votes for term "
+                    f"{message.term}, because the leader of term {state.term} may still be alive"
                 )
             return False
         # A pre-vote, and a granted response to it, carry a future term that no member has entered yet.
@@ -318,8 +317,7 @@ class RaftCore:
             return True
         if logger is not None:
             logger.info(
-                f"{state.id:x} [term: {state.term}] received a {kind.label} message with higher term from "
-                f"{message.sender:x} [term: {message.term}]"
+                f"member {state.id} leaves term {state.term}, because member {message.sender} is in term {message.term}"
             )
         self.elections.become_follower(message.term, message.sender if kind in _FROM_LEADER else NO_NODE)
         return True
@@ -348,15 +346,15 @@ class RaftCore:
             if message.index and logger is not None:
                 # A later term may have replaced these entries, so this does not prove that the current ones are stable.
                 logger.info(
-                    f"{state.id:x} [term: {state.term}] ignored entry appends from a {kind.label} message with lower "
-                    f"term [term: {message.term}]"
+                    f"member {state.id} does not count a write from term {message.term} as durable, because term "
+                    f"{state.term} may have replaced its entries"
                 )
             if message.snapshot is not None:
                 self._applied_snapshot(message.snapshot)  # A snapshot is committed state, which is valid in any term.
         elif logger is not None:
             logger.info(
-                f"{state.id:x} [term: {state.term}] ignored a {kind.label} message with lower term from "
-                f"{message.sender:x} [term: {message.term}]"
+                f"member {state.id} discards {kind.label} from member {message.sender}, because it is from term "
+                f"{message.term} and the current term is {state.term}"
             )
 
     # -- forwarding requests to the leader -----------------------------------------------------------------------------
@@ -367,7 +365,7 @@ class RaftCore:
         if state.config.disable_proposal_forwarding:
             if state.logger is not None:
                 state.logger.info(
-                    f"{state.id:x} not forwarding to leader {state.leader:x} at term {state.term}; dropping proposal"
+                    f"member {state.id} refuses a proposal, because member {state.leader} leads and forwarding is off"
                 )
             raise ProposalDropped
         message.to = state.leader
@@ -376,15 +374,15 @@ class RaftCore:
     def _drop_without_leader(self) -> NoReturn:
         state = self.state
         if state.logger is not None:
-            state.logger.info(f"{state.id:x} no leader at term {state.term}; dropping proposal")
+            state.logger.info(f"member {state.id} refuses a proposal, because it knows no leader in term {state.term}")
         raise ProposalDropped
 
     def _forward_to_leader(self, message: Message) -> None:
         state = self.state
         if state.leader == NO_NODE:
             if state.logger is not None:
-                what = "index reading" if message.type is _READ_INDEX else "leader transfer"
-                state.logger.info(f"{state.id:x} no leader at term {state.term}; dropping {what} msg")
+                what = "a read" if message.type is _READ_INDEX else "a request to change the leader"
+                state.logger.info(f"member {state.id} discards {what}, because it knows no leader in term {state.term}")
             return
         message.to = state.leader
         state.send(message)
@@ -423,11 +421,11 @@ class RaftCore:
         except ProposalDropped as error:
             if state.logger is not None:
                 state.logger.debug(
-                    f"not initiating automatic transition out of joint configuration {state.membership}: {error}"
+                    f"member {state.id} cannot propose the end of the joint membership {state.membership}: {error}"
                 )
         else:
             if state.logger is not None:
-                state.logger.info(f"initiating automatic transition out of joint configuration {state.membership}")
+                state.logger.info(f"member {state.id} proposes the end of the joint membership {state.membership}")
 
     def apply_conf_change(self, change: ConfChangeV2) -> ConfState:
         """Apply a committed membership change. If it is invalid, raise ConfChangeError and change nothing."""

@@ -67,28 +67,27 @@ class Elections:
         state, logger = self._state, self._state.logger
         if state.role is _LEADER:
             if logger is not None:
-                logger.debug(f"{state.id:x} ignoring MsgHup because already leader")
+                logger.debug(f"member {state.id} needs no election, because it leads already")
             return
         if not self._is_promotable():
             if logger is not None:
-                logger.warning(f"{state.id:x} is unpromotable and can not campaign")
+                logger.warning(
+                    f"member {state.id} cannot be elected, because it is not a voter or is still catching up"
+                )
             return
         if state.promised and not transfer and not state.membership.is_singleton:
             if logger is not None:
-                logger.info(
-                    f"{state.id:x} cannot campaign at term {state.term}: it has promised the leader not to vote"
-                )
+                logger.info(f"member {state.id} postpones its election, because it has promised the leader not to vote")
             return
         if self._has_unapplied_conf_change():
             # This member would count votes under an outdated configuration.
             if logger is not None:
                 logger.warning(
-                    f"{state.id:x} cannot campaign at term {state.term} since there are still pending configuration "
-                    "changes to apply"
+                    f"member {state.id} postpones its election until it has applied a change of the membership"
                 )
             return
         if logger is not None:
-            logger.info(f"{state.id:x} is starting a new election at term {state.term}")
+            logger.info(f"member {state.id} seeks election for term {state.term + 1}")
         # A transfer needs no pre-vote, because the old leader is alive and has asked for the election.
         if state.config.pre_vote and not transfer:
             self._become_pre_candidate()
@@ -103,15 +102,12 @@ class Elections:
         if state.role is not _FOLLOWER:
             if logger is not None:
                 logger.debug(
-                    f"{state.id:x} [term {state.term} state {state.role.label}] ignored MsgTimeoutNow from "
-                    f"{message.sender:x}"
+                    f"member {state.id} ignores the request of member {message.sender} to take over, because it is not "
+                    "a follower"
                 )
             return
         if logger is not None:
-            logger.info(
-                f"{state.id:x} [term {state.term}] received MsgTimeoutNow from {message.sender:x} and starts an "
-                "election to get leadership."
-            )
+            logger.info(f"member {state.id} is asked by member {message.sender} to take over as the leader")
         self.campaign(transfer=True)
 
     def _has_unapplied_conf_change(self) -> bool:
@@ -130,8 +126,8 @@ class Elections:
                 continue
             if state.logger is not None:
                 state.logger.info(
-                    f"{state.id:x} [logterm: {last_term}, index: {last_index}] sent {kind.label} request to "
-                    f"{node_id:x} at term {state.term}"
+                    f"member {state.id} asks member {node_id} for a {_ballot(kind)} in term {term}; its log ends at "
+                    f"entry {last_index} of term {last_term}"
                 )
             state.send(Message(kind, to=node_id, term=term, index=last_index, log_term=last_term, context=context))
 
@@ -156,11 +152,11 @@ class Elections:
         self._votes.setdefault(sender, not message.reject)
         if state.logger is not None:
             votes = [v for i, v in self._votes.items() if i in state.progress and not state.progress[i].is_learner]
-            rejection = " rejection" if message.reject else ""
-            state.logger.info(f"{state.id:x} received {kind.label}{rejection} from {sender:x} at term {state.term}")
             granted = sum(votes)
+            verdict = "is denied" if message.reject else "gets"
             state.logger.info(
-                f"{state.id:x} has received {granted} {kind.label} votes and {len(votes) - granted} vote rejections"
+                f"member {state.id} {verdict} the {_ballot(kind)} of member {sender}, and now has {granted} for it and "
+                f"{len(votes) - granted} against it"
             )
         return state.membership.vote_result(self._votes)
 
@@ -170,7 +166,9 @@ class Elections:
         active = {i: p.recent_active for i, p in state.progress.items() if not p.is_learner}
         if state.membership.vote_result(active) is not VoteResult.WON:
             if state.logger is not None:
-                state.logger.warning(f"{state.id:x} stepped down to follower since quorum is not active")
+                state.logger.warning(
+                    f"member {state.id} stops leading, because no majority has answered for an election timeout"
+                )
             self.become_follower(state.term, NO_NODE)
         for node_id, progress in state.progress.items():
             if node_id != state.id:
@@ -216,10 +214,11 @@ class Elections:
         if state.logger is None:
             return
         last_term, last_index = state.log.last_id()
+        verdict = "gives" if granted else "denies"
         state.logger.info(
-            f"{state.id:x} [logterm: {last_term}, index: {last_index}, vote: {state.vote:x}] "
-            f"{'cast' if granted else 'rejected'} {message.type.label} {'for' if granted else 'from'} "
-            f"{message.sender:x} [logterm: {message.log_term}, index: {message.index}] at term {state.term}"
+            f"member {state.id} {verdict} member {message.sender} its {_ballot(message.type)} for term {message.term}; "
+            f"their logs end at entry {last_index} of term {last_term} and at entry {message.index} of term "
+            f"{message.log_term}"
         )
 
     def forget_leader(self) -> None:
@@ -228,11 +227,15 @@ class Elections:
         if state.config.read_mode is ReadMode.LEASE:
             # A member without a leader would vote, but the leader may be serving reads on its promise not to.
             if state.logger is not None:
-                state.logger.error("ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
+                state.logger.error(
+                    f"member {state.id} cannot forget its leader, because the leader serves reads from a lease"
+                )
             return
         if state.leader != NO_NODE:
             if state.logger is not None:
-                state.logger.info(f"{state.id:x} forgetting leader {state.leader:x} at term {state.term}")
+                state.logger.info(
+                    f"member {state.id} no longer counts on member {state.leader} as the leader of term {state.term}"
+                )
             state.leader = NO_NODE
 
     # -- roles ---------------------------------------------------------------------------------------------------------
@@ -241,7 +244,7 @@ class Elections:
         self._begin(term, _FOLLOWER)
         state.leader = leader
         if state.logger is not None:
-            state.logger.info(f"{state.id:x} became follower at term {state.term}")
+            state.logger.info(f"member {state.id} is a follower in term {state.term}")
 
     def _become_pre_candidate(self) -> None:
         # A pre-vote changes neither the term nor the vote.
@@ -250,14 +253,14 @@ class Elections:
         self._votes = {}
         state.leader = NO_NODE
         if state.logger is not None:
-            state.logger.info(f"{state.id:x} became pre-candidate at term {state.term}")
+            state.logger.info(f"member {state.id} is a pre-candidate in term {state.term}")
 
     def _become_candidate(self) -> None:
         state = self._state
         self._begin(state.term + 1, _CANDIDATE)
         state.vote = state.id
         if state.logger is not None:
-            state.logger.info(f"{state.id:x} became candidate at term {state.term}")
+            state.logger.info(f"member {state.id} is a candidate in term {state.term}")
 
     def _become_leader(self) -> None:
         state = self._state
@@ -271,7 +274,7 @@ class Elections:
         # Entries of earlier terms commit only through an entry of this term, so append one (paper, section 8).
         self._replication.append([Entry(0, 0)])
         if state.logger is not None:
-            state.logger.info(f"{state.id:x} became leader at term {state.term}")
+            state.logger.info(f"member {state.id} is the leader of term {state.term}")
 
     def _begin(self, term: int, role: NodeRole) -> None:
         """Enter `term` in `role`, and discard all state from being a leader or candidate."""
@@ -295,5 +298,10 @@ class Elections:
     def _enter(self, role: NodeRole) -> None:
         state = self._state
         if (state.role, role) not in ROLE_TRANSITIONS:
-            raise InvariantError(f"invalid transition [{state.role.label} -> {role.label}]")
+            raise InvariantError(f"a member cannot go from the role {state.role.name} to {role.name}")
         state.role = role
+
+
+def _ballot(kind: MessageType) -> str:
+    """Return the word for a request or response of this type in a log line."""
+    return "pre-vote" if kind in (_PRE_VOTE, MessageType.PRE_VOTE_RESP) else "vote"

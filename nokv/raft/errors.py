@@ -1,4 +1,4 @@
-"""The errors of the Raft state machine. Messages that appear in etcd-io/raft's test cases use the same text."""
+"""The errors of the Raft state machine."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class ProposalDropped(RetryError):
     The causes are a missing leader, a leader transfer in progress, or too much uncommitted data.
     """
 
-    def __init__(self, message: str = "raft proposal dropped") -> None:
+    def __init__(self, message: str = "the Raft group cannot take a proposal now") -> None:
         super().__init__(message)
 
 
@@ -36,14 +36,16 @@ class StepRejected(RetryError):
 class PeerNotFound(StepRejected):
     """A response came from a node that is not a member."""
 
-    def __init__(self, message: str = "raft: cannot step as peer not found") -> None:
+    def __init__(self, message: str = "the sender of this response is not a member of the Raft group") -> None:
         super().__init__(message)
 
 
 class StepLocalMessage(StepRejected):
     """A local-only message type arrived from another node."""
 
-    def __init__(self, message: str = "raft: cannot step raft local message") -> None:
+    def __init__(
+        self, message: str = "another node has sent a type of message that is only used within a node"
+    ) -> None:
         super().__init__(message)
 
 
@@ -72,26 +74,26 @@ class StorageError(NoKVError):
 class Compacted(StorageError):
     """The requested index is before the first retained entry."""
 
-    def __init__(self, message: str = "requested index is unavailable due to compaction") -> None:
+    def __init__(self, message: str = "the entry has been removed from the start of the log") -> None:
         super().__init__(message)
 
 
 class LogUnavailable(StorageError):
     """The requested index is after the last entry."""
 
-    def __init__(self, message: str = "requested entry at index is unavailable") -> None:
+    def __init__(self, message: str = "the log ends before this entry") -> None:
         super().__init__(message)
 
 
 class SnapshotOutOfDate(StorageError):
     """The snapshot is older than the stored one."""
 
-    def __init__(self, message: str = "requested index is older than the existing snapshot") -> None:
+    def __init__(self, message: str = "the stored snapshot is at least as new as this one") -> None:
         super().__init__(message)
 
 
 class SnapshotTemporarilyUnavailable(StorageError):
     """The snapshot is still being created. Ask again on a later tick."""
 
-    def __init__(self, message: str = "snapshot is temporarily unavailable") -> None:
+    def __init__(self, message: str = "the snapshot is still being created") -> None:
         super().__init__(message)

@@ -65,14 +65,11 @@ class Unstable:
     def _why_not_stable(self, index: int, term: int) -> str:
         found = self.maybe_term(index)
         if found is None:
-            return f"entry at index {index} missing from unstable log; ignoring"
+            return f"entry {index} was written, but is no longer waiting to become durable"
         if index < self.offset:
-            return f"entry at index {index} matched unstable snapshot; ignoring"
+            return f"entry {index} was written, but a snapshot has replaced it"
         # These entries were replaced while they were being written. A later write will cover the new ones.
-        return (
-            f"entry at (index,term)=({index},{term}) mismatched with entry at ({index},{found}) "
-            "in unstable log; ignoring"
-        )
+        return f"entry {index} of term {term} was written, but one of term {found} has replaced it"
 
     def stable_snapshot_to(self, index: int) -> None:
         if self.snapshot is not None and self.snapshot.metadata.index == index:
@@ -93,12 +90,12 @@ class Unstable:
             self.entries.extend(entries)
         elif start <= self.offset:
             if logger is not None:
-                logger.info(f"replace the unstable entries from index {start}")
+                logger.info(f"all entries that are not durable yet are replaced by new ones from entry {start} on")
             self.entries = list(entries)
             self.offset = self.in_progress = start
         elif start < end:
             if logger is not None:
-                logger.info(f"truncate the unstable entries before index {start}")
+                logger.info(f"the entries from {start} on are replaced before they have become durable")
             del self.entries[start - self.offset :]
             self.entries.extend(entries)
             if self.in_progress > start:
@@ -137,12 +134,7 @@ class RaftLog:
         self._applying_paused = False
 
     def __str__(self) -> str:
-        unstable = self.unstable
-        return (
-            f"committed={self.committed}, applied={self.applied}, applying={self.applying}, "
-            f"unstable.offset={unstable.offset}, unstable.offsetInProgress={unstable.in_progress}, "
-            f"len(unstable.Entries)={len(unstable.entries)}"
-        )
+        return f"last entry {self.last_index()}, committed up to {self.committed}, applied up to {self.applied}"
 
     def check(self) -> None:
         """Assert the log's invariants. Tests and the simulator call this after every step."""
@@ -299,8 +291,8 @@ class RaftLog:
             if not self.matches(entry.index, entry.term):
                 if self._logger is not None:
                     self._logger.info(
-                        f"found conflict at index {entry.index} [existing term: {self.term_or_zero(entry.index)}, "
-                        f"conflicting term: {entry.term}]"
+                        f"the leader's entry {entry.index} of term {entry.term} replaces the one of term "
+                        f"{self.term_or_zero(entry.index)}"
                     )
                 return entry.index
         return 0
@@ -324,7 +316,7 @@ class RaftLog:
         if self.committed < index:
             if index > self.last_index():
                 raise LogLost(
-                    f"commit index {index} is beyond the last index {self.last_index()}: was the log lost or damaged?"
+                    f"this member has lost entries: it acknowledged {index}, but its log ends at {self.last_index()}"
                 )
             self.committed = index
 
@@ -338,9 +330,7 @@ class RaftLog:
     def restore(self, snapshot: RaftSnapshot) -> None:
         if self._logger is not None:
             metadata = snapshot.metadata
-            self._logger.info(
-                f"log [{self}] starts to restore snapshot [index: {metadata.index}, term: {metadata.term}]"
-            )
+            self._logger.info(f"a snapshot at entry {metadata.index} of term {metadata.term} replaces the log ({self})")
         self.committed = snapshot.metadata.index
         self.unstable.restore(snapshot)
 

@@ -39,8 +39,8 @@ class MembershipChanges:
         if refusal and not state.config.disable_conf_change_validation:
             if state.logger is not None:
                 state.logger.info(
-                    f"{state.id:x} ignoring conf change {describe_conf_change(change)} at config {state.membership}: "
-                    f"{refusal}"
+                    f"member {state.id} refuses to change the membership {state.membership} "
+                    f"({describe_conf_change(change)}): {refusal}"
                 )
             # The caller that waits for this index still gets an answer.
             entries[position] = Entry(0, 0)
@@ -52,11 +52,11 @@ class MembershipChanges:
         state = self._state
         pending, applied = state.pending_conf_index, state.log.applied
         if pending > applied:
-            return f"possible unapplied conf change at index {pending} (applied to {applied})"
+            return f"the log may hold another change up to entry {pending}, and is applied only up to {applied}"
         if state.membership.is_joint and not leaves_joint:
-            return "must transition out of joint config first"
+            return "the joint membership of an earlier change must end first"
         if not state.membership.is_joint and leaves_joint:
-            return "not in joint state; refusing empty conf change"
+            return "there is no joint membership to end"
         return ""
 
     # -- applying ------------------------------------------------------------------------------------------------------
@@ -90,7 +90,7 @@ class MembershipChanges:
         state.membership = membership
         state.progress = progress
         if state.logger is not None:
-            state.logger.info(f"{state.id:x} switched to configuration {membership}")
+            state.logger.info(f"member {state.id} now has the membership {membership}")
         own = progress.get(state.id)
         state.is_learner = own is not None and own.is_learner
         return membership.conf_state()

@@ -172,7 +172,7 @@ class Progress:
 
     def _reset(self, state: ProgressState) -> None:
         if (self.state, state) not in PROGRESS_TRANSITIONS:
-            raise InvariantError(f"invalid transition [{self.state.label} -> {state.label}]")
+            raise InvariantError(f"the progress of a member cannot go from {self.state.name} to {state.name}")
         self.flow_paused = False
         self.pending_snapshot = 0
         self.state = state

@@ -149,7 +149,7 @@ class Quiescence:
     def _enter(self, activity: Activity) -> None:
         state = self._state
         if (state.activity, activity) not in QUIET_TRANSITIONS:
-            raise InvariantError(f"invalid transition [{state.activity.name} -> {activity.name}]")
+            raise InvariantError(f"a member cannot go from {state.activity.name} to {activity.name}")
         state.activity = activity
 
 

@@ -115,4 +115,4 @@ class Configuration:
 
 
 def _ids(nodes: Collection[int]) -> str:
-    return "(" + " ".join(f"{node_id:x}" for node_id in sorted(nodes)) + ")"
+    return "(" + " ".join(str(node_id) for node_id in sorted(nodes)) + ")"

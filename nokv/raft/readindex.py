@@ -76,7 +76,9 @@ class ReadIndex:
             context = rounds.begin()
             if context is None:
                 if state.logger is not None:
-                    state.logger.warning(f"{state.id:x} too many reads wait for a quorum; dropping index reading msg")
+                    state.logger.warning(
+                        f"member {state.id} discards a read, because too many already wait for a majority"
+                    )
                 return
             self._send_heartbeats(context, self._choose())
         rounds.add(message, commit)

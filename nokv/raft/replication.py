@@ -78,14 +78,14 @@ class Replication:
         state = self._state
         state.idle_ticks = 0
         if not entries:
-            raise InvariantError(f"{state.id:x} stepped empty MsgProp")
+            raise InvariantError(f"member {state.id} was given a proposal without entries")
         if state.id not in state.progress:
             raise ProposalDropped  # This leader has been removed, so its own copy would not count.
         if state.lead_transferee != NO_NODE:
             if state.logger is not None:
                 state.logger.debug(
-                    f"{state.id:x} [term {state.term}] transfer leadership to {state.lead_transferee:x} is in "
-                    "progress; dropping proposal"
+                    f"member {state.id} refuses a proposal, because it is handing over to member "
+                    f"{state.lead_transferee}"
                 )
             raise ProposalDropped
         size = 0
@@ -98,8 +98,8 @@ class Replication:
         if size and before and before + size > config.max_uncommitted_entries_size:
             if state.logger is not None:
                 state.logger.warning(
-                    f"{state.id:x} appending new entries to log would exceed uncommitted entry size limit; "
-                    "dropping proposal"
+                    f"member {state.id} refuses a proposal, because {before:,} bytes of entries already wait for a "
+                    "majority"
                 )
             raise ProposalDropped
         self._uncommitted_bytes = before + size
@@ -235,8 +235,8 @@ class Replication:
             # MsgApp will reveal that to the follower, but it could not be built if this index were accepted.
             if state.logger is not None:
                 state.logger.warning(
-                    f"{state.id:x} ignored MsgAppResp from {sender:x} for index {index}, beyond the last "
-                    f"index {last_index}"
+                    f"member {state.id} ignores that member {sender} has entry {index}, because its own log ends at "
+                    f"{last_index}; some member has lost data"
                 )
             return
         # A response without progress still shows that a probed member matches (heartbeat_resp_recovers_from_probing).
@@ -251,8 +251,7 @@ class Replication:
             # The member has applied a snapshot, and the log has every entry after it.
             if state.logger is not None:
                 state.logger.debug(
-                    f"{state.id:x} recovered from needing snapshot, resumed sending replication messages to "
-                    f"{sender:x} [{progress}]"
+                    f"member {state.id} sends entries to member {sender} again, which has applied its snapshot"
                 )
             progress.become_probe()
             progress.become_replicate()
@@ -274,7 +273,7 @@ class Replication:
             self._tell_waiting()
         if sender == state.lead_transferee and progress.match == last_index:
             if state.logger is not None:
-                state.logger.info(f"{state.id:x} sent MsgTimeoutNow to {sender:x} after received MsgAppResp")
+                state.logger.info(f"member {state.id} tells member {sender}, which has caught up, to take over")
             self._send_timeout_now(sender)
 
     def has_unsent_commit(self) -> bool:
@@ -304,8 +303,8 @@ class Replication:
         state, logger = self._state, self._state.logger
         if logger is not None:
             logger.debug(
-                f"{state.id:x} received MsgAppResp(rejected, hint: (index {message.reject_hint}, term "
-                f"{message.log_term})) from {message.sender:x} for index {message.index}"
+                f"member {state.id} learns that the log of member {message.sender} differs at entry {message.index}, "
+                f"and may agree up to entry {message.reject_hint} of term {message.log_term}"
             )
         next_probe = message.reject_hint
         if message.log_term:
@@ -314,7 +313,7 @@ class Replication:
             next_probe, _ = state.log.find_conflict_by_term(message.reject_hint, message.log_term)
         if progress.maybe_decrease(message.index, next_probe):
             if logger is not None:
-                logger.debug(f"{state.id:x} decreased progress of {message.sender:x} to [{progress}]")
+                logger.debug(f"member {state.id} goes back to entry {progress.next} for member {message.sender}")
             if progress.state is _REPLICATE:
                 progress.become_probe()
             self._send_append(message.sender, progress, even_if_empty=True)
@@ -335,7 +334,8 @@ class Replication:
         state = self._state
         if state.logger is not None:
             state.logger.debug(
-                f"{state.id:x} failed to send message to {message.sender:x} because it is unreachable [{progress}]"
+                f"member {state.id} cannot reach member {message.sender}, whose log is known to agree up to entry "
+                f"{progress.match}"
             )
 
     def membership_changed(self) -> None:
@@ -357,35 +357,29 @@ class Replication:
         target, previous = message.sender, state.lead_transferee
         if progress.is_learner:
             if logger is not None:
-                logger.debug(f"{state.id:x} is learner. Ignored transferring leadership")
+                logger.debug(f"member {state.id} cannot hand over to member {target}, which is a learner")
             return
         if previous != NO_NODE:
             if previous == target:
                 if logger is not None:
-                    logger.info(
-                        f"{state.id:x} [term {state.term}] transfer leadership to {target:x} is in progress, ignores "
-                        f"request to same node {target:x}"
-                    )
+                    logger.info(f"member {state.id} is handing over to member {target} already")
                 return
             state.lead_transferee = NO_NODE
             if logger is not None:
-                logger.info(f"{state.id:x} [term {state.term}] abort previous transferring leadership to {previous:x}")
+                logger.info(f"member {state.id} stops handing over to member {previous}")
         if target == state.id:
             if logger is not None:
-                logger.debug(f"{state.id:x} is already leader. Ignored transferring leadership to self")
+                logger.debug(f"member {state.id} is asked to hand over to itself, and goes on leading")
             return
         if logger is not None:
-            logger.info(f"{state.id:x} [term {state.term}] starts to transfer leadership to {target:x}")
+            logger.info(f"member {state.id} begins to hand over to member {target} in term {state.term}")
         # The transfer gets one election timeout from now.
         state.election_elapsed = 0
         state.lead_transferee = target
         if progress.match == state.log.last_index():
             self._send_timeout_now(target)
             if logger is not None:
-                logger.info(
-                    f"{state.id:x} sends MsgTimeoutNow to {target:x} immediately as {target:x} already has "
-                    "up-to-date log"
-                )
+                logger.info(f"member {state.id} tells member {target}, which has the whole log, to take over")
         else:
             self._send_append(target, progress, even_if_empty=True)
 
@@ -411,8 +405,8 @@ class Replication:
             return
         if state.logger is not None:
             state.logger.debug(
-                f"{state.id:x} [logterm: {log.term_or_zero(message.index)}, index: {message.index}] rejected MsgApp "
-                f"[logterm: {message.log_term}, index: {message.index}] from {message.sender:x}"
+                f"member {state.id} refuses entries from member {message.sender}, because they follow entry "
+                f"{message.index} of term {message.log_term}, which its log does not have"
             )
         # Entries with a higher term than the leader's cannot match, so the hint skips whole terms (paper, section 5.3).
         hint_index, hint_term = log.find_conflict_by_term(min(message.index, log.last_index()), message.log_term)

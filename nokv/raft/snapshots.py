@@ -25,15 +25,13 @@ class Snapshots:
         state, logger = self._state, self._state.logger
         if not progress.recent_active:
             if logger is not None:
-                logger.debug(f"ignore sending snapshot to {to:x} since it is not recently active")
+                logger.debug(f"member {state.id} sends member {to} no snapshot until it answers again")
             return False
         try:
             snapshot = state.log.snapshot()
         except SnapshotTemporarilyUnavailable:
             if logger is not None:
-                logger.debug(
-                    f"{state.id:x} failed to send snapshot to {to:x} because snapshot is temporarily unavailable"
-                )
+                logger.debug(f"member {state.id} has no snapshot ready for member {to} yet")
             return False
         metadata = snapshot.metadata
         if metadata.index == 0:
@@ -41,16 +39,14 @@ class Snapshots:
         if to not in _members_of(metadata.conf_state):
             # The snapshot predates the member's addition, so the member would refuse it. A newer one will be created.
             if logger is not None:
-                logger.debug(f"{state.id:x} failed to send snapshot to {to:x} because the newest one is older than it")
+                logger.debug(f"member {state.id} needs a newer snapshot, because member {to} joined after the last one")
             return False
         if logger is not None:
             logger.debug(
-                f"{state.id:x} [firstindex: {state.log.first_index()}, commit: {state.log.committed}] sent "
-                f"snapshot[index: {metadata.index}, term: {metadata.term}] to {to:x} [{progress}]"
+                f"member {state.id} sends member {to} a snapshot at entry {metadata.index} of term {metadata.term}, "
+                f"because its log begins at entry {state.log.first_index()}"
             )
         progress.become_snapshot(metadata.index)
-        if logger is not None:
-            logger.debug(f"{state.id:x} paused sending replication messages to {to:x} [{progress}]")
         state.send(Message(MessageType.SNAP, to=to, snapshot=snapshot))
         return True
 
@@ -63,9 +59,9 @@ class Snapshots:
         progress.become_probe()
         logger = self._state.logger
         if logger is not None:
+            outcome = "failed" if message.reject else "arrived"
             logger.debug(
-                f"{self._state.id:x} snapshot {'failed' if message.reject else 'succeeded'}, resumed sending "
-                f"replication messages to {message.sender:x} [{progress}]"
+                f"member {self._state.id} probes member {message.sender} again, because its snapshot has {outcome}"
             )
         # Replication resumes with the member's MsgAppResp after a success, or with the next heartbeat after a failure.
         progress.flow_paused = True
@@ -73,13 +69,8 @@ class Snapshots:
     # -- follower ------------------------------------------------------------------------------------------------------
     def handle_snapshot(self, message: Message) -> None:
         assert message.snapshot is not None
-        state, metadata = self._state, message.snapshot.metadata
+        state = self._state
         restored = self._restore(message.snapshot)
-        if state.logger is not None:
-            state.logger.info(
-                f"{state.id:x} [commit: {state.log.committed}] {'restored' if restored else 'ignored'} snapshot "
-                f"[index: {metadata.index}, term: {metadata.term}]"
-            )
         index = state.log.last_index() if restored else state.log.committed
         state.send(Message(MessageType.APP_RESP, to=message.sender, index=index))
 
@@ -88,6 +79,8 @@ class Snapshots:
         state, metadata = self._state, snapshot.metadata
         log, logger = state.log, state.logger
         if metadata.index <= log.committed:
+            if logger is not None:
+                logger.info(f"member {state.id} needs no snapshot at entry {metadata.index}, which it has committed")
             return False
         if state.role is not NodeRole.FOLLOWER:
             raise InvariantError(f"{state.role.label} was given a snapshot: only a follower's log may be replaced")
@@ -95,27 +88,23 @@ class Snapshots:
         if state.id not in _members_of(conf_state):
             if logger is not None:
                 logger.warning(
-                    f"{state.id:x} attempted to restore snapshot but it is not in the ConfState {conf_state}; "
-                    "should never happen"
+                    f"member {state.id} refuses a snapshot whose membership does not include it: {conf_state}"
                 )
             return False
         if log.matches(metadata.index, metadata.term):
             # This member already has these entries and perhaps later ones, so it keeps its log.
             if logger is not None:
-                last_term, last_index = log.last_id()
                 logger.info(
-                    f"{state.id:x} [commit: {log.committed}, lastindex: {last_index}, lastterm: {last_term}] "
-                    f"fast-forwarded commit to snapshot [index: {metadata.index}, term: {metadata.term}]"
+                    f"member {state.id} keeps its log, which has entry {metadata.index} of the snapshot already, and "
+                    "commits up to that entry"
                 )
             log.commit_to(metadata.index)
             return False
         log.restore(snapshot)
         self._changes.supersede(conf_state)
         if logger is not None:
-            last_term, last_index = log.last_id()
             logger.info(
-                f"{state.id:x} [commit: {log.committed}, lastindex: {last_index}, lastterm: {last_term}] restored "
-                f"snapshot [index: {metadata.index}, term: {metadata.term}]"
+                f"member {state.id} replaces its log with a snapshot at entry {metadata.index} of term {metadata.term}"
             )
         return True
 

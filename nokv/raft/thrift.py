@@ -2,6 +2,10 @@
 
 A commit needs only a quorum, and a member handles several small entries at nearly the cost of one. Raft tolerates any
 delay of a message, so this does not affect safety.
+
+A *pulse* is a call that the driver makes every few milliseconds while proposals arrive. The leader is *busy* from a
+proposal until a pulse finds that proposals have paused. A busy leader sends each entry to the members that made the
+last commit, and holds it back from the others, the *spared* members, until the next *release*.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from collections.abc import Collection
 
 from nokv.raft.progress import ProgressState
 from nokv.raft.state import MemberState
+from nokv.raft.types import NodeRole
 
 __all__ = ["Thrift"]
 
@@ -20,7 +25,25 @@ HELD_BYTES_MAX = 128 << 10
 
 
 class Thrift:
-    __slots__ = ("_held_bytes", "_proposed", "_pulsed_index", "_pulses", "_state", "busy", "released", "spared")
+    """Decides when a leader's entries go to the spared members. `Replication` does the sending.
+
+    These invariants hold, and `check` asserts them:
+
+    - Only a leader is busy, and only a busy leader spares members.
+    - A busy leader has released no more than its log holds: `released <= last_index`.
+    - No more than HELD_BYTES_MAX of data are held back.
+    """
+
+    __slots__ = (
+        "_held_bytes",
+        "_held_pulses",
+        "_last_index_at_pulse",
+        "_proposed_since_pulse",
+        "_state",
+        "busy",
+        "released",
+        "spared",
+    )
 
     def __init__(self, state: MemberState) -> None:
         self._state = state
@@ -30,55 +53,88 @@ class Thrift:
         """Entries up to this index are sent to every member."""
         self.busy = False
         """True from a proposal until the next pause in proposals."""
-        self._proposed = False  # True if there was a proposal since the last pulse
-        self._pulsed_index = 0  # the last index at the last pulse
-        self._pulses = self._held_bytes = 0
+        self._proposed_since_pulse = False
+        self._last_index_at_pulse = 0
+        self._held_pulses = 0  # the pulses with proposals since the last release
+        self._held_bytes = 0  # the data that was proposed since the last release
+
+    def check(self) -> None:
+        """Assert the invariants of the class. The simulator calls this after every step."""
+        assert self._held_bytes <= HELD_BYTES_MAX
+        if self.busy:
+            assert self._state.role is NodeRole.LEADER
+            assert self.released <= self._state.log.last_index()
+        else:
+            assert not self.spared
 
     def reset(self) -> None:
-        self.spared, self.busy = (), False
+        """Stop being busy, because proposals have paused or the member's term or role has changed."""
+        self.busy = False
+        self.spared = ()
 
     def hold_back(self, size_bytes: int, proposer_id: int) -> Collection[int]:
-        """Return the members that should not be sent the entries of this proposal yet."""
+        """Note a proposal that was just appended, and return the members that should not be sent its entries yet."""
         state = self._state
-        was_busy, self.busy, self._proposed = self.busy, True, True
+        first_after_pause = not self.busy
+        self.busy = True
+        self._proposed_since_pulse = True
         self._held_bytes += size_bytes
-        due = self._pulses >= state.config.held_pulses_max or self._held_bytes > HELD_BYTES_MAX
-        if due or not was_busy or state.pending_conf_index > state.log.applied:
+
+        held_enough = self._held_pulses >= state.config.held_pulses_max or self._held_bytes > HELD_BYTES_MAX
+        membership_may_change = state.pending_conf_index > state.log.applied
+        if first_after_pause or held_enough or membership_may_change:
             self.release()
             return ()
-        if proposer_id not in self.spared:
-            return self.spared
+        if proposer_id in self.spared:
+            return self._spared_instead_of(proposer_id)
+        return self.spared
+
+    def _spared_instead_of(self, proposer_id: int) -> Collection[int]:
+        """Return the members to leave out for a proposal that a spared member has forwarded.
+
+        That member waits for its entry, so it gets it at once. If it forms a quorum with the leader, as it does among
+        three voters, then all others can wait instead.
+        """
+        state = self._state
         proposer = state.progress.get(proposer_id)
         if proposer is None or proposer.state is not _REPLICATE:
-            return self.spared
-        # The proposing member waits for its entry anyway. With three voters, it and the leader already form a quorum.
-        suffices = state.membership.committed({state.id: 1, proposer_id: 1})
-        return {*(state.progress if suffices else self.spared)} - {proposer_id}
+            return self.spared  # it cannot take the entry now
+        # Ask which index would be committed if only these two members had an entry 1.
+        two_are_a_quorum = state.membership.committed({state.id: 1, proposer_id: 1}) > 0
+        left_out = set(state.progress) if two_are_a_quorum else set(self.spared)
+        left_out.remove(proposer_id)
+        return left_out
 
     def note_commit(self) -> None:
+        """Spare the members that do not have the entry that has just been committed."""
         committed = self._state.log.committed
-        self.spared = spared = []
+        spared = []
         for node_id, progress in self._state.progress.items():
             if progress.match < committed:
                 spared.append(node_id)
+        self.spared = spared
 
     def release(self) -> None:
         """Let every member have the entries that were held back so far."""
         self.released = self._state.log.last_index()
-        self._pulses = self._held_bytes = 0
+        self._held_pulses = 0
+        self._held_bytes = 0
 
     def pulse(self, *, others_busy: bool) -> bool:
         """Count one pulse, and return True if the proposals have paused.
 
         With many groups, each one's proposals are rare even on a busy driver. A group therefore stays busy with the
         others, unless it waits for a commit, which a member that was spared could complete.
-
-        If a commit has taken a whole pulse, the next proposal is sent to every member.
         """
         state = self._state
-        stalled, self._pulsed_index = state.log.committed < self._pulsed_index, state.log.last_index()
-        if self._proposed:
-            self._proposed = False
-            self._pulses = state.config.held_pulses_max if stalled else self._pulses + 1
-            return False
-        return stalled or not others_busy
+        commit_is_late = state.log.committed < self._last_index_at_pulse  # an entry has waited for a whole pulse
+        self._last_index_at_pulse = state.log.last_index()
+        if not self._proposed_since_pulse:
+            return commit_is_late or not others_busy
+        self._proposed_since_pulse = False
+        if commit_is_late:
+            # A member of the quorum may have stalled, so the next proposal must go to every member.
+            self._held_pulses = state.config.held_pulses_max
+        else:
+            self._held_pulses += 1
+        return False

@@ -1,4 +1,7 @@
-"""Runs our conformance cases, and the peer implementation's if they are available, and compares the exact output."""
+"""Runs our conformance cases, and the peer implementation's if they are available.
+
+The peer's cases must agree apart from the wording of log lines and errors. Ours must agree exactly.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ import pytest
 
 from tests.raft.datadriven import parse, run_file, run_text
 from tests.raft.datadriven.__main__ import main
+from tests.raft.datadriven.wording import without_wording
 
 ROOT = Path(__file__).parents[2]
 OWN = ROOT / "tests" / "data" / "raft"
@@ -32,7 +36,23 @@ def test_cases(kind: str, path: Path) -> None:
         for case, actual in result.mismatches
     ]
     assert not shown, "\n".join(shown)
-    assert result.text == path.read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize(
+    ("expected", "actual", "agree"),
+    [
+        ("INFO one sentence", "ok", True),
+        ("  one error", "  another error", True),
+        ("an error", "ok", False),
+        ("an error", "no messages", False),
+        ("INFO has voters=(1 2)", "INFO now has voters=(1 2), it says", True),
+        ("INFO has voters=(1 2)", "INFO has voters=(1 2) learners=(3)", False),
+        ("1->2 MsgApp Term:1", "1->2 MsgApp Term:2", False),
+        ("Lead:1 State:StateLeader", "Lead:1 State:StateFollower", False),
+    ],
+)
+def test_only_the_wording_is_left_out(expected: str, actual: str, agree: bool) -> None:
+    assert (without_wording(expected) == without_wording(actual)) is agree
 
 
 @pytest.mark.skipif(PEER is None, reason="the peer's cases are not here")

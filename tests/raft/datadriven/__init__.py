@@ -6,7 +6,8 @@
 A case consists of a command line, input lines, `----` and the expected output, which ends at a blank line. Output that
 contains blank lines is enclosed in doubled markers. `interaction` scripts drive RawNodes and control the delivery of
 each message. `confchange` scripts test membership changes, and `quorum` scripts test majorities. See tests/data/raft
-for examples, and read `interaction.py` first.
+for examples, and read `interaction.py` first. The comparison leaves out the wording of log lines and errors
+(`wording.py`).
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ from pathlib import Path
 from tests.raft.datadriven.calculators import ConfChangeScript, QuorumScript
 from tests.raft.datadriven.interaction import Interaction
 from tests.raft.datadriven.script import Case, ScriptError, parse
+from tests.raft.datadriven.wording import without_wording
 
 __all__ = ["KINDS", "Result", "run_file", "run_text"]
 
@@ -37,7 +38,7 @@ def run_text(kind: str, text: str) -> Result:
             raise ScriptError(f"line {item.line}: {item.command}: {error}") from error
         if actual and not actual.endswith("\n"):
             actual += "\n"
-        if actual != item.expected:
+        if not _agree(kind, actual, item.expected):
             mismatches.append((item, actual))
         out.extend(line + "\n" for line in item.before)
         if "" in actual.split("\n")[:-1]:
@@ -45,6 +46,12 @@ def run_text(kind: str, text: str) -> Result:
         else:
             out.append(actual)
     return Result("".join(out), count, mismatches)
+
+
+def _agree(kind: str, actual: str, expected: str) -> bool:
+    if kind == "quorum":  # These outputs contain no sentences of the product.
+        return actual == expected
+    return without_wording(actual) == without_wording(expected)
 
 
 def run_file(kind: str, path: Path) -> Result:

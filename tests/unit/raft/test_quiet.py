@@ -285,5 +285,5 @@ def test_a_quiet_follower_keeps_its_promise_not_to_vote(make_cluster: Any) -> No
 def test_a_transition_that_is_not_in_the_table_is_refused(make_cluster: Any) -> None:
     cluster = resting(make_cluster)
     assert (Activity.QUIET_LEADER, Activity.QUIET_FOLLOWER) not in QUIET_TRANSITIONS
-    with pytest.raises(InvariantError, match="QUIET_LEADER -> QUIET_FOLLOWER"):
+    with pytest.raises(InvariantError, match="QUIET_LEADER to QUIET_FOLLOWER"):
         cluster[1].raw.core.quiescence._enter(Activity.QUIET_FOLLOWER)

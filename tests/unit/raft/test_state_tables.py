@@ -21,5 +21,5 @@ def test_the_page_is_fresh() -> None:
 def test_a_transition_that_is_not_in_the_table_is_refused() -> None:
     progress = Progress(match=0, next=1, inflights=Inflights(1, 1))
     progress.become_snapshot(5)
-    with pytest.raises(InvariantError, match="StateSnapshot -> StateReplicate"):
+    with pytest.raises(InvariantError, match="SNAPSHOT to REPLICATE"):
         progress.become_replicate()
