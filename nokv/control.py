@@ -94,6 +94,11 @@ class StoreReport:
     drains: bool = False
     cpu_percent: int | None = None
     """The share of one processor that the store's event loop has used recently, if it knows that yet."""
+    disk_free_bytes: int = 0
+    disk_size_bytes: int = 0
+    """0 if the store has not measured its disk."""
+    number: int = 0
+    """The heartbeat's number. The store's directory has recorded it, so a copy with a lower number is outdated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,3 +149,5 @@ class StoreRecord:
     """True if the format cluster-v3 is on."""
     switches_formats: bool = True
     """False if a coordinator runs a release that does not switch that format on by itself."""
+    heartbeat_number: int = 0
+    """The highest number that a coordinator has seen in a heartbeat of this incarnation, or 0."""

@@ -164,7 +164,10 @@ class CoordinatorCalls:
         answer: pb.StoreIdentityResponse = max(answers, key=lambda answer: answer.incarnation)
         heard_ms = min(other.heard_ms for other in answers)
         v3, switches = any(one.format_v3 for one in answers), all(one.switches_formats for one in answers)
-        return StoreRecord(answer.cluster_id, answer.incarnation, answer.token, answer.address, heard_ms, v3, switches)
+        number = max(one.heartbeat_number for one in answers if one.incarnation == answer.incarnation)
+        return StoreRecord(
+            answer.cluster_id, answer.incarnation, answer.token, answer.address, heard_ms, v3, switches, number
+        )
 
     async def region_known(self, region_id: int) -> Region | None:
         """Return the coordinators' descriptor of a region, or None if they do not know it."""

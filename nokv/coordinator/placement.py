@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import product
 
-from nokv.region import Peer, PeerRole, Region
+from nokv.coordinator.disks import Disk
+from nokv.region import Peer, PeerRole, Region, RegionEpoch
 
 __all__ = [
     "ADD_LEARNER",
@@ -22,8 +23,11 @@ __all__ = [
     "Candidate",
     "ReplicaStep",
     "balance_step",
+    "best_target",
     "gathering_step",
+    "host_of",
     "replica_step",
+    "spreading_step",
     "step_towards",
 ]
 
@@ -44,6 +48,20 @@ class Candidate:
     """True if the store has been silent for longer than the grace period."""
     leaves: bool = False
     load: int = 0
+    host: str = ""
+    """The machine in the store's address. It is the zone of a store without a label."""
+    disk: Disk = field(default_factory=Disk)
+    arriving: int = 0
+    """The bytes of the replicas that the store has been given, but that `disk` may not show yet."""
+
+    def has_room(self, weight: int) -> bool:
+        """Return True if the store may get a new replica of `weight` bytes."""
+        return self.takes and self.disk.has_room(self.arriving + weight)
+
+    def receive(self, weight: int) -> None:
+        """Count a new replica of `weight` bytes."""
+        self.load += weight
+        self.arriving += weight
 
     @property
     def takes(self) -> bool:
@@ -52,7 +70,13 @@ class Candidate:
     @property
     def stays(self) -> bool:
         """True if the replicas on this store do not need to be replaced."""
-        return not (self.gone or self.leaves)
+        return not (self.gone or self.leaves or self.disk.nearly_full)
+
+    @property
+    def departure(self) -> str:
+        """The reason why the replicas on this store do not stay."""
+        state = "gone" if self.gone else "leaving" if self.leaves else "nearly full"
+        return f"store {self.store_id} is {state}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,45 +89,51 @@ class ReplicaStep:
     reason: str
 
 
+def host_of(address: str) -> str:
+    return address.rpartition(":")[0]
+
+
 def replica_step(
     region: Region,
     leader_store: int,
     candidates: Mapping[int, Candidate],
     wanted: int,
     *,
+    weight: int = 0,
     source: int = 0,
     settled: bool = True,
     abandoned: bool = True,
 ) -> ReplicaStep | None:
     """Return the next step towards `wanted` voters in different zones, on stores that stay, or None.
 
-    `source` is the store from which the current move began, if that is known. `settled` says that the last change was
-    the coordinator's own or is some time ago, so no operator is likely to be at work. `abandoned` says that the region
-    has not changed for the whole grace period.
+    `weight` is the region's size in bytes. `source` is the store from which the current move began, if that is known.
+    `settled` says that the last change was the coordinator's own or is some time ago, so no operator is likely to be at
+    work. `abandoned` says that the region has been left to the coordinator, although it lacks replicas.
     """
     voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER]
     learners = [peer for peer in region.peers if peer.role is PeerRole.LEARNER]
-    if len(voters) == 1 < wanted:
-        return None  # a promoted directory gets its replicas from `nokv migrate expand`
+    if len(voters) == 1 < wanted and region.epoch.conf_version == RegionEpoch().conf_version:
+        return None  # a promoted directory gets its first replicas from `nokv migrate expand`
     if len(voters) < wanted and not abandoned:
         return None  # an operator may be adding or replacing replicas
     if (learners or len(voters) > wanted) and not settled:
         return None
     if learners:
-        return _settle_learner(learners[0], len(voters), candidates, wanted)
+        return _settle_learner(learners[0], len(voters), candidates, wanted, weight)
     if len(voters) > wanted:
         return _give_up_one(voters, leader_store, candidates, wanted, source)
     leaving = next((peer for peer in voters if not candidates[peer.store_id].stays), None)
     if leaving is not None or len(voters) < wanted:
-        target = _best_target(region, candidates, leaving)
+        members = {peer.store_id for peer in region.peers}
+        target = best_target(members, candidates, weight, replaced=leaving.store_id if leaving else 0)
         if target is None:
             return None
         if leaving is None:
             reason = f"the region has {len(voters)} replicas, {wanted} are wanted"
         else:
-            reason = f"store {leaving.store_id} {'is gone' if candidates[leaving.store_id].gone else 'is leaving'}"
+            reason = candidates[leaving.store_id].departure
         return ReplicaStep(ADD_LEARNER, target.store_id, 0, reason)
-    return _spread_over_zones(region, voters, candidates)
+    return spreading_step({peer.store_id for peer in voters}, candidates, weight)
 
 
 def balance_step(
@@ -118,7 +148,7 @@ def balance_step(
     crowding = _crowding(candidates, members)
     best: tuple[int, int, int] | None = None
     for target in candidates.values():
-        if not target.takes or target.store_id in members:
+        if not target.has_room(weight) or target.store_id in members:
             continue
         for source in members:
             gap = candidates[source].load - target.load
@@ -136,13 +166,13 @@ def balance_step(
 
 
 def gathering_step(
-    region: Region, neighbour: Region, candidates: Mapping[int, Candidate]
+    region: Region, neighbour: Region, candidates: Mapping[int, Candidate], weight: int = 0
 ) -> tuple[ReplicaStep, int] | None:
     """Choose a move towards the stores of `neighbour`. Return its first step and the store that it leaves, or None."""
     members, wanted = ({peer.store_id for peer in one.peers} for one in (region, neighbour))
     crowding = _crowding(candidates, members)
     for target, source in product(sorted(wanted - members), sorted(members - wanted)):
-        if candidates[target].takes and _crowding(candidates, members - {source} | {target}) <= crowding:
+        if candidates[target].has_room(weight) and _crowding(candidates, members - {source} | {target}) <= crowding:
             return ReplicaStep(
                 ADD_LEARNER, target, 0, f"it is small and idle, like region {neighbour.region_id}"
             ), source
@@ -171,15 +201,52 @@ def step_towards(region: Region, leader_store: int, stores: Set[int]) -> Replica
     return None
 
 
-def _settle_learner(learner: Peer, voters: int, candidates: Mapping[int, Candidate], wanted: int) -> ReplicaStep | None:
+def best_target(
+    members: Set[int], candidates: Mapping[int, Candidate], weight: int, *, replaced: int = 0
+) -> Candidate | None:
+    """Return the best store for a new replica of a region on the stores `members`, or None if no store can take it.
+
+    `replaced` is the member whose place the new replica takes, if there is one.
+    """
+    staying = members - {replaced}
+    free = [one for one in candidates.values() if one.has_room(weight) and one.store_id not in members]
+
+    def rank(candidate: Candidate) -> tuple[tuple[int, int], int, int]:
+        return _crowding(candidates, [*staying, candidate.store_id]), candidate.load, candidate.store_id
+
+    return min(free, key=rank, default=None)
+
+
+def spreading_step(members: Set[int], candidates: Mapping[int, Candidate], weight: int) -> ReplicaStep | None:
+    """Return the first step of a move that spreads a region over more zones or machines, or None if there is none."""
+    now = _crowding(candidates, members)
+    if now == (len(members), len(members)):
+        return None
+    for store_id in sorted(members):
+        target = best_target(members, candidates, weight, replaced=store_id)
+        if target is None:
+            return None
+        if _crowding(candidates, members - {store_id} | {target.store_id}) < now:
+            crowded, emptier = _zone(candidates[store_id]), _zone(target)
+            if crowded == emptier:
+                crowded, emptier = _host(candidates[store_id]), _host(target)
+            return ReplicaStep(ADD_LEARNER, target.store_id, 0, f"{crowded} has more replicas than {emptier}")
+    return None
+
+
+def _settle_learner(
+    learner: Peer, voters: int, candidates: Mapping[int, Candidate], wanted: int, weight: int
+) -> ReplicaStep | None:
     candidate = candidates[learner.store_id]
-    if not candidate.stays or voters > wanted:
-        why = (
-            f"the region has {voters} voters already"
-            if candidate.stays
-            else f"store {candidate.store_id} does not stay"
-        )
-        return ReplicaStep(REMOVE_PEER, learner.store_id, learner.peer_id, why)
+    obstacle = ""
+    if not candidate.stays:
+        obstacle = candidate.departure
+    elif not candidate.disk.holds(weight):
+        obstacle = f"store {candidate.store_id} has no room for the region"
+    elif voters > wanted:
+        obstacle = f"the region has {voters} voters already"
+    if obstacle:
+        return ReplicaStep(REMOVE_PEER, learner.store_id, learner.peer_id, obstacle)
     if not candidate.live:
         return None
     return ReplicaStep(PROMOTE, learner.store_id, learner.peer_id, f"store {learner.store_id} gets a replica")
@@ -190,18 +257,20 @@ def _give_up_one(
 ) -> ReplicaStep | None:
     """Return the step that removes the least useful voter, or first moves the leadership away from it.
 
-    The preferred voter is on a store that is gone, silent or leaving. Next comes one that shares its zone with others,
-    and then the one on the fullest store.
+    The preferred voter is on a store that is gone, silent, leaving or nearly full. Next comes one that shares its zone
+    with others, and then the one on the fullest store.
     """
 
     def uselessness(peer: Peer) -> tuple[object, ...]:
         candidate = candidates[peer.store_id]
-        rest = _crowding(candidates, [other.store_id for other in voters if other is not peer])
+        zones, hosts = _crowding(candidates, [other.store_id for other in voters if other is not peer])
         return (
             candidate.gone,
             not candidate.live,
             candidate.leaves,
-            -rest,
+            candidate.disk.nearly_full,
+            -zones,
+            -hosts,
             peer.store_id == source,
             candidate.load,
             peer.store_id,
@@ -220,48 +289,26 @@ def _give_up_one(
     )
 
 
-def _best_target(region: Region, candidates: Mapping[int, Candidate], replaced: Peer | None) -> Candidate | None:
-    members = {peer.store_id for peer in region.peers}
-    staying = [store_id for store_id in members if replaced is None or store_id != replaced.store_id]
-    free = [candidate for candidate in candidates.values() if candidate.takes and candidate.store_id not in members]
-    return min(
-        free,
-        key=lambda candidate: (
-            _crowding(candidates, [*staying, candidate.store_id]),
-            candidate.load,
-            candidate.store_id,
-        ),
-        default=None,
-    )
+def _crowding(candidates: Mapping[int, Candidate], store_ids: Iterable[int]) -> tuple[int, int]:
+    """Score how the stores cluster in zones, and then on machines.
+
+    A score is lower if the stores are spread over more places, or more evenly.
+    """
+    stores = [candidates[store_id] for store_id in store_ids]
+    return _clustering(map(_zone, stores)), _clustering(map(_host, stores))
 
 
-def _spread_over_zones(region: Region, voters: list[Peer], candidates: Mapping[int, Candidate]) -> ReplicaStep | None:
-    members = [peer.store_id for peer in voters]
-    if len({_zone(candidates[store_id]) for store_id in members}) == len(members):
-        return None
-    now = _crowding(candidates, members)
-    for peer in voters:
-        target = _best_target(region, candidates, peer)
-        if target is None:
-            return None
-        moved = [target.store_id if store_id == peer.store_id else store_id for store_id in members]
-        if _crowding(candidates, moved) < now:
-            zone = candidates[peer.store_id].zone
-            return ReplicaStep(
-                ADD_LEARNER, target.store_id, 0, f"zone {zone} has more replicas than zone {target.zone}"
-            )
-    return None
-
-
-def _crowding(candidates: Mapping[int, Candidate], store_ids: Iterable[int]) -> int:
-    """Score how the stores cluster in zones. The score is lower if they are spread over more zones, or more evenly."""
-    counts = Counter(_zone(candidates[store_id]) for store_id in store_ids)
-    return sum(count * count for count in counts.values())
+def _clustering(places: Iterable[str]) -> int:
+    return sum(count * count for count in Counter(places).values())
 
 
 def _zone(candidate: Candidate) -> str:
-    """Return the store's zone. A store without a label is a zone of its own."""
-    return candidate.zone or f"store {candidate.store_id}"
+    """Return the name of the store's zone. Without a label, that is its machine."""
+    return f"zone {candidate.zone}" if candidate.zone else _host(candidate)
+
+
+def _host(candidate: Candidate) -> str:
+    return f"host {candidate.host}" if candidate.host else f"store {candidate.store_id}"
 
 
 def _megabytes(candidate: Candidate) -> str:

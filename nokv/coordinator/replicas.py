@@ -9,8 +9,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 
-from nokv.coordinator.placement import ADD_LEARNER, Candidate, ReplicaStep, balance_step, gathering_step, replica_step
+from nokv.coordinator.disks import Disk
+from nokv.coordinator.placement import (
+    ADD_LEARNER,
+    Candidate,
+    ReplicaStep,
+    balance_step,
+    gathering_step,
+    host_of,
+    replica_step,
+    spreading_step,
+)
 from nokv.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
 from nokv.region import SMALL_REGION_BYTES, PeerRole, Region, StoreState
 
@@ -103,20 +114,21 @@ class ReplicaPlanner:
                 ready,
                 candidates,
                 self.replicas,
+                weight=weights[region.region_id],
                 source=self._sources.get(region.region_id, 0),
                 settled=self._is_ours(region) or idle_ns >= self.hands_off_ns,
-                abandoned=idle_ns >= self.grace_ns,
+                abandoned=self._is_ours(region) or idle_ns >= self.grace_ns,
             )
-            if step is None or (step.kind == ADD_LEARNER and not self._has_room(moves, step.store_id)):
+            if step is None or (step.kind == ADD_LEARNER and not self._may_start(moves, step.store_id)):
                 continue
             if step.kind == ADD_LEARNER:
                 moves.add(step.store_id)
-                candidates[step.store_id].load += weights[region.region_id]
+                candidates[step.store_id].receive(weights[region.region_id])
             planned.append(PlannedStep(region, ready, step))
         runs = self._dormant_runs(view, now_ns)
         if self._knows_all(view, candidates, now_ns):
             movable = {region.region_id for region in regular} - under_way.keys()
-            planned += self._gather(runs, movable, candidates, moves, view, now_ns)
+            planned += self._gather(runs, movable, weights, candidates, moves, view, now_ns)
             gathered = {region.region_id for run in runs for region in run}
             regular = [region for region in regular if region.region_id not in gathered]
             planned += self._balance(regular, weights, candidates, moves, view, under_way, now_ns)
@@ -134,6 +146,8 @@ class ReplicaPlanner:
                 live=seen is not None and now_ns - seen.seen_ns < min(DISCONNECTED_AFTER_NS, self.grace_ns),
                 gone=store.state is StoreState.TOMBSTONE or silent_ns >= self.grace_ns,
                 leaves=store.state is not StoreState.UP or (seen is not None and seen.report.drains),
+                host=host_of(store.address),
+                disk=Disk() if seen is None else seen.disk,
             )
         return candidates
 
@@ -142,25 +156,33 @@ class ReplicaPlanner:
     ) -> tuple[list[Region], list[Region], dict[int, int]]:
         """Return the regions that need a step, the other regions, and the weight of each region.
 
-        This also adds the weights to the loads of `candidates`.
+        This also adds the weights to the loads of `candidates`, and notes the data that their disks do not show yet.
         """
         odd: list[Region] = []
         regular: list[Region] = []
         weights: dict[int, int] = {}
         reports, wanted = view.regions, self.replicas
         departing = {candidate.store_id for candidate in candidates.values() if not candidate.stays}
-        zones = {candidate.store_id: candidate.zone for candidate in candidates.values() if candidate.zone}
+        data = dict.fromkeys(candidates, 0)  # the bytes of the replicas that vote
+        can_spread = cache(lambda members: spreading_step(members, candidates, REGION_BYTES) is not None)
         for region in view.truth.ranges.overlapping(b"", b""):
             report, peers = reports.get(region.region_id), region.peers
             weights[region.region_id] = weight = REGION_BYTES + (0 if report is None else report.size[0])
             is_odd = len(peers) != wanted
             for peer in peers:
                 candidates[peer.store_id].load += weight
+                if peer.role is PeerRole.LEARNER:
+                    candidates[peer.store_id].arriving += weight
+                else:
+                    data[peer.store_id] += weight - REGION_BYTES
                 if peer.role is PeerRole.LEARNER or peer.store_id in departing:
                     is_odd = True
-            if zones and not is_odd:
-                is_odd = len({zones.get(peer.store_id, peer.store_id) for peer in peers}) < len(peers)
-            (odd if is_odd else regular).append(region)
+            if is_odd or can_spread(frozenset(peer.store_id for peer in peers)):
+                odd.append(region)
+            else:
+                regular.append(region)
+        for candidate in candidates.values():  # A move may have ended since the store's last heartbeat.
+            candidate.arriving += max(0, data[candidate.store_id] - candidate.disk.used_bytes)
         return odd, regular, weights
 
     def _project(
@@ -177,7 +199,7 @@ class ReplicaPlanner:
             region = view.truth.region(region_id)
             if step.kind == ADD_LEARNER and region is not None and region.peer_on(step.store_id) is None:
                 moves.add(step.store_id)
-                candidates[step.store_id].load += weights[region_id]
+                candidates[step.store_id].receive(weights[region_id])
                 if region_id in self._sources:
                     candidates[self._sources[region_id]].load -= weights[region_id]
         for region in odd:
@@ -247,6 +269,7 @@ class ReplicaPlanner:
         self,
         runs: list[list[Region]],
         movable: set[int],
+        weights: Mapping[int, int],
         candidates: Mapping[int, Candidate],
         moves: _Moves,
         view: ClusterView,
@@ -258,13 +281,15 @@ class ReplicaPlanner:
             for region in others if first.region_id in movable else ():
                 if moves.count >= self.moves_max:
                     return planned
-                found = gathering_step(region, first, candidates) if region.region_id in movable else None
-                if found is None or not self._has_room(moves, found[0].store_id):
+                weight = weights[region.region_id]
+                found = gathering_step(region, first, candidates, weight) if region.region_id in movable else None
+                if found is None or not self._may_start(moves, found[0].store_id):
                     continue
                 leader_store = self._leader_of(region, view, candidates, now_ns)
                 if leader_store:
                     step, self._sources[region.region_id] = found
                     moves.add(step.store_id)
+                    candidates[step.store_id].arriving += weight
                     planned.append(PlannedStep(region, leader_store, step))
         return planned
 
@@ -286,7 +311,9 @@ class ReplicaPlanner:
         planned: list[PlannedStep] = []
         for region in sorted(regular, key=lambda region: -weights[region.region_id]):
             weight = weights[region.region_id]
-            widest = max(candidate.load for candidate in staying) - min(candidate.load for candidate in staying)
+            fullest = max(candidate.load for candidate in staying)
+            emptiest = min((one.load for one in staying if one.has_room(REGION_BYTES)), default=fullest)
+            widest = fullest - emptiest
             if moves.count >= self.moves_max or widest < max(slack, 3 * REGION_BYTES // 2):
                 break
             if 2 * widest < 3 * weight or region.region_id in under_way:
@@ -294,7 +321,7 @@ class ReplicaPlanner:
             open_places = {
                 candidate.store_id: candidate
                 for candidate in candidates.values()
-                if region.peer_on(candidate.store_id) is not None or self._has_room(moves, candidate.store_id)
+                if region.peer_on(candidate.store_id) is not None or self._may_start(moves, candidate.store_id)
             }
             found = balance_step(region, weight, open_places, slack)
             leader_store = self._leader_of(region, view, candidates, now_ns) if found is not None else 0
@@ -303,12 +330,12 @@ class ReplicaPlanner:
             step, giver = found
             self._sources[region.region_id] = giver
             candidates[giver].load -= weight
-            candidates[step.store_id].load += weight
+            candidates[step.store_id].receive(weight)
             moves.add(step.store_id)
             planned.append(PlannedStep(region, leader_store, step))
         return planned
 
-    def _has_room(self, moves: _Moves, store_id: int) -> bool:
+    def _may_start(self, moves: _Moves, store_id: int) -> bool:
         return moves.count < self.moves_max and moves.arriving.get(store_id, 0) < self.arriving_max
 
     # -- remembered state ---------------------------------------------------------------------------------------------

@@ -284,6 +284,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             heard_ms=heard_ms,
             format_v3=self._node.view.truth.format_v3,
             switches_formats=True,
+            heartbeat_number=self._node.view.heartbeat_number(request.store_id, started.number),
         )
 
     async def ListStores(self, request: pb.ListStoresRequest, context: Context) -> pb.ListStoresResponse:

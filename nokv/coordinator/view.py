@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from nokv.control import LeaderReport, StoreReport
+from nokv.coordinator.disks import Disk
 from nokv.metaroot.changes import Transition, transitions
 from nokv.metaroot.events import (
     NO_TOKEN,
@@ -60,6 +61,12 @@ class StoreReportView:
     report: StoreReport
     seen_ns: int
     seen_ms: int
+    number_max: int = 0
+    """The highest heartbeat number of the report's incarnation. Heartbeats may overtake each other."""
+
+    @property
+    def disk(self) -> Disk:
+        return Disk(self.report.disk_free_bytes, self.report.disk_size_bytes, self.report.used_bytes)
 
 
 @dataclass(slots=True)
@@ -160,7 +167,14 @@ class ClusterView:
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     def store_heartbeat(self, report: StoreReport, *, now_ns: int, now_ms: int) -> None:
-        self.stores[report.store.store_id] = StoreReportView(report, now_ns, now_ms)
+        store_id = report.store.store_id
+        number_max = max(report.number, self.heartbeat_number(store_id, report.incarnation))
+        self.stores[store_id] = StoreReportView(report, now_ns, now_ms, number_max)
+
+    def heartbeat_number(self, store_id: int, incarnation: int) -> int:
+        """Return the highest heartbeat number that this incarnation of the store has sent here, or 0."""
+        seen = self.stores.get(store_id)
+        return seen.number_max if seen is not None and seen.report.incarnation == incarnation else 0
 
     def region_heartbeat(self, report: LeaderReport, now_ns: int) -> bool:
         """Record the report of a region's leader. Return False if the report is ignored.

@@ -111,6 +111,7 @@ def report_to_pb(report: StoreReport, membership_epoch: int) -> coordinator_pb2.
         labels=dict(report.labels),
         drains=report.drains,
         cpu_percent=report.cpu_percent,
+        number=report.number,
     )
 
 
@@ -134,6 +135,9 @@ def report_from_pb(message: coordinator_pb2.StoreHeartbeatRequest) -> StoreRepor
         _labels_from_pb(message.labels),
         message.drains,
         message.cpu_percent if message.HasField("cpu_percent") else None,
+        disk_free_bytes=stats.disk_free_bytes,
+        disk_size_bytes=stats.disk_size_bytes,
+        number=message.number,
     )
 
 
@@ -150,6 +154,8 @@ def _stats_to_pb(report: StoreReport) -> coordinator_pb2.StoreStats:
         leader_count=report.leader_count,
         used_bytes=report.used_bytes,
         mode=report.mode,
+        disk_free_bytes=report.disk_free_bytes,
+        disk_size_bytes=report.disk_size_bytes,
     )
 
 

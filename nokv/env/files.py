@@ -52,6 +52,7 @@ __all__ = [
     "OsFiles",
     "OsWritableFile",
     "absolute",
+    "disk_space",
     "file_mode",
     "free_bytes",
     "hold",
@@ -91,6 +92,12 @@ def free_bytes(files: Files, directory: str) -> int:
     """Return the space that is left on the disk of `directory`, or 0 if that is unknown."""
     method = getattr(type(files), "free_bytes", None)
     return 0 if method is None else int(method(files, directory))
+
+
+def disk_space(files: Files, directory: str) -> tuple[int, int]:
+    """Return (free bytes, size in bytes) of the disk of `directory`, or (0, 0) if they are unknown."""
+    method = getattr(type(files), "disk_space", None)
+    return (0, 0) if method is None else method(files, directory)
 
 
 def may_link(files: Files, source: str, target: str) -> bool:
@@ -316,6 +323,10 @@ class OsFiles:
 
     def free_bytes(self, directory: str) -> int:
         """Return the space that is left on the disk of `directory`, or 0 if that is unknown."""
+        return self.disk_space(directory)[0]
+
+    def disk_space(self, directory: str) -> tuple[int, int]:
+        """Return (free bytes, size in bytes) of the disk of `directory`, or (0, 0) if they are unknown."""
         try:
             fd = self._open(directory, os.O_RDONLY)
             try:
@@ -323,8 +334,8 @@ class OsFiles:
             finally:
                 os.close(fd)
         except OSError:
-            return 0
-        return found.f_bavail * found.f_frsize
+            return 0, 0
+        return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
 
     def _place(self, path: str) -> tuple[Directory, str]:
         """Return the directory in which to resolve `path`, and the path relative to it."""

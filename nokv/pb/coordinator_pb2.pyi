@@ -124,18 +124,22 @@ class ScanRegionsResponse(_message.Message):
     def __init__(self, routes: _Optional[_Iterable[_Union[Route, _Mapping]]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ...) -> None: ...
 
 class StoreStats(_message.Message):
-    __slots__ = ("store_id", "region_count", "leader_count", "used_bytes", "mode")
+    __slots__ = ("store_id", "region_count", "leader_count", "used_bytes", "mode", "disk_free_bytes", "disk_size_bytes")
     STORE_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_COUNT_FIELD_NUMBER: _ClassVar[int]
     LEADER_COUNT_FIELD_NUMBER: _ClassVar[int]
     USED_BYTES_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
+    DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DISK_SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     store_id: int
     region_count: int
     leader_count: int
     used_bytes: int
     mode: str
-    def __init__(self, store_id: _Optional[int] = ..., region_count: _Optional[int] = ..., leader_count: _Optional[int] = ..., used_bytes: _Optional[int] = ..., mode: _Optional[str] = ...) -> None: ...
+    disk_free_bytes: int
+    disk_size_bytes: int
+    def __init__(self, store_id: _Optional[int] = ..., region_count: _Optional[int] = ..., leader_count: _Optional[int] = ..., used_bytes: _Optional[int] = ..., mode: _Optional[str] = ..., disk_free_bytes: _Optional[int] = ..., disk_size_bytes: _Optional[int] = ...) -> None: ...
 
 class ReplicaProblem(_message.Message):
     __slots__ = ("region_id", "peer_id", "detail")
@@ -148,7 +152,7 @@ class ReplicaProblem(_message.Message):
     def __init__(self, region_id: _Optional[int] = ..., peer_id: _Optional[int] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class StoreHeartbeatRequest(_message.Message):
-    __slots__ = ("store", "stats", "outcomes", "incarnation", "membership_epoch", "problems", "labels", "drains", "cpu_percent", "standbys", "missed_holder")
+    __slots__ = ("store", "stats", "outcomes", "incarnation", "membership_epoch", "problems", "labels", "drains", "cpu_percent", "standbys", "missed_holder", "number")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -167,6 +171,7 @@ class StoreHeartbeatRequest(_message.Message):
     CPU_PERCENT_FIELD_NUMBER: _ClassVar[int]
     STANDBYS_FIELD_NUMBER: _ClassVar[int]
     MISSED_HOLDER_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
     store: _meta_pb2.Store
     stats: StoreStats
     outcomes: _containers.RepeatedCompositeFieldContainer[OperationOutcome]
@@ -178,7 +183,8 @@ class StoreHeartbeatRequest(_message.Message):
     cpu_percent: int
     standbys: int
     missed_holder: bool
-    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., standbys: _Optional[int] = ..., missed_holder: bool = ...) -> None: ...
+    number: int
+    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., standbys: _Optional[int] = ..., missed_holder: bool = ..., number: _Optional[int] = ...) -> None: ...
 
 class Operation(_message.Message):
     __slots__ = ("operation_id", "kind", "region_id", "target_peer_id", "deadline_ms", "era", "target_store_id", "reason")
@@ -406,7 +412,7 @@ class StoreIdentityRequest(_message.Message):
     def __init__(self, store_id: _Optional[int] = ...) -> None: ...
 
 class StoreIdentityResponse(_message.Message):
-    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3", "switches_formats")
+    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3", "switches_formats", "heartbeat_number")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -414,6 +420,7 @@ class StoreIdentityResponse(_message.Message):
     HEARD_MS_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V3_FIELD_NUMBER: _ClassVar[int]
     SWITCHES_FORMATS_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     incarnation: int
     token: str
@@ -421,7 +428,8 @@ class StoreIdentityResponse(_message.Message):
     heard_ms: int
     format_v3: bool
     switches_formats: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: bool = ..., switches_formats: bool = ...) -> None: ...
+    heartbeat_number: int
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: bool = ..., switches_formats: bool = ..., heartbeat_number: _Optional[int] = ...) -> None: ...
 
 class PublishRootEventRequest(_message.Message):
     __slots__ = ("events",)

@@ -56,13 +56,14 @@ _VERSION = 1
 _KIND_REGION, _KIND_APPLIED, _KIND_STORE, _KIND_ADDRESS, _KIND_EVENT = 1, 2, 3, 4, 5
 _KIND_IDENTITY, _KIND_LOST, _KIND_STARTED, _KIND_GAP = 6, 7, 8, 9
 _KIND_PROMISE, _KIND_FROZEN, _KIND_MERGED = 10, 11, 12
-_KIND_VERSIONS = 17
+_KIND_VERSIONS, _KIND_HEARTBEAT = 17, 25
 _RECORD_BYTES_MAX = 1 << 20
 _PEERS_MAX = 1024
 _TEXT_BYTES_MAX = 1024
 
 _STORE_KEY = b"store"
 _IDENTITY_KEY = b"identity"
+_HEARTBEAT_KEY = b"heartbeat"
 _PROMISE_KEY = b"promise"
 _DRAINS_KEY = b"drains"
 _FORMAT_V3_KEY = b"format-v3"
@@ -349,6 +350,11 @@ class LocalMeta:
         data = self.family.get(_IDENTITY_KEY)
         return StoreIdentity() if data is None else decode_identity(data)
 
+    def heartbeat_number(self) -> int:
+        """Return the highest heartbeat number that was sent from this directory, or 0."""
+        data = self.family.get(_HEARTBEAT_KEY)
+        return 0 if data is None else decode_number(_KIND_HEARTBEAT, data, "the number of the last heartbeat")
+
     def starts_known(self) -> dict[int, int]:
         """Return, for each other store, the newest incarnation that has connected to this one."""
         records = self._scan(_STARTED)
@@ -463,6 +469,9 @@ class LocalMeta:
 
     def save_identity(self, identity: StoreIdentity) -> None:
         self._save({_IDENTITY_KEY: encode_identity(identity)})
+
+    def save_heartbeat_number(self, number: int) -> None:
+        self._save({_HEARTBEAT_KEY: encode_number(_KIND_HEARTBEAT, number)})
 
     def save_vote_promise(self, promise_ns: int) -> None:
         self._save({_PROMISE_KEY: encode_promise(promise_ns)})

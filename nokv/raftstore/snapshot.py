@@ -19,10 +19,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from nokv._ext.base.crc32c import crc32c
+from nokv.coordinator.disks import Disk
 from nokv.engine.directory.contents import remove_copies
 from nokv.engine.sst.external import CheckedTable, check_table, open_linked, write_external
 from nokv.env import Files
-from nokv.env.files import open_to_read
+from nokv.env.files import disk_space, open_to_read
 from nokv.env.ownership import PARTIAL
 from nokv.env.ports import Buffer
 from nokv.errors import Busy, Corruption, PreconditionFailed
@@ -347,6 +348,7 @@ class RegionSnapshots:
         self._ready: dict[int, _Export] = {}
         self._running: dict[int, int] = {}  # region id -> the applied index of the export that is being made
         self._staged: dict[tuple[int, int, int], _Staged] = {}
+        self._arriving: dict[str, int] = {}  # staging directory -> the size of the snapshot that it is receiving
         self._rewrite: set[int] = set()  # the regions whose next export links no tables
         self._waited: dict[int, int] = {}  # region id -> the ticks since a snapshot was first asked for
         self._sequence = 0
@@ -476,7 +478,26 @@ class RegionSnapshots:
             raise Busy(f"{len(self._staged)} snapshots wait to be installed")
         self.check(manifest, offer.message.to)
         self._check_blank(manifest)
-        return Staging(self, manifest, self.staging_directory(offer.group_id), self._files)
+        self._check_room(manifest)
+        directory = self.staging_directory(offer.group_id)
+        self._arriving[directory] = manifest.total_bytes
+        return Staging(self, manifest, directory, self._files)
+
+    def _check_room(self, manifest: SnapshotManifest) -> None:
+        """Raise PreconditionFailed if the snapshot would leave too little of the disk for the store to work.
+
+        A replica that only lags behind may use the working room too, because the snapshot replaces its old data.
+        """
+        disk = Disk(*disk_space(self._files, self._store.db.path))
+        needed = manifest.total_bytes + sum(self._arriving.values())
+        peer = self._store.router.find(manifest.region.region_id)
+        lags = peer is not None and peer.hosted
+        if disk.holds(needed) or (lags and needed < disk.free_bytes):
+            return
+        raise PreconditionFailed(
+            f"store {self._store.store_id} has no room for region {manifest.region.region_id}: it needs "
+            f"{(needed + disk.working_bytes) / 1e6:,.0f} MB, and its disk has {disk.free_bytes / 1e6:,.0f} MB free"
+        )
 
     def staging_directory(self, region_id: int) -> str:
         """Create and return an empty directory for incoming files."""
@@ -502,6 +523,7 @@ class RegionSnapshots:
 
     def staged(self, directory: str, manifest: SnapshotManifest, tables: list[CheckedTable]) -> None:
         """Register the verified snapshot in `directory`, so that Raft may be told about it."""
+        self._arriving.pop(directory, None)
         if manifest.linked:
             self._check_blank(manifest)
         key = (manifest.region.region_id, manifest.applied_index, manifest.applied_term)
@@ -511,6 +533,7 @@ class RegionSnapshots:
         self._staged[key] = _Staged(directory, manifest, tables, EXPORT_TICKS_MAX)
 
     def discard(self, directory: str) -> None:
+        self._arriving.pop(directory, None)
         self._remove_directory(directory)
 
     def check(self, manifest: SnapshotManifest, peer_id: int) -> None:

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 
 from nokv.control import ReplicaProblem, StoreReport
+from nokv.env.files import disk_space
 from nokv.errors import NoKVError
 from nokv.multiraft.transport import RaftTransport
 from nokv.raftstore.control.cut_off import CutOffLeaders
@@ -62,6 +63,8 @@ class ControlLink:
         self._operations = operations
         self._labels = labels
         self._mode = mode
+        self._interval_ns = int(interval_s * 1e9)
+        self._count_at_ns = 0
         self._processor = ProcessorUse(store.now_ns, cpu_clock)
         self._counted = (-1, 0)  # a value of `leaders.changes`, and the number of hosted regions at that time
         claim = self.claim = StoreIdClaim(store, control, peers, new_token)
@@ -104,6 +107,10 @@ class ControlLink:
         store = self._store
         if self._counted[0] != store.leaders.changes:
             self._counted = (store.leaders.changes, len(store.hosted()))
+        if store.now_ns() >= self._count_at_ns:  # Counting costs a sync, and heartbeats may come in bursts.
+            self._count_at_ns = store.now_ns() + self._interval_ns // 2
+            self.claim.count_heartbeat()
+        free_bytes, size_bytes = disk_space(store.files, store.db.path)
         return StoreReport(
             Store(store.store_id, self._store.address),
             region_count=self._counted[1],
@@ -116,6 +123,9 @@ class ControlLink:
             labels=self._labels,
             drains=self._store.drains,
             cpu_percent=self._processor.percent(),
+            disk_free_bytes=free_bytes,
+            disk_size_bytes=size_bytes,
+            number=self.claim.heartbeat_number,
         )
 
     def replica_problems(self) -> list[ReplicaProblem]:

@@ -11,6 +11,11 @@ So only the directory of the newest start knows the truth's token. An empty disk
 switched on again does not, and may have forgotten votes and entries. Such a directory is refused while the owner of the
 id runs. Otherwise it takes the id over, but its replicas do not vote until they have been rebuilt
 (`membership/lost_replicas.py`).
+
+A copy that was made since the newest start has the right token. To recognise it, the store numbers its heartbeats, and
+writes each number into the directory before it sends it. A directory is an older copy if a coordinator has seen a
+higher number than it holds. Coordinators keep these numbers only in memory, so the store also takes a new token once
+an hour.
 """
 
 from __future__ import annotations
@@ -48,15 +53,17 @@ class StoreIdentity:
 
 class StartVerdict(Enum):
     GO = "go"
-    FORGOT = "forgot"  # this directory is not that of the newest start
+    FORGOT = "forgot"  # this directory lacks a part of what the store has done
     WRONG_CLUSTER = "wrong cluster"
 
 
-def judge(identity: StoreIdentity, record: StoreRecord) -> StartVerdict:
-    """Compare a directory's identity with the truth."""
+def judge(identity: StoreIdentity, record: StoreRecord, heartbeat_number: int = 0) -> StartVerdict:
+    """Compare a directory's identity, and the number of its last heartbeat, with what the cluster remembers."""
     if identity.cluster_id and identity.cluster_id != record.cluster_id:
         return StartVerdict.WRONG_CLUSTER
     if record.incarnation and record.token not in (identity.token, identity.next_token):
+        return StartVerdict.FORGOT
+    if heartbeat_number < record.heartbeat_number:
         return StartVerdict.FORGOT
     return StartVerdict.GO
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from nokv.control import FORMAT_V3, StoreRecord, no_rolling_upgrade
-from nokv.errors import MemberRefused, NotSupported, Unavailable, WrongCluster
+from nokv.errors import MemberRefused, NotSupported, ReadOnly, Unavailable, WrongCluster
 from nokv.metaroot.events import StoreStarted
 from nokv.raftstore.lifecycle.identity import StartVerdict, in_the_way, judge, owner_may_live
 from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica
@@ -45,6 +45,7 @@ class StoreIdClaim:
         self.identity = store.meta.identity()
         if self.identity.cluster_id and store.meta.format_v3():
             store.db._enable_table_format()
+        self.heartbeat_number = store.meta.heartbeat_number()
         self.removed: list[Region] = []
         self.done = False
         self.allowed = False
@@ -62,7 +63,7 @@ class StoreIdClaim:
                 raise no_rolling_upgrade("a coordinator")
             self.waits_for = f"the format {FORMAT_V3} is not on yet; the coordinator's log says why"
             return
-        verdict = judge(self.identity, record)
+        verdict = judge(self.identity, record, self.heartbeat_number)
         if verdict is StartVerdict.WRONG_CLUSTER:
             raise WrongCluster(
                 f"{store.db.path} belongs to cluster {self.identity.cluster_id}; the coordinators serve cluster "
@@ -73,6 +74,11 @@ class StoreIdClaim:
         if not self.allowed and not await self._owner_is_gone(record):
             return
         if self.allowed and verdict is StartVerdict.FORGOT:
+            if judge(self.identity, replace(record, heartbeat_number=0)) is StartVerdict.GO:
+                raise MemberRefused(
+                    f"{store.db.path} is an older copy: store {store.store_id} has run on since it was made",
+                    hint="start it again while a coordinator answers, and its replicas are rebuilt",
+                )
             raise MemberRefused(
                 f"store {store.store_id} was started at {record.address}: {store.db.path} may not act as it any more",
                 hint="one process serves a store",
@@ -150,6 +156,20 @@ class StoreIdClaim:
         self.allowed = True
         self.waits_for = ""
 
+    def count_heartbeat(self) -> None:
+        """Advance `heartbeat_number` once the directory has recorded the new number.
+
+        The number stands still until the claim is complete, so that an older copy cannot catch up with it.
+        """
+        if not self.done:
+            return
+        try:
+            self._store.meta.save_heartbeat_number(self.heartbeat_number + 1)
+        except (ReadOnly, OSError) as error:  # The heartbeat must go out, because it reports the full disk.
+            logger.debug("the heartbeat keeps the number of the last one: %s", error)
+            return
+        self.heartbeat_number += 1
+
     def renew(self) -> None:
         """Request a new incarnation for the running process, so that an earlier copy of its directory counts as old."""
         self.done = False
@@ -192,7 +212,13 @@ class StoreIdClaim:
         store = self._store
         here = {region.region_id: region for region in store.meta.regions()}
         lost: list[LostReplica] = []
-        for region in {region.region_id: region for region in (*here.values(), *known)}.values():
+        newest = dict(here)
+        for region in known:
+            mine = here.get(region.region_id)
+            # After `nokv region recover`, this directory has a membership that the cluster has not heard of yet.
+            if mine is None or mine.epoch.conf_version <= region.epoch.conf_version:
+                newest[region.region_id] = region
+        for region in newest.values():
             own = region.peer_on(store.store_id)
             mine = here.get(region.region_id)
             if own is None or (mine is None and own.role is PeerRole.LEARNER):

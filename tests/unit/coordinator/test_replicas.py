@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 
 from nokv.control import LeaderReport, OperationOutcome, StoreReport
+from nokv.coordinator.disks import Disk
 from nokv.coordinator.placement import Candidate, balance_step, replica_step, step_towards
 from nokv.coordinator.replicas import DORMANT_NS
 from nokv.coordinator.scheduler import Operation, Scheduler
@@ -111,6 +112,52 @@ def test_a_move_brings_two_stores_nearer_to_each_other(stores: str, move: tuple[
     assert (None if found is None else (found[1], found[0].store_id)) == move
 
 
+ROOMY, TIGHT, FULL = (Disk(free * MB, 10_000 * MB) for free in (9_000, 600, 200))
+
+
+@pytest.mark.parametrize(
+    ("members", "disks", "step"),
+    [
+        ("1 2 3", {3: FULL}, "add-learner 4"),
+        ("1 2 3", {3: FULL, 4: TIGHT}, None),  # The region would nearly fill store 4 too.
+        ("1 2 3", {3: TIGHT}, None),
+        ("1 2 3 4l", {3: FULL}, "promote 4"),
+        ("1 2 3 4", {2: FULL}, "remove-peer 2"),
+        ("1 2 3 4l", {4: FULL}, "remove-peer 4"),
+        ("1 2 3 4l", {4: Disk(300 * MB, 10_000 * MB)}, "remove-peer 4"),  # Store 4 refuses the snapshot.
+    ],
+)
+def test_replicas_leave_full_disks_and_go_only_where_they_fit(members, disks, step):
+    candidates = {number: Candidate(number, disk=disks.get(number, ROOMY)) for number in (1, 2, 3, 4)}
+    found = replica_step(region_of(members), 1, candidates, 3, weight=100 * MB)
+    assert (found and f"{found.kind} {found.store_id}") == step
+
+
+@pytest.mark.parametrize(
+    ("hosts", "zones", "step"),
+    [
+        ("aabc", "    ", "add-learner 4"),
+        ("aabb", "    ", None),
+        ("aaaa", "    ", None),
+        ("aaaa", "xxyz", "add-learner 4"),  # Labels count, also on one machine.
+        ("aabc", "xxyy", "add-learner 4"),  # Where zones must be shared, machines need not be.
+        ("aabc", "xyzx", "add-learner 4"),
+    ],
+)
+def test_the_machine_is_the_default_zone(hosts, zones, step):
+    candidates = {
+        number: Candidate(number, zone.strip(), host=host)
+        for number, (host, zone) in enumerate(zip(hosts, zones, strict=True), 1)
+    }
+    found = replica_step(region_of("1 2 3"), 1, candidates, 3)
+    assert (found and f"{found.kind} {found.store_id}") == step
+
+
+def test_a_recovered_region_gets_replicas_again():
+    recovered = replace(region_of("1"), epoch=RegionEpoch(1_005, 1))
+    assert replica_step(recovered, 1, candidates_of("1 2 3"), 3).kind == "add-learner"
+
+
 # -- whole clusters ---------------------------------------------------------------------------------------------------
 @dataclass
 class World:
@@ -120,6 +167,8 @@ class World:
     wanted: int = 3
     zones: tuple[str, ...] = ()
     stores: dict[int, str] = field(default_factory=dict)  # id -> zone
+    hosts: tuple[str, ...] = ("s",)
+    disks: dict[int, int] = field(default_factory=dict)  # store -> the size of its disk, if it reports that
     dead: set[int] = field(default_factory=set)
     drains: set[int] = field(default_factory=set)
     sizes: dict[int, int] = field(default_factory=dict)
@@ -148,10 +197,24 @@ class World:
         self.index += 1
         self.view.advance(self.view.truth.copy().apply(events, term=1, index=self.index))
 
+    def store(self, number: int) -> Store:
+        return Store(number, f"{self.hosts[(number - 1) % len(self.hosts)]}:{number}")
+
+    def disk(self, store_id: int) -> Disk:
+        """Return the store's disk. A learner's data arrives all at once, at the end of its transfer."""
+        if store_id not in self.disks:
+            return Disk()
+        used = sum(
+            self.sizes[region.region_id]
+            for region in self.regions()
+            if (peer := region.peer_on(store_id)) is not None and peer.peer_id not in self.behind
+        )
+        return Disk(self.disks[store_id] - used, self.disks[store_id], used)
+
     def join(self) -> None:
         number = len(self.stores) + 1
         self.stores[number] = self.zones[number % len(self.zones)] if self.zones else ""
-        self.truth(StoreJoined(Store(number, f"s:{number}")))
+        self.truth(StoreJoined(self.store(number)))
 
     def bootstrap(self, count: int, size: int) -> None:
         for number in range(1, count + 1):
@@ -192,10 +255,15 @@ class World:
         for store_id in self.stores:
             if store_id in self.dead:
                 continue
+            disk = self.disk(store_id)
+            assert disk.free_bytes >= 0, f"the disk of store {store_id} is full"
             report = StoreReport(
-                Store(store_id, f"s:{store_id}"),
+                self.store(store_id),
                 labels={"zone": self.stores[store_id]} if self.stores[store_id] else {},
                 drains=store_id in self.drains,
+                used_bytes=disk.used_bytes,
+                disk_free_bytes=disk.free_bytes,
+                disk_size_bytes=disk.size_bytes,
             )
             self.view.store_heartbeat(report, now_ns=now_ns, now_ms=0)
             for region in self.regions():
@@ -344,6 +412,40 @@ def test_small_idle_neighbours_come_together_and_stay(zones: tuple[str, ...]) ->
     world.settle(1_000)
     (stores,) = homes()
     assert not zones or {world.stores[store] for store in stores} == set(zones)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_small_disk_takes_what_fits_and_gives_it_away_when_the_data_grows(seed):
+    rng = random.Random(seed)
+    world = World(rng)
+    for _ in range(3):
+        world.join()
+    world.bootstrap(20, 100 * MB)
+    world.disks[4] = rng.randrange(900, 1_400) * MB
+    world.join()
+    world.settle(1_000)
+    assert world.disk(4).used_bytes > 0
+    assert not world.disk(4).nearly_full
+    for _ in range(40):
+        world.sizes = {region_id: int(size * 1.04) for region_id, size in world.sizes.items()}
+        for _ in range(5):
+            world.second()
+    world.settle(1_000)
+    assert not world.disk(4).nearly_full
+    assert all(len(region.peers) == 3 for region in world.regions())
+
+
+@pytest.mark.parametrize("hosts", ["aab", "aabbcc"])
+def test_stores_that_share_machines_are_spread_and_still_balanced(hosts):
+    world = World(random.Random(1), hosts=tuple(hosts))
+    for _ in range(6):
+        world.join()
+    world.bootstrap(20, 60 * MB)
+    world.settle(2_000)
+    for region in world.regions():
+        assert {world.store(peer.store_id).address[0] for peer in region.peers} == set(hosts)
+    loads = world.loads()
+    assert min(loads.values()) > 0.6 * max(loads.values()), loads
 
 
 def test_a_store_that_has_left_in_the_truth_is_emptied_too() -> None:

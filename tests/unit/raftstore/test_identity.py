@@ -30,6 +30,7 @@ NEWEST = StoreIdentity("c1", 3, "t3")
         (StoreIdentity("c1", 2, "t2"), StoreRecord("c1", 3, "t3"), FORGOT),  # an old backup
         (NEWEST, StoreRecord("c2", 3, "t3"), WRONG),
         (NEWEST, StoreRecord("c2"), WRONG),
+        (NEWEST, StoreRecord("c1", 3, "t3", heartbeat_number=1), FORGOT),  # a snapshot of the running store
     ],
 )
 def test_verdicts(identity: StoreIdentity, record: StoreRecord, expected: StartVerdict) -> None:

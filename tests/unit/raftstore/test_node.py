@@ -10,6 +10,7 @@ import asyncio
 import socket
 import threading
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -63,6 +64,7 @@ class MemoryControl:
         self.safe_point = self.timestamp_fence = 0
         self.views = {"": "1"}
         self.addresses: dict[int, str] = {}
+        self.numbers: dict[tuple[int, int], int] = {}  # (store, incarnation) -> the number of its last heartbeat
         self.hidden = False  # the regions are not known yet
         self.formats = {"v3": True}
         self.ids = 1000
@@ -87,6 +89,7 @@ class MemoryControl:
     async def store_heartbeat(self, report: StoreReport) -> tuple[int, list[StoreOperation]]:
         self._check()
         self.timestamp += 1 << 18
+        self.numbers[report.store.store_id, report.incarnation] = report.number
         self.addresses = {number: store.address for number, store in self.state.stores.items()}
         mine, self.operations = self.operations, []
         return self.timestamp, mine
@@ -110,7 +113,8 @@ class MemoryControl:
         started, store = self.state.incarnations.get(store_id), self.state.stores.get(store_id)
         if started is None or store is None:
             return StoreRecord("c1", **self.formats)
-        return StoreRecord("c1", started.number, started.token, store.address, 60_000, **self.formats)
+        record = StoreRecord("c1", started.number, started.token, store.address, 60_000, **self.formats)
+        return replace(record, heartbeat_number=self.numbers.get((store_id, started.number), 0))
 
     async def all_regions(self) -> list[Region]:
         self._check()

@@ -77,6 +77,36 @@ async def test_a_copy_from_before_the_cluster_grew_does_not_serve(cluster: Clust
     assert first.regions() == [] and "older copy" in first.link.problems()[0]
 
 
+@pytest.mark.parametrize("rolled_back", [False, True])
+async def test_a_copy_of_the_running_store_does_not_vote_after_one_more_heartbeat(cluster, rolled_back):
+    second = await cluster.start(2)
+    await cluster.expand(2, 201)
+    await second.wait_until(lambda: cluster.control.state.regions[1].epoch.conf_version == 3, 30, "not published")
+    workdir, copy = cluster.directory / "store-2", cluster.directory / "copy"
+    shutil.copytree(workdir, copy)
+    number = second.link.claim.heartbeat_number
+    await second.wait_until(lambda: cluster.control.numbers[2, 1] > number, 30, "no heartbeat")
+    address = await cluster.stop(2)
+    if rolled_back:
+        shutil.rmtree(workdir)
+        shutil.move(copy, workdir)
+    second = await cluster.start(2, address)
+    await second.wait_until(lambda: second.link.claim.done, 30, "the start is not recorded")
+    assert second.store.lost.is_lost(1, 201) is rolled_back
+
+
+async def test_a_store_refuses_a_replica_until_it_has_room(cluster, monkeypatch):
+    second = await cluster.start(2)
+    free_bytes = 1 << 20
+    monkeypatch.setattr(OsFiles, "disk_space", lambda _files, _directory: (free_bytes, 1 << 30))
+    expansion = asyncio.ensure_future(cluster.expand(2, 201))
+    await second.wait_until(lambda: second.transport.stats()["snapshots_refused"] > 0, 30, "nothing is refused")
+    assert second.regions() == []
+    free_bytes = 1 << 29
+    await expansion
+    assert len(second.regions()) == 1
+
+
 async def test_without_any_coordinator_a_store_tells_what_its_directory_holds(cluster: Cluster) -> None:
     """The root state is rebuilt from this report when every meta-root is lost, even if another store is gone too."""
     await cluster.start(2)
