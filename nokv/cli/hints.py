@@ -14,7 +14,8 @@ __all__ = ["completed"]
 
 _CLUSTER = ("--db", "--dir", "--coordinator", "--coordinator-addr", "--pd-addr", "--tls-dir")
 _NEEDS = {
-    r"regions|stores|(?:region|store) list|region check|store (?:drain|remove) \d+|upgrade enable \S+": _CLUSTER,
+    r"regions|stores|(?:region|store) list|region check|upgrade enable \S+": _CLUSTER,
+    r"store (?:drain|remove|replace) \d+|region replicate": _CLUSTER,
     r"cluster start \S+": ("--db", "--dir"),
     r"repair": ("--db", "--workdir"),
     r"root (?:member list|audit)": ("--addr", *_CLUSTER),

@@ -23,6 +23,7 @@ from nokv.migrate.reports import Member, TargetOutcome
 from nokv.migrate.rollout import RolloutLog, Target, checked_status, disagree, format_target
 from nokv.migrate.seed import remove_seed
 from nokv.operator.leader import Waiter, leader_soon, leader_status, with_leader
+from nokv.operator.move import check_room
 from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls
 
@@ -88,6 +89,8 @@ def expand(
     for target in targets:
         with AdminClient(target.address, tls=tls) as store, log.checking("expand"):
             _check_target(store, before.region, target, waiter, parts.regions if parts else ())
+            if missing_bytes := _missing_bytes(target, before, parts):
+                check_room(store, target.store_id, missing_bytes)
             effect = parts.effect(target) if parts else _effect(before.region, target)
         if dry_run:
             result.targets.append({"store_id": target.store_id, "peer_id": target.peer_id, "outcome": effect})
@@ -220,6 +223,14 @@ def _effect(region: Region, target: Target) -> str:
     return "already" if peer.role is PeerRole.VOTER else "would be promoted"
 
 
+def _missing_bytes(target: Target, status: RegionStatus, parts: Parts | None) -> int:
+    """Return the size of the regions that the target has not begun to receive."""
+    assert status.region is not None
+    if parts is not None:
+        return sum(parts.size(part) for part in parts.regions if part.peer_on(target.store_id) is None)
+    return status.used_bytes if status.region.peer_on(target.store_id) is None else 0
+
+
 def _when_up(ask: Callable[[], _T], waiter: Waiter) -> _T:
     """Return `ask()`. Wait for a store that is still starting, as long as `--wait` allows."""
     ends = waiter.monotonic() + waiter.wait_s
@@ -233,7 +244,7 @@ def _when_up(ask: Callable[[], _T], waiter: Waiter) -> _T:
 
 
 def _check_target(client: AdminClient, region: Region, target: Target, waiter: Waiter, parts: Sequence[Region]) -> None:
-    """Check that the target is the named store, and hosts nothing but this peer and replicas of `parts`.
+    """Check that the target is the named store, and has no data of its own in the range of `region` or `parts`.
 
     If a replica was removed while its store was down, wait for the store to drop it.
     """
@@ -250,6 +261,8 @@ def _check_target(client: AdminClient, region: Region, target: Target, waiter: W
         for hosted in client.hosted_regions():
             peer = hosted.peer_on(target.store_id)
             if peer is not None and (hosted.region_id, peer.peer_id) in of_parts:
+                continue
+            if not any(hosted.overlaps(one) for one in (region, *parts)):
                 continue
             name = f"region {hosted.region_id}" + (f" as peer {peer.peer_id}" if peer is not None else "")
             known = region.peer(peer.peer_id) if peer is not None and hosted.region_id == region.region_id else None

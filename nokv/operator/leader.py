@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from nokv.admin.blocking import AdminClient
@@ -11,7 +11,7 @@ from nokv.admin.store import RegionStatus
 from nokv.errors import Busy, DeadlineExceeded, NoKVError, NotLeader, NotTrusted, PreconditionFailed, Unavailable
 from nokv.rpc.tls import Tls
 
-__all__ = ["NoLeader", "Waiter", "check_leaderless", "find_leader", "leader_soon", "leader_status", "with_leader"]
+__all__ = ["NoLeader", "Waiter", "find_leader", "leader_soon", "leader_status", "running_replicas", "with_leader"]
 
 LEADER_HOPS_MAX = 5
 
@@ -142,19 +142,18 @@ def with_leader(
     return done[-1]
 
 
-def check_leaderless(region_id: int, addresses: list[str], tls: Tls | None = None) -> None:
-    """Raise PreconditionFailed if any of these stores knows a leader of the region.
-
-    The region is then not lost, and recovering it from another replica would create two diverging copies.
-    """
+def running_replicas(
+    region_ids: Collection[int], addresses: Iterable[str], tls: Tls | None = None
+) -> dict[int, list[RegionStatus]]:
+    """Return, for each of these regions, the status of its replicas on the stores at `addresses` that answer."""
+    replicas: dict[int, list[RegionStatus]] = {region_id: [] for region_id in region_ids}
     for address in addresses:
         try:
             with AdminClient(address, tls=tls) as store:
-                status = store.region_status(region_id)
+                for region_id in region_ids:
+                    status = store.region_status(region_id)
+                    if status.hosted:
+                        replicas[region_id].append(status)
         except NoKVError:
-            continue
-        if status.hosted and status.leader_peer_id:
-            raise PreconditionFailed(
-                f"region {region_id} has a leader, peer {status.leader_peer_id}: nothing to recover",
-                hint="start this store: it catches up, or is rebuilt, by itself",
-            )
+            continue  # The stores of a lost majority do not answer.
+    return replicas

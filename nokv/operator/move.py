@@ -6,9 +6,11 @@ Each step is chosen from the region's current state, so repeating an interrupted
 from __future__ import annotations
 
 from collections.abc import Set
+from functools import partial
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
 from nokv.admin.store import RegionStatus
+from nokv.coordinator.disks import Disk
 from nokv.coordinator.placement import ADD_LEARNER, PROMOTE, REMOVE_PEER, ReplicaStep, step_towards
 from nokv.errors import Busy, EpochNotMatch, NotFound, NotLeader, PreconditionFailed, Unavailable, UsageError
 from nokv.operator.facts import Facts, gather
@@ -16,7 +18,7 @@ from nokv.operator.leader import Waiter, find_leader
 from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls
 
-__all__ = ["gather_led", "led_region", "move_region"]
+__all__ = ["ELECTION_S", "RegionMove", "check_room", "disk_of", "gather_led", "led_region", "move_region"]
 
 ELECTION_S = 10.0
 """How long a command waits for its regions to elect leaders before it begins."""
@@ -27,51 +29,89 @@ def move_region(
 ) -> Region:
     """Move the region until it has a voter on each of `stores` and no other replica, and return it."""
     facts = gather_led(coordinators, {region_id}, waiter, tls)
-    region = led_region(facts, region_id)
-    _check_stores(facts, region, stores, tls)
-    addresses = {number: store.address for number, store in facts.stores.items()}
-    address = facts.leaders[region_id].address
+    _check_stores(facts, led_region(facts, region_id), stores, tls)
+    move = RegionMove(coordinators, facts, region_id, stores, tls)
+    waiter.until(lambda: move.advance(waiter.left()))
+    return move.region
 
-    def new_id(at: str) -> int:
-        with CoordinatorAdmin(at, tls=tls) as coordinator:
-            return coordinator.alloc_id()
 
-    def take(leader: AdminClient, step: ReplicaStep) -> None:
-        if step.kind == ADD_LEARNER:
-            peer_id = first_answer(coordinators, new_id)
-            leader.add_learner(region_id, peer_id, step.store_id, addresses[step.store_id], waiter.left())
-        else:
-            method = {PROMOTE: leader.promote, REMOVE_PEER: leader.remove_peer}.get(step.kind, leader.transfer_leader)
-            method(region_id, step.peer_id, waiter.left())
+class RegionMove:
+    """The move of one region to `stores`. `region` is the descriptor that its leader has reported last."""
 
-    def leader_now() -> tuple[AdminClient, RegionStatus]:
-        members = [addresses[peer.store_id] for peer in region.peers if peer.store_id in addresses]
+    def __init__(
+        self, coordinators: list[str], facts: Facts, region_id: int, stores: Set[int], tls: Tls | None = None
+    ) -> None:
+        self.region = led_region(facts, region_id)
+        self._coordinators = coordinators
+        self._stores = stores
+        self._tls = tls
+        self._addresses = {number: store.address for number, store in facts.stores.items()}
+        self._leader_address = facts.leaders[region_id].address
+
+    def advance(self, timeout_s: float) -> str:
+        """Take the next step if that is possible now. Return what the move waits for, or "" if it has finished."""
         try:
-            return first_answer([address, *members], lambda at: find_leader(at, region_id, tls))
+            leader, status = self._leader()
+            with leader:
+                return self._advance(leader, status, timeout_s)
+        except (NotLeader, Busy, EpochNotMatch, Unavailable) as error:
+            return str(error)
+
+    def _advance(self, leader: AdminClient, status: RegionStatus, timeout_s: float) -> str:
+        assert status.region is not None
+        self._leader_address = status.address
+        self.region = status.region
+        step = step_towards(self.region, status.leader_store_id, self._stores)
+        if step is None:
+            return ""
+        try:
+            self._take(leader, step, timeout_s)
+        except PreconditionFailed as error:
+            if leader.region_status(self.region.region_id).region == self.region:
+                raise
+            return str(error)  # A coordinator has changed the members since the step was chosen.
+        return step.reason
+
+    def _leader(self) -> tuple[AdminClient, RegionStatus]:
+        members = [self._addresses[peer.store_id] for peer in self.region.peers if peer.store_id in self._addresses]
+        ask = partial(find_leader, region_id=self.region.region_id, tls=self._tls)
+        try:
+            return first_answer([self._leader_address, *members], ask)
         except PreconditionFailed as error:  # The last store that was asked is still waiting for its replica.
             raise Unavailable(str(error)) from error
 
-    def waits_for() -> str:
-        nonlocal address, region
-        leader, status = leader_now()
-        assert status.region is not None
-        address, region = status.address, status.region
-        with leader:
-            step = step_towards(region, status.leader_store_id, stores)
-            if step is None:
-                return ""
-            try:
-                take(leader, step)
-            except (NotLeader, Busy, EpochNotMatch) as error:
-                return str(error)
-            except PreconditionFailed as error:
-                if leader.region_status(region_id).region == region:
-                    raise
-                return str(error)  # A coordinator has changed the members since the step was chosen.
-        return step.reason
+    def _take(self, leader: AdminClient, step: ReplicaStep, timeout_s: float) -> None:
+        region_id = self.region.region_id
+        if step.kind == ADD_LEARNER:
+            peer_id = first_answer(self._coordinators, self._new_id)
+            leader.add_learner(region_id, peer_id, step.store_id, self._addresses[step.store_id], timeout_s)
+        elif step.kind == PROMOTE:
+            leader.promote(region_id, step.peer_id, timeout_s)
+        elif step.kind == REMOVE_PEER:
+            leader.remove_peer(region_id, step.peer_id, timeout_s)
+        else:
+            leader.transfer_leader(region_id, step.peer_id, timeout_s)
 
-    waiter.until(waits_for)
-    return region
+    def _new_id(self, address: str) -> int:
+        with CoordinatorAdmin(address, tls=self._tls) as coordinator:
+            return coordinator.alloc_id()
+
+
+def disk_of(store: AdminClient) -> Disk:
+    """Return the present state of a store's disk."""
+    figures = store.execution_status(brief=True).figures
+    return Disk(figures.disk_free_bytes, figures.disk_size_bytes, figures.disk_bytes)
+
+
+def check_room(store: AdminClient, store_id: int, size: int) -> None:
+    """Raise PreconditionFailed if the store would refuse replicas of `size` bytes."""
+    disk = disk_of(store)
+    if not disk.holds(size):
+        raise PreconditionFailed(
+            f"store {store_id} has no room: it needs {(size + disk.working_bytes) / 1e6:,.0f} MB, and its disk has "
+            f"{disk.free_bytes / 1e6:,.0f} MB free",
+            hint="give it a larger disk, or choose another store",
+        )
 
 
 def gather_led(coordinators: list[str], region_ids: Set[int] | None, waiter: Waiter, tls: Tls | None) -> Facts:
@@ -110,3 +150,5 @@ def _check_stores(facts: Facts, region: Region, stores: Set[int], tls: Tls | Non
     for number in sorted(stores):  # Do not give up a working replica while a target store is unreachable.
         with AdminClient(facts.stores[number].address, tls=tls) as store:
             store.region_status(region.region_id)
+            if region.peer_on(number) is None:
+                check_room(store, number, facts.leaders[region.region_id].used_bytes)

@@ -196,6 +196,11 @@ class Execution(TypedDict):
     leader_region_ids: list[int]
 
 
+class Repaired(TypedDict):
+    replicas: int
+    regions: list[int]
+
+
 class Drain(TypedDict):
     store_id: int
     drains: bool

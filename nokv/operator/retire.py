@@ -26,7 +26,7 @@ def drain_store(coordinators: list[str], store_id: int, tls: Tls | None = None, 
     if found.error:
         raise PreconditionFailed(
             f"store {store_id} does not answer: {found.error}",
-            hint="others get its replicas when it has been silent for the time of --store-grace",
+            hint=f"if it is lost: nokv store replace {store_id}",
         )
     with AdminClient(found.address, tls=tls) as store:
         answer = store.drain(undo=undo)
@@ -69,11 +69,9 @@ def _temporary_obstacle(facts: Facts, store_id: int) -> str:
         newest = leader.region if leader is not None and leader.region is not None else region
         peer = newest.peer_on(store_id)
         if peer is not None:
-            at = leader.address if leader is not None else "STORE_ADDR"
-            by_hand = f"nokv migrate remove-peer --addr {at} --region {region.region_id} --peer {peer.peer_id}"
             raise PreconditionFailed(
                 f"store {store_id} has peer {peer.peer_id} of region {region.region_id}",
-                hint=by_hand if found.error or not moves else f"nokv store drain {store_id}",
+                hint=f"nokv store {'replace' if found.error or not moves else 'drain'} {store_id}",
             )
         if region.peer_on(store_id) is not None:
             return f"the coordinators still show store {store_id} in region {region.region_id}"

@@ -1,4 +1,4 @@
-"""Every command of docs/operations.md, in the situation that it is for, with real processes."""
+"""Every command of docs/operations.md, in the situation that it is for, on real processes with three regions."""
 
 from __future__ import annotations
 
@@ -6,24 +6,28 @@ import json
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import nokv
-from nokv.admin.blocking import AdminClient
+from nokv.admin.blocking import AdminClient, CoordinatorAdmin
 from nokv.errors import NoKVError
+from nokv.local import processes
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.first_start import first_start
-from nokv.region import PeerRole, Region
-from tests.e2e.commands import call, call_alone
+from nokv.region import PeerRole
+from tests.e2e.commands import call, call_alone, ok
 from tests.support.waiting import until
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "operations.md"
 PAIRS = {b"key-%03d" % number: b"value-%d" % number for number in range(200)}
+SPLIT_KEYS = ("key-070", "key-140")
 
 
 def commands(title: str) -> list[list[str]]:
@@ -46,11 +50,11 @@ class Guide:
         for number, port in enumerate(free_ports(2)):
             self.words[f"10.0.0.{4 + number}:20160"] = f"127.0.0.1:{port}"
 
-    def follow(self, title: str, **changed: str) -> list[str]:
+    def follow(self, title: str) -> list[str]:
         """Run the section's commands and return their output. Servers keep running."""
         printed = []
         for words in commands(title):
-            words = [self.meant(changed.get(f"_{word}", word)) for word in words]
+            words = [self.meant(word) for word in words]
             if words[1] == "serve":
                 self.serve(words)
                 continue
@@ -81,23 +85,35 @@ class Guide:
             process.kill()
             process.wait()
 
-    def region(self, store_id: int = 1) -> Region:
+    def address(self, store_id: int) -> str:
         host = 5 if store_id == 4 else store_id  # as the page has it
-        with AdminClient(self.meant(f"10.0.0.{host}:20160")) as admin:
-            status = admin.region_status(1)
-        assert status.region is not None, f"store {store_id} hosts nothing"
-        return status.region
+        return self.meant(f"10.0.0.{host}:20160")
+
+    def run(self, *words: object) -> subprocess.CompletedProcess[str]:
+        return call(*words, "--db", self.words["10.0.0.1:2379"])
 
     def wait_replicas(self, *stores: int) -> None:
-        """Wait until each of these stores serves a replica, and all agree that they are the voters."""
+        """Wait until each of these stores serves every region, and all agree that they are the voters."""
 
         def check_voters() -> bool:
-            seen = [self.region(store_id).peers for store_id in stores]
-            voters = [{peer.store_id for peer in peers if peer.role is PeerRole.VOTER} for peers in seen]
-            assert voters == [set(stores)] * len(stores), seen
+            for store_id in stores:
+                with AdminClient(self.address(store_id)) as admin:
+                    regions = admin.hosted_regions()
+                assert len(regions) == len(SPLIT_KEYS) + 1, (store_id, regions)
+                for region in regions:
+                    members = {(peer.store_id, peer.role) for peer in region.peers}
+                    assert members == {(number, PeerRole.VOTER) for number in stores}, (store_id, region)
             return True
 
         until(check_voters, retry_on=(NoKVError, AssertionError))
+
+    def wait_healthy(self) -> None:
+        def check_status() -> bool:
+            status = json.loads(self.run("cluster", "status", "--json").stdout)
+            assert status["healthy"], status["problems"]
+            return True
+
+        until(check_status, retry_on=(AssertionError,))
 
     def check(self) -> None:
         with nokv.connect(self.cluster.coordinator_addresses, timeout_s=30) as db:
@@ -117,6 +133,9 @@ def guide(tmp_path: Path) -> Iterator[Guide]:
         first_start(guide.cluster, [(number, number * 100 + 1) for number in (1, 2, 3)])
         with nokv.connect(guide.cluster.coordinator_addresses, timeout_s=30) as db:
             db.put_many(PAIRS.items())
+        for key in SPLIT_KEYS:
+            ok("region", "split", "--key", key, "--db", guide.words["10.0.0.1:2379"])
+        guide.wait_replicas(1, 2, 3)
         yield guide
     finally:
         guide.close()
@@ -134,20 +153,28 @@ def test_disks_addresses_and_stores(guide: Guide) -> None:
     guide.wait_replicas(1, 2, 3)
     guide.check()
     assert "store-3" in guide.follow("What is wrong?")[0]
-    peer = guide.region().peer_on(3)
-    assert peer is not None
-    remove = ("store", "remove", 3, "--coordinator", guide.words["10.0.0.1:2379"])
-    early = until(lambda: "STORE_ADDR" not in (done := call(*remove)).stderr and done, "the region has a leader")
-    assert early.returncode == 4 and "remove-peer --addr 127.0.0.1:" in early.stderr
+    for store_id in (1, 2):  # the section "A restart"
+        guide.cluster.stop(f"store-{store_id}")
+        guide.cluster.start(f"store-{store_id}")
+        guide.wait_healthy()
     guide.end(3)
-    guide.follow("A store is lost permanently", _301=str(peer.peer_id))
+    early = guide.run("store", "remove", 3)
+    assert early.returncode == 4 and "nokv store replace 3 --db" in early.stderr
+    alone = guide.run("store", "replace", 3, "--wait", 0)
+    assert alone.returncode == 4, alone.stderr
+    start, replace = ([guide.meant(word) for word in words] for words in commands("A store is lost permanently"))
+    guide.serve(start)
+
+    def interrupt_after_one_step() -> bool:
+        """Without time to wait, the command takes one step in each region and gives up."""
+        return "run the same command again" in call(*replace[1:], "--wait", 0).stderr
+
+    until(interrupt_after_one_step)
+    assert "every region has 3 replicas" in ok(*replace[1:])
     guide.wait_replicas(1, 2, 4)
-
-    def stores_left() -> tuple[list[int], list[str]]:
-        left = json.loads(call("stores", "--coordinator", guide.words["10.0.0.1:2379"], "--json").stdout)
-        return [store["id"] for store in left["stores"]], left["problems"]
-
-    until(lambda: stores_left() == ([1, 2, 4], []))
+    guide.wait_healthy()
+    assert json.loads(ok(*replace[1:], "--json"))["regions"] == []
+    assert [store["id"] for store in json.loads(guide.run("stores", "--json").stdout)["stores"]] == [1, 2, 4]
     back = commands("A store moves")[0]
     again = call_alone("nokv.cli", *(guide.meant(word) for word in back[1:]))
     assert again.returncode == 4 and "store 3 has left the cluster for good" in again.stderr
@@ -156,12 +183,49 @@ def test_disks_addresses_and_stores(guide: Guide) -> None:
 
 @pytest.mark.long(ci=True)
 def test_a_lost_majority(guide: Guide) -> None:
+    """One store with a new disk starts before the recovery, and the other one after it."""
     for store_id in (2, 3, 1):  # No store restarts before all have ended, or a majority would rebuild its replica.
         guide.end(store_id)
     for store_id in (2, 3):
         shutil.rmtree(guide.words[f"/data/store-{store_id}"])
-        guide.cluster.start(f"store-{store_id}")
-    plan = guide.follow("A region has lost its majority")[0]
-    assert "peer 201 on store 2, peer 301 on store 3" in plan
+    guide.cluster.start("store-2")
+    dry_run, recover, start, replicate = (
+        [guide.meant(word) for word in words] for words in commands("A region has lost its majority")
+    )
+    assert "peer 201 on store 2, peer 301 on store 3" in ok(*dry_run[1:])
+    ok(*recover[1:])
+    guide.serve(start)
+    guide.wait_replicas(1, 2)
+    guide.cluster.start("store-3")
+    ok(*replicate[1:])
     guide.wait_replicas(1, 2, 3)
+    guide.wait_healthy()
     guide.check()
+
+
+@pytest.mark.long(ci=True)
+def test_a_disk_that_was_rolled_back_undoes_no_write(guide: Guide, tmp_path: Path) -> None:
+    def last_heartbeat_ms() -> int:
+        with CoordinatorAdmin(guide.words["10.0.0.1:2379"]) as coordinator:
+            return coordinator.stores().stores[1].last_heartbeat_ms
+
+    second = guide.cluster.role("store")[1]
+    processes.send_signal(second.pid, second.identity, signal.SIGSTOP)
+    shutil.copytree(second.workdir, tmp_path / "snapshot")
+    processes.send_signal(second.pid, second.identity, signal.SIGCONT)
+    copied_ms = time.time_ns() // 1_000_000
+    guide.cluster.stop("store-3")
+    with nokv.connect(guide.cluster.coordinator_addresses, timeout_s=30) as db:
+        db.put(b"late", b"acknowledged")
+    until(lambda: last_heartbeat_ms() > copied_ms + 1_500)
+    guide.end(1)
+    guide.end(2)
+    shutil.rmtree(second.workdir)
+    shutil.move(tmp_path / "snapshot", second.workdir)
+    guide.cluster.start("store-2")
+    guide.cluster.start("store-3")
+    until(lambda: "older copy" in guide.run("cluster", "status").stdout)
+    guide.cluster.start("store-1")
+    guide.wait_replicas(1, 2, 3)
+    with nokv.connect(guide.cluster.coordinator_addresses, timeout_s=30) as db:
+        assert db.get(b"late") == b"acknowledged"

@@ -1,4 +1,4 @@
-"""`nokv region show | split | merge | move | check | recover`: inspect and change individual regions."""
+"""`nokv region show | split | merge | move | replicate | check | recover`: inspect and change regions."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from nokv.cli.commands.cluster.stores import progress_wait_option, replicas_option
 from nokv.cli.confirm import ask_name
 from nokv.cli.main import LazyGroup
-from nokv.cli.output import bound, emit, output_option
+from nokv.cli.output import bound, counted, emit, note, output_option
 from nokv.cli.target import (
     POSITIVE,
     cluster_options,
@@ -18,12 +19,14 @@ from nokv.cli.target import (
     tls_option,
 )
 from nokv.errors import NotFound, PreconditionFailed, UsageError
+from nokv.region import PeerRole
 
 if TYPE_CHECKING:
+    from nokv.admin.store import RegionStatus
     from nokv.operator.reports import Check, Merge, RegionRow, Split
     from nokv.raftstore.membership.recover import RegionLeft
 
-__all__ = ["check", "merge", "move", "recover", "region", "show", "split"]
+__all__ = ["check", "merge", "move", "recover", "region", "replicate", "show", "split"]
 
 COMMANDS = {
     "list": ("nokv.cli.commands.cluster.routes:regions", "Alias of `nokv regions`."),
@@ -31,6 +34,7 @@ COMMANDS = {
     "split": ("nokv.cli.commands.cluster.region:split", "Split a region in two."),
     "merge": ("nokv.cli.commands.cluster.region:merge", "Merge two adjacent regions."),
     "move": ("nokv.cli.commands.cluster.region:move", "Move a region's replicas to other stores."),
+    "replicate": ("nokv.cli.commands.cluster.region:replicate", "Add the replicas that regions lack."),
     "check": ("nokv.cli.commands.cluster.region:check", "Verify that all replicas hold the same data."),
     "locks": ("nokv.cli.commands.cluster.locks:locks", "List the keys that transactions have locked."),
     "recover": ("nokv.cli.commands.cluster.region:recover", "Revive a region that has lost its majority."),
@@ -156,6 +160,24 @@ def move(coordinators: list[str], region_id: int, store_ids: tuple[int, ...], wa
 
 
 @click.command()
+@cluster_options
+@replicas_option
+@progress_wait_option
+@output_option
+def replicate(coordinators: list[str], replicas: int | None, wait_s: float, output: str) -> None:
+    """Give every region that has too few replicas new ones on the running stores, while clients keep working.
+
+    Without --replicas, each region gets at least three. After an interrupt, the same command resumes.
+    """
+    from nokv.operator.leader import Waiter
+    from nokv.operator.repair import Goal, Repair
+
+    repaired = Repair(coordinators, Goal(replicas=replicas or 0), Waiter(wait_s), note, current_tls()).run()
+    text = f"every region has at least {counted(repaired['replicas'], 'replica')}"
+    emit("region-replicate", repaired, output, lambda _: text)
+
+
+@click.command()
 @click.argument("region_id", metavar="[REGION]", type=POSITIVE, required=False)
 @cluster_options
 @output_option
@@ -230,6 +252,7 @@ def _show_text(one: RegionRow) -> str:
     type=POSITIVE,
     help="The region to recover (repeatable). May be omitted if the store has only one.",
 )
+@click.option("--all", "every_region", is_flag=True, help="Recover every region of the store that has no majority.")
 @click.option(
     "--confirm",
     default="",
@@ -239,21 +262,25 @@ def _show_text(one: RegionRow) -> str:
 @click.option("--dry-run", is_flag=True, help="Print the plan without changing anything.")
 @tls_option
 @output_option
-def recover(workdir: str, region_ids: tuple[int, ...], confirm: str, dry_run: bool, output: str) -> None:
+def recover(
+    workdir: str, region_ids: tuple[int, ...], every_region: bool, confirm: str, dry_run: bool, output: str
+) -> None:
     """Make a stopped store's replica the only member of its region. Writes that only the others had are lost.
 
     Use this only if a majority of the region's voters can never return. Choose the store with the longest log, which
-    --dry-run prints for each. When you restart the store, the region serves again, and stores that lost their disks are
-    rebuilt from it.
+    --dry-run prints for each. When you restart the store, the region serves again. `nokv region replicate` then gives
+    it new replicas.
     """
     import nokv
     from nokv.engine.directory.contents import require_directory
     from nokv.engine.directory.mode import read_mode
     from nokv.env.files import OsFiles
-    from nokv.operator.leader import check_leaderless
+    from nokv.operator.leader import running_replicas
     from nokv.raftstore.localmeta import LocalMeta
     from nokv.raftstore.membership.recover import recover_region, regions_left
 
+    if every_region and region_ids:
+        raise UsageError("--all and --region cannot be used together")
     files = OsFiles()
     require_directory(files, workdir)
     record = read_mode(workdir, files)
@@ -261,14 +288,16 @@ def recover(workdir: str, region_ids: tuple[int, ...], confirm: str, dry_run: bo
         raise PreconditionFailed(f"{workdir} is not the directory of a store in a cluster ({record.mode})")
     with nokv.open(workdir, mode=record.mode, create=False, wal_retainers=("raft",)) as db:
         left = {one.region.region_id: one for one in regions_left(db, record.store_id)}
-        chosen = _choose(left, region_ids, workdir)
         meta = LocalMeta.find(db)
         addresses = meta.addresses() if meta is not None else {}
+        running = running_replicas(left, addresses.values(), current_tls())
+        if every_region:
+            chosen = _without_majority(left, running, workdir)
+            words = "recover all"
+        else:
+            chosen = _choose(left, region_ids, running, workdir)
+            words = "recover " + ",".join(str(one.region.region_id) for one in chosen)
         plan = [_plan(one, record.store_id) for one in chosen]
-        for one in chosen:
-            others = [addresses.get(peer.store_id, "") for peer in one.others]
-            check_leaderless(one.region.region_id, others, current_tls())
-        words = "recover " + ",".join(str(one.region.region_id) for one in chosen)
         if output == "table" or not (dry_run or confirm):
             click.echo("\n".join(line for item in plan for line in _text(item)), err=output != "table")
         if not dry_run:
@@ -281,15 +310,47 @@ def recover(workdir: str, region_ids: tuple[int, ...], confirm: str, dry_run: bo
     emit("region-recover", {"plan": plan, "next": done}, output, lambda p: f"next: {p['next']}" if p["next"] else "")
 
 
-def _choose(left: dict[int, RegionLeft], wanted: tuple[int, ...], workdir: str) -> list[RegionLeft]:
+def _without_majority(
+    left: dict[int, RegionLeft], running: dict[int, list[RegionStatus]], workdir: str
+) -> list[RegionLeft]:
+    """Return the replicas whose regions have no leader, and would have no majority with this store either."""
+    chosen = []
+    for region_id, one in left.items():
+        voters = {peer.peer_id for peer in one.region.peers if peer.role is PeerRole.VOTER}
+        present = {status.local_peer_id for status in running[region_id]}
+        if not one.forgot:
+            present.add(one.peer.peer_id)
+        if not _leader_among(running[region_id]) and 2 * len(voters & present) <= len(voters):
+            chosen.append(one)
+    if not chosen:
+        raise PreconditionFailed(f"{workdir} has no region that needs a recovery", hint="start this store")
+    return chosen
+
+
+def _choose(
+    left: dict[int, RegionLeft], wanted: tuple[int, ...], running: dict[int, list[RegionStatus]], workdir: str
+) -> list[RegionLeft]:
     missing = [region_id for region_id in wanted if region_id not in left]
     if missing or not left:
         raise UsageError(f"{workdir} has no replica of region {missing[0] if missing else 'any'}")
     if not wanted and len(left) > 1:
         raise UsageError(
-            f"{workdir} has replicas of {len(left)} regions", hint="name those without a majority: --region N"
+            f"{workdir} has replicas of {len(left)} regions",
+            hint="name those without a majority: --region N, or --all",
         )
+    for region_id in wanted or left:
+        # A recovery beside a leader would create two diverging copies.
+        if leader := _leader_among(running[region_id]):
+            raise PreconditionFailed(
+                f"region {region_id} has a leader, peer {leader}: nothing to recover",
+                hint="start this store: it catches up, or is rebuilt, by itself",
+            )
     return [left[region_id] for region_id in dict.fromkeys(wanted or left)]
+
+
+def _leader_among(replicas: list[RegionStatus]) -> int:
+    """Return the peer id of a leader that one of these replicas knows, or 0."""
+    return max((status.leader_peer_id for status in replicas), default=0)
 
 
 def _plan(one: RegionLeft, store_id: int) -> dict[str, Any]:

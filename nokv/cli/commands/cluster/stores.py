@@ -1,4 +1,4 @@
-"""`nokv stores` lists the stores of a cluster, and `nokv store drain | remove` take one out of service."""
+"""`nokv stores` lists the stores of a cluster, and `nokv store drain | replace | remove` take one out of service."""
 
 from __future__ import annotations
 
@@ -8,17 +8,27 @@ import click
 
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.main import LazyGroup
-from nokv.cli.output import counted, emit, output_option, table
+from nokv.cli.output import counted, emit, note, output_option, table
 from nokv.cli.target import POSITIVE, cluster_options, current_tls
 
 if TYPE_CHECKING:
     from nokv.operator.reports import Drain, OperationRow, Stores
 
-__all__ = ["drain", "operations_text", "remove", "store", "stores"]
+__all__ = [
+    "drain",
+    "operations_text",
+    "progress_wait_option",
+    "remove",
+    "replace",
+    "replicas_option",
+    "store",
+    "stores",
+]
 
 COMMANDS = {
     "list": ("nokv.cli.commands.cluster.stores:stores", "Alias of `nokv stores`."),
     "drain": ("nokv.cli.commands.cluster.stores:drain", "Move a store's replicas to other stores."),
+    "replace": ("nokv.cli.commands.cluster.stores:replace", "Rebuild a lost store's replicas on other stores."),
     "remove": ("nokv.cli.commands.cluster.stores:remove", "Remove an empty store permanently."),
 }
 
@@ -64,7 +74,7 @@ def operations_text(found: list[OperationRow]) -> str:
 
 @click.group("store", cls=LazyGroup, lazy=COMMANDS, hidden=("list",))
 def store() -> None:
-    """Drain a store, or remove it permanently. `nokv stores` lists them all."""
+    """Drain a store, replace a lost one, or remove it permanently. `nokv stores` lists them all."""
 
 
 @click.command()
@@ -91,6 +101,79 @@ def _drain_text(payload: Drain) -> str:
         return f"{name} is empty. Stop it, then: nokv store remove {payload['store_id']}"
     text = f"{name} is draining: {left} left, {payload['used_bytes'] / 1e6:,.1f} MB"
     return text + (f"\nPROBLEM  {payload['obstacle']}" if payload["obstacle"] else "")
+
+
+replicas_option = click.option(
+    "--replicas",
+    type=POSITIVE,
+    metavar="N",
+    help="The number of replicas of each region.  [default: that of the coordinators, or of the other regions]",
+)
+progress_wait_option = click.option(
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(0),
+    default=300.0,
+    show_default=True,
+    help="Give up if no region is finished for this many seconds.",
+)
+
+
+@click.command()
+@click.argument("store_id", type=POSITIVE)
+@cluster_options
+@click.option(
+    "--with",
+    "successor",
+    type=POSITIVE,
+    metavar="STORE",
+    help="The store that gets the replicas.  [default: the running stores with the least data]",
+)
+@replicas_option
+@progress_wait_option
+@output_option
+@confirm_option
+@dry_run_option
+def replace(
+    store_id: int,
+    coordinators: list[str],
+    successor: int | None,
+    replicas: int | None,
+    wait_s: float,
+    confirm: str,
+    dry_run: bool,
+    output: str,
+) -> None:
+    """Rebuild all replicas of a lost store on other stores, and then remove it permanently.
+
+    Clients keep working meanwhile. Regions that lack a replica for another reason get one too. After an interrupt, the
+    same command resumes. A store that still runs gives its replicas away, but is not removed.
+    """
+    from nokv.operator.leader import Waiter
+    from nokv.operator.repair import Goal, Repair
+    from nokv.operator.retire import retire_store
+
+    goal = Goal(lost=store_id, successor=successor or 0, replicas=replicas or 0)
+    repair = Repair(coordinators, goal, Waiter(wait_s), note, current_tls())
+    facts, plan = repair.plan()
+    found = facts.stores[store_id]
+    runs = found.state != "tombstone" and not found.error
+    effect = f"rebuild the replicas of {counted(len(plan.moves), 'region')} on other stores"
+    if not runs:
+        effect += f", and retire store {store_id} permanently; its directory can never join again"
+    if dry_run:
+        payload = {"store_id": store_id, "dry_run": True, "effect": effect}
+        emit("store-replace", payload, output, lambda _: f"would do: {effect}")
+        return
+    if wants_name(confirm):
+        ask_name(f"store-{store_id}", confirm, effect)
+    repaired = repair.run()
+    if runs:
+        text = f"store {store_id} is empty. Stop it, then: nokv store remove {store_id}"
+    else:
+        retire_store(coordinators, store_id, current_tls())
+        text = f"store {store_id} has left the cluster, and every region has {counted(repaired['replicas'], 'replica')}"
+    emit("store-replace", {"store_id": store_id, "removed": not runs, **repaired}, output, lambda _: text)
 
 
 @click.command()
