@@ -183,6 +183,8 @@ class Machines:
     def _exec_start(self, unit: str, node: int) -> list[str]:
         settings = dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "nokv.env").read_text(), re.MULTILINE))
         (line,) = re.findall(r"ExecStart=(.*)", (DEPLOY / f"{unit}.service").read_text().replace("\\\n", ""))
+        if any(self._old.glob("lib/*/site-packages/nokv-0.1.*")):
+            line = line.replace(" --replicas 3", "")  # That release does not have the option.
         return shlex.split(self.meant(Template(line).substitute(settings, NODE=node, HOST=f"10.0.0.{node}"), node))
 
     def start(self, node: int, unit: str, words: list[str]) -> None:
