@@ -7,6 +7,9 @@ that a crash leaves a directory that either opens as repaired, or refuses to ope
     damaged files -> lost/       the old manifest now names missing tables, so an open is refused
     CURRENT                      the new manifest takes effect
     wal/ -> lost/, new wal/      only for a damaged log; an open is refused until the new one exists
+
+`damage.py` finds out what is damaged, and `salvage.py` reads what is left of a damaged table. In tables, and so in
+this file, a key begins with one byte that holds the id of its family.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import struct
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from nokv._ext.base.batch import decode_batch
 from nokv._ext.base.crc32c import crc32c
@@ -44,15 +48,13 @@ from nokv.engine.manifest.log import CURRENT, manifest_name, manifest_number, re
 from nokv.engine.opening import open_db
 from nokv.engine.sst.encoding import Encoding
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.sst.table import WrittenTable, open_table, table_name, table_number, write_table, write_tables
+from nokv.engine.sst.table import open_table, table_name, table_number, write_table, write_tables
 from nokv.engine.tools.damage import Findings, find_damage, read_batches, readable_segments
 from nokv.engine.tools.destroy import destroy, is_ours, locked
 from nokv.engine.tools.salvage import Entry, Gap, Salvage
 from nokv.engine.tree.values import value_name, value_number
 from nokv.engine.tree.versions import RESERVED_FAMILIES
-from nokv.engine.wal.recovery import (
-    recover,
-)
+from nokv.engine.wal.recovery import recover
 from nokv.env.files import OsFiles, file_mode
 from nokv.env.ownership import in_the_way
 from nokv.env.ports import Files
@@ -65,6 +67,10 @@ LOST = "lost"
 NOTED_RANGES_MAX = 20  # the notes name no more; `lost_ranges` has all
 # kinds (docs/formats/sst.md)
 DELETE, PUT, EXPIRING_PUT, RANGE_DELETE, REFERENCE, EXPIRING_REFERENCE = range(6)
+EXPIRY_BYTES = 8  # an expiring value or reference begins with its expiry time
+FAMILY_ID_MAX = 255
+
+OpenTable = tuple[FileMeta, Table]
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,15 +126,16 @@ def check(path: str | os.PathLike[str], *, files: Files | None = None) -> CheckR
     """Read every byte of a closed directory and report its damage. Nothing is changed.
 
     Raises NotFound (there is no database), UsageError (`path` is a file), Locked, and NotSupported (a newer format)."""
-    path, files = directory_name(path), files or OsFiles()
+    path = directory_name(path)
+    files = files or OsFiles()
     with typed_os_errors(path), locked(files, path, shared=True):
         found = find_damage(files, path)
     return CheckReport(
         path,
-        len(found.healthy) + len(found.damaged),
-        sum(meta.entries for meta, _ in found.healthy),
-        sum(meta.size for meta, _ in found.healthy),
-        tuple(found.problems),
+        tables=len(found.healthy) + len(found.damaged),
+        entries=sum(meta.entries for meta, _ in found.healthy),
+        size_bytes=sum(meta.size for meta, _ in found.healthy),
+        problems=tuple(found.problems),
     )
 
 
@@ -142,99 +149,98 @@ def repair(path: str | os.PathLike[str], *, files: Files | None = None) -> Repai
 
     Raises NotFound, Locked, ModeError (a cluster's store is replaced, not repaired), and NotSupported (a newer
     format)."""
-    path, files = directory_name(path), files or OsFiles()
+    path = directory_name(path)
+    files = files or OsFiles()
     with typed_os_errors(path), locked(files, path, shared=False):
         check_open(path, STANDALONE, read_mode(path, files))
         found = find_damage(files, path)
         if not found.problems:
-            return RepairReport(path, False, (), len(found.healthy), (), 0, ())
+            return RepairReport(
+                path, changed=False, problems=(), tables_kept=len(found.healthy), lost=(), batches_recovered=0, notes=()
+            )
         report = _Repair(files, path, found).run()
     open_db(path, read_only=True, files=files).close()  # verify that it opens
     return report
 
 
 # -- repairing --------------------------------------------------------------------------------------------------------
+class _LoggedWrite(NamedTuple):
+    """The newest write of one key in the log."""
+
+    sequence: int
+    kind: int
+    value: bytes | None
+
+
 class _Repair:
+    """One repair of a locked directory. Start reading at `run`.
+
+    The steps update `found` as they replace files, so `found.healthy` always lists tables that can be read in full.
+    `next_number` is above the number of every file that exists or that the old manifest names, so no new file
+    overwrites an old one.
+    """
+
     def __init__(self, files: Files, path: str, found: Findings) -> None:
         self.files = files
         self.path = path
+        self.log_path = f"{path}/{WAL_DIRECTORY}"
+        self.lost_path = f"{path}/{LOST}"
         self.found = found
         self.options = LsmOptions()
-        names = files.listdir(path)
-        numbers = [table_number(n) or value_number(n) or manifest_number(n) or 0 for n in names]
+        numbers = [_file_number(name) for name in files.listdir(path)]
         self.next_number = 1 + max([0, *numbers, *found.named])
         self.lost: list[str] = []
+        """The files that have been moved to `lost/`."""
         self.notes: list[str] = []
-        self.recovered = 0
+        self.batches_recovered = 0
         self.gaps: list[Gap] = []
+        """The ranges of keys in which a table or a value file has lost entries."""
         self._followed: set[int] = set()  # the damaged value files that damaged tables refer to
         self._headless: dict[tuple[int, int], ValueFile] = {}  # value files with a new header, by number and form
 
     def run(self) -> RepairReport:
-        found, log = self.found, f"{self.path}/{WAL_DIRECTORY}"
-        if not found.log_ok and stat.S_ISDIR(file_mode(self.files, log)):  # the whole folder will move to lost/
-            for name in self.files.listdir(log):
-                if not name[:10].isdigit():
-                    raise in_the_way(log, name)
+        """Repair the directory, and return what was done."""
+        self._refuse_foreign_files_in_log()
+
+        # 1. Write new tables with everything that can be read. So far, nothing that existed is changed.
         self._salvage_tables()
         self._inline_broken_values()
-        if found.manifest is not None:
-            metas = [meta for meta, _ in found.healthy]
-            if found.incomplete:
-                self.notes.append(
-                    "the manifest had lost its last edits: tables that it did not name are used again, so deleted "
-                    "keys may have come back"
-                )
-                metas = self._take_back()
-        else:
-            self.notes.append(
-                "no manifest could be read: all readable tables are used, so deleted keys may have come back"
-            )
-            metas = self._rewrite(found.healthy, 1)
-        if found.external:
+        tables = self._arrange_tables()
+        if self.found.external:
             self.notes.append("ingested tables of unknown age were moved to lost/; ingest them again")
-        if not found.log_ok:
-            metas += self._salvage_log()
-        if found.log_gap and not 0 < found.log_sequence <= found.last_sequence + 1:
-            self.notes.append("writes that only the missing part of the log held are lost")
+        if not self.found.log_ok:
+            tables += self._salvage_log()
+        self._note_missing_log()
         lost_elsewhere = bool(self.notes)  # each note so far is about a loss without known bounds
         lost_ranges = self._note_lost_ranges()
-        number = self._take_number()
-        values = self._used_values(metas)
-        keep = {table_name(meta.number) for meta in metas} | {manifest_name(number)}
-        keep |= {value_name(meta.number) for meta in values}
-        # The module docstring explains the order. CURRENT is replaced in place, and a damaged one is kept in lost/.
-        if not found.current_ok and self.files.exists(f"{self.path}/{CURRENT}"):
-            self.files.makedirs(f"{self.path}/{LOST}")
-            self.files.link(f"{self.path}/{CURRENT}", self._free_name(CURRENT))
-            self.files.sync_dir(f"{self.path}/{LOST}")
-        log_number = max(found.log_number, found.log_first) if found.log_ok else FIRST_LOG_NUMBER
-        if VERSIONS_FAMILY in found.families:  # the sequence numbers of lost writes recur
-            write_origin(self.files, self.path, time.time_ns() // 1000)
-        self._move_away(keep)
-        write_manifest(self.files, self.path, number, metas, found.families, found.last_sequence, log_number, values)
-        if found.manifest is not None and self.files.exists(f"{self.path}/{found.manifest}"):
-            self._lose(found.manifest)
-        if not found.log_ok:
-            if self.files.exists(f"{self.path}/{WAL_DIRECTORY}"):
-                self._lose(WAL_DIRECTORY)
-                self.files.sync_dir(f"{self.path}/{LOST}")  # make the new name durable before the old one goes
-                self.files.sync_dir(self.path)
-            new_log(self.files, f"{self.path}/{WAL_DIRECTORY}")
+
+        # 2. Switch over to them, in the order that the module's docstring explains.
+        self._replace_manifest(tables)
+        if not self.found.log_ok:
+            self._replace_log()
         if self.lost:
-            self.files.sync_dir(f"{self.path}/{LOST}")
+            self.files.sync_dir(self.lost_path)
         self.files.sync_dir(self.path)
+
         return RepairReport(
             self.path,
-            True,
-            tuple(found.problems),
-            len(metas),
-            tuple(self.lost),
-            self.recovered,
-            tuple(self.notes),
-            lost_ranges,
-            lost_elsewhere,
+            changed=True,
+            problems=tuple(self.found.problems),
+            tables_kept=len(tables),
+            lost=tuple(self.lost),
+            batches_recovered=self.batches_recovered,
+            notes=tuple(self.notes),
+            lost_ranges=lost_ranges,
+            lost_elsewhere=lost_elsewhere,
         )
+
+    def _refuse_foreign_files_in_log(self) -> None:
+        """Raise if the folder of a damaged log holds a file that is no segment, because the whole folder will move."""
+        if self.found.log_ok or not stat.S_ISDIR(file_mode(self.files, self.log_path)):
+            return
+        for name in self.files.listdir(self.log_path):
+            if not name[:10].isdigit():  # the name of a segment begins with its number
+                raise in_the_way(self.log_path, name)
 
     def _take_number(self) -> int:
         number = self.next_number
@@ -242,9 +248,11 @@ class _Repair:
         return number
 
     def _next_file(self) -> tuple[int, str]:
+        """Return the number and the path for a new table."""
         number = self._take_number()
         return number, f"{self.path}/{table_name(number)}"
 
+    # -- damaged tables and value files -------------------------------------------------------------------------------
     def _salvage_tables(self) -> None:
         """Copy what can be read of each damaged table to a new one, which takes its place."""
         found = self.found
@@ -252,10 +260,13 @@ class _Repair:
             self.notes.append("the keys of some damaged tables are unknown: any key may be missing, or be older")
         if not found.remains:
             return
-        packed = (table.dictionary() for _, table in found.healthy)
-        dictionaries = {dictionary.digest: dictionary for dictionary in packed if dictionary is not None}
+        undamaged = list(found.healthy)
+        dictionaries = {}  # a healthy table may have the dictionary that a damaged one has lost
+        for _, table in undamaged:
+            if (dictionary := table.dictionary()) is not None:
+                dictionaries[dictionary.digest] = dictionary
+
         gaps: list[tuple[FileMeta, Gap]] = []
-        others = list(found.healthy)
         for meta in found.remains:
             salvage = Salvage(self._readable_bytes(table_name(meta.number)), meta, dictionaries)
             whole = Gap(meta.smallest, meta.largest + b"\0")
@@ -264,9 +275,12 @@ class _Repair:
                 continue
             found.healthy += self._copy(meta, salvage.entries(), salvage.ranges, salvage.encoding)
             gaps += [(meta, gap) for gap in salvage.gaps]
-            if salvage.may_have_lost_ranges and (salvage.has_sequences or self._has_older(meta, whole, others)):
+            # A lost range delete lets older entries show again, be they in this table or in another.
+            if salvage.may_have_lost_ranges and (salvage.has_sequences or self._has_older(meta, whole, undamaged)):
                 gaps.append((meta, Gap(whole.start, whole.end, stale=True)))
-        self.gaps += [Gap(gap.start, gap.end, gap.stale or self._has_older(meta, gap, others)) for meta, gap in gaps]
+        for meta, gap in gaps:
+            stale = gap.stale or self._has_older(meta, gap, undamaged)
+            self.gaps.append(Gap(gap.start, gap.end, stale))
 
     def _readable_bytes(self, name: str) -> bytes:
         """Return a file with zeros for the pages that the disk cannot read, or no bytes if it cannot be opened."""
@@ -275,55 +289,62 @@ class _Repair:
         except OSError:  # this is among the problems already
             return b""
 
-    def _has_older(self, meta: FileMeta, gap: Gap, healthy: list[tuple[FileMeta, Table]]) -> bool:
+    def _has_older(self, meta: FileMeta, gap: Gap, healthy: list[OpenTable]) -> bool:
         """Return True if another table may have an older entry for a key in a gap of this one."""
+        levels_are_known = self.found.manifest is not None and not self.found.incomplete
 
         def may_be_older(other: FileMeta) -> bool:
             if other is meta or other.largest < gap.start or other.smallest >= gap.end:
                 return False
-            if self.found.manifest is None or self.found.incomplete:  # the levels are unknown
+            if not levels_are_known:
                 return True
-            return (other.level, -other.max_sequence) > (meta.level, -meta.max_sequence)
+            if other.level != meta.level:
+                return other.level > meta.level
+            return other.max_sequence < meta.max_sequence
 
         for other, table in healthy:
             if may_be_older(other):
-                cursor = table.cursor()
-                cursor.seek(gap.start + bytes(8))
-                if cursor.valid and cursor.entry[0] < gap.end:
+                key = _first_key_from(table, gap.start)
+                if key is not None and key < gap.end:
                     return True
-        return any(map(may_be_older, self.found.remains))
+        return any(may_be_older(other) for other in self.found.remains)  # a damaged table cannot be searched
 
     def _inline_broken_values(self) -> None:
         """Rewrite the tables that refer to damaged value files, and move the readable values into the tables."""
         found = self.found
-        found.broken &= self._followed.union(*(table.properties["value_files"] for _, table in found.healthy))
-        healthy: list[tuple[FileMeta, Table]] = []
+        referred_to = set(self._followed)
+        for _, table in found.healthy:
+            referred_to.update(table.properties["value_files"])
+        found.broken &= referred_to
+
+        healthy: list[OpenTable] = []
         for meta, table in found.healthy:
-            if found.broken & table.properties["value_files"].keys():
-                healthy += self._copy(meta, _entries(table), table.ranges(), None)
-            else:
+            if found.broken.isdisjoint(table.properties["value_files"]):
                 healthy.append((meta, table))
+            else:
+                healthy += self._copy(meta, _entries(table), table.ranges(), None)
         found.healthy = healthy
 
     def _copy(
         self, meta: FileMeta, entries: Iterable[Entry], ranges: Ranges | None, encoding: Encoding | None
-    ) -> list[tuple[FileMeta, Table]]:
+    ) -> list[OpenTable]:
         """Write a table in place of `meta`, and return it unless it is empty.
 
-        An entry whose value is lost becomes a delete, so that no older value shows."""
+        An entry whose value is lost becomes a delete, so that no older value shows. Consecutive lost values are noted
+        as one gap."""
         number, path = self._next_file()
-        lost_from: bytes | None = None  # the first key of the current run of lost values
-        with write_table(
+        writing = write_table(
             self.files, number, path, self.options, compression="lz4", created_ms=0, encoding=encoding
-        ) as (builder, written):
+        )
+        previous_is_lost = False
+        with writing as (builder, written):
             for key, sequence, kind, value in entries:
                 if kind in (REFERENCE, EXPIRING_REFERENCE) and value is not None:
                     kind, value = self._follow(kind, value)
-                if value is None and lost_from is not None:
-                    self.gaps.pop()
-                lost_from = None if value is not None else lost_from or key
-                if lost_from is not None:
-                    self.gaps.append(Gap(lost_from, key + b"\0"))
+                if value is None:
+                    start = self.gaps.pop().start if previous_is_lost else key
+                    self.gaps.append(Gap(start, key + b"\0"))
+                previous_is_lost = value is None
                 if kind == DELETE or value is None:
                     builder.add(key, None, sequence)
                 else:
@@ -333,22 +354,27 @@ class _Repair:
         if not written.properties:
             return []
         self.files.sync_dir(self.path)
-        made = written.meta(meta.level)
-        return [(made, open_table(self.files, path, BlockCache(0), made))]
+        new_meta = written.meta(meta.level)
+        return [(new_meta, open_table(self.files, path, BlockCache(0), new_meta))]
 
     def _follow(self, kind: int, stored: bytes) -> tuple[int, bytes | None]:
-        """Return the kind and the value for a reference. One into a damaged file becomes its value, or None."""
-        head = stored[:8] if kind == EXPIRING_REFERENCE else b""
-        reference = stored[len(head) :]
+        """Return the kind and the value to store for a reference to a value file.
+
+        A reference into a healthy file stays as it is. One into a damaged file becomes its value, or None if that
+        cannot be read."""
+        expiry = stored[:EXPIRY_BYTES] if kind == EXPIRING_REFERENCE else b""
+        reference = stored[len(expiry) :]
         try:
-            number = decode_reference(reference)[0]
+            number, *_ = decode_reference(reference)
             if number in self.found.values and number not in self.found.broken:
                 return kind, stored
             self._followed.add(number)
-            value = resolve_reference({number: self._value_file(number, reference[0])}, reference)
+            value_file = self._value_file(number, form=reference[0])
+            value = resolve_reference({number: value_file}, reference)
         except Corruption:
             return kind, None
-        return PUT if kind == REFERENCE else EXPIRING_PUT, head + value
+        inline_kind = PUT if kind == REFERENCE else EXPIRING_PUT
+        return inline_kind, expiry + value
 
     def _value_file(self, number: int, form: int) -> ValueFile:
         """Return a damaged value file. If its header is damaged, a copy gets a new one for values of this form."""
@@ -356,66 +382,60 @@ class _Repair:
             return self.found.values[number]
         if (number, form) not in self._headless:
             header = MAGIC + struct.pack("<IQQ", FORMAT_VERSION, number, form)
-            data = header + struct.pack("<I", crc32c(header)) + self._readable_bytes(value_name(number))[HEADER_SIZE:]
-            self._headless[number, form] = ValueFile(data, value_name(number))
+            checksum = struct.pack("<I", crc32c(header))
+            records = self._readable_bytes(value_name(number))[HEADER_SIZE:]
+            self._headless[number, form] = ValueFile(header + checksum + records, value_name(number))
         return self._headless[number, form]
 
     def _note_lost_ranges(self) -> tuple[LostRange, ...]:
         """Split the gaps by family, add them to the notes, and return them in order."""
-        lost = tuple(
-            LostRange(name, max(gap.start, head)[1:], gap.end[1:] if gap.end[0] == number else None, gap.stale)
-            for name, number in sorted(self.found.families.items(), key=lambda item: item[1])
-            for head in [bytes((number,))]
-            for gap in sorted(set(self.gaps), key=lambda gap: (gap.start, gap.end, gap.stale))
-            if gap.start[0] <= number and head < gap.end
-        )
+        families = self.found.families
+        gaps = sorted(set(self.gaps), key=lambda gap: (gap.start, gap.end, gap.stale))
+        lost: list[LostRange] = []
+        for name in sorted(families, key=families.__getitem__):
+            for gap in gaps:
+                if (part := _part_in_family(gap, name, families[name])) is not None:
+                    lost.append(part)
         self.notes += map(str, lost[:NOTED_RANGES_MAX])
-        if len(lost) > NOTED_RANGES_MAX:
-            more = lost[NOTED_RANGES_MAX:]
+        if more := lost[NOTED_RANGES_MAX:]:
             stale = sum(part.stale for part in more)
             self.notes.append(f"{len(more)} more ranges have lost keys, and {stale} of them may show older values")
-        return lost
+        return tuple(lost)
 
-    def _used_values(self, metas: list[FileMeta]) -> list[ValueFileMeta]:
-        """Return the value files that these tables refer to, with their dead bytes recounted."""
-        live: dict[int, int] = {}
-        for meta in metas:
-            table = open_table(self.files, f"{self.path}/{table_name(meta.number)}", BlockCache(0), meta)
-            for number, size in table.properties["value_files"].items():
-                live[number] = live.get(number, 0) + size
-        found = []
-        for number, size in live.items():
-            sizes = [record[3] for record in self.found.values[number].records()]
-            found.append(
-                ValueFileMeta(
-                    number=number,
-                    size=self.found.values[number].size,
-                    records=len(sizes),
-                    value_bytes=sum(sizes),
-                    dead_bytes=sum(sizes) - size,
-                )
-            )
-        return found
-
-    def _take_back(self) -> list[FileMeta]:
-        """Return the manifest's tables, with newer tables above them. If one table has both old and new data, merge all
-        by sequence."""
+    # -- a damaged manifest -------------------------------------------------------------------------------------------
+    def _arrange_tables(self) -> list[FileMeta]:
+        """Return the tables for the new manifest, with their levels. Those whose level is unknown are merged."""
         found = self.found
-        if found.mixed:
-            return self._rewrite(found.healthy, 1)
+        if found.manifest is None:
+            self.notes.append(
+                "no manifest could be read: all readable tables are used, so deleted keys may have come back"
+            )
+            return self._rewrite(found.healthy, level=1)
+        if not found.incomplete:
+            return [meta for meta, _ in found.healthy]
+        self.notes.append(
+            "the manifest had lost its last edits: tables that it did not name are used again, so deleted "
+            "keys may have come back"
+        )
+        if found.mixed:  # a table has data from before and after the last edit, so no level is right for it
+            return self._rewrite(found.healthy, level=1)
+        older = [meta for meta, _ in found.healthy if meta.min_sequence <= found.flushed]
         newer = [(meta, table) for meta, table in found.healthy if meta.min_sequence > found.flushed]
-        return [meta for meta, _ in found.healthy if meta.min_sequence <= found.flushed] + self._rewrite(newer, 0)
+        return older + self._rewrite(newer, level=0)
 
-    def _rewrite(self, tables: list[tuple[FileMeta, Table]], level: int) -> list[FileMeta]:
+    def _rewrite(self, tables: list[OpenTable], level: int) -> list[FileMeta]:
         """Merge tables whose levels are unknown, by sequence, into new ones that do not overlap."""
         found = self.found
         self._name_families()
         if not tables:
             return []
         # A leftover and its compaction output may have equal sequences of 0. The later table's entry comes first.
-        source = merge([table.cursor() for _, table in sorted(tables, key=lambda t: t[0].number, reverse=True)])
+        by_number = {meta.number: table for meta, table in tables}
+        source = merge([by_number[number].cursor() for number in sorted(by_number, reverse=True)])
         source.seek_first()
-        ranges = Ranges.merged(r for _, table in tables if (r := table.ranges()) is not None)
+        range_deletes = [table.ranges() for _, table in tables]
+        ranges = Ranges.merged(each for each in range_deletes if each is not None)
+        healthy_values = {number: file for number, file in found.values.items() if number not in found.broken}
         written = write_tables(
             self.files,
             source,
@@ -425,119 +445,223 @@ class _Repair:
             compression=self.options.compression,
             created_ms=0,
             table_bytes=self.options.table_bytes,
-            sink=ValueSink({n: file for n, file in found.values.items() if n not in found.broken}),
+            sink=ValueSink(healthy_values),
             ranges=ranges,
         )
         self.files.sync_dir(self.path)
         return [table.meta(level) for table in written]
 
     def _name_families(self) -> None:
-        """Name the families whose names were lost with the manifest. Reserved ids get their usual names, and others
-        family-<id>."""
-        found = self.found
-        reserved = {number: name for name, number in RESERVED_FAMILIES.items()}
-        for _, table in found.healthy:
-            cursor = table.cursor()
-            at = 0
-            while at <= 255:
-                cursor.seek(bytes((at,)) + bytes(8))
-                if not cursor.valid:
-                    break
-                at = cursor.entry[0][0]
-                self._name_family(at, reserved)
-                at += 1
-            ranges = table.ranges()
-            for start, _, _ in [] if ranges is None else ranges.fragments():
-                self._name_family(start[0], reserved)
-        if found.log_ok:
-            for payload in read_batches(self.files, recover(self.files, f"{self.path}/{WAL_DIRECTORY}").segments):
-                for _, family, _, _ in decode_batch(payload)[1]:
-                    self._name_family(family, reserved)
+        """Give a name to each family that has data, and whose name was lost with the manifest."""
+        for _, table in self.found.healthy:
+            for family_id in _family_ids(table):
+                self._name_family(family_id)
+        if self.found.log_ok:
+            segments = recover(self.files, self.log_path).segments
+            for payload in read_batches(self.files, segments):
+                _, operations = decode_batch(payload)
+                for _, family_id, _, _ in operations:
+                    self._name_family(family_id)
 
-    def _name_family(self, number: int, reserved: dict[int, str]) -> None:
-        if number not in self.found.families.values():
-            name = reserved.get(number, f"family-{number}")
-            self.found.families[name] = number
-            if number not in reserved:
-                self.notes.append(f"the family with id {number} has lost its name: it is called {name}")
+    def _name_family(self, family_id: int) -> None:
+        """Name a family unless it has a name. A reserved id gets its usual name, and any other `family-<id>`."""
+        families = self.found.families
+        if family_id in families.values():
+            return
+        reserved_names = {number: name for name, number in RESERVED_FAMILIES.items()}
+        name = reserved_names.get(family_id, f"family-{family_id}")
+        families[name] = family_id
+        if family_id not in reserved_names:
+            self.notes.append(f"the family with id {family_id} has lost its name: it is called {name}")
 
+    # -- a damaged log ------------------------------------------------------------------------------------------------
     def _salvage_log(self) -> list[FileMeta]:
         """Write the readable records of the log that are newer than the tables as a level-0 table."""
-        found = self.found
-        newest: dict[bytes, tuple[int, int, bytes | None]] = {}
-        deleted: list[tuple[bytes, bytes, int]] = []
-        flushed = found.last_sequence
-        reserved = {number: name for name, number in RESERVED_FAMILIES.items()}
-        try:
-            for payload in read_batches(self.files, readable_segments(self.files, f"{self.path}/{WAL_DIRECTORY}")):
-                first, operations = decode_batch(payload)
-                if first + len(operations) - 1 <= flushed:
-                    continue
-                self.recovered += 1
-                for offset, (kind, family, key, value) in enumerate(operations):
-                    self._name_family(family, reserved)
-                    if kind == RANGE_DELETE:
-                        assert value is not None
-                        deleted.append((bytes((family,)) + key, value, first + offset))
-                    else:
-                        newest[bytes((family,)) + key] = (first + offset, kind, value)
-        except Corruption as error:  # a record with a valid checksum and invalid content
-            found.problems.append(str(error))
+        writes, range_deletes = self._read_log()
         self.notes.append("writes after the damage in the log are lost; the log was moved to lost/")
-        if not newest and not deleted:
+        if not writes and not range_deletes:
             return []
-        ranges = Ranges.of(deleted)
+        ranges = Ranges.of(range_deletes)
         number, path = self._next_file()
-        written: WrittenTable
-        with write_table(self.files, number, path, self.options, compression="none", created_ms=0) as (
-            builder,
-            written,
-        ):
-            for prefix in sorted(newest):
-                sequence, kind, value = newest[prefix]
-                if ranges.cover(prefix) > sequence:
-                    continue
-                if kind == DELETE:
-                    builder.add(prefix, None, sequence)
+        writing = write_table(self.files, number, path, self.options, compression="none", created_ms=0)
+        with writing as (builder, written):
+            for key in sorted(writes):
+                write = writes[key]
+                if ranges.cover(key) > write.sequence:
+                    continue  # a later range delete has removed it
+                if write.kind == DELETE:
+                    builder.add(key, None, write.sequence)
                 else:
-                    builder.add(prefix, value, sequence, kind)
+                    builder.add(key, write.value, write.sequence, write.kind)
             builder.set_ranges(ranges)
         meta = written.meta(0)
-        found.last_sequence = max(found.last_sequence, meta.max_sequence)
+        self.found.last_sequence = max(self.found.last_sequence, meta.max_sequence)
         return [meta]
 
-    def _move_away(self, keep: set[str]) -> None:
-        """Move unused files to lost/. Leftovers go first, because they would count as live once a table of the manifest
-        is missing."""
-        named = set(map(table_name, self.found.named))
-        ours = named | self._named_by_current() | set(map(value_name, self.found.broken))
-        for turn in (False, True):
-            for name in self.files.listdir(self.path):
-                if name in keep or name == self.found.manifest or (name in named) is not turn:
+    def _read_log(self) -> tuple[dict[bytes, _LoggedWrite], list[tuple[bytes, bytes, int]]]:
+        """Return the newest write of each key, and the range deletes for `Ranges.of`, that no table has yet."""
+        writes: dict[bytes, _LoggedWrite] = {}
+        range_deletes: list[tuple[bytes, bytes, int]] = []
+        try:
+            for payload in read_batches(self.files, readable_segments(self.files, self.log_path)):
+                first_sequence, operations = decode_batch(payload)
+                last_sequence = first_sequence + len(operations) - 1
+                if last_sequence <= self.found.last_sequence:
                     continue
-                if name in ours or (is_ours(name) and resembles_own(self.files, f"{self.path}/{name}")):
+                self.batches_recovered += 1
+                for sequence, (kind, family_id, user_key, value) in enumerate(operations, first_sequence):
+                    self._name_family(family_id)
+                    key = bytes((family_id,)) + user_key
+                    if kind == RANGE_DELETE:
+                        assert value is not None  # it is the end of the range
+                        range_deletes.append((key, value, sequence))
+                    else:
+                        writes[key] = _LoggedWrite(sequence, kind, value)
+        except Corruption as error:  # a record with a valid checksum and invalid content
+            self.found.problems.append(str(error))
+        return writes, range_deletes
+
+    def _note_missing_log(self) -> None:
+        """Add a note if a part of the log is missing, unless the tables have every write from before the rest."""
+        found = self.found
+        rest_follows_tables = 0 < found.log_sequence <= found.last_sequence + 1
+        if found.log_gap and not rest_follows_tables:
+            self.notes.append("writes that only the missing part of the log held are lost")
+
+    # -- switching over -----------------------------------------------------------------------------------------------
+    def _replace_manifest(self, tables: list[FileMeta]) -> None:
+        """Move the files that are no longer used to lost/, and make a new manifest with these tables current."""
+        found = self.found
+        number = self._take_number()
+        values = self._used_values(tables)
+        keep = {manifest_name(number)}
+        keep.update(table_name(meta.number) for meta in tables)
+        keep.update(value_name(meta.number) for meta in values)
+        log_number = max(found.log_number, found.log_first) if found.log_ok else FIRST_LOG_NUMBER
+
+        if not found.current_ok:
+            self._keep_damaged_current()
+        if VERSIONS_FAMILY in found.families:  # the sequence numbers of lost writes recur
+            write_origin(self.files, self.path, time.time_ns() // 1000)
+        self._move_away(keep)
+        write_manifest(self.files, self.path, number, tables, found.families, found.last_sequence, log_number, values)
+        if found.manifest is not None and self.files.exists(f"{self.path}/{found.manifest}"):
+            self._lose(found.manifest)
+
+    def _replace_log(self) -> None:
+        """Move the damaged log to lost/, and start an empty one."""
+        if self.files.exists(self.log_path):
+            self._lose(WAL_DIRECTORY)
+            self.files.sync_dir(self.lost_path)  # make the new name durable before the old one goes
+            self.files.sync_dir(self.path)
+        new_log(self.files, self.log_path)
+
+    def _used_values(self, tables: list[FileMeta]) -> list[ValueFileMeta]:
+        """Return the value files that these tables refer to, with their dead bytes recounted."""
+        live_bytes: dict[int, int] = {}  # by the number of the value file
+        for meta in tables:
+            table = open_table(self.files, f"{self.path}/{table_name(meta.number)}", BlockCache(0), meta)
+            for number, size in table.properties["value_files"].items():
+                live_bytes[number] = live_bytes.get(number, 0) + size
+        used = []
+        for number, live in live_bytes.items():
+            file = self.found.values[number]
+            sizes = [size for _, _, _, size, _ in file.records()]
+            total = sum(sizes)
+            used.append(
+                ValueFileMeta(
+                    number=number, size=file.size, records=len(sizes), value_bytes=total, dead_bytes=total - live
+                )
+            )
+        return used
+
+    def _keep_damaged_current(self) -> None:
+        """Link CURRENT into lost/. It is not moved, because the new one replaces it atomically."""
+        current = f"{self.path}/{CURRENT}"
+        if self.files.exists(current):
+            self.files.makedirs(self.lost_path)
+            self.files.link(current, self._free_name(CURRENT))
+            self.files.sync_dir(self.lost_path)
+
+    def _move_away(self, keep: set[str]) -> None:
+        """Move our files to lost/, except those in `keep` and the old manifest.
+
+        Leftovers go first, because they would count as live once a table of the old manifest is missing."""
+        old_tables = {table_name(number) for number in self.found.named}
+        broken_values = {value_name(number) for number in self.found.broken}
+        known = old_tables | broken_values | self._named_by_current()
+        unused = [name for name in self.files.listdir(self.path) if name not in keep and name != self.found.manifest]
+        leftovers = [name for name in unused if name not in old_tables]
+        replaced = [name for name in unused if name in old_tables]
+        for names in (leftovers, replaced):
+            for name in names:
+                if name in known or (is_ours(name) and resembles_own(self.files, f"{self.path}/{name}")):
                     self._lose(name)
             if self.lost:
-                self.files.sync_dir(f"{self.path}/{LOST}")
+                self.files.sync_dir(self.lost_path)
                 self.files.sync_dir(self.path)
 
     def _named_by_current(self) -> set[str]:
+        """Return the name of the manifest that CURRENT names, or no name if it cannot be read."""
         try:
             return {read_current(self.files, f"{self.path}/{CURRENT}")}
         except (FileNotFoundError, Corruption):
             return set()
 
     def _lose(self, name: str) -> None:
-        self.files.makedirs(f"{self.path}/{LOST}")
+        """Move a file or folder to lost/."""
+        self.files.makedirs(self.lost_path)
         target = self._free_name(name)
         self.files.rename(f"{self.path}/{name}", target)
         self.lost.append(target.removeprefix(f"{self.path}/"))
 
     def _free_name(self, name: str) -> str:
-        target, turn = f"{self.path}/{LOST}/{name}", 1
+        """Return a path in lost/ for this name that an earlier repair has not used."""
+        target = f"{self.lost_path}/{name}"
+        suffix = 0
         while file_mode(self.files, target):
-            target, turn = f"{self.path}/{LOST}/{name}.{turn}", turn + 1
+            suffix += 1
+            target = f"{self.lost_path}/{name}.{suffix}"
         return target
+
+
+def _file_number(name: str) -> int:
+    """Return the number of a table, a value file or a manifest, and 0 for any other name."""
+    return table_number(name) or value_number(name) or manifest_number(name) or 0
+
+
+def _part_in_family(gap: Gap, name: str, family_id: int) -> LostRange | None:
+    """Return the part of a gap that is in this family, with the user's keys, or None if there is no such part."""
+    prefix = bytes((family_id,))
+    if gap.start[0] > family_id or gap.end <= prefix:
+        return None
+    start = max(gap.start, prefix).removeprefix(prefix)
+    end = gap.end.removeprefix(prefix) if gap.end.startswith(prefix) else None
+    return LostRange(name, start, end, gap.stale)
+
+
+def _first_key_from(table: Table, start: bytes) -> bytes | None:
+    """Return the first key of a table that is not below `start`, or None."""
+    cursor = table.cursor()
+    cursor.seek(start + bytes(8))  # a cursor expects a key with its trailer
+    if not cursor.valid:
+        return None
+    key, _, _, _ = cursor.entry
+    return key
+
+
+def _family_ids(table: Table) -> Iterator[int]:
+    """Yield the ids of the families that have entries or range deletes in a table. An id may come more than once."""
+    family_id = 0
+    while family_id <= FAMILY_ID_MAX:
+        key = _first_key_from(table, bytes((family_id,)))
+        if key is None:
+            break
+        yield key[0]
+        family_id = key[0] + 1
+    if (ranges := table.ranges()) is not None:
+        for start, _, _ in ranges.fragments():
+            yield start[0]
 
 
 def _entries(table: Table) -> Iterator[Entry]:
