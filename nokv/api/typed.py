@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast, ove
 from nokv.api.arguments import copied
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
-from nokv.api.merging import Instruction, begin_merge, instruction_of, merged_pair
+from nokv.api.merging import CopyableKeys, pair_for_copy
 from nokv.api.scans import WrappedScan
 from nokv.api.types import UNREAD, Ttl
 from nokv.errors import Corruption, NotFound, UsageError
@@ -159,20 +159,6 @@ class _Values(ValuesView[V]):
         return (value for _, value in self._mapping.scan())
 
 
-class _Keys(KeysView[K]):
-    __slots__ = ("_made_by",)
-    _mapping: Typed[K, Any]
-
-    def __init__(self, mapping: Typed[K, Any], made_by: Instruction) -> None:
-        super().__init__(mapping)
-        self._made_by = made_by
-
-    def __iter__(self) -> Iterator[K]:
-        if instruction_of(1) == self._made_by:
-            return begin_merge(self._mapping.scan(), self._made_by)
-        return iter(self._mapping)
-
-
 class Typed(View[K, V], MutableMapping[K, V]):
     """A database, family, snapshot or transaction with keys of K and values of V. `raw` is the handle itself.
 
@@ -199,7 +185,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
         self.raw.delete_range(None, None)
 
     def __getitem__(self, key: K) -> V:
-        pair = merged_pair(key)
+        pair = pair_for_copy(key)
         if pair is not None:
             return cast(V, pair[1])
         data = self.raw.get(self.key_bytes(key))
@@ -232,7 +218,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def keys(self) -> KeysView[K]:
         """Return a view of the keys, in their order."""
-        return _Keys(self, instruction_of(1))
+        return CopyableKeys(self)
 
     def items(self) -> ItemsView[K, V]:
         """Return a view of the pairs, in the order of the keys."""

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 from nokv._ext.db import db as compiled
 from nokv.api.arguments import as_bytes, missing_key
 from nokv.api.derived import MISSING, count_rows, update_batches
-from nokv.api.merging import merged_pair
+from nokv.api.merging import pair_for_copy
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import UNREAD, Pairs, Ttl
 from nokv.engine.keyversions import get_versioned, write_expecting
-from nokv.engine.mapping_views import Items, Values, begin_walk, keys_of, known_length
+from nokv.engine.mapping_views import Items, Keys, Values
 from nokv.errors import Conflict, NotFound
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class ReadMapping(Mapping[bytes, bytes]):
     __slots__ = ()
 
     def __getitem__(self, key: Buffer) -> bytes:
-        pair = merged_pair(key)
+        pair = pair_for_copy(key)
         if pair is not None:
             return cast(bytes, pair[1])
         value = self.get(cast(bytes, key))
@@ -54,15 +54,14 @@ class ReadMapping(Mapping[bytes, bytes]):
         return self.get(cast(bytes, key), UNREAD) is not UNREAD
 
     def __iter__(self) -> Iterator[bytes]:
-        return begin_walk(self, cast(Any, self).scan(values=False))
+        return iter(cast(Any, self).scan(values=False))
 
     def __reversed__(self) -> Iterator[bytes]:
         return iter(cast(Any, self).scan(values=False, reverse=True))
 
     def __len__(self) -> int:
         """Return the number of keys. This scans them."""
-        length = known_length(self)
-        return self.count() if length is None else length
+        return self.count()
 
     def count(self, start: Buffer | None = None, end: Buffer | None = None, *, prefix: Buffer | None = None) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
@@ -70,7 +69,7 @@ class ReadMapping(Mapping[bytes, bytes]):
 
     def keys(self) -> KeysView[bytes]:
         """Return a view of the keys, in their order. An iteration reads one snapshot."""
-        return keys_of(self)
+        return Keys(self)
 
     def items(self) -> ItemsView[bytes, bytes]:
         """Return a view of the pairs, in the order of the keys. An iteration reads one snapshot."""

@@ -1,6 +1,3 @@
-from collections.abc import Iterable
-from typing import final
-
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.db.handles import Family as Family
 from nokv._ext.db.handles import Snapshot as Snapshot
@@ -11,10 +8,3 @@ from nokv._ext.read.view import View as View
 
 class Core(WritableStore, _Reads, _Writes):
     def snapshot(self) -> Snapshot: ...
-
-@final
-class KeyWalk:
-    def __init__(self, scan: Iterable[bytes]) -> None: ...
-    def __iter__(self) -> KeyWalk: ...
-    def __next__(self) -> bytes: ...
-    def count(self) -> int: ...

@@ -93,31 +93,3 @@ cdef class Core(WritableStore):
         from nokv._ext.read.iterator import Iterator         # it walks this module's views
 
         return Iterator(self, 0, None, self.view_time(), start, end, prefix)
-
-
-@cython.final
-cdef class KeyWalk:
-    """The keys of a scan, one after another. `count` says how many there are in all, without another scan."""
-
-    cdef object scan
-    cdef object ahead               # the items that `count` has fetched, or None
-    cdef Py_ssize_t given
-    cdef object __weakref__
-
-    def __cinit__(self, scan not None):
-        self.scan = scan
-
-    def __iter__(self):
-        return self
-
-    def __next__(self):
-        cdef object item = next(self.scan if self.ahead is None else self.ahead)
-        self.given += 1
-        return item
-
-    def count(self):
-        cdef list rest = list(self if self.ahead is None else self.ahead)
-        if self.ahead is None:
-            self.given -= len(rest)
-        self.ahead = iter(rest)
-        return self.given + len(rest)

@@ -58,7 +58,25 @@ def test_one_scan_answers_as_a_dict_does(db: nokv.DB, what: str, kind: str) -> N
     before = db.stats()["read"]
     assert WHOLE[what](handle) == WHOLE[what](ROWS)
     after = db.stats()["read"]
-    assert (after["scans"] - before["scans"], after["gets"] - before["gets"]) == (1, 0)
+    asks_for_length = what in ("list", "tuple", "sorted", "unpacked", "keys", "values", "items")
+    assert 1 <= after["scans"] - before["scans"] <= 1 + asks_for_length
+    assert after["gets"] == before["gets"]
+
+
+def test_a_copy_reads_one_snapshot_and_a_lookup_the_present(db: nokv.DB) -> None:
+    class Key(str):
+        """`dict` hashes each key between two lookups, which is the moment for a concurrent write."""
+
+        def __hash__(self) -> int:
+            db.clear()
+            return super().__hash__()
+
+    view = db.typed(key=(str.encode, lambda data: Key(data.decode())), value=bytes)
+    assert list(dict(view).values()) == list(ROWS.values())
+    db.update(ROWS)
+    keys = list(db.keys())
+    db[keys[0]] = b"new"
+    assert db[keys[0]] == b"new"
 
 
 @pytest.mark.parametrize("what", ["items", "values"])
