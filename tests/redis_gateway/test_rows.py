@@ -199,6 +199,7 @@ async def test_counting_an_intersection_stops_at_its_limit(steps, line):
 @pytest.mark.parametrize("lines", [["DEL {}"], ["EXPIRE {} 9"], ["SET a 1", "RENAME a {}", "DEL {}"], ["FLUSHDB"]])
 async def test_no_row_stays_of_what_is_gone(steps, size, lines):
     database = await filled(steps, size)
+    database.state.has_other_gateways = True  # so the cursor is stored
     await command(database, "SCAN 0 COUNT 1", *(line.format(key) for key in "tlhzxs" for line in lines))
     sweeper = Sweeper(database)
     for job in (sweeper.remove_expired, sweeper.empty_trash):

@@ -57,7 +57,7 @@ NUMBERS = " ".join(map(str, range(300)))
 FILL = [f"{name} {NUMBERS}" for name in ("HSET h", "SADD t", "ZADD z", "RPUSH l")] + ["SET s 1", "XADD x 1 a b"]
 
 
-async def test_every_read_stores_the_same_rows_as_on_the_loop():
+async def test_no_read_stores_a_row():
     """Each read is tried with every type of key, and with the shapes of arguments that reach stored data."""
 
     def compare():
@@ -69,15 +69,12 @@ async def test_every_read_stores_the_same_rows_as_on_the_loop():
                 lines = [words for words in lines if command.arity == len(words) or 0 < -command.arity <= len(words)]
                 before = our_db.sequence, their_db.sequence
                 ours.many(*lines), theirs.many(*lines)
-                assert our_db.sequence - before[0] == their_db.sequence - before[1], command.name
-                if our_db.sequence != before[0]:
-                    storing.add(command.name)
+                assert (our_db.sequence, their_db.sequence) == before, command.name
 
-    shapes, storing = ["", "{}", "{} 0", "{} 0 -1", "1 {}", "0 COUNT 1"], set()
+    shapes = ["", "{}", "{} 0", "{} 0 -1", "1 {}", "0 COUNT 1"]
     reads = [command for command in every_command() if command.reads]
     async with serving(Threaded) as (threaded, our_db), serving(DirectoryDatabase) as (direct, their_db):
         await asyncio.to_thread(compare)
-    assert storing == {"scan", "hscan", "sscan", "zscan"}
 
 
 @pytest.mark.parametrize(("scan", "found"), [("SCAN", 6), ("HSCAN h", 300), ("SSCAN t", 300), ("ZSCAN z", 300)])

@@ -1,13 +1,19 @@
 """Cursors and random choices over ordered rows, for keys and for the members of collections. Pure.
 
-Clients expect a cursor to be a number, and a position among ordered keys does not fit into one. So it is stored in
-a row, and the cursor is the number of that row. It works at every gateway and after a restart.
+Clients expect a cursor to be a number, and a position among ordered rows does not fit into one. So a cursor is a hash
+of the name of the next row, and each gateway remembers the names of its recent cursors. If it does not know a cursor,
+as after a restart, it searches for the name with that hash. If that row is gone too, the scan begins again. Redis also
+allows a scan to return an element twice, and none is left out.
+
+While a cluster has several gateways, a client may send each call to another one, which would have to search each time.
+The name is then stored in a row, and the cursor is the number of that row. Scans that stop at the same name share it.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from hashlib import blake2b
 
 from nokv._ext.redis.ranks import shared_length
 from nokv._ext.redis.replies import CommandError, LimitError
@@ -20,9 +26,10 @@ SMALL_COLLECTION = 128
 PAGE_ROWS_MAX = 10_000
 DRAWS_MAX = 1 << 20
 CURSOR_PERIOD_MS = 3_600_000
-"""The upper half of a cursor's number is the period in which it was made. It is kept until the next one has ended."""
+"""The upper half of a row's number is the period in which it was stored. It is kept until the next one has ended."""
 PERIODS = 1 << 14
 """Clients get the period modulo this. A cursor then has at most 14 digits, which is all that Lua prints."""
+HASHED_CURSORS = range(1 << 32, PERIODS << 32)
 
 
 def literal_prefix(pattern: bytes) -> bytes:
@@ -55,24 +62,64 @@ class Page:
         """Return the next cursor, and the matching rows without their prefix."""
         start, end = span(prefix + literal_prefix(self.pattern))
         if cursor:
-            if cursor >> 32 < PERIODS:  # release 0.2.0 gives out the whole period
-                latest = call.now_ms // CURSOR_PERIOD_MS + 1
-                cursor += (latest - (cursor >> 32)) // PERIODS * PERIODS << 32
-            place = call.step.get(CURSORS + u64(cursor))
-            if place is None:
-                raise CommandError("ERR invalid cursor")
-            start = max(start, prefix + place)
+            start = max(start, prefix + _place_of(call, cursor, prefix, start, end))
         rows = [(row[len(prefix) :], value) for row, value in call.step.scan(start, end, limit=self.count + 1)]
-        cursor = _new_cursor(call, rows.pop()[0]) if len(rows) > self.count else 0
+        cursor = 0
+        if len(rows) > self.count:
+            place, _ = rows.pop()
+            cursor = _stored_cursor(call, place) if call.state.has_other_gateways else _remembered_cursor(call, place)
         return b"%d" % cursor, [row for row in rows if matches(self.pattern, row[0])]
 
 
-def _new_cursor(call: Call, place: bytes) -> int:
+def _place_of(call: Call, cursor: int, prefix: bytes, start: bytes, end: bytes) -> bytes:
+    """Return the name at which a scan of this range continues. It is empty if the scan has to begin again."""
+    place = call.state.cursors.get(cursor)
+    if place is None:
+        place = call.step.get(_cursor_row(call, cursor))
+    if place is not None:
+        return place
+    if cursor not in HASHED_CURSORS:
+        raise CommandError("ERR invalid cursor")
+    if call.lacks_rows():  # this dry run is repeated when the cursor's row has been fetched
+        return b""
+    names = (row[len(prefix) :] for row, _ in call.step.walk(start, end))
+    return next((name for name in names if _hashed(name) == cursor), b"")
+
+
+def _hashed(place: bytes) -> int:
+    digest = int.from_bytes(blake2b(place, digest_size=8).digest())
+    return HASHED_CURSORS[digest % len(HASHED_CURSORS)]
+
+
+def _remembered_cursor(call: Call, place: bytes) -> int:
+    cursor = _hashed(place)
+    while call.state.cursors.get(cursor) not in (None, place):  # another name has the same hash
+        cursor = _hashed(b"%d" % cursor)
+    call.state.cursors.add(cursor, place)
+    return cursor
+
+
+def _stored_cursor(call: Call, place: bytes) -> int:
+    period = call.now_ms // CURSOR_PERIOD_MS % PERIODS
+    digest = _hashed(place)
     while True:
-        number = call.now_ms // CURSOR_PERIOD_MS << 32 | call.state.random.randrange(1, 1 << 32)
-        if call.state.has_peers or call.step.get(CURSORS + u64(number)) is None:  # a cluster is spared the round trip
-            call.step.put(CURSORS + u64(number), place)
-            return number % (PERIODS << 32)
+        cursor = period << 32 | digest & 0xFFFFFFFF | 1  # never 0, which ends a scan
+        row = _cursor_row(call, cursor)
+        stored = call.step.get(row)
+        if stored is None:
+            call.step.put(row, place)
+        if stored in (None, place):
+            return cursor
+        digest += 2  # another name has the same hash
+
+
+def _cursor_row(call: Call, cursor: int) -> bytes:
+    """Return the row in which a cursor would be stored. Its number has the whole period."""
+    period = cursor >> 32
+    if period < PERIODS:  # release 0.2.0 gave out the whole period
+        latest = call.now_ms // CURSOR_PERIOD_MS + 1
+        period += (latest - period) // PERIODS * PERIODS
+    return CURSORS + u64(period << 32 | cursor & 0xFFFFFFFF)
 
 
 def scan_members(call: Call, key: bytes, kind: int, tag: bytes, words: Sequence[bytes]) -> tuple[bytes, list[Pair]]:

@@ -168,7 +168,7 @@ class DirectoryDatabase(Database):
 
     A long command also runs again on a thread, on a snapshot. If it writes, it holds its keys: jobs that would change
     them wait, and so do slow scripts and other long writes. All other jobs go on, except during its commit. A long read
-    holds no keys, so it must not change any. It stores only its cursor, and leaves expired keys to the sweeper."""
+    holds no keys, so it must not change any. It leaves expired keys to the sweeper."""
 
     def __init__(self, db: DB) -> None:
         super().__init__(has_peers=False)
@@ -351,9 +351,6 @@ class DirectoryDatabase(Database):
         call.select(read.db)
         call.client = read.client
         call.slow.extend(read.slow)
-        for row, value in read.step.writes.items():
-            if row.startswith(layout.CURSORS):
-                call.step.put(row, value)
         return call
 
     def _rebase(self, call: Call, batch: WriteBatch) -> bool:

@@ -192,6 +192,7 @@ class Peers:
             done()
         self._renewed_s = asyncio.get_running_loop().time()
         await self._connect(addresses or {})
+        self._state.has_other_gateways = bool(self._links)
         if self.client_addresses.keys() != self._links.keys():
             self.client_addresses = await self._run(Relay.client_addresses)
         return True
