@@ -1,47 +1,116 @@
-"""Counts the bytes of all keys and evicts by a `maxmemory-policy`, for a directory and for a cluster.
+"""Evicts keys by a `maxmemory-policy`, for a directory and for a cluster.
 
-There are two walks over one snapshot, as in `nokv.Cache`: one counts the bytes by how soon the policy would evict them,
-and one evicts. A key that has been written since the snapshot is kept.
+No list of all keys fits into memory, so an eviction walks over one snapshot twice:
+
+1. `Eviction.count` gives each key a rank and measures its size. The rank is a number from 0 to 255, and the policy
+   evicts lower ranks first. Only the total size of each rank is kept.
+2. `Eviction.evict` computes from these totals the rank up to which keys have to go, and removes them. A key that has
+   been written since the snapshot stays.
+
+A size is never extrapolated from some members of a collection, because one large member would then count as thousands.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from nokv._ext.redis.keyspace import Entry, Space, UseTable, decode_head, survey
-from nokv._ext.redis.snapshot import RowsMissing
-from nokv.eviction import Census
+from nokv.eviction import Census, Cutoff
 from nokv.redis.core.call import Call
 from nokv.redis.core.state import GatewayState
 from nokv.redis.server.database import Database, SnapshotReader
+from nokv.redis.server.measuring import Measurer
 from nokv.redis.storage import layout
 from nokv.redis.storage.layout import Pair
-from nokv.redis.storage.sizes import HEAD_BYTES, estimated_bytes
 
-EVICT_FROM, EVICT_TO, FULL_FROM = 0.85, 0.75, 0.95  # shares of `maxmemory`
+# These are shares of `maxmemory`.
+RECLAIM_FROM = 0.85  # a cycle begins at this size
+EVICT_FROM = 0.80  # it evicts if it finds more live data than this
+EVICT_TO = 0.75  # and leaves this much
+FULL_FROM = 0.95  # writes are refused if this much cannot be evicted
+
 KEYS_AT_ONCE = 512
-SAMPLES = 5
 KEPT = -1  # the rank of a key that the policy never evicts
+
+
+def needs_eviction(live_bytes: int, bytes_max: int, policy: str) -> bool:
+    if not bytes_max or policy == "noeviction":
+        return False
+    return live_bytes > bytes_max * EVICT_FROM
+
+
+def next_threshold(live_bytes: int, bytes_max: int) -> int:
+    """Return the size at which the next cycle begins. It leaves room for some writes, even if little was freed."""
+    usual = int(bytes_max * RECLAIM_FROM)
+    after_some_writes = live_bytes + bytes_max // 20
+    return min(max(usual, after_some_writes), bytes_max)
 
 
 def track_uses(state: GatewayState, bytes_max: int, policy: str) -> None:
     """Give the gateway a table of key uses if the policy needs one."""
-    bits = min(max((bytes_max // 64).bit_length(), 16), 23)
     if not bytes_max or not policy.endswith(("lru", "lfu")):
         state.uses = None
-    elif state.uses is None or len(state.uses) < 1 << bits >> 4:
+        return
+    keys_max = bytes_max // 64
+    bits = min(max(keys_max.bit_length(), 16), 23)
+    # A new table knows no uses, so an existing one is replaced only if it is far too small.
+    if state.uses is None or 16 * len(state.uses) < 1 << bits:
         state.uses = UseTable(bits)
 
 
-def needs_eviction(live_bytes: int, bytes_max: int, policy: str) -> bool:
-    return policy != "noeviction" and 0 < bytes_max * (EVICT_TO + 0.05) < live_bytes
+@dataclass(slots=True)
+class _Page:
+    """Consecutive keys of one database. The three lists have an item for each key."""
+
+    db: int
+    space: Space
+    heads: list[Pair]
+    ranks: list[int]
+    string_sizes: list[int | None]
+    """The length of a string together with its key, or None for a collection."""
+
+    def up_to_rank(self, rank_max: int) -> _Page:
+        """Return the keys that the policy may evict, and whose rank is at most this."""
+        places = [place for place, rank in enumerate(self.ranks) if KEPT < rank <= rank_max]
+        heads = [self.heads[place] for place in places]
+        ranks = [self.ranks[place] for place in places]
+        string_sizes = [self.string_sizes[place] for place in places]
+        return _Page(self.db, self.space, heads, ranks, string_sizes)
 
 
-def next_threshold(live_bytes: int, bytes_max: int) -> int:
-    """Return the size at which space is reclaimed next."""
-    return min(bytes_max, max(int(bytes_max * EVICT_FROM), live_bytes + bytes_max // 20))
+@dataclass(slots=True)
+class _Candidate:
+    """A key as the snapshot has it."""
+
+    db: int
+    entry: Entry
+    size: int
+
+
+class _Choice:
+    """Chooses the keys to evict, one after the other, so that their sizes add up to what a cutoff asks for.
+
+    All keys below the cutoff's rank go. Of those with that very rank, a share of the bytes goes, evenly spread over the
+    walk: each such key adds its share to a debt, and is chosen if that brings the debt nearer to zero."""
+
+    def __init__(self, cutoff: Cutoff) -> None:
+        self._cutoff = cutoff
+        self.owed_bytes = 0.0
+        self.largest_spared: _Candidate | None = None
+
+    def takes(self, key: _Candidate, rank: int) -> bool:
+        if rank < self._cutoff.stamp:
+            return True
+        self.owed_bytes += self._cutoff.share * key.size
+        if self.owed_bytes >= key.size / 2:
+            self.owed_bytes -= key.size
+            return True
+        if self.largest_spared is None or key.size > self.largest_spared.size:
+            self.largest_spared = key
+        return False
 
 
 class Eviction:
@@ -55,85 +124,93 @@ class Eviction:
         self._policy = policy
         self._now_ms = now_ms
         self._peer_ranks = peer_ranks
+        # A directory's limit applies to its compressed files, and a cluster's to the keys before compression.
+        self._measurer = Measurer(read, compressed=not database.state.has_peers)
         self._census = Census()
         self.live_bytes = 0
-        """The estimated size of all keys before compression, without those that were evicted."""
+        """The size of all keys, without those that were evicted."""
         self.kept_bytes = 0
-        """The part of that which the policy never evicts."""
+        """The part of `live_bytes` that the policy never evicts."""
 
     async def count(self) -> None:
-        async for _, space, page, ranks, sizes in self._pages():
-            totals = defaultdict[int, int](int)
-            for rank, size in zip(ranks, await self._sizes(space, page, sizes), strict=True):
-                totals[rank] += size
-            self.live_bytes += sum(totals.values())
-            self.kept_bytes += totals.pop(KEPT, 0)
-            for rank, size in totals.items():
+        """Measure all keys."""
+        async for page in self._pages():
+            sizes = await self._measurer.sizes(page.space, page.heads, page.string_sizes)
+            bytes_by_rank = defaultdict[int, int](int)
+            for rank, size in zip(page.ranks, sizes, strict=True):
+                bytes_by_rank[rank] += size
+            self.live_bytes += sum(sizes)
+            self.kept_bytes += bytes_by_rank.pop(KEPT, 0)
+            for rank, size in bytes_by_rank.items():
                 self._census.add(rank, size)
 
     async def evict(self, share: float, is_wanted: Callable[[Call], bool]) -> None:
         """Evict this share of the counted bytes, as far as the policy allows, and as long as `is_wanted` agrees."""
-
-        def remove(chosen: list[Entry], call: Call) -> list[bool]:
-            return [_remove_unchanged(call, entry) for entry in chosen] if is_wanted(call) else [False] * len(chosen)
-
-        if not self._census.sizes:
+        evictable_bytes = self.live_bytes - self.kept_bytes
+        wanted_bytes = min(int(self.live_bytes * share), evictable_bytes)
+        if wanted_bytes <= 0:
             return
-        cutoff = self._census.cutoff(max(sum(self._census.sizes.values()) - int(self.live_bytes * share), 0))
-        cutoff.owed = 1 - 1e-9  # round up, or a key that holds most of the data would never go
-        async for db, space, page, ranks, known in self._pages():
-            places = [at for at, rank in enumerate(ranks) if KEPT < rank <= cutoff.stamp and cutoff.evicts(rank)]
-            if not places:
-                continue
-            chosen = [_entry(space, page[at]) for at in places]
-            sizes = await self._sizes(space, [page[at] for at in places], [known[at] for at in places])
-            # A cluster joins jobs into rounds, and takes a round apart again if it is too large.
-            groups = [[entry] for entry in chosen] if self._database.state.has_peers else [chosen]
-            results = await self._database.run_all([partial(remove, group) for group in groups], db=db)
-            for size, removed in zip(sizes, (each for result in results for each in result), strict=True):
-                self.live_bytes -= size * removed
-                self._database.state.evicted_keys += removed
+        cutoff = self._census.cutoff(keep_bytes=evictable_bytes - wanted_bytes)
+        choice = _Choice(cutoff)
+        async for whole_page in self._pages():
+            page = whole_page.up_to_rank(cutoff.stamp)
+            sizes = await self._measurer.sizes(page.space, page.heads, page.string_sizes)
+            chosen = []
+            for (row, head), rank, size in zip(page.heads, page.ranks, sizes, strict=True):
+                entry = decode_head(page.space, row.removeprefix(page.space.heads), head)
+                key = _Candidate(page.db, entry, size)
+                if choice.takes(key, rank):
+                    chosen.append(key)
+            await self._remove(chosen, is_wanted)
+        # A key that is much larger than its share is spared at first. It goes if the others could not make up for it.
+        if choice.largest_spared is not None and choice.owed_bytes > wanted_bytes / 2:
+            await self._remove([choice.largest_spared], is_wanted)
 
-    async def _sizes(self, space: Space, page: list[Pair], known: list[int | None]) -> list[int]:
-        """Return the estimated size of each key, given the sizes of the strings."""
-        collections = [_entry(space, pair) for pair, size in zip(page, known, strict=True) if size is None]
-        sampled = iter(await self._read(partial(_sampled_sizes, collections)) if collections else ())
-        return [next(sampled) if size is None else HEAD_BYTES + size for size in known]
+    async def _remove(self, keys: list[_Candidate], is_wanted: Callable[[Call], bool]) -> None:
+        """Remove those of these keys that are unchanged. They all belong to one database."""
 
-    async def _pages(self) -> AsyncIterator[tuple[int, Space, list[Pair], list[int], list[int | None]]]:
-        """Yield the heads of all keys in pages, each with its database and the results of `survey`."""
-        for db, space in enumerate(await self._read(lambda call: layout.decode_catalog(call.step.get(layout.CATALOG)))):
+        def remove(group: list[_Candidate], call: Call) -> list[_Candidate]:
+            if not is_wanted(call):
+                return []
+            return [key for key in group if _remove_unchanged(call, key.entry)]
+
+        if not keys:
+            return
+        # A cluster gets a job for each key. It joins jobs into rounds, and can divide a round that is too large.
+        groups = [[key] for key in keys] if self._database.state.has_peers else [keys]
+        jobs = [partial(remove, group) for group in groups]
+        for removed in await self._database.run_all(jobs, db=keys[0].db):
+            self.live_bytes -= sum(key.size for key in removed)
+            self._database.state.evicted_keys += len(removed)
+
+    async def _pages(self) -> AsyncIterator[_Page]:
+        """Yield all keys of the snapshot with their ranks."""
+        for db, space in enumerate(await self._read(_spaces)):
             start, end = layout.span(space.heads)
-            while page := await self._read(partial(_page, start, end)):
+            while heads := await self._read(partial(_first_heads, start, end)):
                 uses = self._database.state.uses
-                yield db, space, page, *survey(space, page, self._policy, self._now_ms, uses, self._peer_ranks)
-                start = page[-1][0] + b"\0"
+                ranks, string_sizes = survey(space, heads, self._policy, self._now_ms, uses, self._peer_ranks)
+                yield _Page(db, space, heads, ranks, string_sizes)
+                last_row, _ = heads[-1]
+                start = last_row + b"\0"
 
 
-def _page(start: bytes, end: bytes, call: Call) -> list[Pair]:
+def _spaces(call: Call) -> tuple[Space, ...]:
+    return layout.decode_catalog(call.step.get(layout.CATALOG))
+
+
+def _first_heads(start: bytes, end: bytes, call: Call) -> list[Pair]:
     return call.step.scan(start, end, limit=KEYS_AT_ONCE)
 
 
-def _entry(space: Space, pair: Pair) -> Entry:
-    return decode_head(space, pair[0][len(space.heads) :], pair[1])
-
-
-def _sampled_sizes(entries: list[Entry], call: Call) -> list[int]:
-    sizes = []
-    for entry in entries:
-        call.step.moved_bytes = 0
-        try:
-            sizes.append(estimated_bytes(call, entry, SAMPLES))
-        except RowsMissing:  # a dry run goes on, so that the samples of all collections are fetched together
-            sizes.append(0)
-    return sizes
-
-
 def _remove_unchanged(call: Call, seen: Entry) -> bool:
-    call.step.moved_bytes = 0
-    if (head := call.step.get(call.space.heads + seen.key)) is None:
+    """Remove a key unless it has been written or removed since it was seen. Return True if it was removed."""
+    call.step.moved_bytes = 0  # the limit for one command does not apply to all keys of a page together
+    head = call.step.get(call.space.heads + seen.key)
+    if head is None:
         return False
-    if (entry := decode_head(call.space, seen.key, head)).stamp != seen.stamp:
+    entry = decode_head(call.space, seen.key, head)
+    if entry.stamp != seen.stamp:
         return False
     call.remove(entry)
     call.notify("e", b"evicted", entry.key)

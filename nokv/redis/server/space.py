@@ -2,6 +2,7 @@
 
 An LSM tree holds deleted data until a compaction. So when the data nears `maxmemory`, the directory is first compacted,
 which shows how much is live. If that is still too much, keys are evicted (`eviction.py`), and it is compacted again.
+That measures what the eviction has freed, and both steps are repeated until it is enough.
 
 Such a round takes time in proportion to the data, so writers do not wait for its end. They get the room that is left
 below the limit piece by piece, at a rate that makes it last for the round. Heavy writers would get little room and
@@ -28,9 +29,9 @@ from nokv._ext.redis.keyspace import SPACES
 from nokv.redis.core.call import Call
 from nokv.redis.server.database import DirectoryDatabase
 from nokv.redis.server.eviction import (
-    EVICT_FROM,
     EVICT_TO,
     FULL_FROM,
+    RECLAIM_FROM,
     Eviction,
     needs_eviction,
     next_threshold,
@@ -83,6 +84,14 @@ class _Round:
         return self.written_bytes >= max(self.room_bytes * share, PACED_BYTES_PER_S_MIN * self.expected_s * progress)
 
 
+def _share_to_evict(excess_bytes: float, stored_bytes: int, counted_bytes: int, stretch: int) -> float:
+    """Return the share of the counted keys whose eviction should free `excess_bytes` of the stored ones.
+
+    Tables also compress what values have in common, so they can be much smaller than the count. It is unknown which
+    keys gain from that. The evicted keys may gain nothing, so they count at most `stretch` times the excess."""
+    return min(excess_bytes / stored_bytes, stretch * excess_bytes / max(counted_bytes, 1))
+
+
 class DiskSpace:
     def __init__(self, database: DirectoryDatabase, on_resume: Callable[[], None]) -> None:
         self._database = database
@@ -113,7 +122,7 @@ class DiskSpace:
         """Apply the current settings."""
         settings = self._state.settings
         track_uses(self._state, settings.disk_bytes_max, settings.eviction_policy)
-        self._reclaim_from = int(settings.disk_bytes_max * EVICT_FROM)
+        self._reclaim_from = int(settings.disk_bytes_max * RECLAIM_FROM)
         self._over_limit, self._compacted_sequence, self._active_ms = False, -1, time.time_ns() // 1_000_000
         self._check_size()
 
@@ -183,13 +192,16 @@ class DiskSpace:
             current = await self._begin_round(limit, policy)
             live = await self._compact()
             evicts = needs_eviction(live, limit, policy)
+            stretch = 1
             while evicts and settings is self._state.settings:
                 target = limit * EVICT_TO - current.expected_bytes(limit)
                 current, evicted = await self._begin_round(limit, policy), self._state.evicted_keys
                 async with self._database.snapshot() as read:
                     eviction = Eviction(self._database, read, policy, self._active_ms)
                     await eviction.count()
-                    await eviction.evict(1 - target / live, lambda _call: settings is self._state.settings)
+                    stretch *= 2
+                    share = _share_to_evict(live - target, live, eviction.live_bytes, stretch)
+                    await eviction.evict(share, lambda _call: settings is self._state.settings)
                 if self._state.evicted_keys == evicted:
                     break
                 live = await self._compact()

@@ -149,9 +149,8 @@ def _trash(start: bytes, call: Call) -> tuple[list[bytes], list[bytes], int]:
 
     The prefixes are those of the rows, and that of the oldest stale cursors."""
     skip = len(TRASH) + 8
-    rows = _first_rows(
-        call, start, TRASH + u64(call.now_ms), DROPPED_AT_ONCE_MAX, lambda row: _DISCARDED.match(row, skip)
-    )
+    end = TRASH + u64(call.now_ms + 1)  # an eviction measures its success at once, possibly in the same millisecond
+    rows = _first_rows(call, start, end, DROPPED_AT_ONCE_MAX, lambda row: _DISCARDED.match(row, skip))
     lag_ms = call.now_ms - int.from_bytes(rows[-1][len(TRASH) :][:8]) if rows else 0
     fresh = CURSORS + u64(max(call.now_ms // CURSOR_PERIOD_MS - 1, 0) << 32)
     cursors = _first_rows(call, CURSORS, fresh, 1, lambda row: len(row) == len(fresh))

@@ -38,6 +38,7 @@ SWAPS = ROOT + b"v"
 WATCHED_UNTIL = ROOT + b"W"
 PRIORITY = ROOT + b"y"
 
+SHORT_STRING = 0  # the first byte of a head that contains its value; any other head begins with its kind
 STRING, HASH, SET, ZSET, LIST, STREAM = range(1, 7)
 TYPE_NAMES = ("string", "string", "hash", "set", "zset", "list", "stream")
 
