@@ -124,7 +124,6 @@ class DB(Core, DirectoryMapping):
     _wal: Wal
     _log_type: type[Wal] = Wal
     _background: Background | None = None  # the parts, unless the database is read-only
-    _table_format = 4
     _family_type = Family
     _version_marker: tuple[int, int] | None = None  # see keyversions.py
     _dropping: int | None = None  # the id of the family that is being dropped
@@ -184,7 +183,6 @@ class DB(Core, DirectoryMapping):
                 lsm_options=lsm_options,
                 on_flush=self._on_flush,
                 log_type=self._log_type,
-                default_format=self._table_format if mode == STANDALONE else 2,
             )
             self._parts, self._port = background, background.writer
         self._family_id = self._parts.family_id
@@ -246,26 +244,24 @@ class DB(Core, DirectoryMapping):
         compactor.merge(self, merge)
 
     def _reclaim(self) -> None:
-        """Flush if the deletes in memory would free much space, and start the compactions that are due.
-
-        A directory does this by itself when it is idle. A server, which decides when to flush, calls it."""
-        from nokv.engine.background.reclaim import deletes_much
-
+        """Start to clean up all waste above the tolerated amount, however young it is."""
         background = self._writable()
-        if deletes_much(self, background.versions):
-            self.flush()
-        background.compactor.submit_idle(self)
+        background.cleaner.hurried = True
+        background.compactor.submit(self)
         background.versions.remove_obsolete()
+
+    def _clean_up_by_itself(self) -> None:
+        """Let a directory with `wal_retainers` flush and compact for its waste, as all others do. Servers call this."""
+        background = self._writable()
+        background.reclaimer.enabled = bool(background.threads)
+        background.reclaimer.start()
 
     def _nears_stall(self) -> bool:
         """Return True if writes are about to wait for a flush or a compaction. An event loop should hold them back."""
         return self._background is not None and not self._state and self._background.writer.nears_stall(self)
 
     def _enable_table_format(self) -> None:
-        """Let a directory of a cluster write table format 3, which releases up to 0.2.0 cannot read.
-
-        Any other directory writes format 3 or 4 already. The option `table_format` takes precedence."""
-        self._versions.default_format = max(self._versions.default_format, 3)
+        """Do nothing, because every directory writes the newest table format. This name was released."""
 
     def _call_after_flush(self, callback: Callable[[], None]) -> None:
         """Register `callback()` to run on the thread that finishes a flush, after its manifest edit is durable."""

@@ -100,6 +100,7 @@ class EtcdServer:
             await identify(config, config.urls, ports.files, PeerCalls(ports, config.urls, ask_s).ask_at)
         directory = Directory(config.workdir, config.node_id, ports.files, ports.executor, config.engine_options)
         parts.callback(directory.close)
+        directory.db._clean_up_by_itself()
         directory.refuse_ignored_restore()
         roster = directory.machine.roster
         listening = self._listen(roster) if config.urls is None else self._listen_at(config.urls)

@@ -293,6 +293,7 @@ class StoreNode:
             **config.engine_options,
         )
         self._closing += [db.close, self._stopped_cleanly, self._tasks.join_thread]
+        db._clean_up_by_itself()
         return RaftLog.open(db._wal)
 
     def _make_store(self, raftlog: RaftLog) -> None:

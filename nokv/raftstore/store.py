@@ -241,8 +241,7 @@ class RegionStore(StoreContext):
         self.sizes.tick()
         self.loads.tick()
         self.merges.tick()
-        if self.removed.tick():
-            self.garbage.reclaim_soon()
+        self.removed.tick()
 
     def cut_logs(self) -> None:
         """Truncate the Raft logs that are too long. Call this after a flush, and periodically."""

@@ -26,7 +26,6 @@ from nokv.local.cluster import free_ports
 from tests.compat.test_released import CASES, unpack
 
 pytestmark = pytest.mark.e2e
-TABLE_VERSIONS = {"48beb85": 2, "a534cec": 3, "df4a954": 4}
 
 
 def cases(shape: str) -> pytest.MarkDecorator:
@@ -117,7 +116,7 @@ def test_the_revisions_and_leases_of_etcd(release: Path, name: str, want: dict[s
             assert fingerprint(json.loads(json.dumps(things, sort_keys=True))) == want["plain"]
             ask("kv/put", key=b"zz", value=b"1")
             ask("maintenance/defragment")
-        assert max(table_versions(path)) <= TABLE_VERSIONS[release.name]  # the release can still open it
+        assert table_versions(path) == {4}  # the previous release can still open it
 
 
 def table_versions(path: Path) -> set[int]:

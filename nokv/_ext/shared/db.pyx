@@ -328,8 +328,10 @@ cdef class SharedCore(Core):
         return writer is self._writer and not words.failed and writer.has_room(size)
 
     @cython.final
-    cdef int lock_room(self, uint64_t size) except -1:
-        """Acquire the lock at a time when the log has room for a record of this size."""
+    cdef int lock_room(self, uint64_t size, bint deletes, WriteBatch batch) except -1:
+        """Acquire the lock at a time when the log has room for a record of this size.
+
+        The record is `batch`, or else a single operation that `deletes` or not."""
         cdef bint found = False
         while True:
             if self.is_joined():
@@ -342,14 +344,14 @@ cdef class SharedCore(Core):
                 if found:
                     return 0
             self.check_open()
-            self._make_room(size)
+            self._make_room(size, deletes if batch is None else batch._only_deletes)
 
     @cython.final
-    cdef int lock_room_in(self, uint64_t size, FamilyRef handle, WriteBatch batch) except -1:
+    cdef int lock_room_in(self, uint64_t size, bint deletes, FamilyRef handle, WriteBatch batch) except -1:
         """As `lock_room`, for a write to `handle` or to the families of `batch`. Raises NotFound if any process has dropped one."""
         while True:
             self._see_families()
-            self.lock_room(size)
+            self.lock_room(size, deletes, batch)
             if self._names == self._page.words.names:
                 break
             self._page.release()
@@ -444,9 +446,9 @@ cdef class SharedCore(Core):
             check_sizes(name, <Py_ssize_t>value_size - (EXPIRY_SIZE if kind_expires(kind) else 0))
         while not written:
             if handle is None:
-                self.lock_room(size)
+                self.lock_room(size, kind == KIND_DELETE, None)
             else:
-                self.lock_room_in(size, handle, None)
+                self.lock_room_in(size, kind == KIND_DELETE, handle, None)
             write_record(self.reserve(size, 1), kind, family, <const uint8_t*>PyBytes_AS_STRING(name), key_size,
                          <const uint8_t*>PyBytes_AS_STRING(stored), value_size, &prefix)
             written = self.publish(size, 1)
@@ -509,9 +511,9 @@ cdef class SharedCore(Core):
         try:
             while not written and not late:
                 if batch.families is None:
-                    self.lock_room(batch.size)
+                    self.lock_room(batch.size, False, batch)
                 else:
-                    self.lock_room_in(batch.size, None, batch)
+                    self.lock_room_in(batch.size, False, None, batch)
                 page = self._page
                 try:
                     late = sequence is not None and not self.is_untouched(newest, ranges, points)

@@ -1,7 +1,7 @@
 """Schedules the compactions of an open directory: in the background when a level has grown, and on demand.
 
-This module decides when a step runs and shows its result to readers. compaction/picker.py chooses the tables of a
-step, and tree/versions.py runs it.
+This module decides when a step runs and shows its result to readers. compaction/picker.py and cleaner.py choose the
+tables of a step, and tree/versions.py runs it.
 """
 
 from __future__ import annotations
@@ -14,13 +14,17 @@ from functools import partial
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.read.view import Store, View
 from nokv.engine.access import Access, lacks_space, without_tracebacks
-from nokv.engine.background.tasks import StepQueue
-from nokv.engine.compaction.garbage import covered_tables
+from nokv.engine.background.cleaner import Cleaner, unflushed
+from nokv.engine.background.tasks import Step, StepQueue
+from nokv.engine.compaction.cleanup import FLUSH
+from nokv.engine.compaction.picker import Compaction
+from nokv.engine.compaction.purge import covered_tables, hidden_ranges, step_bytes
+from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.engine.write.bulk_load import Load
 from nokv.env.ports import Clock, Executor
-from nokv.errors import NoKVError
+from nokv.errors import Corruption, NoKVError
 
 __all__ = ["Compactor", "LiveSequences"]
 
@@ -45,34 +49,38 @@ class LiveSequences:
 
 class Compactor:
     def __init__(
-        self, access: Access, versions: VersionSet, wal: Wal, load: Load, executor: Executor, clock: Clock
+        self,
+        access: Access,
+        versions: VersionSet,
+        wal: Wal,
+        load: Load,
+        cleaner: Cleaner,
+        executor: Executor,
+        clock: Clock,
     ) -> None:
         self._wal = wal
         self._access = access
         self._versions = versions
         self._steps = StepQueue(executor)
+        self._cleanups = StepQueue(executor)
         self._awaited_l0_files = 0  # a writer waits until level 0 has fewer tables
         self._clock = clock
         self._next_in_line = threading.Lock()  # held while waiting for the compaction lock, which makes that lock fair
-        self._idle_sequence = -1  # the store is idle while this is its sequence
-        self._scanned = False  # the next step may merge level 0 for the sake of scans
+        self._cleaned_last = False  # the last step was one of the cleaner's
         self.rate = RATE_GUESS  # bytes of input per second, smoothed
         self.executor = executor
         self.load = load
+        self.cleaner = cleaner
+        self.flush_soon: Step = lambda _: None  # starts a flush for the cleaner, without waiting
 
     def submit(self, store: WritableStore) -> None:
         """Look for work in the background."""
         self._steps.submit(store, self._run)
 
-    def submit_idle(self, store: WritableStore) -> None:
-        """Look for work in the background, including work that only pays until the next write."""
-        self._idle_sequence = store.sequence
-        self.submit(store)
-
-    def submit_for_scans(self, store: WritableStore) -> None:
-        """Look for work in the background, including an early merge of level 0."""
-        self._scanned = True
-        self.submit(store)
+    def advance(self, store: WritableStore, seconds: float) -> None:
+        """Let this much time pass for the cleaner, and look for its work in the background."""
+        if self.cleaner.advance(store, seconds):
+            self._cleanups.submit(store, self._clean)
 
     def wait_for_level0(self, store: WritableStore, files: int) -> None:
         """Wait until level 0 has fewer than `files` tables, or nothing can be done. The caller holds the write lock.
@@ -96,15 +104,23 @@ class Compactor:
                 return
             self.show(store)
 
-    def _run(self, store: WritableStore) -> None:
+    def _clean(self, store: WritableStore) -> None:
+        """Like `_run`, but only if the cleaner has work, so that the timer does not repeat a compaction that fails."""
+        self._run(store, only_if_due=True)
+
+    def _run(self, store: WritableStore, *, only_if_due: bool = False) -> None:
         try:
             more = True
+            if only_if_due and store._state == 0 and not self._access.refusal:
+                with self._turn():
+                    more = self._pick_cleanup(store) is not None
             while more and store._state == 0 and not self._access.refusal:
                 if self.load.tables_for_writers < self._awaited_l0_files:
                     return
                 with self._turn():
                     more = self._with_space(store, partial(self._step, store))
         except (OSError, NoKVError, MemoryError) as error:
+            self.cleaner.failed()
             self._access.step_failed(store, "compaction", error)
 
     @contextlib.contextmanager
@@ -119,17 +135,26 @@ class Compactor:
     def _step(self, store: WritableStore) -> bool:
         versions = self._versions
         began, before = self._clock.monotonic_ns(), versions.compacted_bytes_read
-        idle = store.sequence == self._idle_sequence
         loaded = self.load.tables_for_compaction
-        scanned, self._scanned = self._scanned, False
+        cleanup = None if self._awaited_l0_files else self._pick_cleanup(store)
+        # The two kinds of steps take turns, so that neither waits forever under heavy writing.
+        first = cleanup is not None and not self._cleaned_last and loaded is None
+        self._cleaned_last = first
         snapshots = LiveSequences(store)
-        more = versions.maybe_compact(snapshots, store._expired_ms(), idle=idle, scanned=scanned, loaded=loaded)
+        more = versions.maybe_compact(snapshots, store._expired_ms(), cleanup=cleanup, first=first, loaded=loaded)
         self.show(store)
         if (read := versions.compacted_bytes_read - before) >= MEASURED_BYTES_MIN:
             self.rate = (self.rate + read * 1e9 / max(self._clock.monotonic_ns() - began, 1)) / 2
         if more:
             versions.remove_inputs()  # otherwise the next flush removes them, which delays writers
         return more
+
+    def _pick_cleanup(self, store: WritableStore) -> Compaction | None:
+        step = self.cleaner.pick(store)
+        if step is FLUSH:
+            self.flush_soon(store)  # the flush ends by asking for a compaction
+            return None
+        return step
 
     def merge(self, store: WritableStore, merge: Merge) -> None:
         """Run a manual compaction on this thread. The caller has flushed."""
@@ -144,8 +169,7 @@ class Compactor:
 
     def _after_manual_step(self, store: WritableStore) -> None:
         """Free the step's inputs, and let the background thread run a step if writers have filled level 0."""
-        self.show(store)
-        self._versions.remove_inputs()
+        self._free_inputs(store)
         crowded = len(self._versions.current.levels[0]) >= self._versions.options.l0_files_trigger
         if (crowded or self._awaited_l0_files) and self._next_in_line.locked():
             self._access.compaction.release()
@@ -154,37 +178,84 @@ class Compactor:
             self._access.check_writable(store)
 
     def _with_space(self, store: WritableStore, step: Callable[[], bool]) -> bool:
-        """Run a compaction. If the disk is full and `drop_deleted` frees something, run it once more."""
+        """Run a compaction. If the disk is full and `free_space` frees something, run it once more."""
         try:
             return step()
         except OSError as error:
             if not lacks_space(error) or self._versions.failure:
                 raise
             failure = without_tracebacks(error)  # its frames would keep the dropped tables mapped
-        if not self.drop_deleted(store):
+        if not self.free_space(store):
             raise failure
         return step()
 
-    def drop_deleted(self, store: WritableStore) -> bool:
-        """Remove the tables that range deletes cover wholly, which needs no room for a new table. Return True if there
-        were any."""
+    def free_space(self, store: WritableStore) -> bool:
+        """Remove garbage from a full disk, in the small steps of compaction/purge.py. Return True if there was any."""
         if len(self._wal.retainers) > 1:  # the deletes of a replicated store are not in the log that is synced here
             return False
         with self._access.compaction:
-            ranges = [part for mem in (store._view.mem, *store._view.immutables) for part in mem.ranges()]
-            covered = covered_tables(self._versions.current, ranges, min(store._snapshot_sequences(), default=None))
-            if not covered:
-                return False
-            self._wal.release_reserve()  # for the manifest
-            self._wal.sync()  # otherwise a power loss could keep a part of the deleted keys, or older values
+            versions = self._versions
+            before = versions.compactions
+            self._drop_covered(store)
+            for number in self.cleaner.cheapest_tables(store):
+                if not self._if_it_fits(store, partial(self._purge, store, number)):
+                    break
+            while files := self.cleaner.cheapest_value_files(self._wal.room_bytes() // 2):
+                collect = partial(versions.collect_values, files, LiveSequences(store), store._expired_ms())
+                self._wal.release_reserve()
+                if not self._if_it_fits(store, partial(collect, partial(self._free_inputs, store))):
+                    break
+            return versions.compactions > before
+
+    def _drop_covered(self, store: WritableStore) -> None:
+        ranges = [part for mem in (store._view.mem, *store._view.immutables) for part in mem.ranges()]
+        covered = covered_tables(self._versions.current, ranges, min(store._snapshot_sequences(), default=None))
+        if covered:
+            self._prepare_removal()
             self._versions.drop_tables(covered)
             del covered
-            self.show(store)
-            self._versions.remove_inputs()
-            return True
+            self._free_inputs(store)
+
+    def _purge(self, store: WritableStore, number: int) -> None:
+        version = self._versions.current
+        visible = min([store.sequence, *store._snapshot_sequences()])
+        table = next(table for level in version.levels for table in level if table.meta.number == number)
+        try:
+            hidden = hidden_ranges(table, version, unflushed(store, self._versions), visible)
+            if hidden or table.properties["expiring"]:
+                self._prepare_removal()
+                self._versions.purge(table.meta, hidden, LiveSequences(store), store._expired_ms())
+        except Corruption as error:
+            self._access.warnings.warn("the garbage of a table cannot be removed", error)
+
+    def _prepare_removal(self) -> None:
+        self._wal.release_reserve()
+        self._wal.sync()  # otherwise a power loss could keep a part of the deleted keys, or older values
+
+    def _if_it_fits(self, store: WritableStore, step: Callable[[], None]) -> bool:
+        """Run a step and free its inputs. Return False if the disk had no room for it."""
+        try:
+            step()
+        except OSError as error:
+            if not lacks_space(error) or self._versions.failure:
+                raise
+            return False
+        finally:
+            self._free_inputs(store)
+        return True
+
+    def _free_inputs(self, store: WritableStore) -> None:
+        self.show(store)
+        self._versions.remove_inputs()
 
     def show(self, store: WritableStore) -> None:
         """Make the current set of tables visible to readers."""
         with self._access.view:
             view = store._view
             store._view = View(view.mem, view.immutables, self._versions.current)
+        self.size_reserve()
+
+    def size_reserve(self) -> None:
+        """Tell the log how much room a purge may need."""
+        if len(self._wal.retainers) == 1:
+            self._wal.step_bytes = step_bytes(stored_bytes(self._versions.current), self._versions.options.table_bytes)

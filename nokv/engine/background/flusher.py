@@ -8,11 +8,11 @@ from nokv._ext.base.merge import OwnedCursor, merge
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.read.view import View
 from nokv._ext.sst.packqueue import PackQueue
-from nokv.engine.access import Access, lacks_space
+from nokv.engine.access import Access, lacks_space, without_tracebacks
 from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.signal import Signal
-from nokv.engine.background.tasks import StepQueue
-from nokv.engine.compaction.garbage import frees_space
+from nokv.engine.background.tasks import Step, StepQueue
+from nokv.engine.compaction.purge import frees_space
 from nokv.engine.directory.recovery import ENGINE
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
@@ -48,7 +48,7 @@ class Flusher:
         self._queue: PackQueue | None = None  # the values of the running flush, if writers may pack them
         self._help_offered = False  # since the last flush chose its encoding
         self.executor = executor
-        self.on_table: Callable[[], None] = lambda: None  # called after each flush, before `on_flush`
+        self.on_table: Step = lambda _: None  # called after each flush, before `on_flush`
         self.count = 0
         self.bytes = 0
         self.began_ns: int | None = None  # when the running flush began, after its training; None between flushes
@@ -90,29 +90,33 @@ class Flusher:
             if not store._view.immutables:
                 return False
             # One memtable needs the least room, and its flush frees a part of the log for the next.
-            if not (self._try_oldest(store) or (self._compactor.drop_deleted(store) and self._try_oldest(store))):
+            if (error := self._try_oldest(store)) is not None and self._compactor.free_space(store):
+                error = self._try_oldest(store)
+            if error is not None:
+                if not any(map(frees_space, (store._view.mem, *store._view.immutables))):
+                    raise error
                 if any(map(frees_space, store._view.immutables)):
                     self._wal.release_reserve()
                 self._help_offered = False
                 # In one table, the deletes of the newer memtables drop what they have deleted from the older ones.
                 self._write(store, len(store._view.immutables))
+        self._compactor.size_reserve()
+        self.on_table(store)
         self._compactor.submit(store)
-        self.on_table()
         for callback in list(self._on_flush):
             callback()
         return True
 
-    def _try_oldest(self, store: WritableStore) -> bool:
-        """Flush the oldest memtable. Return False if the disk is full and deletes may make room."""
+    def _try_oldest(self, store: WritableStore) -> BaseException | None:
+        """Flush the oldest memtable. Return the error if the disk is full and nothing has changed."""
         waiting = len(store._view.immutables)
         try:
             self._write(store, 1)
         except OSError as error:
-            unchanged = len(store._view.immutables) >= waiting and not self._versions.failure
-            if lacks_space(error) and unchanged and any(map(frees_space, (store._view.mem, *store._view.immutables))):
-                return False
+            if lacks_space(error) and len(store._view.immutables) >= waiting and not self._versions.failure:
+                return without_tracebacks(error)  # its frames would keep removed tables mapped
             raise
-        return True
+        return None
 
     def _write(self, store: WritableStore, count: int) -> None:
         """Write the `count` oldest memtables to one table. The caller holds the flush lock."""

@@ -7,6 +7,7 @@ an argument (`tasks.py` explains why).
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -17,10 +18,10 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import Store, View
 from nokv.engine.access import Access
+from nokv.engine.background.cleaner import MEASURE_S, Cleaner
 from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.flusher import Flusher
 from nokv.engine.background.reclaim import Reclaimer
-from nokv.engine.compaction.survey import is_worth_a_survey
 from nokv.engine.directory.recovery import ENGINE, recover
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
@@ -59,7 +60,6 @@ class Background:
         lsm_options: LsmOptions,
         on_flush: list[Callable[[], None]],
         log_type: type[Wal],
-        default_format: int,
     ) -> None:
         self.access = access
         self.threads = [] if executor is not None else _own_threads()
@@ -67,18 +67,18 @@ class Background:
         # A freed memtable's memory serves the next one. A memtable may have grown past its size.
         self.arena = ArenaPool(options.write_buffer_bytes * 5 // 4, options.write_buffer_bytes)
         self.prefaulter = Prefaulter(self.arena) if executor is None else None
-        self.versions = VersionSet(
-            access.path, files, lsm_options, clock=clock, lock=access.manifest, default_format=default_format
-        )
+        self.versions = VersionSet(access.path, files, lsm_options, clock=clock, lock=access.manifest)
         self.versions.avoids_damage = not options.wal_retainers  # a replica must stop, so that it is replaced
         self.wal = recover(store, self.versions, files, options, self.arena, self.prefaulter, log_type)
         self.syncer = (
             IntervalSyncer(store, self.wal, self.arena, options.sync_interval_ms / 1000) if executor is None else None
         )
-        autonomous = executor is None and not options.wal_retainers  # a server decides by itself when to flush
+        autonomous = executor is None and not options.wal_retainers
         factor = options.l0_load_factor if autonomous else 1  # only the reclaimer notices that a load has ended
         load = Load(self.versions, clock, factor, partial(free_bytes, files, access.path))
-        self.compactor = Compactor(access, self.versions, self.wal, load, compactions, clock)
+        self.cleaner = Cleaner(store, self.versions)
+        self.compactor = Compactor(access, self.versions, self.wal, load, self.cleaner, compactions, clock)
+        self.compactor.size_reserve()
         self._l0_files_slow = options.l0_files_slow
         self.flusher = Flusher(access, self.versions, self.wal, self.compactor, flushes, clock, options, on_flush)
         self.pacer = Pacer(
@@ -106,11 +106,15 @@ class Background:
         access.threads = [thread.thread for thread in self.threads]
         if self.syncer is not None:
             access.threads.append(self.syncer.thread)
-        self.reclaimer = None
-        if autonomous:
-            self.reclaimer = Reclaimer(store, access, self.versions, self.compactor, self.writer.flush_soon)
-            access.threads.append(self.reclaimer.thread)
-            self.writer.on_write = self.flusher.on_table = self.reclaimer.start
+        self.compactor.flush_soon = partial(_flush_soon, weakref.ref(self.writer))
+        # A directory with other users of its log is also opened by tools, which must leave its tables as they are.
+        self.reclaimer = reclaimer = Reclaimer(store, self.versions, self.compactor, enabled=autonomous)
+        access.threads.append(reclaimer.thread)
+        if executor is None:
+            self.writer.on_write = reclaimer.start
+            self.flusher.on_table = lambda _: reclaimer.start()
+        else:  # there is no timer, so each flush counts as one step of time
+            self.flusher.on_table = partial(self.compactor.advance, seconds=MEASURE_S)
 
     def begin(self, store: WritableStore) -> None:
         """Start the work that the open has found. The store must be open and have its write port."""
@@ -122,18 +126,16 @@ class Background:
         if len(self.versions.current.levels[0]) >= self._l0_files_slow and self.compactor.load.resume():
             self.compactor.submit(store)  # the previous process was killed during a load
         self.shorten_log(store)
-        if self.reclaimer is not None and (
-            store._view.mem.deletes
-            or store._view.mem.ranges()
-            or self._may_hold_garbage()
-            or self.reclaimer.merge_is_due()
-        ):
+        if self._may_hold_waste(store):
             self.reclaimer.start()
 
-    def _may_hold_garbage(self) -> bool:
+    def _may_hold_waste(self, store: WritableStore) -> bool:
+        """Return False if only a write could give the cleaner work, so that most opens need no timer."""
+        if not self.cleaner.may_have_waste():
+            return False
         version = self.versions.current
         runs = len(version.levels[0]) + sum(map(bool, version.levels[1:]))
-        if (runs > 1 or version.values) and is_worth_a_survey(version):
+        if runs > 1 or len(store._view.mem) or self.versions.values.dead_bytes():
             return True
         tables = (table.properties for level in version.levels for table in level)
         return any(each["deletes"] or each["range_deletes"] or each["expiring"] for each in tables)
@@ -185,8 +187,7 @@ class Background:
         return not any(thread.started for thread in self.threads)
 
     def stop_threads(self) -> None:
-        if self.reclaimer is not None:
-            self.reclaimer.stop()
+        self.reclaimer.stop()
         if self.syncer is not None:
             self.syncer.stop()
         for thread in self.threads:
@@ -218,6 +219,12 @@ class Background:
         self.wal.close(sync=bool(self.threads) and not self.access.refusal)
         if self.prefaulter is not None:
             self.prefaulter.close()
+
+
+def _flush_soon(writer: weakref.ref[Writer], store: WritableStore) -> None:
+    """The writer refers to the compactor, so the way back is weak. A cycle would keep a dropped database's files."""
+    if (alive := writer()) is not None:
+        alive.flush_soon(store)
 
 
 def _own_threads() -> list[ThreadExecutor]:

@@ -5,19 +5,14 @@ The levels below are bounded in bytes, each at `level_growth` times the one abov
 most goes first. Below level 0 it gives up the table that rewrites the fewest bytes of the next level for each of its
 own, as in RocksDB. A table that is spread thinly over much old data therefore waits until more has collected there.
 
-A level within its bound may still be mostly garbage: deletes, the entries that they hide, and expired values.
-`pick_garbage` takes a step that would drop more than `table_garbage_percent` of its input. It compares the tables'
-properties with the cost of the step, so a delete pays for a bounded number of rewritten entries per level. It cannot
-pick a table forever: a step moves deletes down, and at the bottom it is taken only if no snapshot keeps any of them.
-`pick_hidden` does the same for the bytes of garbage that a survey has measured.
+A level within its bound may still be mostly garbage. `cleanup.py` decides about that.
 
 The upper levels hold newer versions of the deepest one's keys, so their size is wasted space. When nothing is more
 urgent, `pick_oversized` therefore sizes them from the bottom, each at a `level_growth`th of the one below.
 """
 
 from bisect import bisect_left, bisect_right
-from collections import Counter
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 from nokv.engine.manifest.edit import FileMeta
@@ -25,32 +20,25 @@ from nokv.engine.sst.options import LsmOptions
 
 __all__ = [
     "Compaction",
-    "Garbage",
     "deepen",
     "due_bytes",
+    "in_place",
+    "is_bottom",
     "level_bytes_max",
+    "merge_into",
     "overlapping",
     "pick_around",
     "pick_compaction",
     "pick_everything",
-    "pick_for_scans",
-    "pick_garbage",
-    "pick_hidden",
-    "pick_idle",
     "pick_oversized",
     "pick_range",
     "pick_sinking",
-    "read_weight",
     "touching",
 ]
 
 Levels = Sequence[Sequence[FileMeta]]
 
-IDLE_BYTES_MIN = 8 << 20  # a level 0 with a smaller `read_weight` costs readers too little to be worth a merge
-ENTRY_WEIGHT_MIN = 64  # the bytes that `read_weight` counts for an entry, even if it is stored in fewer
-IDLE_REWRITE_MAX = 8  # bytes of level 1 that an idle merge may rewrite for each byte of level 0
 DEEP_REWRITE_MAX = 2  # bytes of other levels that a merge past level 1 may rewrite for each byte of level 0
-HIDDEN = "deleted, overwritten or expired"
 
 
 class Compaction(NamedTuple):
@@ -69,24 +57,8 @@ class Compaction(NamedTuple):
     rewrite: tuple[int, ...] = ()
 
 
-class Garbage(NamedTuple):
-    """Counts a table's deletes, its expired values, and the entries of other tables that its range deletes hide."""
-
-    deletes: int = 0
-    expired: int = 0
-    hides: int = 0
-
-
-NONE = Garbage()
-
-
 def level_bytes_max(level: int, options: LsmOptions) -> int:
     return int(options.level_base_bytes * options.level_growth ** (level - 1))
-
-
-def read_weight(files: Iterable[FileMeta]) -> int:
-    """Return the size of tables, but at least ENTRY_WEIGHT_MIN per entry, because a scan pays for each small one."""
-    return sum(max(f.size, ENTRY_WEIGHT_MIN * f.entries) for f in files)
 
 
 def overlapping(files: Sequence[FileMeta], smallest: bytes, largest: bytes) -> Sequence[FileMeta]:
@@ -99,18 +71,25 @@ def _range(files: Sequence[FileMeta]) -> tuple[bytes, bytes]:
     return min(f.smallest for f in files), max(f.largest for f in files)
 
 
-def _is_bottom(levels: Levels, level: int, files: Sequence[FileMeta]) -> bool:
+def is_bottom(levels: Levels, level: int, files: Sequence[FileMeta]) -> bool:
     """Return True if nothing below `level` overlaps the range of `files`."""
     smallest, largest = _range(files)
     return not any(overlapping(deeper, smallest, largest) for deeper in levels[level + 1 :])
 
 
-def _merge(levels: Levels, upper: Sequence[FileMeta], output_level: int, reason: str) -> Compaction:
+def merge_into(levels: Levels, upper: Sequence[FileMeta], output_level: int, reason: str) -> Compaction:
+    """Return the merge of `upper` with the tables of `output_level` that it overlaps."""
     lower = overlapping(levels[output_level], *_range(upper)) if output_level < len(levels) else ()
     inputs = (*upper, *lower)
-    bottom = _is_bottom(levels, output_level, inputs)
+    bottom = is_bottom(levels, output_level, inputs)
     move = len(upper) == 1 and not lower and upper[0].level > 0 and upper[0].global_sequence is None
     return Compaction(inputs, output_level, bottom, move, output_level >= 2, reason)
+
+
+def in_place(levels: Levels, table: FileMeta, reason: str) -> Compaction:
+    """Return the rewrite of one table within its level."""
+    bottom = table.level > 0 and is_bottom(levels, table.level, [table])
+    return Compaction((table,), table.level, bottom, False, table.level >= 2, reason)
 
 
 def _overlap_ratio(table: FileMeta, below: Sequence[FileMeta]) -> float:
@@ -136,7 +115,7 @@ def pick_compaction(levels: Levels, options: LsmOptions, l0_tables: float | None
     if best_score < 1:
         return None
     if best == 0:
-        return _merge(levels, levels[0], 1, f"level 0 holds {len(levels[0])} tables")
+        return merge_into(levels, levels[0], 1, f"level 0 holds {len(levels[0])} tables")
     return _relieve(levels, best, f"level {best} is at {best_score:.2f} of its bound")
 
 
@@ -164,7 +143,7 @@ def _depth(levels: Levels, table: FileMeta) -> int:
 def _relieve(levels: Levels, level: int, reason: str) -> Compaction:
     below = levels[level + 1] if level + 1 < len(levels) else ()
     chosen = min(levels[level], key=lambda f: (_overlap_ratio(f, below), f.max_sequence))
-    return _merge(levels, [chosen], level + 1, reason)
+    return merge_into(levels, [chosen], level + 1, reason)
 
 
 def pick_oversized(levels: Levels, options: LsmOptions) -> Compaction | None:
@@ -177,26 +156,6 @@ def pick_oversized(levels: Levels, options: LsmOptions) -> Compaction | None:
     return None
 
 
-def pick_hidden(levels: Levels, hidden: Mapping[tuple[int, bool], int]) -> Compaction | None:
-    """Return the step that brings the most garbage nearer to its removal, for the bytes that it reads.
-
-    `hidden` has bytes by (table number, in place), as `Survey.hidden` returns them."""
-    tables = {f.number: f for level in levels for f in level}
-    gains: Counter[Compaction] = Counter()
-    for (number, in_place), size in hidden.items():
-        table = tables[number]
-        if table.level == 0:
-            step = _merge(levels, levels[0], 1, HIDDEN)
-        elif in_place:
-            step = Compaction(
-                (table,), table.level, _is_bottom(levels, table.level, [table]), False, table.level >= 2, HIDDEN
-            )
-        else:
-            step = _merge(levels, [table], table.level + 1, HIDDEN)
-        gains[step] += size
-    return max(gains, key=lambda step: gains[step] / sum(f.size for f in step.inputs), default=None)
-
-
 def pick_around(levels: Levels, options: LsmOptions, damaged: Container[int]) -> Compaction | None:
     """Return a step that relieves level 0 without reading a damaged table, so that writers can go on.
 
@@ -204,7 +163,7 @@ def pick_around(levels: Levels, options: LsmOptions, damaged: Container[int]) ->
     collected above it, so each byte is rewritten a logarithmic number of times."""
     if len(levels[0]) < max(options.l0_files_trigger, 2):
         return None
-    step = _merge(levels, levels[0], 1, f"level 0 holds {len(levels[0])} tables")
+    step = merge_into(levels, levels[0], 1, f"level 0 holds {len(levels[0])} tables")
     if not any(f.number in damaged for f in step.inputs):
         return step
     inputs: list[FileMeta] = []
@@ -215,30 +174,6 @@ def pick_around(levels: Levels, options: LsmOptions, damaged: Container[int]) ->
     return Compaction(tuple(inputs), 0, False, False, False, "a damaged table is in the way") if inputs[1:] else None
 
 
-def pick_idle(levels: Levels) -> Compaction | None:
-    """Return a merge of level 0 that is worth doing while little is written, because each seek visits every table."""
-    size = sum(f.size for f in levels[0])
-    if len(levels[0]) < 2 or read_weight(levels[0]) < IDLE_BYTES_MIN:
-        return None
-    step = _merge(levels, levels[0], 1, "idle")
-    return step if sum(f.size for f in step.inputs) - size <= IDLE_REWRITE_MAX * size else None
-
-
-def pick_for_scans(levels: Levels) -> Compaction | None:
-    """Return the merge that soonest leaves a seek few tables of level 0 to visit.
-
-    While level 1 would be most of the work, the tables of level 0 become one, except for old and large ones."""
-    step = _merge(levels, levels[0], 1, "scanned") if levels[0] else None
-    inputs = list(levels[0])
-    if step is None or sum(f.size for f in step.inputs) <= 2 * sum(f.size for f in inputs):
-        return pick_idle(levels)
-    while inputs and inputs[-1].size > 2 * sum(f.size for f in inputs[:-1]):
-        inputs.pop()
-    if read_weight(inputs) < IDLE_BYTES_MIN:
-        return None
-    return Compaction(tuple(inputs), 0, False, False, False, "scanned")
-
-
 def deepen(levels: Levels, step: Compaction, options: LsmOptions) -> Compaction:
     """Extend a merge of level 0 down to the first level that has room for its output. Return other steps unchanged.
 
@@ -247,7 +182,7 @@ def deepen(levels: Levels, step: Compaction, options: LsmOptions) -> Compaction:
         return step
     most = (1 + DEEP_REWRITE_MAX) * sum(f.size for f in levels[0])
     for level in range(1, options.levels_max - 1):
-        deeper = _merge(levels, step.inputs, level + 1, step.reason)
+        deeper = merge_into(levels, step.inputs, level + 1, step.reason)
         fits = sum(f.size for f in step.inputs) <= level_bytes_max(level, options)
         if fits or sum(f.size for f in deeper.inputs) > most:
             break
@@ -263,59 +198,6 @@ def due_bytes(levels: Levels, options: LsmOptions) -> float:
         if (excess := sizes[level] - level_bytes_max(level, options)) > 0:
             due += excess * (1 + sizes[level + 1] / sizes[level])
     return due
-
-
-def pick_garbage(
-    levels: Levels, options: LsmOptions, found: Mapping[int, Garbage], oldest: int | None = None, share: float = 1
-) -> Compaction | None:
-    """Return a step that would drop more than `table_garbage_percent` of its input, trying the upper levels first.
-
-    `found` has the garbage by table number, and `oldest` is the sequence of the oldest live snapshot. A `share` below 1
-    lowers that percentage."""
-    percent = options.table_garbage_percent * share
-    for level, files in enumerate(levels):
-        candidates = [files] if level == 0 else [[f] for f in files if f.number in found]
-        for upper in candidates:
-            if any(f.number in found for f in upper):
-                garbage = [found.get(f.number, NONE) for f in upper]
-                step = _collect(levels, level, upper, garbage, options, oldest, percent)
-                if step is not None:
-                    return step
-    return None
-
-
-def _collect(
-    levels: Levels,
-    level: int,
-    upper: Sequence[FileMeta],
-    garbage: Sequence[Garbage],
-    options: LsmOptions,
-    oldest: int | None,
-    percent: float,
-) -> Compaction | None:
-    def worth_it(gone: int, inputs: Sequence[FileMeta]) -> bool:
-        total = sum(f.entries for f in inputs)
-        return min(gone, total) * 100 > total * percent
-
-    deletes = sum(g.deletes for g in garbage)
-    expired = sum(g.expired for g in garbage)
-    hides = sum(g.hides for g in garbage)
-    if level:
-        # In place, expired values are dropped or become deletes. If no deeper table and no snapshot needs the deletes,
-        # they are dropped together with the entries of the same table that they hide.
-        bottom = _is_bottom(levels, level, upper)
-        free = bottom and (oldest is None or all(f.max_sequence <= oldest for f in upper))
-        if worth_it(expired + (2 * deletes if free else 0), upper):
-            return Compaction(tuple(upper), level, bottom, False, level >= 2, "deleted or expired")
-        if bottom:
-            return None
-    if level >= _last_level(levels, options) or not worth_it(2 * deletes + expired + hides, upper):
-        return None
-    step = _merge(levels, upper, level + 1, "deleted or expired")
-    total = sum(f.entries for f in step.inputs)
-    # A delete hides at most one entry, and none in its own table, because the memtable has already dropped that one.
-    hidden = sum(min(g.deletes, total - f.entries) for f, g in zip(upper, garbage, strict=True))
-    return step if worth_it(deletes + hidden + expired + hides, step.inputs) else None
 
 
 def pick_everything(levels: Levels) -> Compaction | None:
@@ -349,20 +231,20 @@ def pick_range(
     are not rewritten in place."""
     found = touching(levels[level], max(lower, start), upper)
     if level == 0:  # its tables overlap, and none may sink below an older one
-        return _merge(levels, levels[0], 1, "asked for")._replace(compress=True) if found else None
-    in_place = not any(touching(deeper, lower, upper) for deeper in levels[level + 1 :])
+        return merge_into(levels, levels[0], 1, "asked for")._replace(compress=True) if found else None
+    stays = not any(touching(deeper, lower, upper) for deeper in levels[level + 1 :])
     taken: list[FileMeta] = []
     step = None
     for table in found:
-        if in_place and table.number in done:
+        if stays and table.number in done:
             if taken:
                 break
             continue
         taken.append(table)
-        if in_place:
-            step = Compaction(tuple(taken), level, _is_bottom(levels, level, taken), False, True, "asked for")
+        if stays:
+            step = Compaction(tuple(taken), level, is_bottom(levels, level, taken), False, True, "asked for")
         else:
-            step = _merge(levels, taken, level + 1, "asked for")._replace(move=False, compress=True)
+            step = merge_into(levels, taken, level + 1, "asked for")._replace(move=False, compress=True)
         if sum(f.size for f in step.inputs) >= bytes_max:
             break
     return step

@@ -70,11 +70,12 @@ class CompactionRunner:
         sink: ValueSink | None,
         resumable: bool,
         table_format: int,
+        hidden: Ranges | None = None,
     ) -> tuple[VersionEdit | None, VersionFilter | None]:
         """Return the edit that replaces the inputs, or None if it was stopped, and the filter, or None for a move.
 
         The new files are synced, but their names are not. `version` must hold the inputs. Call `finish` after applying
-        the edit."""
+        the edit. `hidden` drops entries as range deletes do, but is not written."""
         start = self._start(compaction)
         if compaction.move:
             return start.edit.with_added([f._replace(level=compaction.output_level) for f in compaction.inputs]), None
@@ -89,12 +90,13 @@ class CompactionRunner:
         else:
             source.seek(start.lower + bytes(8))  # no trailer is smaller
         parts = inputs.ranges()
+        hiding = [*parts, hidden] if hidden else parts
         keeps_sequences = VERSIONS_FAMILY in (version.families or ())
         versions = VersionFilter(
             [*snapshots, SEQUENCE_MAX] if keeps_sequences else snapshots,  # any snapshot has that effect
             bottom=compaction.bottom,
             now_ms=expired_ms,
-            ranges=Ranges.merged(parts, snapshots) if parts else None,
+            ranges=Ranges.merged(hiding, snapshots) if hiding else None,
             newest=max(meta.max_sequence for meta in compaction.inputs),
         )
         whole, saved = True, 0

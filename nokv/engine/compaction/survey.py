@@ -1,15 +1,17 @@
-"""Measures how many stored bytes no reader can see any more, from a sample of the entries.
+"""Measures the waste in a directory: the stored bytes that no reader can see any more, and the dead entries.
 
-Counts cannot tell that: a few deletes may hide most of the bytes, and an overwrite looks like any other put. So every
+Counts cannot tell the bytes: a few deletes may hide most of them, and an overwrite looks like any other put. So every
 stored byte, in a table or in a value file, gets the same chance to be drawn. The entry that it belongs to is garbage if
-it has expired, or if a newer table has a version or a range delete of its key that every snapshot sees.
+it has expired, or if every reader that would see it sees a newer version or a range delete of its key instead.
+
+A table never changes, so it keeps its samples, and they are compared only with the tables that are new.
 """
 
 import contextlib
 import math
-from bisect import bisect_right
-from collections import Counter
-from collections.abc import Iterator
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -18,16 +20,16 @@ from nokv._ext.read.version import Version
 from nokv._ext.read.view import SEQUENCE_MAX
 from nokv._ext.sst.sample import sample_ranges, sample_references, seek_each
 from nokv._ext.sst.table import Table
-from nokv.engine.compaction.picker import read_weight
+from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES
 from nokv.errors import Corruption
 
-__all__ = ["Survey", "is_worth_a_survey", "stored_bytes"]
+__all__ = ["Garbage", "Survey", "dead_entries", "deleted_in", "hidden_by", "stored_bytes"]
 
 SAMPLES = 256  # a share of 15 % is then measured with a standard error of about 2 %
-STORED_BYTES_MIN = 8 << 20  # a survey needs this many stored bytes, or tables with this `read_weight`
 BLOCKS_MAX = 4096  # a table with more blocks is sampled in pieces of several
 READ_TIMES_MAX = 8  # a table is searched for references only if it is at most this many times as large as their values
 GOLDEN_RATIO = (1 + math.sqrt(5)) / 2  # the fractions of its multiples are spread evenly
+KIND_DELETE = 0
 
 Entry = tuple[bytes, int, int]  # family || user key, sequence, and expiry or 0
 
@@ -38,126 +40,184 @@ def stored_bytes(version: Version) -> int:
     return tables + sum(int(value.size) for value in version.values.values())
 
 
-def is_worth_a_survey(version: Version) -> bool:
-    """Return True if the database is so large that its garbage could waste much space, or slow down scans."""
-    weight = read_weight(meta for level in version.files() for meta in level)
-    return max(stored_bytes(version), weight) >= STORED_BYTES_MIN
+class Garbage(NamedTuple):
+    """The bytes of garbage that a survey has found, in two views.
 
+    `homes` has them by the table that holds them or refers to them. `hidden` has them by the table whose compaction
+    would drop them, as (table number or MEMTABLES, in place). In place means that the garbage is in that table itself.
+    Otherwise the table hides it, and has to move down."""
 
-class _Result(NamedTuple):
-    state: object  # the tables and the oldest snapshot
-    until_ms: float  # when the next sampled value expires
+    homes: Counter[int]
     hidden: Counter[tuple[int, bool]]
 
 
+class _Sample(NamedTuple):
+    key: bytes
+    sequence: int
+    expiry: int
+    home: int  # the number of its table
+
+
 class Survey:
-    """The surveys of one directory. Any thread may call the methods, which read tables.
+    """The surveys of one directory, one at a time. They read tables.
 
     A damaged part counts as alive. The reads and compactions that need it report the damage."""
 
     def __init__(self) -> None:
-        self._references: dict[int, list[Entry]] = {}  # by table, because finding them means reading all of it
-        self._drawn: dict[tuple[int, int], list[Entry]] = {}  # by table and count, because a table never changes
-        self._last = _Result(None, 0, Counter())
+        self._drawn: dict[tuple[int, bool, int], list[_Sample]] = {}  # by table, kind of bytes and count
+        self._hiders: dict[_Sample, int | None] = {}  # the table that hides each sample
+        self._compared: set[int] = set()  # the tables that those samples were compared with
+        self._readers: list[int] = []  # and the readers for which that was done
+        self._draws = 0
 
-    def hidden(self, version: Version, oldest: int | None, expired_ms: int) -> Counter[tuple[int, bool]]:
-        """Return the bytes of garbage by the table whose compaction would drop them.
+    def redraw(self) -> None:
+        """Use other samples from now on. After a clean-up, the old ones would miss the garbage that it has missed."""
+        self._drawn = {}
+        self._draws += 1
 
-        A key is (table number, in place). In place means that the garbage is in that table itself. Otherwise the table
-        hides it, and has to move down. `oldest` is the sequence of the oldest snapshot."""
+    def measure(
+        self,
+        version: Version,
+        mems: Sequence[MemTable],
+        snapshots: Iterable[int],
+        expired_ms: int,
+        newest: int = SEQUENCE_MAX,
+    ) -> Garbage:
+        """Return the garbage, without that which the writes after the sequence `newest` have made.
+
+        `mems` are the memtables that `version` does not hold yet."""
+        weights = self._draw(version)
+        readers = sorted({newest, *(sequence for sequence in snapshots if sequence < newest)})
+        found = Garbage(Counter(), Counter())
+        overwritten: Counter[int] = Counter()
+        for sample, hider in self._compare(version, weights, readers).items():
+            if 0 < sample.expiry <= expired_ms:
+                hider = sample.home
+            elif hider is None and sample.sequence <= newest:
+                visible = readers[bisect_left(readers, sample.sequence)]
+                if deleted_in(mems, sample.key, visible):
+                    hider = MEMTABLES
+                elif any(mem.find(sample.key, visible) for mem in mems):
+                    overwritten[sample.home] += weights[sample]
+            if hider is not None:
+                found.homes[sample.home] += weights[sample]
+                found.hidden[hider, hider == sample.home] += weights[sample]
+        # Overwrites in memory are garbage only as far as they hide more than their flush would add.
+        if (gain := overwritten.total() - sum(mem.used_bytes for mem in mems)) > 0:
+            found.homes.update({home: size * gain // overwritten.total() for home, size in overwritten.items()})
+            found.hidden[MEMTABLES, False] += gain
+        return found
+
+    def _compare(self, version: Version, samples: Iterable[_Sample], readers: list[int]) -> dict[_Sample, int | None]:
+        """Return the table that hides each sample, or None. The oldest of several is the nearest one, and counts."""
         tables = [table for level in version.levels for table in level]
-        state, last = ([(table.meta.number, table.meta.level) for table in tables], oldest), self._last
-        if last.state == state and expired_ms < last.until_ms:
-            return last.hidden
-        weight, samples = self._draw(version)
-        visible = SEQUENCE_MAX if oldest is None else oldest
-        hidden: Counter[tuple[int, bool]] = Counter()
-        until_ms = min((entry[2] for _, entry in samples if entry[2] > expired_ms), default=math.inf)
-        for home, (_, _, expiry) in samples:
-            hidden[home, True] += weight * (0 < expiry <= expired_ms)
-        left = [(home, key, sequence) for home, (key, sequence, expiry) in samples if not 0 < expiry <= expired_ms]
-        for table in reversed(tables):  # the oldest of several hiding tables is the nearest one
-            gone = _hidden_by(table, [(key, sequence) for _, key, sequence in left], visible)
-            for index in gone:
-                hidden[table.meta.number, left[index][0] == table.meta.number] += weight
-            left = [sample for index, sample in enumerate(left) if index not in gone] if gone else left
-        self._last = _Result(state, until_ms, +hidden)
-        return +hidden
+        numbers = {table.meta.number for table in tables}
+        last = max((table.meta.max_sequence for table in tables), default=0)
+        readers = sorted({sequence if sequence < last else SEQUENCE_MAX for sequence in readers})
+        known = self._hiders if readers == self._readers else {}
+        hiders: dict[_Sample, int | None] = {}
+        groups: dict[tuple[int, bool], list[_Sample]] = defaultdict(list)
+        for sample in sorted(samples):
+            hider = known.get(sample)
+            hiders[sample] = hider if hider in numbers else None
+            if hider not in numbers and sample.sequence <= readers[-1]:
+                was_alive = hider is None and sample in known
+                groups[readers[bisect_left(readers, sample.sequence)], was_alive].append(sample)
+        for (visible, was_alive), group in groups.items():
+            entries = [(sample.key, sample.sequence) for sample in group]
+            for table in tables:
+                if not (was_alive and table.meta.number in self._compared):
+                    with contextlib.suppress(Corruption):
+                        hiders |= {group[index]: table.meta.number for index in hidden_by(table, entries, visible)}
+        self._hiders, self._compared, self._readers = hiders, numbers, readers
+        return hiders
 
-    def hidden_by_memtable(self, version: Version, mem: MemTable) -> int:
-        """Return the stored bytes that the writes in `mem` have deleted or overwritten."""
-        if not len(mem):
-            return 0
-        (weight, samples), ranges = self._draw(version), mem.ranges()
-        keys = (key for _, (key, _, _) in samples)
-        return weight * sum(
-            mem.find(key, SEQUENCE_MAX) is not None or any(r.cover(key) for r in ranges) for key in keys
-        )
-
-    def _draw(self, version: Version) -> tuple[int, list[tuple[int, Entry]]]:
-        """Return the bytes that each sample stands for, and the samples with the numbers of their tables."""
-        if not is_worth_a_survey(version):
-            return 0, []
-        step = max(stored_bytes(version) // SAMPLES, 1)
-        samples: list[tuple[int, Entry]] = []
-        passed, known, kept = step // 2, self._references, {}
-        earlier = self._drawn
-        drawn: dict[tuple[int, int], list[Entry]] = {}
+    def _draw(self, version: Version) -> Counter[_Sample]:
+        """Return the samples, with the bytes that each stands for."""
+        # A power of two changes seldom, so that the tables keep their samples.
+        stride = 1 << round(math.log2(max(stored_bytes(version) / SAMPLES, 1)))
+        weights: Counter[_Sample] = Counter()
+        drawn: dict[tuple[int, bool, int], list[_Sample]] = {}
         for table in (table for level in version.levels for table in level):
-            number, referenced = table.meta.number, sum(table.properties["value_files"].values())
-            count, passed = divmod(passed + table.meta.size, step)
-            # A change of another table may move the count by one.
-            drawn |= {key: earlier[key] for near in (-1, 0, 1) if (key := (number, count + near)) in earlier}
-            if (number, count) not in drawn:
-                with contextlib.suppress(Corruption):
-                    drawn[number, count] = _stored_entries(table, count)
-            samples += ((number, entry) for entry in drawn.get((number, count), ()))
-            count, passed = divmod(passed + referenced, step)
-            found = known.get(number, [])
-            if len(found) < count and referenced * READ_TIMES_MAX >= table.meta.size:
-                with contextlib.suppress(Corruption):
-                    found = sample_references(table.cursor(), max(referenced // (2 * count), 1))
-            if found:
-                kept[number] = found
-                samples += ((number, found[index]) for index in _spread(len(found), count))
-        self._references, self._drawn = kept, drawn
-        return step, samples
+            meta, referenced = table.meta, sum(table.properties["value_files"].values())
+            offset = (meta.number + self._draws * GOLDEN_RATIO) * GOLDEN_RATIO % 1
+            for in_files, size in ((False, meta.size), (True, referenced)):
+                count = int(size / stride + offset)
+                if not count or (in_files and size * READ_TIMES_MAX < meta.size):
+                    continue
+                key = meta.number, in_files, count
+                samples = drawn[key] = self._drawn.get(key) or _sample(table, count, offset, in_files=in_files)
+                for sample in samples:
+                    weights[sample] += stride if size < stride else size // count
+        self._drawn = drawn
+        return weights
 
 
-def _spread(size: int, count: int) -> Iterator[int]:
+def dead_entries(version: Version, mems: Iterable[MemTable], oldest: int | None, expired_ms: int) -> Counter[int]:
+    """Return the read weight of the dead entries that a compaction could drop, by table number and for MEMTABLES.
+
+    A delete counts for itself and for one entry that it hides. `oldest` is the sequence of the oldest snapshot."""
+    dead = Counter({MEMTABLES: 2 * sum(mem.deletes for mem in mems)})
+    for table in (table for level in version.levels for table in level):
+        properties = table.properties
+        if oldest is None or table.meta.max_sequence <= oldest:
+            dead[table.meta.number] = 2 * properties["deletes"]
+        if times := properties["expiries"]:  # by each of these times, another equal part of the values has expired
+            dead[table.meta.number] += properties["expiring"] * bisect_right(times, expired_ms) // len(times)
+    return Counter({number: count * ENTRY_BYTES for number, count in dead.items() if count})
+
+
+def hidden_by(table: Table, entries: Sequence[tuple[bytes, int]], visible: int) -> list[int]:
+    """Return the indexes of the sorted (key, sequence) pairs that `table` hides from a reader at `visible`."""
+    meta, ranges = table.meta, table.ranges()
+    first, end = bisect_left(entries, (meta.smallest,)), bisect_left(entries, (meta.largest + b"\0",))
+    near = [index for index in range(first, end) if entries[index][1] < meta.max_sequence]
+    found = seek_each(table.cursor(), [entries[index][0] for index in near], visible) if near else []
+    hidden = []
+    for index, newer in zip(near, found, strict=True):
+        key, sequence = entries[index]
+        has_version = newer is not None and newer[0] == key and newer[1] > sequence
+        if has_version or (ranges is not None and ranges.cover(key, visible) > sequence):
+            hidden.append(index)
+    return hidden
+
+
+def deleted_in(mems: Iterable[MemTable], key: bytes, visible: int) -> bool:
+    """Return True if a reader at `visible` sees a delete or a range delete of `key` in one of the memtables."""
+    for mem in mems:
+        found = mem.find(key, visible) if mem.deletes else None
+        if (found is not None and found[0] == KIND_DELETE) or any(part.cover(key, visible) for part in mem.ranges()):
+            return True
+    return False
+
+
+def _sample(table: Table, count: int, offset: float, *, in_files: bool) -> list[_Sample]:
+    """Return the entries at `count` bytes that are spread over the table, or over the values that it refers to."""
+    try:
+        if in_files:
+            referenced = sum(table.properties["value_files"].values())
+            found = sample_references(table.cursor(), max(referenced // (4 * count), 1))
+            entries = [found[index] for index in _spread(len(found), count, offset)] if found else []
+        else:
+            entries = _stored_entries(table, count, offset)
+    except Corruption:
+        return []
+    return [_Sample(*entry, table.meta.number) for entry in entries]
+
+
+def _spread(size: int, count: int, offset: float) -> Iterator[int]:
     """Yield one index from each of `count` equal parts of `size`. Equal distances could meet a period of the data."""
-    return (int(size * (turn + (turn + 1) * GOLDEN_RATIO % 1) / count) for turn in range(count))
+    return (int(size * (turn + (offset + (turn + 1) * GOLDEN_RATIO) % 1) / count) for turn in range(count))
 
 
-def _stored_entries(table: Table, count: int) -> list[Entry]:
-    """Return the entries at `count` bytes that are spread over the table."""
-    blocks = table.outline(b"", b"", min(table.meta.entries, BLOCKS_MAX)) if count else []
+def _stored_entries(table: Table, count: int, offset: float) -> list[Entry]:
+    blocks = table.outline(b"", b"", min(table.meta.entries, BLOCKS_MAX))
     if not blocks:
         return []
     bounds = [b"", *(key + b"\0" for key, _ in blocks)]
-    offsets = [0, *accumulate(size for _, size in blocks)]
+    starts = [0, *accumulate(size for _, size in blocks)]
     places = []
-    for offset in _spread(offsets[-1], count):
-        block = bisect_right(offsets, offset) - 1
-        places.append((bounds[block], bounds[block + 1], (offset - offsets[block]) / blocks[block][1]))
+    for byte in _spread(starts[-1], count, offset):
+        block = bisect_right(starts, byte) - 1
+        places.append((bounds[block], bounds[block + 1], (byte - starts[block]) / blocks[block][1]))
     return [entry for entry in sample_ranges(table.cursor(), places) if entry is not None]
-
-
-def _hidden_by(table: Table, samples: list[tuple[bytes, int]], visible: int) -> set[int]:
-    """Return the indexes of the (key, sequence) pairs that `table` hides from a reader at `visible`."""
-    meta, ranges = table.meta, table.ranges()
-    near = [
-        (index, key, sequence)
-        for index, (key, sequence) in enumerate(samples)
-        if sequence < meta.max_sequence and meta.smallest <= key <= meta.largest
-    ]
-    try:
-        found = seek_each(table.cursor(), [key for _, key, _ in near], visible) if near else []
-    except Corruption:
-        return set()
-    return {
-        index
-        for (index, key, sequence), entry in zip(near, found, strict=True)
-        if (entry is not None and entry[0] == key and entry[1] > sequence)
-        or (ranges is not None and ranges.cover(key, visible) > sequence)
-    }

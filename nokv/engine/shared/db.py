@@ -206,17 +206,15 @@ class SharedDB(SharedCore, DB):
         return False
 
     # -- writes -------------------------------------------------------------------------------------------------------
-    def _make_room(self, size: int) -> None:
+    def _make_room(self, size: int, deletes: bool) -> None:
         """Remove one obstacle to appending a record of `size` bytes. The compiled code calls this until the append
-        succeeds."""
+        succeeds. `deletes` says that the record only deletes."""
         member, page = self._membership()
         member.folder.check_page()
         self._await_turn(page)
         usable, epoch, number, capacity = page.position()
         writer, mapped = self._writer, self._epoch
-        if not usable:
-            member.ask("wait")
-        elif writer is None or mapped != epoch:
+        if usable and (writer is None or mapped != epoch):
             with typed_os_errors(self.path, "written"):
                 try:
                     file = self._files.reopen_log(self._segment_path(number), capacity)
@@ -224,8 +222,23 @@ class SharedDB(SharedCore, DB):
                 except OSError:
                     if page[Word.EPOCH] == epoch:  # else the segment has been filled and freed meanwhile
                         raise
-        elif not writer.fits(size):
-            member.ask("room", epoch, size)
+        elif not usable or (writer is not None and not writer.fits(size)):
+            self._ask_for_room(member, epoch, size, usable=usable, deletes=deletes)
+
+    @staticmethod
+    def _ask_for_room(member: Member, epoch: int, size: int, *, usable: bool, deletes: bool) -> None:
+        try:
+            if usable:
+                member.ask("room", epoch, size)
+            else:
+                member.ask("wait")
+        except ReadOnly as error:
+            if not deletes:
+                raise
+            try:
+                member.ask("room_for_deletes", epoch, size)
+            except NotSupported:  # the holder is of an earlier release
+                raise error from None
 
     def _await_turn(self, page: ControlPage, *, reserve: bool = False) -> None:
         """Wait while another thread or process has reserved the log, and with `reserve` reserve it. Raises Busy."""
@@ -322,7 +335,7 @@ class SharedDB(SharedCore, DB):
         if page[Word.CLOSED] == page[Word.EPOCH] and not page[Word.FAILED]:
             return  # a holder has synced everything and closed, and nothing can be appended before the next one
         if self._writer is None and not page[Word.HOLDER]:
-            self._make_room(0)
+            self._make_room(0, False)
         if self._sync_alone(page):
             return
         try:
@@ -340,7 +353,7 @@ class SharedDB(SharedCore, DB):
                 if self._write_checked(batch, check, sync):
                     return
             self._check_open()
-            self._make_room(batch.size_bytes)
+            self._make_room(batch.size_bytes, batch._only_deletes)
 
     def _commit(self, batch: WriteBatch, check: Callable[[], Any], *, sync: bool | None = None) -> None:
         """Commit a transaction. `check` runs without the lock, and returns the ranges that were read if it had to

@@ -42,7 +42,6 @@ LEAVING_S = 2.0  # how long a close waits for a member that is stopped with the 
 
 class _Engine(DB):
     _log_type = LentWal
-    _table_format = 3  # processes of release 0.3.0 may join at any time
     _wal: LentWal
 
 
@@ -150,7 +149,8 @@ class Holder:
 
     def _keep_up(self, _engine: object) -> None:
         with contextlib.suppress(OSError, ReadOnly):  # a member that runs out of room gets the same error
-            self._read_log()
+            self._engine._writable().reclaimer.start()
+            self._read_log_for_deletes()
             epoch = self._page[Word.EPOCH]
             if self._wal.is_nearly_full():
                 self._wal.move_on(epoch, 0)
@@ -244,13 +244,25 @@ class Holder:
                 return
             if self._wal.is_far_ahead():  # this bounds the log that the engine has yet to replay
                 self._read_log(sealed_only=True)
-            try:
-                self._wal.move_on(epoch, size)
-            except OSError as error:
-                message = f"{self._setup.path}: no new WAL segment: {error}"
-                raise ReadOnly(message, cause=str(error), hint="free some space, then retry") from error
+            self._move_on(epoch, size)
         self._soon(self._preparing, self._prepare)
         self._soon(self._reading, self._keep_up)
+
+    def on_room_for_deletes(self, epoch: int, size: int) -> None:
+        """Begin a segment that may take the reserve of a full disk. A member asks after `on_room` has failed."""
+        with self._rotating, self._log_lock, self._engine._access.write:
+            if self._page[Word.EPOCH] != epoch:
+                return
+            self._read_log(flushes=False)
+            self._engine._writable().writer.prepare_for_deletes(self._engine)
+            self._move_on(epoch, size, deletes=True)
+
+    def _move_on(self, epoch: int, size: int, *, deletes: bool = False) -> None:
+        try:
+            self._wal.move_on(epoch, size, deletes=deletes)
+        except OSError as error:
+            message = f"{self._setup.path}: no new WAL segment: {error}"
+            raise ReadOnly(message, cause=str(error), hint="free some space, then retry") from error
 
     def on_sync(self) -> None:
         self._wal.sync_all(background=False)

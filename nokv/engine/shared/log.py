@@ -183,7 +183,7 @@ class LentWal(Wal):
             raise
         self.page[Word.SETTLED] = epoch
 
-    def move_on(self, epoch: int, size: int) -> None:
+    def move_on(self, epoch: int, size: int, *, deletes: bool = False) -> None:
         """Begin a segment with room for `size` bytes, unless the one of `epoch` has been left already."""
         with self._making:  # members append while the file is made
             self._check_usable()
@@ -191,7 +191,7 @@ class LentWal(Wal):
                 return
             if self._spare is not None and self._spare.capacity < 2 * size + PAGE:
                 self._drop_spare()
-            self._spare = self._spare or self._create_next(size)
+            self._spare = self._spare or self._create_next(size, deletes=deletes)
             with self._lock:
                 spare, self._spare = self._spare, None
                 self._rotate(spare)

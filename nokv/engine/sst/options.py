@@ -37,7 +37,7 @@ class LsmOptions(NamedTuple):
     `upper_compression` applies to flushes and level 1. "lz4" selects the fast encodings of a table format, and "zstd"
     the small ones, which format 3 does not have. "auto" means "lz4", except in format 2."""
 
-    table_format: int = 0  # 2 to 4; 0 means 4, except where an older release may still have to read the directory
+    table_format: int = 0  # 2 to 4; 0 means 4
     block_bytes: int = 4096  # format 2: the size of a block that is stored plain or as lz4
     compressed_block_bytes: int = 49152  # the size of a zstd block in format 2, and of any block in later ones
     restart_interval: int = 16  # the maximum number of consecutive keys that share prefixes
@@ -51,10 +51,10 @@ class LsmOptions(NamedTuple):
     level_base_bytes: int = 128 << 20  # the capacity of level 1
     level_growth: int = 10
     levels_max: int = 7
-    table_garbage_percent: int = 50  # tables with more garbage than this are compacted early; 100 disables that
+    table_garbage_percent: int = 50  # this much waste is cleaned up at once, and 0.3 of it in time; 100: never
     manifest_bytes_max: int = 1 << 20  # a longer manifest is replaced by a fresh one
     value_file_threshold: int = 64 << 10  # values this large are stored in value files; 0 disables that
-    value_file_bytes: int = 256 << 20  # the approximate size of a value file
+    value_file_bytes: int = 32 << 20  # the approximate size of a value file
     value_garbage_percent: int = 50  # a value file with more garbage than this is rewritten
     file_sync_bytes: int = 0  # tables and value files are synced in pieces of this size; 0 means only at their end
 

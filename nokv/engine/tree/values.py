@@ -7,8 +7,9 @@ Until then it is in the write-ahead log, so value files need no log of their own
   both files.
 - A compaction moves references, not values. The values that it drops are counted as garbage of their file, in the same
   edit.
-- A file with too much garbage is rewritten by a compaction of the tables that refer to it. A very small file is also
-  rewritten when a compaction meets it, and the worst file when an idle database has too much garbage in all.
+- Files are *collected* by rewriting the tables that refer to them, which moves their live values to a new file. Any
+  table may refer to any file, so the files that are due are collected together, and each table is rewritten once.
+- A compaction that meets a file with too much garbage, or a very small one, also moves its values.
 - A file is dropped by the edit that drops the last table that refers to it, and removed when no reader holds it.
 
 The files that a table refers to are among its properties, so removal never depends on the counters.
@@ -17,7 +18,7 @@ The files that a table refers to are among its properties, so removal never depe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from nokv._ext.read.version import Version
 from nokv._ext.sst.table import Table
@@ -52,6 +53,15 @@ def open_value_file(files: Files, path: str, meta: ValueFileMeta) -> ValueFile:
             "a value file that the manifest names is missing", path=path, hint="restore the file; nothing was changed"
         ) from None
     return ValueFile(data, path, meta.number, meta.size)
+
+
+def _referring(version: Version, files: set[int]) -> Iterator[Table]:
+    tables = (table for level in version.levels for table in level) if files else ()
+    return (table for table in tables if not files.isdisjoint(table.properties["value_files"]))
+
+
+def _table_bytes(version: Version, files: Iterable[int]) -> int:
+    return sum(int(table.meta.size) for table in _referring(version, set(files)))
 
 
 class ValueFiles:
@@ -194,23 +204,34 @@ class ValueFiles:
             if any(lower <= key and (upper is None or key < upper) for _, key, *_ in self.opened[number].records())
         ]
 
-    def pick(self, version: Version, files: Iterable[int] | None = None) -> Compaction | None:
-        """Return an in-place compaction of a table that refers to one of `files`, which default to `garbage()`."""
-        garbage = set(self.garbage() if files is None else files)
-        if not garbage:
-            return None
-        for level, tables in enumerate(version.levels):
-            for table in tables:
-                if garbage & table.properties["value_files"].keys():
-                    return Compaction((table.meta,), level, False, False, level >= 2, "garbage in a value file")
-        return None
+    def dead_bytes(self) -> dict[int, int]:
+        """Return the garbage of the files that may be collected, by file."""
+        if self.options.value_garbage_percent == 100:
+            return {}
+        return {number: meta.dead_bytes for number, meta in self.metas.items() if meta.dead_bytes}
 
-    def pick_worst(self, version: Version) -> Compaction | None:
-        """Return a step of rewriting the file with the largest share of garbage."""
+    def due(self, version: Version) -> list[int]:
+        """Return the files with too much garbage, once that garbage outweighs the tables that refer to them."""
+        files = self.garbage()
+        return files if sum(self.metas[number].dead_bytes for number in files) >= _table_bytes(version, files) else []
+
+    def worth_collecting(self, version: Version, share: float) -> list[int]:
+        """Return the files with more than this share of garbage, if it is also that share of all that is rewritten.
+
+        The files with the largest shares come first."""
         metas = self.metas
-        worst = max(metas, key=lambda number: metas[number].dead_bytes / max(metas[number].value_bytes, 1))
-        step = self.pick(version, [worst])
-        return step and step._replace(rewrite=(worst,))
+        files = [number for number, dead in self.dead_bytes().items() if dead > share * metas[number].value_bytes]
+        files.sort(key=lambda number: metas[number].dead_bytes / metas[number].value_bytes, reverse=True)
+        total = _table_bytes(version, files) + sum(metas[number].value_bytes for number in files)
+        return files if sum(metas[number].dead_bytes for number in files) > share * total else []
+
+    def pick(self, version: Version, files: Iterable[int]) -> Compaction | None:
+        """Return the next step of collecting `files`, or None if no table refers to them any more."""
+        wanted = set(files)
+        for table in _referring(version, wanted):
+            level, rewrite = table.meta.level, tuple(sorted(wanted))
+            return Compaction((table.meta,), level, False, False, level >= 2, "garbage in a value file", rewrite)
+        return None
 
     # -- inspection ---------------------------------------------------------------------------------------------------
     def verify(self, version: Version) -> tuple[int, int, list[Corruption]]:

@@ -24,24 +24,17 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import FORMAT_VERSION, Table
 from nokv._ext.sst.valuefile import ValueFile, ValueSink
 from nokv._ext.sst.versionfilter import VersionFilter
-from nokv.engine.compaction import survey
-from nokv.engine.compaction.garbage import tables_garbage
 from nokv.engine.compaction.picker import (
     Compaction,
     deepen,
     pick_around,
     pick_compaction,
     pick_everything,
-    pick_for_scans,
-    pick_garbage,
-    pick_hidden,
-    pick_idle,
     pick_oversized,
     pick_range,
     pick_sinking,
 )
 from nokv.engine.compaction.run import CompactionRunner
-from nokv.engine.compaction.survey import Survey, stored_bytes
 from nokv.engine.directory.contents import is_own, refuse_other_store
 from nokv.engine.directory.mode import MODE_FILE
 from nokv.engine.events import ERROR, report
@@ -75,7 +68,6 @@ __all__ = ["RESERVED_FAMILIES", "VersionSet"]
 RESERVED_FAMILIES = {"plain": 0, "default": 1, "lock": 2, "write": 3, "local": 4}
 """The families that have the same id in every directory, so that tables can be copied between directories."""
 FIRST_FREE_FAMILY = 16
-IDLE_GARBAGE_SHARE = 0.3  # an idle database tolerates this share of `table_garbage_percent`
 STEP_LEVELS = 2  # one step of a manual compaction reads about this many times `level_base_bytes`
 
 
@@ -90,19 +82,16 @@ class VersionSet:
         read_only: bool = False,
         cache: BlockCache | None = None,
         lock: threading.RLock | None = None,
-        default_format: int = FORMAT_VERSION,
     ) -> None:
         self.path = path
         self.files = files
         self.options = options or LsmOptions()
         self.read_only = read_only
         self.cache = cache if cache is not None else BlockCache(self.options.block_cache_bytes)
-        self.default_format = default_format  # of tables; lower while an older release must be able to read them
+        self.table_format = self.options.table_format or FORMAT_VERSION  # of flushes and compactions
         self._flush_encodings = FlushEncodings(self.options)
         self.values = ValueFiles(path, files, self.options)
         self.runner = CompactionRunner(path, files, self.options, self.values)
-        self.survey = Survey()
-        self._surveyed = 0  # the number of compactions at the last survey
         self.current = Version([[] for _ in range(self.options.levels_max)])
         self.families: dict[str, int] = {"plain": 0}
         self.current.families = self.families
@@ -302,15 +291,14 @@ class VersionSet:
         if table is not None and table.meta == meta:
             return table
         opened[meta.number] = open_table(self.files, join(self.path, table_name(meta.number)), self.cache, meta)
-        self.default_format = max(self.default_format, opened[meta.number].version)
         return opened[meta.number]
 
-    @property
-    def table_format(self) -> int:
-        """The format of the tables that flushes and compactions write."""
-        return self.options.table_format or self.default_format
-
     # -- changing -----------------------------------------------------------------------------------------------------
+    @property
+    def next_file_number(self) -> int:
+        """No file has this number yet, or a higher one."""
+        return self._next_file_number
+
     def new_file(self) -> tuple[int, str]:
         """Return a file number that has never been used, and the path of the table with that number."""
         with self.lock:
@@ -526,26 +514,19 @@ class VersionSet:
         return written[0].meta(0)
 
     def pick(
-        self,
-        snapshots: Iterable[int] = (),
-        expired_ms: int = 0,
-        *,
-        idle: bool = False,
-        scanned: bool = False,
-        loaded: float | None = None,
+        self, *, cleanup: Compaction | None = None, first: bool = False, loaded: float | None = None
     ) -> Compaction | None:
+        """Return the next step, or None. See `maybe_compact` for the arguments."""
         if self.runner.unfinished is not None:
             return self.runner.unfinished.compaction
         levels = self.current.files()
         compaction = (
             pick_sinking(levels, self.sinking)
-            or (pick_for_scans(levels) if scanned and loaded is None else None)
+            or (cleanup if first else None)
             or pick_compaction(levels, self.options, loaded)
-            or self._pick_by_counts(min(snapshots, default=None), expired_ms, idle=idle)
-            or self.values.pick(self.current)
-            or (pick_idle(levels) if idle or scanned else None)
+            or cleanup
+            or self.values.pick(self.current, self.values.due(self.current))
             or pick_oversized(levels, self.options)
-            or self._pick_by_survey(min(snapshots, default=None), expired_ms, idle=idle)
         )
         if compaction is not None and loaded is not None:
             compaction = deepen(levels, compaction, self.options)
@@ -553,52 +534,25 @@ class VersionSet:
             return pick_around(levels, self.options, self._damaged)
         return compaction
 
-    def _pick_by_counts(self, oldest: int | None, expired_ms: int, *, idle: bool) -> Compaction | None:
-        """Return a step if too many of its entries are garbage. Scans step over those, even if they take few bytes."""
-        version, options = self.current, self.options
-        if not (garbage := tables_garbage(version, expired_ms)):
-            return None
-        strict = idle and options.table_garbage_percent < 100 and survey.is_worth_a_survey(version)
-        return pick_garbage(version.files(), options, garbage, oldest, IDLE_GARBAGE_SHARE if strict else 1)
-
-    def _pick_by_survey(self, oldest: int | None, expired_ms: int, *, idle: bool) -> Compaction | None:
-        """Return a step if too many of the stored bytes are garbage.
-
-        While writes go on, the bounds of the levels limit the garbage in tables. Value files do not count towards these
-        bounds, so a database that has some is surveyed after each compaction."""
-        version, options = self.current, self.options
-        surveyed, self._surveyed = self._surveyed, self.compactions
-        if options.table_garbage_percent == 100 or not (idle or (version.values and surveyed != self.compactions)):
-            return None
-        stored = stored_bytes(version)
-        allowed = stored * options.table_garbage_percent / 100 * (IDLE_GARBAGE_SHARE if idle else 1)
-        hidden = self.survey.hidden(version, oldest, expired_ms)
-        rewrites = idle and stored >= survey.STORED_BYTES_MIN and options.value_garbage_percent < 100
-        dead = self.values.stats()["dead_bytes"] if rewrites else 0
-        if hidden.total() + dead <= allowed:
-            return None
-        # Merges come first, because a rewrite would copy the values that are hidden and not yet counted as dead.
-        return pick_hidden(version.files(), hidden) if hidden.total() > allowed / 3 else self.values.pick_worst(version)
-
     def maybe_compact(
         self,
         snapshots: Iterable[int] = (),
         expired_ms: int = 0,
         *,
-        idle: bool = False,
-        scanned: bool = False,
+        cleanup: Compaction | None = None,
+        first: bool = False,
         loaded: float | None = None,
     ) -> bool:
-        """Run one compaction step if a level exceeds its bound or holds too much garbage. Return True if one ran.
+        """Run one compaction step if a level exceeds its bound, or `cleanup` is given. Return True if one ran.
 
         `snapshots` yields the sequences of all live snapshots. It is iterated again after the inputs have been chosen,
         so any other reader is newer than everything that is merged. No reader sees values that had expired at
-        `expired_ms`, which may be 0. `idle` says that nothing is being written, and `scanned` that scans outnumber
-        writes. If level 0 holds tables of a bulk load, `loaded` is the number of tables that it counts as, and its
-        merge may go past level 1."""
+        `expired_ms`, which may be 0. `cleanup` is a step that removes waste, and `first` lets it go before the levels
+        that exceed their bounds. If level 0 holds tables of a bulk load, `loaded` is the number of tables that it
+        counts as, and its merge may go past level 1."""
         compaction = None
         if not self.runner.stopped:
-            compaction = self.pick(snapshots, expired_ms, idle=idle, scanned=scanned, loaded=loaded)
+            compaction = self.pick(cleanup=cleanup, first=first, loaded=loaded)
         if compaction is None:
             self.remove_obsolete()
             return False
@@ -629,13 +583,21 @@ class VersionSet:
         else:
             self.run(compaction, snapshots, expired_ms)
         while files := [*self.values.garbage(all_of_it=True), *self.values.outdated(self.table_format)]:
-            self.collect_values(files, snapshots, expired_ms)
+            self.collect_values(files, snapshots, expired_ms, after_step)
         return True
 
-    def collect_values(self, files: Sequence[int], snapshots: Iterable[int], expired_ms: int) -> None:
-        """Move the live values out of these value files, which are then removed."""
+    def collect_values(
+        self, files: Sequence[int], snapshots: Iterable[int], expired_ms: int, after_step: Callable[[], None]
+    ) -> None:
+        """Move the live values out of these value files, which are then removed. No other values are moved."""
         while (compaction := self.values.pick(self.current, files)) is not None:
-            self.run(compaction, snapshots, expired_ms, rewrite=files)
+            self.run(compaction, snapshots, expired_ms, frugal=True)
+            after_step()
+
+    def purge(self, table: FileMeta, hidden: Ranges, snapshots: Iterable[int], expired_ms: int) -> None:
+        """Rewrite one table without the entries that have expired or that `hidden` hides. No values are moved."""
+        compaction = Compaction((table,), table.level, False, False, table.level >= 2, "the disk is full")
+        self.run(compaction, snapshots, expired_ms, frugal=True, hidden=hidden)
 
     def compact_range(
         self,
@@ -652,7 +614,7 @@ class VersionSet:
         False if there was nothing to do."""
         done = self._compact_levels(lower, upper, snapshots, expired_ms, after_step)
         files = self.values.garbage_of(lower, upper)
-        self.collect_values(files, snapshots, expired_ms)
+        self.collect_values(files, snapshots, expired_ms, after_step)
         return done or bool(files)
 
     def _compact_levels(
@@ -680,15 +642,19 @@ class VersionSet:
         snapshots: Iterable[int],
         expired_ms: int = 0,
         *,
-        rewrite: Sequence[int] = (),
         resumable: bool = False,
+        frugal: bool = False,
+        hidden: Ranges | None = None,
     ) -> VersionEdit:
-        """Run a compaction and return the edit that was applied. It is empty if a resumable compaction was stopped."""
-        garbage = [*self.values.garbage(), *rewrite, *compaction.rewrite]
-        in_place = compaction.inputs[0].level == compaction.output_level
-        sink = self.values.sink(
-            self._new_number, self.table_format, rewrite=garbage if in_place else [*garbage, *self.values.small()]
-        )
+        """Run a compaction and return the edit that was applied. It is empty if a resumable compaction was stopped.
+
+        A `frugal` one moves only the values of `compaction.rewrite`."""
+        rewrite = list(compaction.rewrite)
+        if not frugal:
+            rewrite += self.values.garbage()
+            if compaction.inputs[0].level != compaction.output_level:
+                rewrite += self.values.small()
+        sink = self.values.sink(self._new_number, self.table_format, rewrite=rewrite)
         edit, versions = self.runner.run(
             compaction,
             self.current,
@@ -699,6 +665,7 @@ class VersionSet:
             sink=sink,
             resumable=resumable,
             table_format=self.table_format,
+            hidden=hidden,
         )
         if edit is None:
             return VersionEdit()
@@ -720,6 +687,7 @@ class VersionSet:
             dead.update(table.properties["value_files"])
         counted = {number: self.values.metas[number].dead_bytes + size for number, size in dead.items()}
         self.apply(VersionEdit(removed=[table.meta.number for table in tables], values_dead=counted))
+        self.compactions += 1
 
     def _count(self, versions: VersionFilter, sink: ValueSink | None) -> None:
         self.values.count(sink)
@@ -793,3 +761,4 @@ class VersionSet:
             self.failure = self.failure or "closed"
             self.current = Version([[] for _ in range(self.options.levels_max)])
             self.values.opened, self._obsolete = {}, {}
+            self._unwanted = dict.fromkeys(self._unwanted)  # without their mappings

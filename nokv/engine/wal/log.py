@@ -14,6 +14,7 @@ while it waits for the disk.
 from __future__ import annotations
 
 import contextlib
+import errno
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Protocol
@@ -74,8 +75,8 @@ RAPID_BYTES = 1 << 20  # if this much is appended between syncs, the whole next 
 SUSTAINED_SEGMENTS = 2  # RAPID_BYTES applies once this many segments' worth has been appended in total
 LINK_SYNCS = 64  # check every this many foreground syncs whether the active segment has been hard-linked
 WATCHED_SEGMENTS = 4  # how many full-size segments a watcher may lag behind
-RESERVE_BYTES = 4 << 20  # a log keeps this reserve once its segments are as large
-RESERVE_TIMES = 4  # and only if this many times as much is free
+RESERVE_BYTES = 4 << 20  # the room for the deletes on a full disk, which is kept in addition to `Wal.step_bytes`
+RESERVE_TIMES = 4  # a file holds the reserve only if this many times as much is free
 RESERVE_NAME = segment_name(0).replace(SEGMENT_SUFFIX, FREE_SUFFIX)  # no segment has this number; an open removes it
 NEVER = (1 << 64) - 1
 
@@ -148,8 +149,8 @@ class Wal(WalCore):
         self._retained: dict[str, int | None] = dict.fromkeys(retainers, 0)  # 0 means unknown, and keeps all
         self._spare: SegmentWriter | None = None
         self._free: list[str] = []
-        self._reserved = False
-        self._released = False  # the reserve was given up for a full disk, and has not been taken again
+        self.step_bytes = 0  # the room that the owner needs to free space; only segments for deletes may take it
+        self._reserved = 0  # the size of the file that holds the reserve
         self._closed = False
         self._rotations = 0
         self._freed = 0
@@ -249,8 +250,10 @@ class Wal(WalCore):
         """Append the records in order. This is not atomic, so a crash may keep only the first ones."""
         return [self.append(record_type, payload) for record_type, payload in records]
 
-    def make_room(self, payload_size: int) -> None:
-        """Rotate until the active segment takes a payload of this size. Raises if nothing may be written."""
+    def make_room(self, payload_size: int, *, deletes: bool = False) -> None:
+        """Rotate until the active segment takes a payload of this size. Raises if nothing may be written.
+
+        `deletes` says that the payload frees space, so that it may use the reserve."""
         writer = self.active
         if writer is not None and self.failure is None and writer.fits(payload_size):
             return  # without a lock, which the creation of a segment holds while it waits for the disk
@@ -268,7 +271,7 @@ class Wal(WalCore):
                 if self._spare is not None and self._spare.capacity < OVERHEAD + payload_size:
                     self._drop_spare()
                 spare, self._spare = self._spare, None
-                self._rotate(spare or self._create_next(payload_size))
+                self._rotate(spare or self._create_next(payload_size, deletes=deletes))
         finally:
             self.count_waiting(-1)
 
@@ -314,22 +317,30 @@ class Wal(WalCore):
         self.release_reserve()
 
     def keep_reserve(self) -> None:
-        """Set disk space aside, so that deletes can be logged and flushed when the disk is full. Raises OSError."""
+        """Put the reserve into a file, so that other programs cannot take it. Raises OSError."""
         with self._making:
-            wanted = not (self._reserved or self._closed) and self._segments[-1].capacity >= RESERVE_BYTES
+            wanted = RESERVE_BYTES + self.step_bytes
+            if self._closed or self._reserved == wanted or self._segments[-1].capacity < RESERVE_BYTES:
+                return
             # After a release, the space must not be taken back while it is still needed.
-            if wanted and free_bytes(self._files, self._directory) >= RESERVE_TIMES * RESERVE_BYTES:
-                self._files.open_log(f"{self._directory}/{RESERVE_NAME}", RESERVE_BYTES).close()
-                self._reserved, self._released = True, False
+            if self.room_bytes() >= RESERVE_TIMES * wanted:
+                self._remove_reserve()
+                self._files.open_log(f"{self._directory}/{RESERVE_NAME}", wanted).close()
+                self._reserved = wanted
 
-    def release_reserve(self) -> bool:
-        """Free the space of `keep_reserve`. Return False if there is none."""
+    def release_reserve(self) -> None:
+        """Free the space of `keep_reserve`."""
         with self._making:
-            reserved, self._reserved = self._reserved, False
-            if reserved:
-                self._released = True
-                self._files.remove(f"{self._directory}/{RESERVE_NAME}")
-            return reserved
+            self._remove_reserve()
+
+    def _remove_reserve(self) -> None:
+        if self._reserved:
+            self._reserved = 0
+            self._files.remove(f"{self._directory}/{RESERVE_NAME}")
+
+    def room_bytes(self) -> int:
+        """Return the free space of the disk, including the reserve. It is 0 if it is unknown."""
+        return free_bytes(self._files, self._directory) + self._reserved
 
     def attend(self) -> None:
         """Prepare the next segment. This runs in the background when the active segment has been filled up to
@@ -368,20 +379,24 @@ class Wal(WalCore):
             spare.make_ready(READY_BYTES, zeros_for=self if much else None)
             self._spare = spare
 
-    def _create_next(self, payload_size: int, rapid: bool = False) -> SegmentWriter:
-        """Create the next segment at the size that the log has grown to. On a nearly full disk, fall back to the
-        smallest usable size, so that the deletes that free space can still be written."""
+    def _create_next(self, payload_size: int, rapid: bool = False, *, deletes: bool = False) -> SegmentWriter:
+        """Create the next segment at the size that the log has grown to, or on a nearly full disk at the smallest
+        usable size. Only a segment for `deletes` may take a part of the reserve."""
         last = self._segments[-1]
         growth = RAPID_GROWTH if rapid and last.capacity == FIRST_SEGMENT_BYTES else GROWTH
         capacity = self._next_capacity(payload_size, growth)
-        least = max(min(FIRST_SEGMENT_BYTES, capacity), _whole_pages(OVERHEAD + payload_size))
-        if self._released and free_bytes(self._files, self._directory) < RESERVE_TIMES * RESERVE_BYTES:
-            capacity = least  # the flush of the deletes needs the rest of the reserve
-        try:
-            return self._create(capacity, last)
-        except OSError as error:
-            if error.errno not in NO_SPACE or capacity <= least:
-                raise
+        least = min(max(FIRST_SEGMENT_BYTES, _whole_pages(OVERHEAD + payload_size)), capacity)
+        kept = RESERVE_BYTES + self.step_bytes if self.step_bytes else 0
+        room = self.room_bytes() if kept else 0
+        if not deletes and 0 < room < kept + least:
+            raise OSError(errno.ENOSPC, f"No space left on device, except {room} bytes that are kept for deleting")
+        if not deletes and capacity > least and not 0 < room < kept + capacity:
+            with _unless_full():
+                return self._create(capacity, last)
+        if deletes:
+            with _unless_full():
+                return self._create(least, last)
+            self._remove_reserve()
         return self._create(least, last)
 
     def _next_capacity(self, payload_size: int, growth: int) -> int:
@@ -749,6 +764,16 @@ class Wal(WalCore):
                 self._unsynced = []
                 for writer in writers:
                     writer.close()
+
+
+@contextlib.contextmanager
+def _unless_full() -> Iterator[None]:
+    """Suppress the error of a full disk."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
 
 
 def _whole_pages(size: int) -> int:

@@ -18,16 +18,16 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import View
 from nokv._ext.threads import gilhandoff
-from nokv.engine.access import Access, lacks_space
+from nokv.engine.access import Access, is_held, lacks_space, without_tracebacks
 from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.flusher import Flusher
 from nokv.engine.background.signal import Signal
 from nokv.engine.background.tasks import submit
-from nokv.engine.compaction.garbage import frees_space
+from nokv.engine.compaction.purge import frees_space
 from nokv.engine.options import DURABILITY_INTERVAL, DURABILITY_SYNC, EngineOptions
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
-from nokv.engine.wal.log import NEVER
+from nokv.engine.wal.log import FIRST_SEGMENT_BYTES, NEVER
 from nokv.engine.write.pause_policy import OVERSHOOT
 from nokv.engine.write.syncer import IntervalSyncer, sync_interval
 from nokv.engine.write.throttle import Pacer
@@ -141,7 +141,7 @@ class Writer(WritePort):
     def _room_for_deletes(self, store: WritableStore, size: int) -> None:
         """Like `_room_for`, but on a full disk use the log's reserve and a memtable that is full already.
 
-        The memtable cannot grow without bound, because the log does not."""
+        The memtable grows only as long as the deletes free more space than their log takes."""
         segment = self._wal.active
         failing = store._view.immutables and lacks_space(self._access.last_error)
         if not (failing and size and segment is not None and segment.fits(size)):  # the flush is tried once a segment
@@ -155,13 +155,20 @@ class Writer(WritePort):
     def _admit_deletes(self, store: WritableStore, size: int) -> None:
         with self._access.write:
             self._access.check_writable(store)
-            try:
-                self._room_in_log(size)
-            except ReadOnly as error:
-                if not (lacks_space(error.__cause__) and self._wal.release_reserve()):
-                    raise
-                self._room_in_log(size)
+            if self._wal.active is None or not self._wal.active.fits(size):
+                self.prepare_for_deletes(store)
+            self._room_in_log(size, deletes=True)
             store._room_bytes = max(store._room_bytes, store._view.mem.used_bytes + 1)
+
+    def prepare_for_deletes(self, store: WritableStore) -> None:
+        """Make room for a log segment of deletes on a full disk.
+
+        Before that segment would take the room that a purge needs, the earlier deletes free their space."""
+        try:
+            if self._wal.room_bytes() < self._wal.step_bytes + FIRST_SEGMENT_BYTES:
+                self._compactor.free_space(store)
+        except OSError as error:
+            raise self._access.failed(store, "compaction", error) from error
 
     def _renew(self, store: WritableStore, full: bool, size: int) -> None:
         """Replace the memtable if it is still `full` or retains too much log, and make room for `size` bytes."""
@@ -176,10 +183,10 @@ class Writer(WritePort):
                 self.replace_memtable(store)
             self._room_in_log(size)
 
-    def _room_in_log(self, size: int) -> None:
+    def _room_in_log(self, size: int, *, deletes: bool = False) -> None:
         try:
             if size:
-                self._wal.make_room(size)
+                self._wal.make_room(size, deletes=deletes)
         except OSError as error:
             raise ReadOnly(
                 f"{self._access.path}: no new WAL segment: {error}",
@@ -266,14 +273,16 @@ class Writer(WritePort):
 
     def flush_soon(self, store: WritableStore) -> None:
         """Hand the memtable to the flush thread, unless that would have to wait for anything."""
-        if not self._access.write.acquire(blocking=False):
+        if is_held(self._access.write) or not self._access.write.acquire(blocking=False):
             return
         try:
+            if store._state != 0 or self._access.exiting_thread:
+                return
             self._access.check_writable(store)
             crowded = self._compactor.load.tables_for_writers >= self._options.l0_files_slow
             if len(store._view.mem) and not store._view.immutables and not crowded:
                 self.replace_memtable(store)
-            elif self._queue_deletes(store):
+            elif self._queue_deletes(store) or store._view.immutables:
                 self._flusher.submit(store)
         finally:
             self._access.write.release()
@@ -294,7 +303,7 @@ class Writer(WritePort):
             # A program that never fills a memtable starts no compaction, and each of its runs adds a table here.
             self._compactor.relieve_level0(store, self._options.l0_files_slow)
         except (OSError, NoKVError, MemoryError) as error:
-            self._access.last_error = error
+            self._access.last_error = without_tracebacks(error)
             self._access.warnings.warn("the flush at the close failed, so the data stays in the log", error)
 
     # -- the log ------------------------------------------------------------------------------------------------------

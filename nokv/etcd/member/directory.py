@@ -152,8 +152,6 @@ class Directory:
                     raise PreconditionFailed(f"the import into {workdir} did not finish", hint="run it again")
                 write_mode(workdir, ModeRecord(CLUSTER, node_id, role=ROLE), files)
             self.raftlog = RaftLog.open(self.db._wal)
-            if not self.has_log:  # a new member has no release to go back to; its first flush makes the choice durable
-                self.db._enable_table_format()
             self._undo_unfinished()
             self.machine = Machine(self.db, PARSERS)
             self.keyspace = self.machine.keyspace
@@ -312,7 +310,6 @@ def _load(workdir: str, dump: Dump, source: bytes) -> None:
             return
         if db.get(_IMPORTED_ROW) is not None:
             raise PreconditionFailed(f"{workdir} holds imported data already", hint="use a new directory")
-        db._enable_table_format()
         if any(db.scan(limit=1)):
             db.delete_range(None, None)
         machine = Machine(db, PARSERS)

@@ -47,10 +47,6 @@ REST_MAX_NS = 600_000_000_000
 _SECOND_BITS = LOGICAL_BITS + 10  # promises are grouped by about one second of timestamps
 PROMISE_NS = 60_000_000_000
 """How long versions are kept for a client that was told to continue a read at a timestamp."""
-RECLAIM_BYTES_MIN = 8 << 20
-"""With smaller tables, deletes wait for the next regular flush."""
-RECLAIM_NS = 2_000_000_000
-"""Minimum time between two requests to the engine to free the space of what was swept."""
 MARK_NS = 500_000_000
 MARKS_MAX = 64
 
@@ -128,8 +124,6 @@ class GarbageCollector:
         self._regions: dict[StorePeer, _Region] = {}
         self._unknown: deque[StorePeer] = deque()  # replicas whose data was written before the statistics began
         self._unknown_due_ns = 0
-        self._reclaims_left = 0
-        self._reclaim_due_ns: int | None = 0  # None while the engine is at work
         self._asked: deque[tuple[StorePeer, Callable[[], None]]] = deque()
         self._promises: dict[int, int] = {}  # second of a timestamp -> until when its versions stay
         self._sweep: _Sweep | None = None
@@ -139,10 +133,6 @@ class GarbageCollector:
     def opened(self, peer: StorePeer) -> None:
         """Sweep this replica once, because a restart or a snapshot may have brought garbage with it."""
         self._unknown.append(peer)
-
-    def reclaim_soon(self) -> None:
-        """Ask the engine to free the space of deleted records. It is asked twice, as a snapshot may still need them."""
-        self._reclaims_left = 2
 
     def sweep_now(self, peer: StorePeer, done: Callable[[], None]) -> None:
         """Sweep this replica before any that is merely due, and call `done` afterwards."""
@@ -179,8 +169,6 @@ class GarbageCollector:
         return min((second << _SECOND_BITS for second in self._promises), default=self._store.timestamps.safe_point)
 
     def tick(self) -> None:
-        if self._reclaims_left:
-            self._reclaim()
         if not self._regions and not self._unknown:
             return
         now_ns = self._store.clock.monotonic_ns()
@@ -204,23 +192,6 @@ class GarbageCollector:
             elif whole or (now_ns >= stats.rests_until_ns and _has_old_tombstone(peer, safe)):
                 self._begin(peer, stats, safe, now_ns, whole=whole)
                 return
-
-    def _reclaim(self) -> None:
-        """Let the engine free the space of swept versions, which it would otherwise do only after further writes."""
-        store, due_ns = self._store, self._reclaim_due_ns
-        if due_ns is None or store.clock.monotonic_ns() < due_ns:
-            return
-        self._reclaims_left -= 1
-        if store.db.table_bytes() < RECLAIM_BYTES_MIN:
-            return
-
-        def done(_: None, error: BaseException | None) -> None:
-            self._reclaim_due_ns = store.clock.monotonic_ns() + RECLAIM_NS
-            if error is not None and not isinstance(error, (Busy, ReadOnly)):  # a full disk is reported elsewhere
-                raise error
-
-        self._reclaim_due_ns = None
-        store.background(store.db._reclaim, done)
 
     def _begin_asked(self) -> None:
         while self._asked and self._sweep is None:
@@ -360,7 +331,6 @@ class GarbageCollector:
     def _end(self, run: _Sweep, *, finished: bool = True) -> None:
         self._sweep = None
         self.sweeps += 1
-        self.reclaim_soon()
         stats, now_ns = run.stats, self._store.clock.monotonic_ns()
         self._unknown_due_ns = now_ns + REST * (now_ns - run.began_ns)
         stats.rests_until_ns = max(self._unknown_due_ns, now_ns + REST_MIN_NS)

@@ -43,8 +43,6 @@ class StoreIdClaim:
         self._peers = peers
         self._make_token = make_token
         self.identity = store.meta.identity()
-        if self.identity.cluster_id and store.meta.format_v3():
-            store.db._enable_table_format()
         self.heartbeat_number = store.meta.heartbeat_number()
         self.removed: list[Region] = []
         self.done = False
@@ -110,7 +108,6 @@ class StoreIdClaim:
         store.meta.save_identity(self.identity)
         if not store.meta.format_v3():
             store.meta.save_format_v3()
-        store.db._enable_table_format()
         self.done = self.allowed = True
         self.waits_for = ""
         for replica in lost:

@@ -68,10 +68,10 @@ class RemovedReplicas:
         self._tombstones.pop(region.region_id, None)
         self._clearing = [removed for removed in self._clearing if not removed.overlaps(region)]
 
-    def tick(self) -> bool:
-        """Delete one batch of removed data. Return True if all data of one replica is now gone."""
+    def tick(self) -> None:
+        """Delete one batch of removed data."""
         if not self._clearing:
-            return False
+            return
         batch = WriteBatch()
         for name, start, end in region_ranges(self._db, self._clearing[0]):
             family = None if name == "plain" else self._db.family(name)
@@ -83,6 +83,5 @@ class RemovedReplicas:
                 break
         if len(batch):
             self._db.write(batch, log=False)
-            return False
-        self._clearing.pop(0)
-        return True
+        else:
+            self._clearing.pop(0)

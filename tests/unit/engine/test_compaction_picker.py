@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from nokv.engine.compaction.cleanup import pick_for_seeks
 from nokv.engine.compaction.picker import (
     deepen,
     level_bytes_max,
     pick_compaction,
     pick_everything,
-    pick_for_scans,
     pick_oversized,
 )
 from nokv.engine.manifest.edit import FileMeta
@@ -158,7 +158,8 @@ def test_levels_are_sized_from_the_bottom(rows, expected):
         (("3:a-f*5 2:a-f*5", "1:g-z*99"), [3, 2], 1),
     ],
 )
-def test_the_merge_for_scans(rows, numbers, output_level):
-    step = pick_for_scans(levels(*rows))
+def test_the_merge_for_seeks(rows, numbers, output_level):
+    step = pick_for_seeks(levels(*rows), 0)
+    assert pick_for_seeks(levels(*rows), 10_000) is None
     assert (step and [f.number for f in step.inputs], step and step.output_level) == (numbers, output_level)
     assert step is None or step.output_level or not step.bottom

@@ -20,7 +20,6 @@ from hypothesis import strategies as st
 
 import nokv
 from nokv._ext.base.batch import decode_batch
-from nokv.engine.background.reclaim import Reclaimer
 from nokv.engine.directory.mode import (
     CLUSTER,
     MODES,
@@ -349,24 +348,6 @@ def test_a_compaction_that_found_the_disk_full_does_not_keep_its_inputs_forever(
         files.heal()
         db.compact()
         assert len([name for name in files.listdir("db") if name.endswith(".sst")]) == 1
-
-
-def test_deletes_in_memory_are_flushed_once_a_compaction_has_made_them_worth_it() -> None:
-    executor, keys = StepExecutor(), [b"%03d" % n for n in range(100)]
-    with nokv.open("db", files=CrashFiles(), executor=executor, l0_files_trigger=6) as db:
-        for _ in range(5):
-            db.put_many(dict.fromkeys(keys, b"v"))
-            db.flush()
-        for key in keys:
-            db.delete(key)
-        parts = db._writable()
-        reclaimer = Reclaimer(db, parts.access, parts.versions, parts.compactor, parts.writer.flush_soon)
-        for waiting in (len(keys), 0):
-            reclaimer.tick(db)
-            reclaimer.tick(db)
-            executor.drain()
-            assert len(db.view.mem) == waiting
-            parts.compactor.merge(db, parts.versions.compact_all)
 
 
 def test_a_lost_log_or_table_is_reported_and_nothing_changes(path: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -16,18 +15,44 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv.engine.compaction import survey
-from nokv.engine.compaction.garbage import tables_garbage
-from nokv.engine.compaction.picker import Compaction, Garbage, pick_garbage
+from nokv.engine.compaction.cleanup import FLUSH, MEMTABLES, Waste, is_due, pick_for_dead_entries, pick_for_garbage
 from nokv.engine.manifest.edit import FileMeta
-from nokv.engine.sst.options import LsmOptions
 from nokv.errors import Corruption
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.counts import count
+from tests.support.knobs import knobs
+from tests.support.waiting import until
 
 COUNT = 2000
 HOUR_MS = 3_600_000
+MB = 1 << 20
+
+
+@pytest.fixture(autouse=True, scope="module")
+def little_waste_counts():
+    with knobs({"engine.compaction.cleanup.WASTE_BYTES_MIN": 1}):
+        yield
+
+
+@pytest.mark.parametrize(
+    ("waste", "expected"),
+    [
+        (Waste(), False),
+        (Waste(15, lasting=15, old=15), False),  # this much may stay forever
+        (Waste(16, lasting=16), True),  # it has stopped growing
+        (Waste(40, lasting=38, growth=2), True),
+        (Waste(40, lasting=37, growth=3), False),  # a later pass removes more for the same cost
+        (Waste(40, lasting=30, old=15, growth=10), False),
+        (Waste(40, lasting=30, old=16, growth=10), True),  # heavy writing does not postpone it forever
+        (Waste(90, lasting=50, growth=40), False),
+        (Waste(90, lasting=51, growth=39), True),
+    ],
+)
+def test_when_waste_is_due(waste: Waste, expected: bool) -> None:
+    assert is_due(waste, 100, 50) is expected
+    assert not is_due(waste, 100, 100)
 
 
 # -- the picker: tables are written number:smallest-largest*entries -------------------------------------------------
@@ -50,59 +75,58 @@ def table(text: str, level: int) -> FileMeta:
     )
 
 
-def pick(rows: tuple[str, ...], found: dict[int, Garbage], oldest: int | None = None, **options: int) -> Any:
+def levels_of(rows: tuple[str, ...]) -> list[list[FileMeta]]:
     levels = [[table(t, level) for t in row.split()] for level, row in enumerate(rows)]
-    levels += [[] for _ in range(4 - len(levels))]
-    step = pick_garbage(levels, LsmOptions(levels_max=4, **options), found, oldest)
-    if step is None:
-        return None
-    assert isinstance(step, Compaction)
+    return levels + [[] for _ in range(4 - len(levels))]
+
+
+def shown(step: Any) -> Any:
+    if step is None or step is FLUSH:
+        return step
     return sorted(f.number for f in step.inputs), step.output_level, step.bottom, step.move
 
 
 @pytest.mark.parametrize(
-    ("rows", "found", "expected"),
+    ("rows", "dead", "expected"),
     [
         (("2:a-m 1:a-z",), {}, None),
-        # Level 0 is judged as a whole. A delete counts for itself and for one entry that it may hide, if there are
-        # enough.
-        (("2:a-m*20 1:a-z*80",), {2: Garbage(deletes=20)}, None),
-        (("2:a-m*40 1:a-z*100",), {2: Garbage(deletes=40)}, ([1, 2], 1, True, False)),
-        (("2:a-m*40 1:a-z*20", "3:a-z*60"), {2: Garbage(deletes=40)}, ([1, 2, 3], 1, True, False)),
-        (("2:a-m*40 1:a-z*20", "3:a-z*90", "4:b-c"), {2: Garbage(deletes=40)}, ([1, 2, 3], 1, False, False)),
-        (("2:a-m*40 1:a-z*20", "3:a-z*200"), {2: Garbage(deletes=40)}, None),  # too expensive
-        (("2:a-m*90",), {2: Garbage(deletes=40)}, None),
-        (("2:a-m*90",), {2: Garbage(expired=46)}, ([2], 1, True, False)),
+        # Level 0 is judged as a whole, together with what its merge rewrites.
+        (("2:a-m*20 1:a-z*80",), {2: 10, 1: 5}, None),
+        (("2:a-m*20 1:a-z*80",), {2: 10, 1: 6}, ([1, 2], 1, True, False)),
+        (("2:a-m*40 1:a-z*20", "3:a-z*90", "4:b-c"), {2: 40}, ([1, 2, 3], 1, False, False)),
+        (("2:a-m*40 1:a-z*20", "3:a-z*900"), {2: 40}, None),
         # A deeper table is merged with what it overlaps, moved down one level, or rewritten in place at the bottom.
-        (("", "1:a-c*60 2:d-f", "3:b-e"), {1: Garbage(deletes=55)}, ([1, 3], 2, True, False)),
-        (("", "1:a-c*60 2:d-f", "3:b-e*200"), {1: Garbage(deletes=55)}, None),
-        (("", "1:a-c*60 2:d-f", "", "3:b-e*200"), {1: Garbage(deletes=55)}, ([1], 2, False, True)),
-        (("", "1:a-c*60 2:d-f", "3:d-e"), {1: Garbage(deletes=16)}, ([1], 1, True, False)),
-        (("", "1:a-c*60 2:d-f", "3:d-e"), {1: Garbage(deletes=15)}, None),
-        (("", "", "", "1:a-c*60"), {1: Garbage(deletes=31)}, ([1], 3, True, False)),
-        # Expired values become deletes if there is data below them, which needs no merge.
-        (("", "1:a-c*60", "3:b-e*900"), {1: Garbage(expired=31)}, ([1], 1, False, False)),
-        (("", "1:a-c*60", "3:b-e*900"), {1: Garbage(expired=20, deletes=20)}, None),
-        (("", "1:a-c*60", "3:d-e*900"), {1: Garbage(expired=20, deletes=20)}, ([1], 1, True, False)),
-        # A range delete moves down towards the data that it hides, on any level.
-        (("9:a-z*1", "3:a-e*100"), {9: Garbage(deletes=1, hides=100)}, ([3, 9], 1, True, False)),
-        (("9:a-z*1", "3:a-e*300"), {9: Garbage(deletes=1, hides=100)}, None),
-        (("9:a-z*1", "", "", "3:a-e*300"), {9: Garbage(deletes=1, hides=100)}, ([9], 1, False, False)),
-        (("", "9:a-z*1", "", "3:a-e*300"), {9: Garbage(deletes=1, hides=100)}, ([9], 2, False, True)),
-        (("", "9:a-z*1", "", ""), {9: Garbage(deletes=1)}, ([9], 1, True, False)),
+        (("", "1:a-c*60 2:d-f", "3:b-e"), {1: 55}, ([1, 3], 2, True, False)),
+        (("", "1:a-c*60 2:d-f", "3:b-e*900"), {1: 55}, None),
+        (("", "1:a-c*60 2:d-f", "", "3:b-e*900"), {1: 55}, ([1], 2, False, True)),
+        (("", "1:a-c*60 2:d-f", "3:d-e"), {1: 10}, ([1], 1, True, False)),
+        (("", "", "", "1:a-c*60"), {1: 31}, ([1], 3, True, False)),
+        (("", "1:a-c*600"), {MEMTABLES: 100}, None),
+        (("", "1:a-c*600"), {MEMTABLES: 110}, FLUSH),
     ],
 )
-def test_what_is_picked(rows: tuple[str, ...], found: dict[int, Garbage], expected: object) -> None:
-    assert pick(rows, found) == expected
-    assert pick(rows, found, table_garbage_percent=100) is None
+def test_what_is_picked_for_dead_entries(rows: tuple[str, ...], dead: dict[int, int], expected: object) -> None:
+    found = {number: Waste(64 * entries) for number, entries in dead.items()}
+    assert shown(pick_for_dead_entries(levels_of(rows), found, 50)) == expected
+    assert pick_for_dead_entries(levels_of(rows), found, 100) is None
 
 
-def test_at_the_bottom_a_snapshot_keeps_deletes_from_being_picked() -> None:
-    rows, found = ("", "7:a-c*60"), {7: Garbage(deletes=60)}
-    assert pick(rows, found, oldest=6) is None
-    assert pick(rows, found, oldest=7) == ([7], 1, True, False)
-    # Expired values do not wait for the snapshot, because they become deletes.
-    assert pick(rows, {7: Garbage(expired=60)}, oldest=6) == ([7], 1, True, False)
+@pytest.mark.parametrize(
+    ("hidden", "expected"),
+    [
+        ({}, None),
+        ({(MEMTABLES, False): 9}, None),
+        ({(5, True): 1}, ([1, 5], 1, False, False)),
+        ({(1, True): 1}, ([1], 1, False, False)),
+        ({(1, False): 1}, ([1, 3], 2, True, False)),
+        ({(1, False): 3, (3, True): 2}, ([3], 2, True, False)),  # more for each byte that it reads
+        ({(9, True): 1}, None),  # this clean-up has written it
+        ({(9, False): 1}, ([3, 9], 2, True, False)),
+    ],
+)
+def test_what_is_picked_for_garbage(hidden: dict[tuple[int, bool], int], expected: object) -> None:
+    levels = levels_of(("5:a-b", "1:a-c 9:d-f", "3:b-e"))
+    assert shown(pick_for_garbage(levels, hidden, first_new=6)) == expected
 
 
 # -- the property ---------------------------------------------------------------------------------------------------
@@ -180,12 +204,18 @@ class Store:
         )
 
     def settle(self) -> int:
-        """Flush, run compactions until none is due, and return how many ran."""
+        """Flush, let some seconds pass, and return how many compactions ran."""
         before = self.db.stats()["compaction"]["count"]
         self.db.flush()
         self.executor.drain()
-        self.db._versions.check()
+        self.wait(5)
         return int(self.db.stats()["compaction"]["count"] - before)
+
+    def wait(self, seconds: int) -> None:
+        for _ in range(seconds):
+            self.db._writable().reclaimer.tick(self.db, 1)
+            self.executor.drain()
+        self.db._versions.check()
 
     def size(self) -> int:
         return sum(
@@ -218,7 +248,7 @@ def test_space_of_deleted_keys_comes_back_by_itself() -> None:
     assert store.settle() >= 1
     assert store.size() < full / 5
     assert list(store.db.scan(values=False)) == [key(i) for i in range(0, COUNT, 10)]
-    assert not tables_garbage(store.db._versions.current, 0)
+    assert not survey.dead_entries(store.db._versions.current, [], None, 0)
     store.db.put(b"other", b"1")
     assert store.settle() == 0  # nothing is picked twice
 
@@ -227,7 +257,7 @@ def test_a_few_deletes_cause_no_compaction() -> None:
     store = Store()
     fill(store.db)
     store.settle()
-    for i in range(COUNT // 5):
+    for i in range(COUNT // 20):
         store.db.delete(key(i))
     assert store.settle() == 0
 
@@ -240,7 +270,7 @@ def test_a_snapshot_pins_deletes_but_causes_no_endless_picking() -> None:
     with store.db.snapshot() as snapshot:
         for i in range(COUNT):
             store.db.delete(key(i))
-        assert 1 <= store.settle() <= 2
+        assert store.settle() == 0
         for i in range(5):
             store.db.put(b"other%d" % i, b"1")
             assert store.settle() == 0
@@ -248,7 +278,7 @@ def test_a_snapshot_pins_deletes_but_causes_no_endless_picking() -> None:
         assert len(list(snapshot.scan())) == COUNT
         assert list(store.db.scan(prefix=b"key")) == []
     store.db.put(b"after", b"1")
-    assert store.settle() >= 1  # The next flush finds that no snapshot needs them.
+    assert store.settle() >= 1
     assert store.size() < full / 5
     assert store.settle() == 0
 
@@ -308,28 +338,26 @@ def test_space_of_a_deleted_range_comes_back_by_itself() -> None:
     full = store.size()
     store.db.delete_range(b"a", b"y")
     store.settle()
-    assert store.size() < full / 100  # the table also holds a key which stays; its index says how much is hidden
+    assert store.size() < full / 100
     store.db.delete_range(None, None)
     assert store.settle() >= 1
     assert (store.size(), store.tables()) == (0, 0)
     assert store.settle() == 0
 
 
-def test_in_a_real_directory(tmp_path: Path) -> None:
-    with nokv.open(tmp_path / "db", upper_compression="none") as db:
+def test_in_a_real_directory_that_is_being_written(tmp_path: Path) -> None:
+    def has_shrunk() -> bool:
+        db.put(b"heartbeat", b"")
+        return db.table_bytes() < full / 20
 
-        def size() -> int:
-            db.flush()
-            db._writable().flusher.executor.drain()
-            db._writable().compactor.executor.drain()
-            return sum(path.stat().st_size for path in (tmp_path / "db").glob("*.sst"))
-
+    with knobs({"engine.background.reclaim.TICK_S": 0.05}), nokv.open(tmp_path, upper_compression="none") as db:
         fill(db)
-        full = size()
+        db.flush()
+        full = db.table_bytes()
         for i in range(COUNT - 10):
             db.delete(key(i))
-        assert size() < full / 20
-        assert len(db) == 10
+        until(has_shrunk)
+        assert len(db) == 11
 
 
 CHANGES = st.lists(
@@ -344,18 +372,11 @@ CHANGES = st.lists(
 )
 
 
-@pytest.fixture(scope="module")
-def tiny_surveys() -> Iterator[None]:
-    with mock.patch("nokv.engine.compaction.survey.STORED_BYTES_MIN", 1):
-        yield
-
-
 @settings(deadline=None, max_examples=count(40, 300, 2000))
-@given(changes=CHANGES, percent=st.sampled_from([1, 30, 50, 99]), idle=st.booleans())
+@given(changes=CHANGES, percent=st.sampled_from([1, 30, 50, 99]), hurried=st.booleans())
 @pytest.mark.counted
-@pytest.mark.usefixtures("tiny_surveys")
 def test_picking_ends_and_changes_nothing_that_anyone_reads(
-    changes: list[tuple[Any, ...]], percent: int, idle: bool
+    changes: list[tuple[Any, ...]], percent: int, hurried: bool
 ) -> None:
     options = {
         "table_bytes": 200,
@@ -388,14 +409,13 @@ def test_picking_ends_and_changes_nothing_that_anyone_reads(
         elif verb == "flush":
             store.clock.advance_ms(a)
             store.db.flush()
-            (compactor.submit_idle if idle else compactor.submit)(store.db)  # a flush of nothing does not ask for one
+            store.db._reclaim() if hurried else compactor.advance(store.db, 1)
             before = store.db.stats()["compaction"]["count"]
             while store.executor.run_one():
                 steps = store.db.stats()["compaction"]["count"] - before
                 assert steps <= 10 * (store.tables() + 10), "the picker does not end"
-            versions = store.db._versions
-            assert versions.pick(store.db.snapshot_sequences(), store.db._expired_ms(), idle=idle) is None
-            versions.check()
+            assert store.db._versions.pick() is None and not compactor.cleaner.hurried
+            store.db._versions.check()
         elif held and a == 0:
             snapshot, seen = held.pop(0)
             assert dict(snapshot.scan()) == seen
@@ -408,12 +428,12 @@ def test_picking_ends_and_changes_nothing_that_anyone_reads(
         assert dict(snapshot.scan()) == seen
 
 
-@pytest.mark.usefixtures("tiny_surveys")
 def test_a_survey_samples_an_unchanged_table_once() -> None:
     store = Store()
     store.db.put_many((key(number), b"v" * 100) for number in range(1000))
     store.db.flush()
-    versions = store.db._versions
-    with mock.patch.object(survey, "_stored_entries", wraps=survey._stored_entries) as sampled:
-        assert versions.survey._draw(versions.current) == versions.survey._draw(versions.current)
-    assert sampled.call_count == 1
+    version, one = store.db._versions.current, survey.Survey()
+    with mock.patch.object(survey, "hidden_by", wraps=survey.hidden_by) as compared:
+        with mock.patch.object(survey, "_stored_entries", wraps=survey._stored_entries) as sampled:
+            assert one.measure(version, [], [], 0) == one.measure(version, [], [], 0)
+    assert sampled.call_count == compared.call_count == 1

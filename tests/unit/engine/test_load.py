@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 import nokv
+from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.reclaim import Reclaimer
 from nokv.engine.options import make_options
 from nokv.engine.write.bulk_load import FLUSH_GAP_NS
@@ -55,7 +56,7 @@ class Loader:
 @pytest.fixture
 def loader(tmp_path, monkeypatch):
     monkeypatch.setattr(OsFiles, "free_bytes", lambda *_: 1 << 40)
-    monkeypatch.setattr(Reclaimer, "tick", lambda *_: None)  # it starts compactions at any time
+    monkeypatch.setattr(Compactor, "advance", lambda *_: None)  # it starts compactions at any time
     loader = Loader(tmp_path / "db")
     with loader.db:
         for _ in range(6):
@@ -125,7 +126,7 @@ def test_an_open_merges_the_tables_of_a_load_that_was_killed(loader, tmp_path, m
 @pytest.mark.long
 def test_merges_past_level_1_keep_what_readers_see(tmp_path, monkeypatch):
     monkeypatch.setattr(OsFiles, "free_bytes", lambda *_: 1 << 40)
-    monkeypatch.setattr(Reclaimer, "tick", lambda *_: None)
+    monkeypatch.setattr(Compactor, "advance", lambda *_: None)
     loader, rng, steps = Loader(tmp_path, level_growth=3, table_bytes=32 << 10), Random(2), []
     with loader.db as db:
         run, model = db._versions.run, loader.model

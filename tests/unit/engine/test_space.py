@@ -1,4 +1,4 @@
-"""Disk space: an idle database keeps little garbage, a closed one little log, and deletes work on a full disk."""
+"""Disk space: a database keeps little garbage, a closed one little log, and deletes work on a full disk."""
 
 import contextlib
 import errno
@@ -15,6 +15,7 @@ from nokv.env.files import OsFiles
 from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CrashFiles
+from tests.support.knobs import knobs
 from tests.support.waiting import until
 from tests.unit.engine.test_garbage_compaction import Store
 
@@ -23,11 +24,11 @@ MB = 1 << 20
 
 @pytest.fixture
 def small_surveys(monkeypatch):
-    monkeypatch.setattr("nokv.engine.compaction.survey.STORED_BYTES_MIN", 100_000)
+    monkeypatch.setattr("nokv.engine.compaction.cleanup.WASTE_BYTES_MIN", 10_000)
 
 
 def rest(store):
-    """Do what the timer of an idle database does, and return the size of the tables and value files."""
+    """Clean up all waste that is due in time, and return the size of the tables and value files."""
     store.db.reclaim()
     store.executor.drain()
     store.db._versions.check()
@@ -73,20 +74,20 @@ def test_the_space_of_a_few_large_values_comes_back(how, share, size):
 
 
 @pytest.mark.usefixtures("small_surveys")
-def test_overwritten_small_values_go_when_the_database_is_idle():
+def test_overwritten_small_values_go():
     store, rng = Store(write_buffer_bytes=200_000, level_base_bytes=MB, table_bytes=200_000), random.Random(1)
     for _ in range(12):
         store.db.put_many((b"%04d" % rng.randrange(3000), rng.randbytes(400)) for _ in range(1000))
         store.settle()
-    busy, at_rest = store.size(), rest(store)
+    by_itself = store.size()
     store.db.compact()
-    assert at_rest <= 1.3 * store.size() < busy
+    assert by_itself <= 1.3 * store.size()
 
 
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("flushed", [False, True], ids=["in memory", "in level 0"])
 @pytest.mark.parametrize("compacted", [False, True], ids=["over level 0", "over level 1"])
-def test_scans_stop_paying_for_many_small_dead_entries_when_the_database_is_idle(compacted, flushed):
+def test_scans_stop_paying_for_many_small_dead_entries(compacted, flushed):
     """A fifth of the rows of an index have moved. All of it compresses to far less than 8 MiB."""
     executor, keys = StepExecutor(), [b"rank:%08d" % number for number in range(200_000)]
     with nokv.open("db", files=CrashFiles(), executor=executor) as db:
@@ -136,6 +137,7 @@ def test_large_values_are_freed_while_writes_go_on():
 
 
 @pytest.mark.parametrize("shared", [False, True])
+@knobs({"engine.background.reclaim.TICK_S": 0.1})
 def test_a_reopened_database_frees_space_by_itself(tmp_path, shared):
     for value in (os.urandom(100_000), b"small"):
         with nokv.open(tmp_path, table_garbage_percent=100) as db:

@@ -270,14 +270,14 @@ def test_an_export_holds_the_values_of_compressed_value_files(tmp_path, compress
         assert dict(other) == pairs
 
 
-def test_a_shared_directory_keeps_format_3_until_it_is_given_format_4(tmp_path):
+def test_a_shared_directory_writes_format_4_unless_it_is_given_another(tmp_path):
     def flushed_version(**options):
         with nokv.open(tmp_path, shared=True, **options) as db:
             db.put(b"key", bytes(100_000))
             db.flush()
         return opened(max(tmp_path.glob("*.sst")).read_bytes()).version, max(tmp_path.glob("*.val")).read_bytes()[8]
 
-    assert [flushed_version(), flushed_version(table_format=4), flushed_version()] == [(3, 1), (4, 2), (4, 2)]
+    assert [flushed_version(), flushed_version(table_format=3), flushed_version()] == [(4, 2), (3, 1), (4, 2)]
 
 
 def test_zstd_is_loaded_only_on_demand_and_its_absence_is_a_clear_error(tmp_path):

@@ -128,8 +128,7 @@ def test_level_0_is_merged_for_scans_that_outnumber_the_writes(tmp_path, monkeyp
         assert all(len(list(db.scan(limit=1, values=False))) == 1 for _ in range(3))
         return not db.stats()["lsm"]["l0_files"]
 
-    # On a busy machine the writes may pause for long enough to look idle.
-    monkeypatch.setattr("nokv.engine.background.compactor.Compactor.submit_idle", lambda *_: None)
+    monkeypatch.setattr("nokv.engine.compaction.cleanup.LEVEL0_PATIENCE", 10**9)  # no rate of writes is low enough
     with nokv.open(tmp_path, durability="process") as db:
         for part in range(2):
             db.put_many({b"%04d-%d" % (n, part): Random(n).randbytes(30_000) for n in range(150)})
@@ -138,7 +137,7 @@ def test_level_0_is_merged_for_scans_that_outnumber_the_writes(tmp_path, monkeyp
         assert len(db) == 301
 
 
-def test_for_scans_level_0_becomes_one_table_above_a_larger_level_1(tmp_path, monkeypatch):
+def test_for_scans_level_0_becomes_one_table_above_a_larger_level_1(tmp_path):
     """The merge is not at the bottom, so it must keep the deletes, and the versions that a snapshot sees."""
 
     def merged():
@@ -146,9 +145,8 @@ def test_for_scans_level_0_becomes_one_table_above_a_larger_level_1(tmp_path, mo
         assert all(len(list(db.scan(limit=1, values=False))) == 1 for _ in range(3))
         return db.stats()["lsm"]["l0_files"] == 1
 
-    monkeypatch.setattr("nokv.engine.background.compactor.Compactor.submit_idle", lambda *_: None)
     model = {b"%04d" % n: Random(n).randbytes(30_000) for n in range(400)} | {b"counter": b""}
-    with nokv.open(tmp_path, durability="process", l0_load_factor=1) as db:
+    with nokv.open(tmp_path, durability="process", l0_load_factor=1, table_garbage_percent=100) as db:
         db.put_many(model)
         db.compact()
         for part in range(3):

@@ -6,7 +6,7 @@ from nokv.env.files import OsFiles
 from nokv.etcd.member.directory import Directory
 
 
-def test_a_directory_keeps_its_table_format_until_an_option_names_another(tmp_path):
+def test_a_directory_writes_the_newest_table_format_unless_an_option_names_another(tmp_path):
     def newest_format(**options):
         with closing(Directory(str(tmp_path), 1, OsFiles(), None, options)) as directory:
             if not directory.has_log:
@@ -14,6 +14,6 @@ def test_a_directory_keeps_its_table_format_until_an_option_names_another(tmp_pa
             directory.db.compact()
             return max(table.version for level in directory.db.view.version.levels for table in level)
 
-    assert [newest_format(), newest_format()] == [3, 3]
-    assert [newest_format(table_format=2), newest_format()] == [2, 2]
-    assert [newest_format(table_format=3), newest_format()] == [3, 3]
+    assert [newest_format(), newest_format()] == [4, 4]
+    assert [newest_format(table_format=2), newest_format()] == [2, 4]
+    assert [newest_format(table_format=3), newest_format()] == [3, 4]

@@ -21,7 +21,6 @@ from nokv.mvcc.requests import (
     encode_step,
 )
 from nokv.mvcc.steps import Answer, Outcome
-from nokv.raftstore.kv import garbage
 from nokv.raftstore.kv.transactions import StepQueue
 
 from .sim import Sim
@@ -89,7 +88,7 @@ def test_ranges_follow_a_split_a_merge_a_snapshot_and_a_restart(sim: Sim) -> Non
 def test_deleted_data_frees_its_space_after_a_restart_without_writes(
     sim: Sim, monkeypatch: pytest.MonkeyPatch, by_range: bool
 ) -> None:
-    monkeypatch.setattr(garbage, "RECLAIM_BYTES_MIN", 0)
+    monkeypatch.setattr("nokv.engine.compaction.cleanup.WASTE_BYTES_MIN", 1)
     store, rng = sim.stores[1], random.Random(1)
     keys = [b"row%04d" % number for number in range(1000)]
     sim.put({key: rng.randbytes(500) for key in keys})
@@ -99,7 +98,9 @@ def test_deleted_data_frees_its_space_after_a_restart_without_writes(
     store.restart()
     collect(sim, deleted_ts)
     assert records(store, FAMILY_WRITE) == records(store, FAMILY_LOCK) == 0
-    store.executor.drain()
+    for _ in range(5):
+        store.db._writable().reclaimer.tick(store.db, 1)
+        store.executor.drain()
     assert store.db.table_bytes() < full / 10
 
 

@@ -273,32 +273,6 @@ def test_a_long_sweep_goes_in_steps(store, monkeypatch):
     assert left[:2] == [60, 60] and left[-1] == 40 and len(set(left)) > 7
 
 
-@pytest.mark.parametrize("error", [None, Busy("full"), OSError("disk")])
-def test_the_engine_is_asked_twice_to_free_what_was_swept(store, error, monkeypatch):
-    store.tick(safe=store.left.write(b"a"))
-    store.db.flush()
-    monkeypatch.setattr(garbage, "RECLAIM_BYTES_MIN", store.db.table_bytes())
-    for _ in range(2):
-        store.garbage.tick()
-        store.garbage.tick()
-        ((work, done),), store.jobs[:] = store.jobs, []
-        assert work == store.db._reclaim
-        if isinstance(error, OSError):
-            with pytest.raises(OSError, match="disk"):
-                done(None, error)
-        else:
-            done(None, error)
-        store.clock.advance_ns(garbage.RECLAIM_NS - 1)
-        store.garbage.tick()
-        assert store.jobs == []
-        store.clock.advance_ns(1)
-    store.garbage.tick()
-    monkeypatch.setattr(garbage, "RECLAIM_BYTES_MIN", store.db.table_bytes() + 1)
-    store.garbage.reclaim_soon()
-    store.garbage.tick()
-    assert store.jobs == []
-
-
 def test_sweeps_that_were_asked_for_come_one_after_the_other(store):
     done = []
     store.garbage.sweep_now(store.left, lambda: done.append("without a safe point"))

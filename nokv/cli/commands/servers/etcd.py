@@ -113,7 +113,7 @@ class _EtcdGroup(LazyGroup):
 @click.option(
     "--table-format",
     type=click.IntRange(2, 4),
-    help="Format of new tables: 3 is faster than 2, and 4 is smaller. By default a directory keeps its format.",
+    help="Format of new tables: 4 by default. Releases before 0.4.0 need 3, and those before 0.3.0 need 2.",
 )
 @click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz on this address.")
 @click.option(

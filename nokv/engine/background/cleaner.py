@@ -1,0 +1,224 @@
+"""Measures the waste of an open directory over time, and asks compaction/cleanup.py what to do about it.
+
+When the garbage of the whole directory is due, a *round* begins. It removes the garbage that existed at its beginning,
+until half of the tolerated amount is left: first by merges, and then by collecting the value files together. Newer
+garbage waits for the next round, so a round ends however fast the writes are, and rewrites a table once for each level.
+"""
+
+from collections import Counter, deque
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from nokv._ext.db.apply import WritableStore
+from nokv._ext.memtable.memtable import MemTable
+from nokv._ext.read.version import Version
+from nokv.engine.compaction import cleanup
+from nokv.engine.compaction.cleanup import FLUSH, MEMTABLES, Flush, Waste, is_due, read_weight, tolerated
+from nokv.engine.compaction.picker import Compaction
+from nokv.engine.compaction.survey import Garbage, Survey, dead_entries, stored_bytes
+from nokv.engine.tree.versions import VersionSet
+
+__all__ = ["Cleaner", "unflushed"]
+
+MEASURE_S = 1.0  # the time between two measurements
+
+
+class _Round(NamedTuple):
+    sequence: int  # the newest write whose garbage it removes
+    expired_ms: int
+    first_new: int  # the first file number after its beginning
+    value_files: list[int] | None = None  # the files that it collects, once its merges are done
+
+
+class _History:
+    """Recent measurements of waste by file, which give it an age."""
+
+    def __init__(self) -> None:
+        self._past: deque[tuple[float, Mapping[int, int]]] = deque()
+
+    def add(self, now_s: float, sizes: Mapping[int, int]) -> dict[int, Waste]:
+        """Record a measurement, and return the waste of each file. That of a new file counts as growth."""
+        past = self._past
+        while len(past) > 1 and now_s - past[1][0] >= cleanup.PATIENCE_S:
+            past.popleft()
+        last_s, last = past[-1] if past else (now_s - MEASURE_S, {})
+        first = past[0][1] if past and now_s - past[0][0] >= cleanup.PATIENCE_S else {}
+        past.append((now_s, sizes))
+        found = {}
+        for number, size in sizes.items():
+            lasting = min(size, last.get(number, 0))
+            found[number] = Waste(size, lasting, min(size, first.get(number, 0)), (size - lasting) / (now_s - last_s))
+        return found
+
+
+class Cleaner:
+    """The timer calls `advance`. The other methods read tables, and their caller holds the compaction lock.
+
+    Time is the sum of what `advance` was told, so it passes the same way for a timer and in a test."""
+
+    def __init__(self, store: WritableStore, versions: VersionSet) -> None:
+        self._versions = versions
+        self._survey = Survey()
+        self._garbage, self._entries = _History(), _History()
+        self._dead: dict[int, Waste] = {}  # the dead entries at the last measurement
+        self._round: _Round | None = None
+        self._now_s = 0.0
+        self._measured_s = 0.0
+        self._paused_until_s = 0.0  # after a failure, only the steps that free disk space are tried
+        self._settled: object = None  # the state at the last measurement, if no waste had grown
+        self._counted = self._excess_writes(store)  # at the last `advance`
+        self._writes_per_s: float | None = None  # those that exceed the scans; None until they have been measured
+        self.hurried = False  # all waste counts as old, until none is due
+
+    def advance(self, store: WritableStore, seconds: float) -> bool:
+        """Let this much time pass. Return True if `pick` should be called."""
+        before, self._counted = self._counted, self._excess_writes(store)
+        self._now_s += seconds
+        self._writes_per_s = (self._counted - before) / seconds
+        if self._pick_for_seeks(store) is not None:
+            return True
+        return self._now_s - self._measured_s >= MEASURE_S and self.has_work(store)
+
+    def has_work(self, store: WritableStore) -> bool:
+        """Return True if waste may become due without further writes. Any thread may call this."""
+        if not self.may_have_waste():
+            return False
+        return self._round is not None or self._settled != self._state(store) or self._versions.expiring
+
+    def may_have_waste(self) -> bool:
+        """Return False if the tables are too small for any clean-up. Any thread may call this."""
+        version = self._versions.current
+        return max(stored_bytes(version), sum(map(read_weight, version.files()))) >= cleanup.WASTE_BYTES_MIN
+
+    def pick(self, store: WritableStore) -> Compaction | Flush | None:
+        """Return the next step of cleaning up, or None if nothing is due."""
+        if self.hurried or self._now_s - self._measured_s >= MEASURE_S:
+            self._measure(store)
+        step = self._pick_in_round(store) or self._pick_for_seeks(store)
+        if step is None and self._now_s >= self._paused_until_s:
+            percent = self._versions.options.table_garbage_percent
+            step = cleanup.pick_for_dead_entries(self._versions.current.files(), self._dead, percent)
+        if step is FLUSH:
+            self._dead.pop(MEMTABLES, None)
+        self.hurried = self.hurried and step is not None
+        return step
+
+    def failed(self) -> None:
+        """Note that a compaction has failed, so that it is not tried again every second."""
+        self._end_round()
+        self._garbage = _History()
+        self._paused_until_s = self._now_s + cleanup.PATIENCE_S
+        self.hurried = False
+
+    def cheapest_tables(self, store: WritableStore) -> list[int]:
+        """Return the tables that hold garbage, beginning with those whose purge needs the least room."""
+        self._survey.redraw()
+        version = self._versions.current
+        homes = self._find(store, version).homes
+        if homes.total() < cleanup.WASTE_BYTES_MIN:
+            return []
+        sizes = {meta.number: meta.size for level in version.files() for meta in level}
+        return sorted(homes, key=lambda number: sizes[number] - homes[number])
+
+    def cheapest_value_files(self, room: int) -> list[int]:
+        """Return the value files that are most worth collecting and whose live values fit into `room`, or else one."""
+        values, chosen = self._versions.values, list[int]()
+        if values.stats()["dead_bytes"] < cleanup.WASTE_BYTES_MIN:
+            return []
+        for number in values.worth_collecting(self._versions.current, self._share_left):
+            room -= values.metas[number].value_bytes - values.metas[number].dead_bytes
+            if room < 0 and chosen:
+                break
+            chosen.append(number)
+        return chosen
+
+    @property
+    def _share_left(self) -> float:
+        """The share of garbage that a round may leave."""
+        return tolerated(1, self._versions.options.table_garbage_percent) / 2
+
+    def _measure(self, store: WritableStore) -> None:
+        state, previous_s, self._measured_s = self._state(store), self._measured_s, self._now_s
+        if not self.may_have_waste():
+            self._dead, self._round = {}, None
+            return
+        version, expired_ms = self._versions.current, store._expired_ms()
+        oldest = min(store._snapshot_sequences(), default=None)
+        dead = dead_entries(version, unflushed(store, self._versions), oldest, expired_ms)
+        self._dead = self._aged(self._entries, dead)
+        if self._round is not None:
+            return
+        sequence, garbage = store.sequence, Waste()
+        sizes = self._find(store, version).homes + Counter(self._versions.values.dead_bytes())
+        for waste in self._aged(self._garbage, sizes).values():
+            garbage = garbage.plus(waste)
+        if is_due(garbage, stored_bytes(version), self._versions.options.table_garbage_percent):
+            self._round = _Round(sequence, expired_ms, self._versions.next_file_number)
+        grown = garbage.growth or any(waste.growth for waste in self._dead.values())
+        self._settled = None if grown or previous_s < self._paused_until_s else state
+
+    def _aged(self, history: _History, sizes: Mapping[int, int]) -> dict[int, Waste]:
+        if self.hurried:
+            return {number: Waste(size, size, size) for number, size in sizes.items()}
+        return history.add(self._measured_s, sizes)
+
+    def _pick_in_round(self, store: WritableStore) -> Compaction | Flush | None:
+        current, versions = self._round, self._versions
+        if current is None:
+            return None
+        version = versions.current
+        step: Compaction | None = None
+        if current.value_files is None:
+            hidden = self._find(store, version, current).hidden
+            live = stored_bytes(version) - hidden.total() - versions.values.stats()["dead_bytes"]
+            left = max(live, 0) * self._share_left
+            if hidden[MEMTABLES, False] > left / 2:
+                return FLUSH
+            if hidden.total() > left:
+                step = cleanup.pick_for_garbage(version.files(), hidden, current.first_new)
+            if step is None:  # only now, because a collection would have copied the hidden values
+                files = versions.values.worth_collecting(version, self._share_left)
+                current = self._round = current._replace(value_files=files)
+        if current.value_files:
+            step = versions.values.pick(version, current.value_files)
+        if step is None:
+            self._end_round()
+        return step
+
+    def _end_round(self) -> None:
+        if self._round is not None and self._round.first_new < self._versions.next_file_number:
+            self._garbage = _History()
+            self._survey.redraw()
+            self._settled = None
+        self._round = None
+
+    def _pick_for_seeks(self, store: WritableStore) -> Compaction | None:
+        if self.hurried:
+            return cleanup.pick_for_seeks(self._versions.current.files(), 0)
+        if self._writes_per_s is None or self._now_s < self._paused_until_s:
+            return None
+        since = self._excess_writes(store) - self._counted  # a burst counts at once
+        return cleanup.pick_for_seeks(self._versions.current.files(), self._writes_per_s + since)
+
+    @staticmethod
+    def _excess_writes(store: WritableStore) -> int:
+        return store.sequence - store._scans
+
+    def _find(self, store: WritableStore, version: Version, within: _Round | None = None) -> Garbage:
+        mems, snapshots = unflushed(store, self._versions), store._snapshot_sequences()
+        if within is None:
+            return self._survey.measure(version, mems, snapshots, store._expired_ms())
+        expired_ms = min(within.expired_ms, store._expired_ms())  # the clock may have gone back
+        return self._survey.measure(version, mems, snapshots, expired_ms, within.sequence)
+
+    def _state(self, store: WritableStore) -> object:
+        versions = self._versions
+        return store.sequence, versions.compactions, versions.last_sequence, sorted(store._snapshot_sequences())
+
+
+def unflushed(store: WritableStore, versions: VersionSet) -> list[MemTable]:
+    """Return the memtables that are newer than all tables of a Version that the caller has taken before this call.
+
+    For a moment, a view still has a memtable whose table is there already."""
+    view, flushed = store._view, versions.last_sequence
+    return [mem for mem in (view.mem, *view.immutables) if mem.largest_sequence > flushed]
