@@ -18,6 +18,7 @@ __all__ = [
     "FORMAT_V3",
     "LeaderReport",
     "OperationOutcome",
+    "Reach",
     "Release",
     "ReplicaProblem",
     "StoreOperation",
@@ -58,6 +59,19 @@ def no_rolling_upgrade(process: str) -> MemberRefused:
         hint="stop every process of the cluster, and then start them all with this release. To upgrade without a stop, "
         f"go to release 0.3.0 first, and run `nokv upgrade enable {FORMAT_V3}` there",
     )
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Reach:
+    """The number of stores that reach a coordinator, and of those that do so at the address that it advertises."""
+
+    stores: int = 0
+    advertised: int = 0
+
+    @property
+    def is_whole(self) -> bool:
+        """True if a store reaches the coordinator, and none of those that do has failed at its advertised address."""
+        return 0 < self.stores == self.advertised
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from nokv.admin.dating import DatingStream
+from nokv.admin.reach import ReachedCoordinators
 from nokv.control import LeaderReport, ReplicaProblem, StoreOperation, StoreRecord, StoreReport
 from nokv.coordinator.node import Freshness
 from nokv.coordinator.view import Route
@@ -112,9 +113,11 @@ class CoordinatorCalls:
         self._timeout_s = timeout_s
         self._coordinators = dispatcher
         self._dating = DatingStream()
+        self._reached = ReachedCoordinators(dispatcher)
 
     async def close(self) -> None:
         self._dating.close()
+        self._reached.close()
         await self._coordinators.close()
 
     # -- the ControlPort of a store ------------------------------------------------------------------------------------
@@ -139,8 +142,10 @@ class CoordinatorCalls:
         """
         request = report_to_pb(report, self._membership_epoch)
         request.standbys, request.missed_holder = self._standbys, self._missed_holder
+        request.reached.CopyFrom(self._reached.take_report())
         self._missed_holder = True  # unless the holder answers
         found: dict[str, pb.StoreHeartbeatResponse] = await self._everywhere("StoreHeartbeat", request)
+        self._reached.answered(found)
         answers = list(found.values())
         self._standbys = sum(not answer.timestamp for answer in answers) if len(self._coordinators.addresses) > 1 else 0
         operations = [operation_from_pb(operation) for answer in answers for operation in answer.operations]

@@ -1,13 +1,24 @@
-"""Decides when a coordinator lets its lease expire, because it can still renew it but serves badly. Pure.
+"""Decides whether a coordinator should have the lease, by how many stores reach it and how steadily it runs. Pure.
 
-That is the case if its process runs only for moments, or if it has lost contact with all stores. It steps aside only if
-a store has reported a standby, and only once for each such report, so a single coordinator never does. Safety does not
-depend on this.
+Coordinators do not talk to each other. They compete by waiting: once the lease is free, a coordinator waits no step if
+at least half of the stores reach it, one step if fewer do, and two steps if none does. A holder that may not be the
+best makes an *offer*. It lets the lease expire, and renews it half a step before an equal competitor would take it. So
+the lease moves only to a coordinator that does better, and stays where it is if there is none.
+
+An offer interrupts the timestamps for a moment, so a holder makes one only if a better coordinator may exist. The
+stores tell it how well the other coordinators that they reach are doing. If no store reaches it, it can only try.
+
+All of this only delays steps that `lease.py` allows, so the safety of the lease does not depend on it.
 """
 
 from __future__ import annotations
 
-__all__ = ["CHECK_NS", "Fitness"]
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from nokv.control import Reach
+
+__all__ = ["CHECK_NS", "Contact", "Fitness"]
 
 CHECK_NS = 250_000_000
 """The interval at which the owner calls `check`."""
@@ -15,38 +26,169 @@ STALL_NS = 750_000_000
 """A check that comes this much too late is a stall. A store waits a second for a timestamp."""
 STALLS_MAX = 3
 """Maximum number of consecutive stalls."""
-STORES_SILENT_NS = 4_000_000_000
+CONTACT_NS = 4_000_000_000
+"""A heartbeat counts for this long. Differences between coordinators that last no longer are ignored."""
+OFFER_PAUSE_NS = 12_000_000_000
+"""The pause after an offer that no coordinator has taken."""
+STEP_OF_TTL = 0.3
+"""The length of a step, as a share of the lease's duration. Half a step covers the permitted drift of two clocks."""
+
+_NOWHERE = Reach()
+
+
+@dataclass(frozen=True, slots=True)
+class Contact:
+    """The report of one store about the answers to its previous heartbeat."""
+
+    answered: bool = True
+    """True if the answer of this coordinator arrived."""
+    at_advertised: bool = True
+    """False if the store does not reach this coordinator at the address that it advertises."""
+    standbys: int = 0
+    """The number of coordinators without the lease that answered."""
+    best_rival: Reach = _NOWHERE
+    """The greatest reach that another coordinator has claimed."""
+    knows_all_rivals: bool = False
+    """True if every coordinator that the store was started with has answered and has named its reach."""
+
+
+@dataclass(slots=True)
+class _Store:
+    """The latest report of a store, and the times of its last heartbeat and of its last good reports."""
+
+    contact: Contact
+    heard_ns: int
+    answered_ns: int
+    advertised_ns: int
 
 
 class Fitness:
-    """All times are the coordinator's monotonic clock. `rest_ns` must be long enough for a standby to take over."""
+    """The fitness of one coordinator, whose lease lasts `ttl_ns`. `now_ns` is always its monotonic clock.
 
-    def __init__(self, now_ns: int, rest_ns: int) -> None:
-        self._rest_ns = rest_ns
+    `alone` means that no other coordinator can exist, because the meta-root runs inside this process.
+    """
+
+    def __init__(self, now_ns: int, ttl_ns: int, *, alone: bool = False) -> None:
+        self._step_ns = int(ttl_ns * STEP_OF_TTL)
+        self._rest_ns = 2 * ttl_ns
+        self._alone = alone
         self._checked_ns = now_ns
+        self._ran_ns = 0  # the time for which the process has run, without its stalls; the times of `_stores` use it
         self._stalls = 0
-        self._silent_ns = 0  # how long this process has served without contact to a store
-        self._has_standby = False
+        self._stores: dict[int, _Store] = {}
+        self._members: Collection[int] = ()
+        self._has_standby: bool | None = None  # None until a store has reported
         self._rests_until_ns = 0
+        self._doubt_ns = 0  # how long this holder has had a reason to offer the lease
+        self._offer_steps = 0  # not 0 during an offer
+        self._was_declined = False
+        self.reach = _NOWHERE
+        """How many stores reached this coordinator at the last check."""
 
-    def heard_store(self, *, standbys: int, missed_holder: bool) -> None:
-        """Note the heartbeat of a store, which says who has answered its previous one."""
-        self._has_standby = standbys > 0
-        if not missed_holder:
-            self._silent_ns = 0
+    def heard_store(self, store_id: int, contact: Contact) -> None:
+        """Note a heartbeat. The first after a silence counts as good, because the store cannot know better yet."""
+        now_ns, store = self._ran_ns, self._stores.get(store_id)
+        if store is None or not self._is_recent(store.heard_ns):
+            store = self._stores[store_id] = _Store(contact, now_ns, now_ns, now_ns)
+        store.contact, store.heard_ns = contact, now_ns
+        if contact.answered:
+            store.answered_ns = now_ns
+            if contact.at_advertised:
+                store.advertised_ns = now_ns
+        self._has_standby = contact.standbys > 0
 
-    def check(self, now_ns: int, *, holds_lease: bool, serves: bool) -> str:
-        """Return the reason if the coordinator begins to rest now, and otherwise ""."""
+    def check(self, now_ns: int, members: Collection[int], *, holds_lease: bool) -> str:
+        """Return the reason if the holder begins to rest or to offer the lease now, and otherwise "".
+
+        `members` are the ids of the cluster's stores.
+        """
         passed_ns, self._checked_ns = now_ns - self._checked_ns, now_ns
         self._stalls = self._stalls + 1 if passed_ns > CHECK_NS + STALL_NS else 0
-        self._silent_ns = self._silent_ns + min(passed_ns, CHECK_NS) if serves else 0
-        if not (holds_lease and self._has_standby) or self.rests(now_ns):
+        ran_ns = min(passed_ns, CHECK_NS)
+        self._ran_ns += ran_ns
+        self._count_stores(members)
+        if holds_lease and self._has_standby and self._stalls >= STALLS_MAX and not self.rests(now_ns):
+            self._has_standby, self._rests_until_ns = False, now_ns + self._rest_ns
+            return "its process keeps stalling"
+        reason, steps = self._reason_to_offer() if holds_lease else ("", 0)
+        if not reason:
+            self._doubt_ns, self._offer_steps, self._was_declined = 0, 0, False
             return ""
-        if self._stalls < STALLS_MAX and self._silent_ns < STORES_SILENT_NS:
+        self._doubt_ns += ran_ns
+        if self._offer_steps:
+            self._offer_steps = steps
             return ""
-        self._has_standby, self._rests_until_ns = False, now_ns + self._rest_ns
-        return "its process keeps stalling" if self._stalls >= STALLS_MAX else "it has no contact with any store"
+        if self._doubt_ns < self._offer_after_ns():
+            return ""
+        self._offer_steps = steps
+        return reason
 
     def rests(self, now_ns: int) -> bool:
         """Return True while the coordinator must neither renew the lease nor ask for it."""
         return now_ns < self._rests_until_ns
+
+    def may_campaign(self, free_ns: int, members: Collection[int]) -> bool:
+        """Return True if this coordinator has waited long enough for a lease that has been free for `free_ns`."""
+        self._count_stores(members)  # A process that has just started has made no check yet.
+        steps = self._steps(self.reach.stores)
+        if not steps and (self._steps(self.reach.advertised) or self._is_outranked()):
+            steps = 1
+        return not steps or free_ns >= steps * self._step_ns
+
+    def may_renew(self, free_ns: int) -> bool:
+        """Return False during an offer, and end one that is over. `free_ns` is negative until the lease expires."""
+        if not self._offer_steps:
+            return True
+        if free_ns < (self._offer_steps - 0.5) * self._step_ns:
+            return False
+        self._doubt_ns, self._offer_steps, self._was_declined = 0, 0, True
+        return True
+
+    def claimed_reach(self, now_ns: int) -> Reach:
+        """Return the reach to tell the other coordinators. One that would serve badly claims none."""
+        return _NOWHERE if self._stalls or self.rests(now_ns) else self.reach
+
+    @property
+    def settled_reach(self) -> Reach | None:
+        """The reach, or None if the cluster has no store, or if the stores may not have connected yet."""
+        return self.reach if self._members and self._ran_ns >= CONTACT_NS else None
+
+    def _is_recent(self, time_ns: int) -> bool:
+        return self._ran_ns - time_ns < CONTACT_NS
+
+    def _count_stores(self, members: Collection[int]) -> None:
+        self._members = members
+        self._stores = {number: one for number, one in self._stores.items() if self._is_recent(one.heard_ns)}
+        reaching = self._reaching()
+        self.reach = Reach(len(reaching), sum(self._is_recent(one.advertised_ns) for one in reaching))
+
+    def _reaching(self) -> list[_Store]:
+        stores = self._stores.items()
+        return [one for number, one in stores if number in self._members and self._is_recent(one.answered_ns)]
+
+    def _steps(self, stores: int) -> int:
+        """Return how many steps a coordinator waits if this number of stores reach it."""
+        if self._alone or 2 * stores >= len(self._members):
+            return 0
+        return 1 if stores else 2
+
+    def _is_outranked(self) -> bool:
+        return any(one.contact.best_rival > self.reach for one in self._reaching())
+
+    def _reason_to_offer(self) -> tuple[str, int]:
+        """Return why another coordinator may do better, or "", and the number of steps that an offer must cover."""
+        steps = self._steps(self.reach.stores)
+        if steps == 2:
+            return "no store reaches it", steps
+        if self._is_outranked():
+            return "more stores reach another coordinator at the address that it advertises", 2
+        if steps and not all(one.contact.knows_all_rivals for one in self._reaching()):
+            return f"only {self.reach.stores} of {len(self._members)} stores reach it", steps
+        return "", 0
+
+    def _offer_after_ns(self) -> int:
+        """Return how long a reason must last before the holder acts on it."""
+        if self._was_declined or self._has_standby is False:
+            return OFFER_PAUSE_NS
+        has_just_lost_all = self._has_standby and not self.reach.stores  # That has taken CONTACT_NS to notice.
+        return 0 if has_just_lost_all else CONTACT_NS

@@ -195,6 +195,10 @@ class LeaseCompetitor:
             return True
         return now_ns >= self._seen_at_ns + takeover_ns(lease.lease_ttl_ms)
 
+    def expired_for_ns(self, now_ns: int) -> int:
+        """Return for how long competitors have been allowed to take our lease. It is negative while they must wait."""
+        return now_ns - self._seen_at_ns - takeover_ns(self.terms.ttl_ms)
+
     def wake_at_ns(self, now_ns: int) -> int:
         """Return the time at which `decide` may return a step even if nothing new is observed."""
         lease = self.view.lease if self.view is not None else None

@@ -1,9 +1,10 @@
 """One running coordinator. It follows the rooted log, competes for the lease, and serves ids, timestamps and routes.
 
-There are two tasks on the event loop. Everything else is ordinary methods on plain values.
+There are three tasks on the event loop. Everything else is ordinary methods on plain values.
 
 - `_follow` applies the tail of the rooted log to the view, and shows it to the lease competitor.
 - `_compete` makes one append at a time: the next step of the lease, or new windows for the allocators.
+- `_watch_fitness` counts the stores that reach this coordinator, which decides how eagerly it competes.
 
 Nothing here is durable. A coordinator that replaces this one rebuilds the same state.
 """
@@ -18,7 +19,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TypedDict
 
-from nokv.control import LeaderReport, StoreReport
+from nokv.control import LeaderReport, Reach, StoreReport
 from nokv.coordinator.fitness import CHECK_NS, Fitness
 from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
 from nokv.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
@@ -150,7 +151,7 @@ class CoordinatorNode:
         self.scheduler = scheduler if scheduler is not None else Scheduler()
         self.lease = LeaseCompetitor(coordinator_id, address, incarnation, terms, take_over_own=take_over_own)
         self.cluster = cluster if cluster is not None else ClusterId()
-        self.fitness = Fitness(clock.monotonic_ns(), rest_ns=2 * terms.ttl_ms * 1_000_000)
+        self.fitness = Fitness(clock.monotonic_ns(), terms.ttl_ms * 1_000_000, alone=take_over_own)
         self.reads_served = 0
         self._views = 0
         self._incarnation = incarnation
@@ -170,6 +171,7 @@ class CoordinatorNode:
         self._era = 0  # the era that the allocators belong to
         self._heard_ns = -ROOT_SILENCE_NS
         self._unanswered_at = 0  # the revision at which the meta-roots stopped answering the steps of the lease
+        self._free_since_ns: int | None = None  # since when this process could have campaigned
         self._started_ns = clock.monotonic_ns()
         self._changed = asyncio.Event()  # set and replaced when the view, the lease or a window changes
         self._released = asyncio.Event()  # set and replaced when a store releases its write lease
@@ -287,13 +289,54 @@ class CoordinatorNode:
                 await self._idle()
 
     async def _watch_fitness(self) -> None:
+        logged = ""
         while True:
             await asyncio.sleep(CHECK_NS / 1e9)
-            lease = self.view.truth.lease
-            holds_lease = lease is not None and lease.holder == self.coordinator_id
+            before = self.fitness.reach
             now = self._clock.monotonic_ns()
-            if reason := self.fitness.check(now, holds_lease=holds_lease, serves=self.holds_lease()):
-                log.warning("this coordinator leaves the lease to a standby, because %s", reason)
+            if reason := self.fitness.check(now, self._started_stores(), holds_lease=self.is_named_holder()):
+                log.warning("this coordinator at %s offers the lease to others, because %s", self.lease.address, reason)
+            if self.fitness.reach != before:
+                self._kick.set()
+            problem = self._address_problem()
+            if problem and problem != logged:
+                log.warning("%s; check --advertise-addr, the firewall, and the stores' --coordinator-addr", problem)
+            elif logged and not problem:
+                log.info("the stores reach this coordinator at %s again", self.lease.address)
+            logged = problem
+
+    def _started_stores(self) -> set[int]:
+        """Return the ids of the stores that have run in this cluster, and have not left it."""
+        truth = self.view.truth
+        started = (one for one in truth.stores.values() if one.store_id in truth.incarnations)
+        return {one.store_id for one in started if one.state is not StoreState.TOMBSTONE}
+
+    def _address_problem(self) -> str:
+        reach = self.fitness.settled_reach
+        if reach is None or reach.is_whole:
+            return ""
+        who = "not every store reaches" if reach.advertised else "no store reaches"
+        return f"{who} this coordinator at {self.lease.address}"
+
+    def is_named_holder(self) -> bool:
+        """Return True if the log names this process as the holder, even if its lease has expired."""
+        lease = self.view.truth.lease
+        return lease is not None and (lease.holder, lease.incarnation) == (self.coordinator_id, self._incarnation)
+
+    def claimed_reach(self) -> Reach:
+        """Return the reach that the stores pass on to the other coordinators. It is none if this one cannot compete."""
+        now = self._clock.monotonic_ns()
+        return self.fitness.claimed_reach(now) if self._may_compete(now) else Reach()
+
+    def _is_held_back(self, step: LeaseStep | None, now: int) -> bool:
+        """Return True if the step has to wait, so that a coordinator that more stores reach can take the lease."""
+        kind = None if step is None else step.kind
+        if kind is not StepKind.CAMPAIGN:
+            self._free_since_ns = None
+            return kind is StepKind.RENEW and not self.fitness.may_renew(self.lease.expired_for_ns(now))
+        if self._free_since_ns is None:
+            self._free_since_ns = now
+        return not self.fitness.may_campaign(now - self._free_since_ns, self._started_stores())
 
     def _may_compete(self, now: int) -> bool:
         """Return False while this coordinator rests, or hears no meta-root and would only move their leadership."""
@@ -315,6 +358,8 @@ class CoordinatorNode:
     async def _append_next(self, now: int) -> bool:
         """Make at most one append. Return True if there may be more to do immediately."""
         step = self.lease.decide(now, self._clock.time_ms()) if self._may_compete(now) else None
+        if self._is_held_back(step, now):
+            step = None
         if step is not None and step.kind is StepKind.CONFIRM:
             assert self.lease.view is not None
             if self.view.served.revision < self.lease.view.revision:

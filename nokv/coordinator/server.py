@@ -60,6 +60,8 @@ class CoordinatorConfig:
     root: dict[str, Any] = field(default_factory=dict)  # options of the inner RootConfig
     advertise_address: str = ""
     """The address that is advertised to other processes, if it differs from `address`."""
+    replicas_up_to: bool = False
+    """If True, the status does not miss replicas in a cluster that has never had `replicas` stores."""
 
     def validate(self) -> None:
         if not self.coordinator_id:
@@ -136,7 +138,10 @@ class CoordinatorServer:
             ),
             cluster=ports.cluster,
         )
-        service = CoordinatorService(self.node, ports.clock, config.root_peers or {1: self.address}, self._channels)
+        roots = config.root_peers or {1: self.address}
+        service = CoordinatorService(
+            self.node, ports.clock, roots, self._channels, replicas_up_to=config.replicas_up_to
+        )
         coordinator_pb2_grpc.add_CoordinatorServicer_to_server(service, self._server)
         await add_common_services(self._server, *names)
         await self._server.start()

@@ -12,7 +12,9 @@ import grpc
 from nokv.control import LeaderReport
 from nokv.coordinator.node import CoordinatorNode, Freshness, NotLeaseHolder
 from nokv.coordinator.wire import (
+    contact_from_pb,
     operation_to_pb,
+    reach_to_pb,
     report_from_pb,
     route_to_pb,
     store_view_to_pb,
@@ -82,12 +84,21 @@ def _freshness(value: int) -> Freshness:
 
 @reports_errors(_abort)
 class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
-    def __init__(self, node: CoordinatorNode, clock: Clock, roots: Mapping[int, str], channels: Channels) -> None:
+    def __init__(
+        self,
+        node: CoordinatorNode,
+        clock: Clock,
+        roots: Mapping[int, str],
+        channels: Channels,
+        *,
+        replicas_up_to: bool = False,
+    ) -> None:
         """`roots` maps ids to the meta-root addresses to report while the truth names none, as after an upgrade.
 
         `channels` lead to the other coordinators, and the caller closes them.
         """
         self._channels = channels
+        self._replicas_up_to = replicas_up_to
         self._roots = [RootPeer(number, number, address, "") for number, address in roots.items()]
         self._node = node
         self._clock = clock
@@ -132,7 +143,8 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     async def StoreHeartbeat(self, request: pb.StoreHeartbeatRequest, context: Context) -> pb.StoreHeartbeatResponse:
-        self._node.fitness.heard_store(standbys=request.standbys, missed_holder=request.missed_holder)
+        contact = contact_from_pb(request, self._node.coordinator_id, holder=self._node.is_named_holder())
+        self._node.fitness.heard_store(request.store.store_id, contact)
         timestamp, operations = self._node.store_heartbeat(report_from_pb(request))
         truth = self._node.view.truth
         moved = truth.membership_epoch > request.membership_epoch
@@ -145,6 +157,9 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             membership_epoch=truth.membership_epoch,
             view=self._node.view_id,
             format_v3=truth.format_v3,
+            coordinator_id=self._node.coordinator_id,
+            address=self._node.lease.address,
+            reach=reach_to_pb(self._node.claimed_reach()),
         )
 
     async def RegionHeartbeat(self, request: pb.RegionHeartbeatRequest, context: Context) -> pb.RegionHeartbeatResponse:
@@ -299,7 +314,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         return pb.ListStoresResponse(stores=stores, view=self._info())
 
     async def Status(self, request: pb.CoordinatorStatusRequest, context: Context) -> pb.CoordinatorStatusResponse:
-        stats = self._node.stats()
+        stats, reach = self._node.stats(), self._node.fitness.settled_reach
         truth = self._node.view.truth
         return pb.CoordinatorStatusResponse(
             coordinator_id=self._node.coordinator_id,
@@ -320,4 +335,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             meta_roots=[root_peer_to_pb(root) for root in truth.roots.values() or self._roots if root.address],
             replicas=self._node.scheduler.replicas,
             operations=map(under_way_to_pb, self._node.scheduler.pending[:OPERATIONS_MAX]),
+            reach=None if reach is None else reach_to_pb(reach),
+            address=self._node.lease.address,
+            replicas_up_to=self._replicas_up_to,
         )

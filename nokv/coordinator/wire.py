@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from nokv.control import OperationOutcome, ReplicaProblem, StoreOperation, StoreReport
+from nokv.control import OperationOutcome, Reach, ReplicaProblem, StoreOperation, StoreReport
+from nokv.coordinator.fitness import Contact
 from nokv.coordinator.scheduler import Operation
 from nokv.coordinator.view import Route, StoreReportView
 from nokv.errors import UsageError
@@ -19,8 +20,11 @@ from nokv.region import Store
 from nokv.rpc.regions import peer_from_pb, peer_to_pb, region_from_pb, region_to_pb, store_from_pb, store_to_pb
 
 __all__ = [
+    "contact_from_pb",
     "operation_from_pb",
     "operation_to_pb",
+    "reach_from_pb",
+    "reach_to_pb",
     "report_from_pb",
     "report_to_pb",
     "route_from_pb",
@@ -138,6 +142,29 @@ def report_from_pb(message: coordinator_pb2.StoreHeartbeatRequest) -> StoreRepor
         disk_free_bytes=stats.disk_free_bytes,
         disk_size_bytes=stats.disk_size_bytes,
         number=message.number,
+    )
+
+
+def reach_to_pb(reach: Reach) -> coordinator_pb2.Reach:
+    return coordinator_pb2.Reach(stores=reach.stores, advertised=reach.advertised)
+
+
+def reach_from_pb(message: coordinator_pb2.Reach) -> Reach:
+    return Reach(message.stores, message.advertised)
+
+
+def contact_from_pb(message: coordinator_pb2.StoreHeartbeatRequest, coordinator_id: str, *, holder: bool) -> Contact:
+    """Return what a heartbeat says about one coordinator and its rivals. `holder` is True if it has the lease."""
+    if not message.HasField("reached"):  # A store of release 0.4.0 only says whether the holder has answered.
+        return Contact(answered=not (holder and message.missed_holder), standbys=message.standbys)
+    answered = message.reached.answered
+    own = [one for one in answered if one.id == coordinator_id]
+    return Contact(
+        answered=bool(own),
+        at_advertised=any(one.at_advertised for one in own),
+        standbys=message.standbys,
+        best_rival=max((reach_from_pb(one.reach) for one in answered if one.id != coordinator_id), default=Reach()),
+        knows_all_rivals=len(answered) >= message.reached.configured,
     )
 
 

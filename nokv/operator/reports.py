@@ -122,6 +122,7 @@ class Verdict(TypedDict):
 
 class _Cluster(Verdict):
     healthy: bool
+    next: list[str]  # the commands to run next, in the order of the problems
     root_leader: str | None
     lease_holder: str | None
     meta_roots: list[RootRow]
@@ -137,7 +138,6 @@ class Health(_Cluster):
 
 
 class Overview(_Cluster):
-    next: list[str]  # commands that fix the problems
     regions: list[NamedRegionRow]
 
 
@@ -350,6 +350,8 @@ class CoordinatorStatus(_Answer, total=False):
     meta_roots: list[RootPeer]
     operations: list[dict[str, object]]
     replicas: int
+    replicas_up_to: bool
+    reach: dict[str, int]
 
 
 class Leases(TypedDict):

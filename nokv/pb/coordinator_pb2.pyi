@@ -151,8 +151,34 @@ class ReplicaProblem(_message.Message):
     detail: str
     def __init__(self, region_id: _Optional[int] = ..., peer_id: _Optional[int] = ..., detail: _Optional[str] = ...) -> None: ...
 
+class Reach(_message.Message):
+    __slots__ = ("stores", "advertised")
+    STORES_FIELD_NUMBER: _ClassVar[int]
+    ADVERTISED_FIELD_NUMBER: _ClassVar[int]
+    stores: int
+    advertised: int
+    def __init__(self, stores: _Optional[int] = ..., advertised: _Optional[int] = ...) -> None: ...
+
+class ReachedCoordinator(_message.Message):
+    __slots__ = ("id", "reach", "at_advertised")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    REACH_FIELD_NUMBER: _ClassVar[int]
+    AT_ADVERTISED_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    reach: Reach
+    at_advertised: bool
+    def __init__(self, id: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., at_advertised: bool = ...) -> None: ...
+
+class ReachedCoordinators(_message.Message):
+    __slots__ = ("answered", "configured")
+    ANSWERED_FIELD_NUMBER: _ClassVar[int]
+    CONFIGURED_FIELD_NUMBER: _ClassVar[int]
+    answered: _containers.RepeatedCompositeFieldContainer[ReachedCoordinator]
+    configured: int
+    def __init__(self, answered: _Optional[_Iterable[_Union[ReachedCoordinator, _Mapping]]] = ..., configured: _Optional[int] = ...) -> None: ...
+
 class StoreHeartbeatRequest(_message.Message):
-    __slots__ = ("store", "stats", "outcomes", "incarnation", "membership_epoch", "problems", "labels", "drains", "cpu_percent", "standbys", "missed_holder", "number")
+    __slots__ = ("store", "stats", "outcomes", "incarnation", "membership_epoch", "problems", "labels", "drains", "cpu_percent", "standbys", "missed_holder", "number", "reached")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -172,6 +198,7 @@ class StoreHeartbeatRequest(_message.Message):
     STANDBYS_FIELD_NUMBER: _ClassVar[int]
     MISSED_HOLDER_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
+    REACHED_FIELD_NUMBER: _ClassVar[int]
     store: _meta_pb2.Store
     stats: StoreStats
     outcomes: _containers.RepeatedCompositeFieldContainer[OperationOutcome]
@@ -184,7 +211,8 @@ class StoreHeartbeatRequest(_message.Message):
     standbys: int
     missed_holder: bool
     number: int
-    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., standbys: _Optional[int] = ..., missed_holder: bool = ..., number: _Optional[int] = ...) -> None: ...
+    reached: ReachedCoordinators
+    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., standbys: _Optional[int] = ..., missed_holder: bool = ..., number: _Optional[int] = ..., reached: _Optional[_Union[ReachedCoordinators, _Mapping]] = ...) -> None: ...
 
 class Operation(_message.Message):
     __slots__ = ("operation_id", "kind", "region_id", "target_peer_id", "deadline_ms", "era", "target_store_id", "reason")
@@ -207,7 +235,7 @@ class Operation(_message.Message):
     def __init__(self, operation_id: _Optional[int] = ..., kind: _Optional[str] = ..., region_id: _Optional[int] = ..., target_peer_id: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., era: _Optional[int] = ..., target_store_id: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class StoreHeartbeatResponse(_message.Message):
-    __slots__ = ("operations", "timestamp", "safe_point", "stores", "membership_epoch", "view", "format_v3", "timestamp_fence")
+    __slots__ = ("operations", "timestamp", "safe_point", "stores", "membership_epoch", "view", "format_v3", "timestamp_fence", "coordinator_id", "address", "reach")
     OPERATIONS_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     SAFE_POINT_FIELD_NUMBER: _ClassVar[int]
@@ -216,6 +244,9 @@ class StoreHeartbeatResponse(_message.Message):
     VIEW_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V3_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FENCE_FIELD_NUMBER: _ClassVar[int]
+    COORDINATOR_ID_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    REACH_FIELD_NUMBER: _ClassVar[int]
     operations: _containers.RepeatedCompositeFieldContainer[Operation]
     timestamp: int
     safe_point: int
@@ -224,7 +255,10 @@ class StoreHeartbeatResponse(_message.Message):
     view: str
     format_v3: bool
     timestamp_fence: int
-    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: bool = ..., timestamp_fence: _Optional[int] = ...) -> None: ...
+    coordinator_id: str
+    address: str
+    reach: Reach
+    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: bool = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ...) -> None: ...
 
 class OperationOutcome(_message.Message):
     __slots__ = ("operation_id", "outcome", "detail")
@@ -504,7 +538,7 @@ class CoordinatorStatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class CoordinatorStatusResponse(_message.Message):
-    __slots__ = ("coordinator_id", "lease_holder", "lease", "view", "id_next", "tso_last", "reads_served", "region_count", "store_count", "operations_pending", "operations_issued", "operations_ended", "cluster_id", "meta_roots", "operations", "replicas", "format", "release")
+    __slots__ = ("coordinator_id", "lease_holder", "lease", "view", "id_next", "tso_last", "reads_served", "region_count", "store_count", "operations_pending", "operations_issued", "operations_ended", "cluster_id", "meta_roots", "operations", "replicas", "format", "release", "reach", "address", "replicas_up_to")
     class OperationsEndedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -530,6 +564,9 @@ class CoordinatorStatusResponse(_message.Message):
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
+    REACH_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_UP_TO_FIELD_NUMBER: _ClassVar[int]
     coordinator_id: str
     lease_holder: bool
     lease: _root_pb2.RootLease
@@ -548,4 +585,7 @@ class CoordinatorStatusResponse(_message.Message):
     replicas: int
     format: int
     release: _meta_pb2.Release
-    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: bool = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ...) -> None: ...
+    reach: Reach
+    address: str
+    replicas_up_to: bool
+    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: bool = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., address: _Optional[str] = ..., replicas_up_to: bool = ...) -> None: ...

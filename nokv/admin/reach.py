@@ -1,0 +1,72 @@
+"""A store's record of the coordinators that it reaches, which it sends with its next heartbeat. One event loop.
+
+The coordinators use these records to decide which of them should hold the lease (`nokv/coordinator/fitness.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from nokv.errors import NoKVError
+from nokv.pb import coordinator_pb2 as pb
+from nokv.rpc.callers import Dispatcher
+
+__all__ = ["ReachedCoordinators"]
+
+CHECK_TIMEOUT_S = 1.0
+
+
+class ReachedCoordinators:
+    """The coordinators that answered the last heartbeat.
+
+    A standby sends clients to the address that the holder advertises. If that is not one of the store's own addresses
+    of the coordinators, the store calls it after each heartbeat, in the background.
+    """
+
+    def __init__(self, coordinators: Dispatcher) -> None:
+        self._coordinators = coordinators
+        self._answers: Mapping[str, pb.StoreHeartbeatResponse] = {}
+        self._checks: dict[str, asyncio.Task[None]] = {}  # by advertised address
+        self._found: dict[str, str] = {}  # advertised address -> the id of the coordinator that answers there, or ""
+
+    def take_report(self) -> pb.ReachedCoordinators:
+        """Return the record for a heartbeat. The next one is empty, unless `answered` is called in between."""
+        report = pb.ReachedCoordinators(configured=len(self._coordinators.addresses))
+        for answer in self._answers.values():
+            if answer.coordinator_id:  # Release 0.4.0 does not name itself.
+                at_advertised = self._is_at_advertised(answer)
+                report.answered.add(id=answer.coordinator_id, reach=answer.reach, at_advertised=at_advertised)
+        self._answers = {}
+        return report
+
+    def answered(self, answers: Mapping[str, pb.StoreHeartbeatResponse]) -> None:
+        """Record the answers to a heartbeat, by the address to which it was sent."""
+        self._answers = answers
+        advertised = {answer.address for answer in answers.values() if answer.address}
+        unlisted = advertised.difference(self._coordinators.addresses)
+        self._found = {address: found for address, found in self._found.items() if address in unlisted}
+        for address in sorted(unlisted - self._checks.keys()):
+            self._checks[address] = asyncio.create_task(self._check(address))
+
+    def close(self) -> None:
+        for check in list(self._checks.values()):
+            check.cancel()
+
+    def _is_at_advertised(self, answer: pb.StoreHeartbeatResponse) -> bool:
+        if answer.address in self._coordinators.addresses:
+            there = self._answers.get(answer.address)
+            return there is not None and there.coordinator_id == answer.coordinator_id
+        return self._found.get(answer.address, answer.coordinator_id) == answer.coordinator_id
+
+    async def _check(self, address: str) -> None:
+        request = pb.CoordinatorStatusRequest()
+        try:
+            status: pb.CoordinatorStatusResponse = await self._coordinators.at(
+                address, lambda stub, limit: stub.Status(request, timeout=limit), CHECK_TIMEOUT_S
+            )
+            self._found[address] = status.coordinator_id
+        except NoKVError:
+            self._found[address] = ""
+        finally:
+            del self._checks[address]
