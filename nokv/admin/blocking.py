@@ -28,7 +28,7 @@ from nokv.rpc.client import error_from_rpc, is_reported
 from nokv.rpc.tls import Tls, refusal
 from nokv.rpc.transport import short_details
 
-__all__ = ["AdminClient", "CoordinatorAdmin", "RootAdmin", "first_answer"]
+__all__ = ["AdminClient", "CoordinatorAdmin", "RootAdmin", "first_answer", "run_blocking"]
 
 _OPTIONS = [
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -84,7 +84,7 @@ class _GrpcioDispatcher:
         return error_from_rpc(error, f"{role} at {address}")
 
 
-def _run(coroutine: Coroutine[Any, Any, _T]) -> _T:
+def run_blocking(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Return the result of a coroutine that awaits nothing but a `_GrpcioDispatcher`."""
     try:
         coroutine.send(None)
@@ -98,10 +98,11 @@ class _BlockingClient(Generic[_C]):
     def __init__(self, dispatcher: _GrpcioDispatcher, calls: _C) -> None:
         (self.address,) = dispatcher.addresses
         self._dispatcher = dispatcher
-        self._calls = calls
+        self.calls = calls
+        """The asyncio client behind the blocking methods. `run_blocking` runs its coroutines."""
 
     def close(self) -> None:
-        _run(self._dispatcher.close())
+        run_blocking(self._dispatcher.close())
 
     def __enter__(self) -> Self:
         return self
@@ -116,7 +117,7 @@ def _blocking(
     """Turn a method of an asyncio client into a method of a blocking client."""
 
     def call(self: _BlockingClient[_C], /, *arguments: _P.args, **options: _P.kwargs) -> _T:
-        return _run(method(self._calls, *arguments, **options))
+        return run_blocking(method(self.calls, *arguments, **options))
 
     call.__doc__ = method.__doc__
     return call
@@ -152,7 +153,7 @@ class CoordinatorAdmin(_BlockingClient[CoordinatorCalls]):
 
     def route(self, key: bytes) -> tuple[Region, str]:
         """Return the region of `key` and its leader's address, or any of its stores' if the leader is unknown."""
-        route, _view = _run(self._calls.region_by_key(key))
+        route, _view = run_blocking(self.calls.region_by_key(key))
         addresses = {store.store_id: store.address for store in route.stores}
         leader = addresses.get(route.leader.store_id) if route.leader is not None else None
         return route.region, leader or next(iter(addresses.values()))

@@ -161,6 +161,11 @@ class StoreCalls:
         answer = await self._call("Expiries", request, 30.0)
         return {found.key: found.expires_at_ms for found in answer.found}, answer.next_key
 
+    async def read_at(self, region_id: int, key: bytes, read_ts: int) -> None:
+        """Make the leader read `key` at a timestamp, as a transaction does. Raises the errors of that read."""
+        request = admin_pb2.ExpiriesRequest(region_id=region_id, start_key=key, end_key=key + b"\0", read_ts=read_ts)
+        await self._call("Expiries", request)
+
     async def explain_get(self, region_id: int, key: bytes) -> admin_pb2.ExplainGetResponse:
         """Run a get and return the time of each stage. A store of an earlier release raises NotSupported."""
         answer = await self._call("ExplainGet", admin_pb2.ExplainGetRequest(region_id=region_id, key=key))

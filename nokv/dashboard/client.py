@@ -18,7 +18,10 @@ from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.dashboard.responses import Process, Responses, Route
 from nokv.errors import NoKVError, Unavailable
 from nokv.literal import format_literal
+from nokv.operator.connections import TIMEOUT_S, connected
+from nokv.operator.facts import lease_witness
 from nokv.operator.messages import message_values
+from nokv.operator.probes import LedRegion, Probes, run_probes
 from nokv.pb import coordinator_pb2, meta_pb2
 from nokv.rpc.tls import Tls
 
@@ -27,6 +30,8 @@ __all__ = ["Watcher"]
 POLL_S = 0.25
 SILENT_S = 1.0
 """A process that takes longer to answer is shown as silent."""
+PROBE_S = 2.0
+"""The pause between two attempts to take a timestamp and to read, while they succeed."""
 PAGE = 500
 PAUSE_FACTOR = 10
 """After reading many regions, pause this many times as long as the read took, to bound the coordinator's load."""
@@ -57,6 +62,7 @@ class Watcher:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._repeat(self._read_view, 3 * SILENT_S))
             group.create_task(self._repeat(self._read_log, SILENT_S))
+            group.create_task(self._probe())
             while True:
                 for key in [key for key in tasks if tasks[key][0] is not self._responses.processes.get(key)]:
                     tasks.pop(key)[1].cancel()
@@ -106,6 +112,25 @@ class Watcher:
             raise Unavailable(f"store {answer.store_id} answers there")
         process.leads = frozenset(answer.leader_region_ids)
         return answer
+
+    # -- a timestamp and reads ----------------------------------------------------------------------------------------
+    async def _probe(self) -> None:
+        responses = self._responses
+        while True:
+            witness = lease_witness(responses.coordinator_facts())
+            if witness is None:
+                responses.probes = Probes()
+                await asyncio.sleep(POLL_S)
+                continue
+            stores = responses.answering("store")
+            leaders = {region_id: store.id for store in stores for region_id in store.leads}
+            led = [LedRegion(r.id, leaders[r.id], frozenset(r.voters)) for r in responses.routes if r.id in leaders]
+            addresses = {store.id: store.address for store in stores}
+            work = partial(
+                run_probes, holder=witness.holder, address=witness.holder_address, regions=led, stores=addresses
+            )
+            responses.probes = await asyncio.to_thread(connected, work, self._tls, TIMEOUT_S)
+            await asyncio.sleep(POLL_S if responses.probes.failed else PROBE_S)
 
     # -- the view and the log -----------------------------------------------------------------------------------------
     async def _repeat(self, read: Callable[[_Connection], Awaitable[None]], timeout_s: float) -> None:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+from nokv.coordinator.disks import Disk
 from nokv.dashboard.regions import RegionTable
 from nokv.dashboard.responses import Json, Process, Responses
-from nokv.operator.facts import CoordinatorFacts, Facts, RootFacts, roots_out_of_reach
-from nokv.operator.health import LAG_ENTRIES, judge
+from nokv.operator.facts import Facts, RootFacts, StoreFacts, roots_out_of_reach, store_facts
+from nokv.operator.health import LAG_ENTRIES, Finding, Severity, cluster_findings, next_commands
 
 __all__ = ["planes"]
 
 PROBLEMS_MAX = 8
-LOW_DISK_BYTES, LOW_DISK_SHARE = 1 << 30, 0.1
-"""A disk is reported as nearly full if its free space is below both limits."""
 
 
 def planes(responses: Responses, regions: RegionTable, now_ms: int, target: str) -> Json:
@@ -24,7 +23,7 @@ def planes(responses: Responses, regions: RegionTable, now_ms: int, target: str)
     stores = [_store(store, responses, regions, lags) for store in responses.of("store")]
     return {
         "now_ms": now_ms,
-        "health": _health(responses, regions, stores, target),
+        "health": _health(responses, regions, stores, now_ms, target),
         "truth": _truth(responses),
         "control": _control(responses),
         "execution": {"members": stores, "regions": len(regions.rows), "lags": lags, "routes_ms": responses.routes_ms},
@@ -85,7 +84,7 @@ def _store(store: Process, responses: Responses, regions: RegionTable, lags: lis
     }
 
 
-def _health(responses: Responses, regions: RegionTable, stores: list[Json], target: str) -> Json:
+def _health(responses: Responses, regions: RegionTable, stores: list[Json], now_ms: int, target: str) -> Json:
     """Return the level, the problems and the commands to run next.
 
     The level is "loading", "unreachable", "down" (some client requests fail), "weak" or "well".
@@ -99,53 +98,36 @@ def _health(responses: Responses, regions: RegionTable, stores: list[Json], targ
         commands = [f"nokv cluster {'up' if responses.stopped else 'status'} {target}"] if asked else []
         level = "unreachable" if asked else "loading"
         return {"level": level, "problems": errors[:PROBLEMS_MAX], "next": commands, **counts}
+    details = [f"nokv cluster status {target}"]
     grave, slight = regions.problems()
-    silent = [f"{store['name']} does not answer" for store in stores if store["state"] == "silent"]
-    late = [f"{store['name']} is {store['lag']:,} entries behind" for store in stores if store["lag"] > LAG_ENTRIES]
-    reported = [f"{store.name}: {text}" for store in responses.answering("store") for text in store.answer.problems]
-    full = [f"{store['name']} has only {store['disk_free_bytes'] >> 20:,} MiB of disk left" for store in _full(stores)]
-    problems = [*grave, *silent, *_control_problems(responses), *full, *slight, *late, *reported]
-    level = "down" if grave or responses.lease_holder() is None else "weak" if problems else "well"
-    commands = _next_commands(responses, regions, target) if problems else []
+    slight += [f"{store['name']} is {store['lag']:,} entries behind" for store in stores if store["lag"] > LAG_ENTRIES]
+    findings = [Finding(Severity.STOPS, text, details) for text in grave]
+    findings += cluster_findings(_facts(responses, regions, now_ms), regions.by_voters, target)
+    findings += [Finding(Severity.WEAKENS, text, details) for text in slight]
+    findings.sort(key=lambda one: one.severity)
+    level = "well" if not findings else "down" if findings[0].severity is Severity.STOPS else "weak"
+    silent = sorted(one.name for one in processes if one.error)
+    starts = [f"nokv cluster start {name} {target}" for name in silent if name in responses.stopped]
+    problems, commands = [one.text for one in findings], starts or next_commands(findings)
     return {"level": level, "problems": problems[:PROBLEMS_MAX], "next": commands[:PROBLEMS_MAX], **counts}
 
 
-def _full(stores: list[Json]) -> list[Json]:
-    return [
-        store
-        for store in stores
-        if store["state"] == "up"
-        and store["disk_size_bytes"]
-        and store["disk_free_bytes"] < min(LOW_DISK_BYTES, LOW_DISK_SHARE * store["disk_size_bytes"])
-    ]
-
-
-def _next_commands(responses: Responses, regions: RegionTable, target: str) -> list[str]:
-    """Return the commands that fix a problem, or else the one that shows the details."""
-    silent = sorted(one.name for one in responses.processes.values() if one.error)
-    commands = [f"nokv cluster start {name} {target}" for name in silent if name in responses.stopped]
-    if regions.health["single"]:
-        route = next(row.route for row in regions.rows if row.health == "single")
-        if not route.learners:  # otherwise a replica is being added already
-            stores = " ".join(map(str, [*route.voters, *regions.spare[:2]]))
-            commands.append(f"nokv region move {route.id} {stores} {target}")
-    return commands or [f"nokv cluster status {target}"]
-
-
-def _control_problems(responses: Responses) -> list[str]:
-    """Return the problems of meta-roots and coordinators, worded as in `nokv cluster status`."""
-    facts, leader = Facts(0), responses.root_leader()
+def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
+    """Return the facts that `nokv cluster status` would collect, except for those about single regions."""
+    facts, leader = Facts(now_ms, probes=responses.probes), responses.root_leader()
     for one in responses.of("meta-root"):
         root = RootFacts(one.id, one.address, one.error, one is leader)
         if one.state == "up":
             root.standing, root.reason = one.answer.standing, one.answer.reason
         facts.meta_roots.append(root)
-    for one in responses.of("coordinator"):
-        coordinator = CoordinatorFacts(one.address, one.error)
-        if one.state == "up":
-            coordinator.holder, coordinator.holder_address = one.answer.lease.holder, one.answer.lease.address
-            coordinator.holds, coordinator.degraded = one.answer.lease_holder, one.answer.view.degraded
-        facts.coordinators.append(coordinator)
+    facts.coordinators = responses.coordinator_facts()
     if roots_out_of_reach(facts) and not any(one.answer for one in responses.of("meta-root")):
         facts.meta_roots = []
-    return list(judge(facts)["problems"])
+    facts.stores = {number: store_facts(view) for number, view in responses.store_views.items()}
+    for one in responses.of("store"):
+        store = facts.stores.setdefault(one.id, StoreFacts(one.id, one.address))
+        store.error, store.replica_count = one.error, regions.replicas[one.id]
+        if one.state == "up":
+            store.problems, figures = tuple(one.answer.problems), one.answer.figures
+            store.disk = Disk(figures.disk_free_bytes, figures.disk_size_bytes, store.used_bytes)
+    return facts

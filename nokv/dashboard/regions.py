@@ -33,6 +33,7 @@ class RegionTable:
         self.replicas: Counter[int] = Counter()
         self.leaders: Counter[int] = Counter()
         self.spare: list[int] = []  # empty stores that could take a replica
+        self.by_voters: dict[int, list[int]] = {}  # a number of voters -> the regions that have that many
         self._inputs: object = None
         self._unclaimed: dict[int, int] = {}  # region -> time since which no store has claimed it
         self._doubts = False
@@ -61,11 +62,14 @@ class RegionTable:
         self.rows = [before[row.route.id] if before.get(row.route.id) == row else row for row in rows]
         self.health = Counter(row.health for row in self.rows)
         self.leaders = Counter(row.leader for row in self.rows)
+        self.by_voters = {}
+        for route in responses.routes:
+            self.by_voters.setdefault(len(route.voters), []).append(route.id)
 
     def problems(self) -> tuple[list[str], list[str]]:
         """Return the problems that stop writes, and those that only reduce redundancy."""
         grave = {"lost": "no majority in {}", "leaderless": "no leader in {}"}
-        slight = {"weak": "a replica is missing in {}", "single": "only one replica in {}, although a store is empty"}
+        slight = {"weak": "a replica is missing in {}"}
         return self._describe(grave), self._describe(slight)
 
     def _describe(self, texts: dict[str, str]) -> list[str]:

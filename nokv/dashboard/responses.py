@@ -5,6 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from nokv.operator.facts import CoordinatorFacts, coordinator_facts
+from nokv.operator.probes import Probes
+
 __all__ = ["Json", "Process", "Responses", "Route"]
 
 Json = dict[str, Any]
@@ -56,12 +59,23 @@ class Responses:
     """Events of the rooted log that the model has not processed yet."""
     stopped: frozenset[str] = frozenset()
     """For a local cluster, the names of the processes that are not running."""
+    probes: Probes = field(default_factory=Probes)
+    """The failures of the latest attempt to take a timestamp and to read."""
 
     def of(self, role: str) -> list[Process]:
         return sorted((one for one in self.processes.values() if one.role == role), key=lambda one: (one.id, one.name))
 
     def answering(self, role: str) -> list[Process]:
         return [one for one in self.of(role) if one.state == "up"]
+
+    def coordinator_facts(self) -> list[CoordinatorFacts]:
+        """Return the coordinators in the form that `nokv cluster status` judges."""
+        return [
+            coordinator_facts(one.address, one.answer)
+            if one.state == "up"
+            else CoordinatorFacts(one.address, one.error)
+            for one in self.of("coordinator")
+        ]
 
     def root_leader(self) -> Process | None:
         """Return the meta-root that claims to lead. If two do, the one with the higher term is right."""

@@ -148,7 +148,7 @@ class Observer:
 
     def _facts(self) -> Facts:
         stores, roots = ({r.id: r.address for r in self._cluster.role(role)} for role in ("store", "meta-root"))
-        return gather(self._cluster.coordinator_addresses, stores, roots, tls=self._tls)
+        return gather(self._cluster.coordinator_addresses, stores, roots, tls=self._tls, probe=True)
 
 
 def _fails(ask: Callable[[float], str]) -> Callable[[], str]:

@@ -37,6 +37,7 @@ def cluster_status(found: LocalCluster) -> ClusterStatus:
             load_tls(found.client_tls_dir),
             stores={record.id: record.address for record in found.role("store")},
             meta_roots={record.id: record.address for record in found.role("meta-root")},
+            target=f"--db {directory}",
         )
         payload = {**payload, **overview}
     if found.role("etcd"):
@@ -47,7 +48,8 @@ def cluster_status(found: LocalCluster) -> ClusterStatus:
         payload["healthy"] = payload.get("healthy", True) and not problems
     states = {record.name: record.state for record in found.records}
     if "running" in states.values():
-        payload["next"] = [f"nokv cluster start {name} --db {directory}" for name in states if states[name] == "dead"]
+        starts = [f"nokv cluster start {name} --db {directory}" for name in states if states[name] == "dead"]
+        payload["next"] = starts or payload.get("next", [])
     else:
         payload["problems"] = ["no process of this cluster runs"]
         payload["next"] = [f"nokv cluster up --db {directory}"]

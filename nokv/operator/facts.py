@@ -6,23 +6,38 @@ A process that does not answer is recorded as such, and does not cause an error.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import partial
 
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
+from nokv.admin.coordinator import CoordinatorCalls
 from nokv.admin.store import RegionStatus
+from nokv.control import Reach
+from nokv.coordinator.disks import Disk
+from nokv.coordinator.wire import reach_from_pb
 from nokv.errors import NoKVError, Unavailable
-from nokv.pb.coordinator_pb2 import OperationUnderWay
-from nokv.region import Region
+from nokv.operator.connections import TIMEOUT_S, Connections, connected
+from nokv.operator.probes import LedRegion, Probes, run_probes
+from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, StoreView
+from nokv.region import PeerRole, Region
 from nokv.rpc.regions import region_from_pb
 from nokv.rpc.tls import URGENT_DAYS, Tls, expiry_text, served_expiry_s, split_address
 
-__all__ = ["CoordinatorFacts", "Facts", "OperationFacts", "RootFacts", "StoreFacts", "gather", "roots_out_of_reach"]
+__all__ = [
+    "CoordinatorFacts",
+    "Facts",
+    "OperationFacts",
+    "RootFacts",
+    "StoreFacts",
+    "any_store_runs",
+    "collect",
+    "coordinator_facts",
+    "gather",
+    "lease_witness",
+    "roots_out_of_reach",
+    "store_facts",
+]
 
 PAGE = 500
-CALLS_MAX = 16
 SLOW_COORDINATOR_S = 5.0
 """The timeout of a second attempt, which is made if no coordinator has answered and no other process is known."""
 
@@ -48,7 +63,10 @@ class CoordinatorFacts:
     holds: bool = False
     degraded: str = ""
     replicas: int = 0  # the target number of replicas per region; 0 turns automatic moves off
+    replicas_up_to: bool = False  # True if one replica on each store is enough while there are fewer stores
     operations: tuple[OperationFacts, ...] = ()  # empty except on the lease holder
+    reach: Reach | None = None  # None if it does not know how many stores reach it
+    advertised: str = ""  # the address at which stores and clients are told to reach it
 
 
 @dataclass(slots=True)
@@ -71,9 +89,11 @@ class StoreFacts:
     state: str = "up"  # "up", "offline" or "tombstone", from the rooted log
     heard_ms: int = 0  # wall-clock time of its last known heartbeat, or 0
     used_bytes: int = 0
+    disk: Disk = field(default_factory=Disk)
     drains: bool = False  # True if it is giving its replicas away
     zone: str = ""
     regions: dict[int, Region] = field(default_factory=dict)
+    replica_count: int = 0  # for a caller that does not fetch `regions`
     leads: tuple[int, ...] = ()
     problems: tuple[str, ...] = ()
 
@@ -89,6 +109,7 @@ class Facts:
     sizes: dict[int, tuple[int, int]] = field(default_factory=dict)  # the coordinator's (bytes, keys), by region
     loads: dict[int, tuple[int, int]] = field(default_factory=dict)  # (reads, writes) per second, by region
     certificates: list[str] = field(default_factory=list)  # expiry warnings of coordinators and meta-roots
+    probes: Probes = field(default_factory=Probes)
 
 
 @dataclass(slots=True)
@@ -108,60 +129,119 @@ def gather(
     meta_roots: Mapping[int, str] | None = None,
     *,
     tls: Tls | None = None,
-    timeout_s: float = 1.5,
+    timeout_s: float = TIMEOUT_S,
     time_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+    probe: bool = False,
 ) -> Facts:
-    """Query all processes of the cluster and return their status.
+    """Query all processes of the cluster and return their status. With `probe`, also take a timestamp and read.
 
     `stores` and `meta_roots` map ids to addresses that are queried even if no coordinator knows them. Raises
     Unavailable if no process answers, unless `stores` was given, since that caller knows what should be running.
     """
-    facts = Facts(
-        time_ms(),
-        meta_roots=[RootFacts(number, address) for number, address in (meta_roots or {}).items()],
-        stores={number: StoreFacts(number, address) for number, address in (stores or {}).items()},
-    )
-    with ThreadPoolExecutor(CALLS_MAX, thread_name_prefix="health") as pool:
-        answers = list(pool.map(lambda address: _ask_coordinator(address, tls, timeout_s), coordinators))
-        if stores is None and all(found.error for found, _ in answers):
-            again = partial(_ask_coordinator, tls=tls, timeout_s=SLOW_COORDINATOR_S)
-            answers = list(pool.map(again, [found.address for found, _ in answers]))
-        facts.coordinators = [found for found, _ in answers]
-        for _, view in answers:
-            if view is not None and (view.stores or view.meta_roots):
-                facts.stores.update({store.store_id: store for store in view.stores})
-                facts.regions, facts.sizes, facts.loads = view.regions, view.sizes, view.loads
-                break
-        named = (view.meta_roots for _, view in answers if view is not None and view.meta_roots)
-        facts.meta_roots = next(named, facts.meta_roots)  # A coordinator of release 0.1.0 names none.
-        living = [store for store in facts.stores.values() if store.state != "tombstone"]
-        asked = [
-            *(partial(_ask_store, store, tls, timeout_s) for store in living),
-            *(partial(_ask_root, root, tls, timeout_s) for root in facts.meta_roots),
-        ]
-        list(pool.map(lambda ask: ask(), asked))
-        errors = [one.error for found in (facts.coordinators, living, facts.meta_roots) for one in found]
-        if stores is None and all(errors):
-            raise Unavailable(errors[0] if errors else "no address to ask", hint="no process of this cluster answers")
-        if meta_roots is None and roots_out_of_reach(facts):
-            facts.meta_roots = []
+
+    async def work(connections: Connections) -> Facts:
+        facts = await collect(connections, time_ms(), coordinators, stores, meta_roots, probe=probe)
         if tls is not None:  # A store reports its own certificate among its problems.
             names = {c.address: "the coordinator" for c in facts.coordinators if not c.error}
             names |= {root.address: f"meta-root-{root.node_id}" for root in facts.meta_roots if not root.error}
-            ends = pool.map(lambda address: served_expiry_s(address, tls, timeout_s), names)
-            for (address, name), end_s in zip(names.items(), ends, strict=True):
-                if end_s is not None and (left_s := end_s - facts.now_ms / 1000) < URGENT_DAYS * 86400:
-                    facts.certificates.append(f"the certificate of {name} at {address} {expiry_text(left_s)}")
-        if not facts.regions:  # No coordinator knows the regions, so use those that the stores host.
-            facts.regions = _hosted(living)
-        leading = [(store, region_id) for store in living for region_id in store.leads]
-        for status in pool.map(lambda pair: _ask_leader(pair[0], pair[1], tls, timeout_s), leading):
-            if status is None or status.region is None:
-                continue
-            before = facts.leaders.get(status.region.region_id)
-            if before is None or status.term > before.term:
-                facts.leaders[status.region.region_id] = status
+            asked = (_expiry_warning(name, address, tls, timeout_s, facts.now_ms) for address, name in names.items())
+            facts.certificates = [warning for warning in await connections.each(asked) if warning]
+        return facts
+
+    return connected(work, tls, timeout_s)
+
+
+async def collect(
+    connections: Connections,
+    now_ms: int,
+    coordinators: Iterable[str],
+    stores: Mapping[int, str] | None = None,
+    meta_roots: Mapping[int, str] | None = None,
+    *,
+    probe: bool = False,
+) -> Facts:
+    """Do the work of `gather` on any connections, except for the check of the certificates."""
+    facts = Facts(
+        now_ms,
+        meta_roots=[RootFacts(number, address) for number, address in (meta_roots or {}).items()],
+        stores={number: StoreFacts(number, address) for number, address in (stores or {}).items()},
+    )
+    await _ask_coordinators(connections, list(coordinators), facts, insist=stores is None)
+    living = [store for store in facts.stores.values() if store.state != "tombstone"]
+    asked = [_ask_store(connections, store) for store in living]
+    asked += [_ask_root(connections, root) for root in facts.meta_roots]
+    await connections.each(asked)
+    errors = [one.error for found in (facts.coordinators, living, facts.meta_roots) for one in found]
+    if stores is None and all(errors):
+        raise Unavailable(errors[0] if errors else "no address to ask", hint="no process of this cluster answers")
+    if meta_roots is None and roots_out_of_reach(facts):
+        facts.meta_roots = []
+    if not facts.regions:  # No coordinator knows the regions, so use those that the stores host.
+        facts.regions = _hosted(living)
+    # The leaders are asked after the probes, because a read is not counted as failed if its leader has stepped down.
+    if probe and (witness := lease_witness(facts.coordinators)) is not None:
+        addresses = {store.store_id: store.address for store in living}
+        facts.probes = await run_probes(connections, witness.holder, witness.holder_address, _led(living), addresses)
+    leading = (_ask_leader(connections, store, region_id) for store in living for region_id in store.leads)
+    for status in await connections.each(leading):
+        if status is None or status.region is None:
+            continue
+        before = facts.leaders.get(status.region.region_id)
+        if before is None or status.term > before.term:
+            facts.leaders[status.region.region_id] = status
     return facts
+
+
+def any_store_runs(stores: Mapping[int, str], tls: Tls | None) -> bool:
+    """Return True if one of these stores answers. `stores` maps ids to addresses."""
+
+    async def runs(connections: Connections, store_id: int) -> bool:
+        try:
+            with connections.store(stores[store_id]) as client:
+                return (await client.execution_status(brief=True)).store_id == store_id
+        except NoKVError:
+            return False
+
+    return any(
+        connected(lambda connections: connections.each(runs(connections, one) for one in stores), tls, TIMEOUT_S)
+    )
+
+
+def lease_witness(found: list[CoordinatorFacts]) -> CoordinatorFacts | None:
+    """Return the coordinator that claims the lease, or else one that names a holder which was not queried."""
+    asked = {c.address for c in found}
+    naming = [c for c in found if c.holds] or [c for c in found if c.holder_address not in asked]
+    return next((c for c in naming if c.holder), None)
+
+
+def coordinator_facts(address: str, status: CoordinatorStatusResponse) -> CoordinatorFacts:
+    """Return the facts of the coordinator at `address`, which has answered with `status`."""
+    return CoordinatorFacts(
+        address,
+        holder=status.lease.holder,
+        holder_address=status.lease.address,
+        holds=status.lease_holder,
+        degraded=status.view.degraded,
+        replicas=status.replicas,
+        replicas_up_to=status.replicas_up_to,
+        operations=tuple(_operation(one) for one in status.operations),
+        reach=reach_from_pb(status.reach) if status.HasField("reach") else None,
+        advertised=status.address or address,
+    )
+
+
+def store_facts(view: StoreView) -> StoreFacts:
+    """Return the facts that a coordinator knows about a store."""
+    return StoreFacts(
+        view.store.store_id,
+        view.store.address,
+        state=view.liveness if view.liveness in ("offline", "tombstone") else "up",
+        drains=view.drains or view.liveness == "offline",
+        zone=view.labels.get("zone", ""),
+        heard_ms=view.last_heartbeat_ms,
+        used_bytes=view.stats.used_bytes,
+        disk=Disk(view.stats.disk_free_bytes, view.stats.disk_size_bytes, view.stats.used_bytes),
+    )
 
 
 def roots_out_of_reach(facts: Facts) -> bool:
@@ -183,33 +263,50 @@ def _hosted(stores: list[StoreFacts]) -> list[Region]:
     return [newest[region_id] for region_id in sorted(newest)]
 
 
-def _ask_coordinator(address: str, tls: Tls | None, timeout_s: float) -> tuple[CoordinatorFacts, _View | None]:
-    split_address(address)  # A malformed address is the caller's error, so let it raise.
-    found = CoordinatorFacts(address)
+def _led(stores: list[StoreFacts]) -> Iterator[LedRegion]:
+    for store in stores:
+        for region_id in sorted(store.regions.keys() & store.leads):
+            voters = (peer.store_id for peer in store.regions[region_id].peers if peer.role is PeerRole.VOTER)
+            yield LedRegion(region_id, store.store_id, frozenset(voters))
+
+
+async def _expiry_warning(name: str, address: str, tls: Tls, timeout_s: float, now_ms: int) -> str:
+    end_s = served_expiry_s(address, tls, timeout_s)
+    if end_s is None or (left_s := end_s - now_ms / 1000) >= URGENT_DAYS * 86400:
+        return ""
+    return f"the certificate of {name} at {address} {expiry_text(left_s)}"
+
+
+async def _ask_coordinators(connections: Connections, addresses: list[str], facts: Facts, *, insist: bool) -> None:
+    """Add the coordinators and their view to `facts`. With `insist`, ask again more patiently if none answers."""
+    for address in addresses:
+        split_address(address)  # A malformed address is the caller's error, so let it raise.
+    answers = await connections.each(_ask_coordinator(connections, address) for address in addresses)
+    if insist and all(found.error for found, _ in answers):
+        answers = await connections.each(_ask_coordinator(connections, one, SLOW_COORDINATOR_S) for one in addresses)
+    facts.coordinators = [found for found, _ in answers]
+    for _, view in sorted(answers, key=lambda answer: not answer[0].holds):
+        if view is not None and (view.stores or view.meta_roots):
+            facts.stores.update({store.store_id: store for store in view.stores})
+            facts.regions, facts.sizes, facts.loads = view.regions, view.sizes, view.loads
+            break
+    named = (view.meta_roots for _, view in answers if view is not None and view.meta_roots)
+    facts.meta_roots = next(named, facts.meta_roots)  # A coordinator of release 0.1.0 names none.
+
+
+async def _ask_coordinator(
+    connections: Connections, address: str, timeout_s: float | None = None
+) -> tuple[CoordinatorFacts, _View | None]:
     try:
-        with CoordinatorAdmin(address, timeout_s=timeout_s, tls=tls) as coordinator:
-            status = coordinator.status()
-            found.holds, found.degraded = status.lease_holder, status.view.degraded
-            found.holder, found.holder_address = status.lease.holder, status.lease.address
-            found.replicas = status.replicas
-            found.operations = tuple(_operation(one) for one in status.operations)
-            stores = [
-                StoreFacts(
-                    view.store.store_id,
-                    view.store.address,
-                    state=view.liveness if view.liveness in ("offline", "tombstone") else "up",
-                    drains=view.drains or view.liveness == "offline",
-                    zone=view.labels.get("zone", ""),
-                    heard_ms=view.last_heartbeat_ms,
-                    used_bytes=view.stats.used_bytes,
-                )
-                for view in coordinator.stores().stores
-            ]
-            meta_roots = [RootFacts(root.node_id, root.address) for root in status.meta_roots]
-            return found, _View(sorted(meta_roots, key=lambda root: root.node_id), stores, *_routes(coordinator))
+        with connections.coordinator(address, timeout_s) as coordinator:
+            status = await coordinator.status_message()
+            stores = [store_facts(view) for view in (await coordinator.stores_message()).stores]
+            routes = await _routes(coordinator)
     except NoKVError as error:
-        found.error = str(error)
-        return found, None
+        return CoordinatorFacts(address, str(error)), None
+    meta_roots = [RootFacts(root.node_id, root.address) for root in status.meta_roots]
+    meta_roots.sort(key=lambda root: root.node_id)
+    return coordinator_facts(address, status), _View(meta_roots, stores, *routes)
 
 
 def _operation(found: OperationUnderWay) -> OperationFacts:
@@ -217,8 +314,8 @@ def _operation(found: OperationUnderWay) -> OperationFacts:
     return OperationFacts(one.operation_id, one.kind, one.region_id, one.target_store_id, one.reason, found.since_ms)
 
 
-def _routes(
-    coordinator: CoordinatorAdmin,
+async def _routes(
+    coordinator: CoordinatorCalls,
 ) -> tuple[list[Region], dict[int, tuple[int, int]], dict[int, tuple[int, int]]]:
     """Return all regions, their sizes and their loads."""
     regions: list[Region] = []
@@ -226,7 +323,7 @@ def _routes(
     loads: dict[int, tuple[int, int]] = {}
     while True:
         start = regions[-1].end_key if regions else b""
-        routes = coordinator.routes(start, PAGE).routes
+        routes = (await coordinator.routes_message(start, PAGE)).routes
         page = [region_from_pb(route.region) for route in routes]
         regions += page
         sizes.update({route.region.region_id: (route.used_bytes, route.keys) for route in routes})
@@ -235,10 +332,10 @@ def _routes(
             return regions, sizes, loads
 
 
-def _ask_root(root: RootFacts, tls: Tls | None, timeout_s: float) -> None:
+async def _ask_root(connections: Connections, root: RootFacts) -> None:
     try:
-        with RootAdmin(root.address, timeout_s=timeout_s, tls=tls) as client:
-            answer = client.status()
+        with connections.root(root.address) as client:
+            answer = await client.status()
     except NoKVError as error:
         root.error = str(error)
         return
@@ -249,10 +346,10 @@ def _ask_root(root: RootFacts, tls: Tls | None, timeout_s: float) -> None:
     root.standing, root.reason = answer.standing, answer.reason
 
 
-def _ask_store(store: StoreFacts, tls: Tls | None, timeout_s: float) -> None:
+async def _ask_store(connections: Connections, store: StoreFacts) -> None:
     try:
-        with AdminClient(store.address, timeout_s=timeout_s, tls=tls) as client:
-            answer = client.execution_status()
+        with connections.store(store.address) as client:
+            answer = await client.execution_status()
     except NoKVError as error:
         store.error = str(error)
         return
@@ -264,10 +361,10 @@ def _ask_store(store: StoreFacts, tls: Tls | None, timeout_s: float) -> None:
     store.problems = tuple(answer.problems)
 
 
-def _ask_leader(store: StoreFacts, region_id: int, tls: Tls | None, timeout_s: float) -> RegionStatus | None:
+async def _ask_leader(connections: Connections, store: StoreFacts, region_id: int) -> RegionStatus | None:
     try:
-        with AdminClient(store.address, timeout_s=timeout_s, tls=tls) as client:
-            status = client.region_status(region_id)
+        with connections.store(store.address) as client:
+            status = await client.region_status(region_id)
     except NoKVError:
         return None  # The store has just gone, so the region is shown without a leader.
     return status if status.is_leader else None

@@ -1,4 +1,4 @@
-"""Evaluates a cluster's health for `nokv`, the shell and scripts: what is wrong, and what the consequences are.
+"""Judges a cluster's health for `nokv`, the dashboard and /readyz: what is wrong, and which command to run next.
 
 Pure: it does no IO. `judge` turns the result of `facts.py` into sentences, with the worst first. A leader counts only
 if its own process confirms that now and, for a region, if it has a majority. The coordinator's view is not enough,
@@ -7,20 +7,35 @@ because it may be several seconds old.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
 from typing import TYPE_CHECKING
 
+from nokv.operator.facts import Facts, OperationFacts, RootFacts, StoreFacts, lease_witness
 from nokv.region import Peer, PeerRole, Region
 
 if TYPE_CHECKING:
     from nokv.admin.store import RegionStatus
-    from nokv.operator.facts import CoordinatorFacts, Facts, OperationFacts, RootFacts, StoreFacts
+    from nokv.control import Reach
     from nokv.operator.reports import Health, OperationRow, RegionRow, RootRow, StoreRow, Verdict
 
-__all__ = ["disruptions", "duration", "judge", "region_json"]
+__all__ = [
+    "Finding",
+    "Severity",
+    "cluster_findings",
+    "disruptions",
+    "duration",
+    "judge",
+    "next_commands",
+    "reach_problem",
+    "region_json",
+]
 
 LAG_ENTRIES = 1_000
 """A replica is reported if it is more than this many entries behind its leader."""
+USUAL_REPLICAS = 3
 
 DEGRADED = {
     "coordinator-degraded": "no holder of the lease is known to {}",
@@ -30,47 +45,86 @@ DEGRADED = {
 }
 """The message for each degraded state of a coordinator (docs/control_plane.md)."""
 
+_NEW_STORE = "nokv serve --store-id NEW_ID ...  # start another store"
+_READVERTISE = "nokv coordinator --advertise-addr HOST:PORT ...  # restart it with an address that all can reach"
 
-def judge(facts: Facts) -> Health:
-    """Return the health report: "healthy", "problems", and a row for each process, region and operation."""
+
+class Severity(IntEnum):
+    STOPS = 0  # Some requests fail now.
+    WEAKENS = 1  # Requests succeed, but the cluster tolerates fewer failures.
+    WARNS = 2  # Waiting does not help, and a restart does no harm.
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A problem, and the commands that fix it or show its cause. Capitals in a command are for the operator to fill."""
+
+    severity: Severity
+    text: str
+    commands: Sequence[str]
+
+
+def judge(facts: Facts, target: str = "") -> Health:
+    """Return the health report: "healthy", "problems", "next", and a row for each process, region and operation.
+
+    `target` is the option that names the cluster in commands. By default it lists the coordinators.
+    """
+    target = target or f"--db {shlex.quote(','.join(c.address for c in facts.coordinators))}"
     regions: list[RegionRow] = []
-    lost: list[str] = []  # problems that make requests fail now
-    weak: list[str] = []
-    late: list[str] = []
+    of_regions: list[Finding] = []
+    voters: dict[int, list[int]] = {}
     for region in facts.regions:
-        row, serious, minor = _judge_region(region, facts)
+        row, found = _judge_region(region, facts, target)
         regions.append(row)
-        lost += serious
-        late += minor
-    stores = [
-        _store_json(store, facts.now_ms) for _, store in sorted(facts.stores.items()) if store.state != "tombstone"
-    ]
-    silent = [_silence(store, facts.now_ms) for _, store in sorted(facts.stores.items()) if _is_silent(store)]
-    reported = [f"store {s.store_id}: {text}" for _, s in sorted(facts.stores.items()) for text in s.problems]
-    holder = _lease_holder(facts.coordinators)
-    for serious, minor in (_judge_meta_roots(facts.meta_roots), _judge_coordinators(facts.coordinators, holder)):
-        lost += serious
-        weak += minor
-    warnings = [*facts.certificates, *_unreplicated(regions, facts)]
-    problems = [*lost, *weak, *silent, *late, *reported, *warnings]
+        of_regions += found
+        voters.setdefault(sum(peer["voter"] for peer in row["peers"]), []).append(region.region_id)
+    # A region that is down is the cause of other problems. One that is only weak is their effect.
+    findings = [one for one in of_regions if one.severity is Severity.STOPS]
+    findings += cluster_findings(facts, voters, target)
+    findings += [one for one in of_regions if one.severity is not Severity.STOPS]
+    findings.sort(key=lambda one: one.severity)
+    witness = lease_witness(facts.coordinators)
     return {
-        "healthy": not problems,
-        "problems": problems,
-        "warnings": warnings,
+        "healthy": not findings,
+        "problems": [one.text for one in findings],
+        "warnings": [one.text for one in findings if one.severity is Severity.WARNS],
+        "next": next_commands(findings),
         "source": "truth" if any(not c.error for c in facts.coordinators) else "stores",
         "degraded": next((c.degraded for c in facts.coordinators if not c.error), ""),
         "root_leader": next((_name(root) for root in facts.meta_roots if root.leads), None),
-        "lease_holder": holder,
+        "lease_holder": None if witness is None else witness.holder,
         "coordinators": [
             {"address": c.address, "lease_holder": c.holds, "error": c.error or None} for c in facts.coordinators
         ],
         "meta_roots": [_root_json(root) for root in facts.meta_roots],
-        "stores": stores,
+        "stores": [_store_json(store, facts.now_ms) for store in _members(facts)],
         "regions": regions,
         "operations": [
             _operation_json(one, facts.now_ms) for c in facts.coordinators if c.holds for one in c.operations
         ],
     }
+
+
+def cluster_findings(facts: Facts, voters: Mapping[int, Sequence[int]], target: str) -> list[Finding]:
+    """Return all problems except those of single regions, the worst first.
+
+    `voters` maps a number of voters to the ids of the regions that have that many. The work does not grow with the
+    number of regions, so the dashboard can repeat it several times a second.
+    """
+    findings = [
+        *_judge_meta_roots(facts.meta_roots, target),
+        *_judge_coordinators(facts, target),
+        *_judge_stores(facts, target),
+        *_judge_probes(facts, target),
+        *(Finding(Severity.WARNS, text, ["nokv cert issue CA NAME --renew"]) for text in facts.certificates),
+        *_judge_replicas(facts, voters, target),
+    ]
+    return sorted(findings, key=lambda one: one.severity)
+
+
+def next_commands(findings: Iterable[Finding]) -> list[str]:
+    """Return the commands of the findings in their order, each once."""
+    return list(dict.fromkeys(command for one in findings for command in one.commands))
 
 
 def disruptions(health: Verdict) -> list[str]:
@@ -79,55 +133,63 @@ def disruptions(health: Verdict) -> list[str]:
 
 
 # -- meta-roots and coordinators --------------------------------------------------------------------------------------
-def _judge_meta_roots(found: list[RootFacts]) -> tuple[list[str], list[str]]:
-    """Return (problems that stop the meta-root, problems that only weaken it).
-
-    All missing members share one sentence, because what matters is how many remain.
-    """
+def _judge_meta_roots(found: list[RootFacts], target: str) -> Iterator[Finding]:
+    """Yield the problems of the meta-root. All missing members share a sentence, since their number is what matters."""
     if not found:
-        return [], []
-    silent = [_name(root) for root in found if root.error]
+        return
+    silent = [root for root in found if root.error]
     idle = [root for root in found if not root.error and not _votes(root)]
-    causes = [f"{_listed(silent)} {_do(silent)} not answer"] if silent else []
+    causes = [f"{_listed([_name(root) for root in silent])} {_do(silent)} not answer"] if silent else []
     causes += [f"{_name(root)} does not vote ({root.reason or root.standing})" for root in idle]
+    details = [f"nokv root status {target}"]
+    starts = [f"nokv meta-root --node-id {root.node_id} ...  # start it on its machine" for root in silent]
     spare = _spare(len(found), len(silent) + len(idle))
     stops = "scans, snapshots and changes of the cluster"
     if spare < 0:
-        return [f"{' and '.join(causes)}: without a majority of the meta-roots, {stops} fail"], []
-    minor = [f"{' and '.join(causes)}: {_more_losses(spare + 1)} {stops}"] if causes else []
+        text = f"{' and '.join(causes)}: without a majority of the meta-roots, {stops} fail"
+        yield Finding(Severity.STOPS, text, starts or details)
+        return
+    if causes:
+        yield Finding(Severity.WEAKENS, f"{' and '.join(causes)}: {_more_losses(spare + 1)} {stops}", starts or details)
     if not any(root.leads for root in found):
-        minor.append("the meta-roots are electing a leader: changes of the cluster wait for it")
-    return [], minor
+        text = "the meta-roots are electing a leader: changes of the cluster wait for it"
+        yield Finding(Severity.WEAKENS, text, details)
 
 
-def _judge_coordinators(found: list[CoordinatorFacts], holder: str | None) -> tuple[list[str], list[str]]:
-    """Return (problems that stop the coordinators, problems that only weaken them)."""
-    silent = [c.address for c in found if c.error]
-    answering = [c for c in found if not c.error]
+def _judge_coordinators(facts: Facts, target: str) -> Iterator[Finding]:
+    silent = [c.address for c in facts.coordinators if c.error]
+    answering = [c for c in facts.coordinators if not c.error]
+    has_holder = lease_witness(facts.coordinators) is not None
     missing = f"{_coordinators(silent)} {_do(silent)} not answer" if silent else ""
+    starts = [f"nokv coordinator --addr {shlex.quote(address)} ...  # start it on its machine" for address in silent]
     if missing and not answering:
-        return [f"{missing}: without one, scans, snapshots and new clients fail"], []
-    serious, minor = [], []
-    if answering and holder is None:
-        serious.append("no coordinator holds the lease: without ids and timestamps, scans and snapshots wait")
+        yield Finding(Severity.STOPS, f"{missing}: without one, scans, snapshots and new clients fail", starts)
+        return
+    if answering and not has_holder:
+        text = "no coordinator holds the lease: without ids and timestamps, scans and snapshots wait"
+        yield Finding(Severity.STOPS, text, [f"nokv lease {target}"])
     if missing:
-        minor.append(f"{missing}: {len(answering)} {'other does' if len(answering) == 1 else 'others do'} the work")
+        others = f"{len(answering)} {'other does' if len(answering) == 1 else 'others do'}"
+        yield Finding(Severity.WEAKENS, f"{missing}: {others} the work", starts)
     for state, text in DEGRADED.items():
         saying = [c.address for c in answering if c.degraded == state]
-        if saying and (state != "coordinator-degraded" or holder is not None):
-            minor.append(text.format(_coordinators(saying)))
-    return serious, minor
+        if saying and (state != "coordinator-degraded" or has_holder):
+            yield Finding(Severity.WEAKENS, text.format(_coordinators(saying)), [f"nokv root status {target}"])
+    if any(not store.error for store in _members(facts)):
+        for c in answering:
+            if c.reach is not None and not c.reach.is_whole:
+                severity = Severity.STOPS if c.holds and not c.reach.stores else Severity.WEAKENS
+                yield Finding(severity, reach_problem(c.advertised, c.reach), [_READVERTISE])
+
+
+def reach_problem(address: str, reach: Reach) -> str:
+    """Describe a coordinator that advertises `address`, and whose reach is not whole."""
+    who = "not every store reaches" if reach.advertised else "no store reaches"
+    return f"{who} the coordinator at {address}: a firewall blocks it, or the stores were given another address"
 
 
 def _coordinators(addresses: list[str]) -> str:
     return f"the coordinator{'s' if len(addresses) > 1 else ''} at {_listed(addresses)}"
-
-
-def _lease_holder(found: list[CoordinatorFacts]) -> str | None:
-    """Return the coordinator that claims the lease, or else one that the others name and that was not queried."""
-    asked = {c.address for c in found}
-    named = [c.holder for c in found if c.holds] or [c.holder for c in found if c.holder_address not in asked]
-    return next(filter(None, named), None)
 
 
 def _name(root: RootFacts) -> str:
@@ -149,6 +211,34 @@ def _root_json(root: RootFacts) -> RootRow:
 
 
 # -- stores -----------------------------------------------------------------------------------------------------------
+def _members(facts: Facts) -> list[StoreFacts]:
+    return [store for _, store in sorted(facts.stores.items()) if store.state != "tombstone"]
+
+
+def _answers(facts: Facts, store_id: int) -> bool:
+    return store_id in facts.stores and not facts.stores[store_id].error
+
+
+def _inspection(facts: Facts, store_id: int) -> str:
+    return f"nokv execution --addr {shlex.quote(facts.stores[store_id].address)}"
+
+
+def _judge_stores(facts: Facts, target: str) -> Iterator[Finding]:
+    members = _members(facts)
+    for store in filter(_is_silent, members):
+        start = f"nokv serve --store-id {store.store_id} ...  # start it on its machine"
+        replace = f"nokv store replace {store.store_id} {target}  # if it is lost for good"
+        yield Finding(Severity.WEAKENS, _silence(store, facts.now_ms), [start, replace])
+    for store in members:
+        for text in store.problems:
+            yield Finding(Severity.WEAKENS, f"store {store.store_id}: {text}", [_inspection(facts, store.store_id)])
+        if store.disk.nearly_full and not store.error:
+            free, needed = store.disk.free_bytes >> 20, store.disk.reserve_bytes >> 20
+            text = f"store {store.store_id} is nearly full: its disk has {free:,} MiB free, and should have {needed:,}"
+            replace = f"nokv store replace {store.store_id} --with NEW_ID {target}  # if its disk cannot grow"
+            yield Finding(Severity.WARNS, text, [_NEW_STORE, replace])
+
+
 def _is_silent(store: StoreFacts) -> bool:
     return bool(store.error) and store.state == "up"
 
@@ -184,6 +274,72 @@ def _operation_json(operation: OperationFacts, now_ms: int) -> OperationRow:
     }
 
 
+# -- probes -----------------------------------------------------------------------------------------------------------
+def _judge_probes(facts: Facts, target: str) -> Iterator[Finding]:
+    """Yield the failures of the probes. Those of a silent store are left out, because its silence is reported."""
+    probes, witness = facts.probes, lease_witness(facts.coordinators)
+    if probes.timestamp_error and witness is not None and witness.holder_address == probes.holder_address:
+        text = (
+            f"{witness.holder} holds the lease, but gives no timestamp at {probes.holder_address}, "
+            f"the address to which clients are sent: {probes.timestamp_error}"
+        )
+        yield Finding(Severity.STOPS, text, [f"nokv lease {target}", _READVERTISE])
+    for store_id, (region_id, error) in sorted(probes.read_errors.items()):
+        if _answers(facts, store_id):
+            text = f"a read of region {region_id} fails on store {store_id}: {error}"
+            yield Finding(Severity.STOPS, text, [_inspection(facts, store_id)])
+    for leader, voter in sorted(probes.unheard):
+        if _answers(facts, leader) and _answers(facts, voter) and not facts.stores[voter].problems:
+            text = f"the leaders on store {leader} hear nothing from store {voter}, so its replicas fall behind"
+            yield Finding(Severity.WEAKENS, text, [_inspection(facts, voter)])
+
+
+# -- the number of replicas -------------------------------------------------------------------------------------------
+def _judge_replicas(facts: Facts, voters: Mapping[int, Sequence[int]], target: str) -> Iterator[Finding]:
+    """Yield a warning for each number of voters that differs from the wanted one."""
+    if not voters:
+        return
+    wanted, reason = _wanted_replicas(facts, voters)
+    moving = {one.region_id for c in facts.coordinators for one in c.operations}
+    for count, region_ids in sorted(voters.items()):
+        if count < wanted:
+            commands = [f"nokv region replicate --replicas {wanted} {target}"]
+            if sum(not store.drains for store in _members(facts)) < wanted:
+                commands.insert(0, _NEW_STORE)
+            yield Finding(Severity.WARNS, f"{_have(region_ids)} only {_replicas(count)} {reason}", commands)
+        elif count > wanted and not moving.issuperset(region_ids):
+            move = f"nokv region move {region_ids[0]} STORE... {target}"
+            yield Finding(Severity.WARNS, f"{_have(region_ids)} {_replicas(count)} {reason}", [move])
+
+
+def _wanted_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> tuple[int, str]:
+    """Return the number of voters that each region should have, and the reason as the end of a sentence."""
+    asked = max((c.replicas for c in facts.coordinators), default=0)
+    if any(c.replicas_up_to for c in facts.coordinators):
+        asked = min(asked, len(facts.stores))
+    most = max(voters)
+    usable = [store for store in _members(facts) if store.state == "up" and not (store.error or store.drains)]
+    empty = [str(store.store_id) for store in usable if not (store.regions or store.replica_count)]
+    if most == 1 and asked != 1 and empty:  # A step of the migration was probably forgotten.
+        idle = f"store {empty[0]} is" if len(empty) == 1 else f"stores {_listed(empty)} are"
+        return asked or min(len(usable), USUAL_REPLICAS), f"while {idle} empty"
+    if asked:
+        return asked, f"although the coordinators ask for {asked}"
+    if most < USUAL_REPLICAS <= len(usable) and any(store.state == "tombstone" for store in facts.stores.values()):
+        return USUAL_REPLICAS, "after a store was removed"
+    if most > USUAL_REPLICAS and most % 2 == 0 and most - 1 in voters:  # A move adds a voter before it removes one.
+        most -= 1
+    return most, f"while others have {most}"
+
+
+def _have(region_ids: Sequence[int]) -> str:
+    return f"region {region_ids[0]} has" if len(region_ids) == 1 else f"{len(region_ids):,} regions have"
+
+
+def _replicas(count: int) -> str:
+    return "one replica" if count == 1 else f"{count} replicas"
+
+
 # -- regions -----------------------------------------------------------------------------------------------------------
 def region_json(region: Region, leader: Peer | None = None) -> RegionRow:
     """Return the JSON form of a region, which all commands share."""
@@ -208,32 +364,33 @@ def region_json(region: Region, leader: Peer | None = None) -> RegionRow:
     }
 
 
-def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[str], list[str]]:
-    """Return (the region's row, problems that stop its writes, problems that only weaken it)."""
+def _judge_region(region: Region, facts: Facts, target: str) -> tuple[RegionRow, list[Finding]]:
+    """Return the region's row and its problems."""
     status = facts.leaders.get(region.region_id)
     if status is not None and status.region is not None:
         region = status.region  # The leader's descriptor is newer than the rooted log's.
-    name, serious, minor = f"region {region.region_id}", [], []
+    name, details = f"region {region.region_id}", [f"nokv regions {target}"]
+    found: list[Finding] = []
     voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER]
     missing = [peer for peer in voters if not _is_there(region, peer, facts)]
     has_majority = _spare(len(voters), len(missing)) >= 0
     leader = region.peer(status.local_peer_id) if status is not None and has_majority else None
     if not has_majority:
-        serious.append(
+        text = (
             f"{name} has no majority and cannot be written: {_peers(missing)} {_is_or_are(missing)} not there; "
             "if they never come back: nokv region recover"
         )
+        found.append(Finding(Severity.STOPS, text, details))
     elif leader is None:
-        serious.append(f"{name} has no leader: its voters are electing one")
+        found.append(Finding(Severity.STOPS, f"{name} has no leader: its voters are electing one", details))
     elif missing:
         losses = _more_losses(_spare(len(voters), len(missing)) + 1)
-        minor.append(f"{name} works without {_peers(missing)}: {losses} its writes")
+        found.append(Finding(Severity.WEAKENS, f"{name} works without {_peers(missing)}: {losses} its writes", details))
     behind = _behind(status) if leader is not None else {}
     for peer in region.peers:
         if behind.get(peer.peer_id, 0) > LAG_ENTRIES and peer not in missing:
-            minor.append(
-                f"{name}: peer {peer.peer_id} on store {peer.store_id} is {behind[peer.peer_id]:,} entries behind"
-            )
+            text = f"{name}: peer {peer.peer_id} on store {peer.store_id} is {behind[peer.peer_id]:,} entries behind"
+            found.append(Finding(Severity.WEAKENS, text, details))
     row = region_json(region, leader)
     row["majority"] = has_majority
     row["term"] = status.term if status is not None and leader is not None else None
@@ -243,19 +400,7 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[str], l
     for shown, peer in zip(row["peers"], region.peers, strict=True):
         shown["there"] = _is_there(region, peer, facts)
         shown["behind"] = behind.get(peer.peer_id)
-    return row, serious, minor
-
-
-def _unreplicated(regions: list[RegionRow], facts: Facts) -> list[str]:
-    """Warn about single-replica regions while a store is empty, which suggests a forgotten migration step."""
-    alone = [row["id"] for row in regions if len(row["peers"]) == 1]
-    stores = [store for _, store in sorted(facts.stores.items()) if store.state == "up" and not store.error]
-    empty = [str(store.store_id) for store in stores if not store.regions and not store.drains]
-    if not alone or not empty or any(c.replicas == 1 for c in facts.coordinators):
-        return []
-    who = f"region {alone[0]} has" if len(alone) == 1 else f"{len(alone)} regions have"
-    idle = f"store {empty[0]} is" if len(empty) == 1 else f"stores {_listed(empty)} are"
-    return [f"{who} only one replica while {idle} empty: add replicas with nokv migrate expand"]
+    return row, found
 
 
 def _is_there(region: Region, peer: Peer, facts: Facts) -> bool:

@@ -38,18 +38,20 @@ def cluster(
     *,
     stores: dict[int, str] | None = None,
     meta_roots: dict[int, str] | None = None,
+    target: str = "",
 ) -> Overview:
     """Return an overview: health, leaders, meta-roots, stores and regions. Processes are named, as in "store-1".
 
     `stores` and `meta_roots` map ids to addresses that are queried even if no coordinator knows them. Raises
-    Unavailable if no process answers and `stores` was not given.
+    Unavailable if no process answers and `stores` was not given. `target` is the option that names the cluster in
+    the suggested commands.
     """
-    found = judge(gather(coordinators, stores, meta_roots, tls=tls))
+    found = judge(gather(coordinators, stores, meta_roots, tls=tls, probe=True), target)
     return {
         "healthy": found["healthy"],
         "problems": found["problems"],
         "warnings": found["warnings"],
-        "next": [],
+        "next": found["next"],
         "root_leader": found["root_leader"],
         "lease_holder": found["lease_holder"],
         "meta_roots": found["meta_roots"],
@@ -67,7 +69,7 @@ def _named(region: RegionRow) -> NamedRegionRow:
 
 def regions(coordinators: list[str], tls: Tls | None) -> Regions:
     """Return the range, epoch, peers and leader of every region."""
-    found = judge(gather(coordinators, tls=tls))
+    found = judge(gather(coordinators, tls=tls, probe=True))
     return {
         "source": found["source"],
         "degraded": found["degraded"],
@@ -90,7 +92,7 @@ def hosted_regions(db: DB) -> list[RegionRow]:
 
 def stores(coordinators: list[str], tls: Tls | None) -> Stores:
     """Return the address, state (up, silent or offline), region counts and size of every store."""
-    found = judge(gather(coordinators, tls=tls))
+    found = judge(gather(coordinators, tls=tls, probe=True))
     return {"problems": found["problems"], "stores": found["stores"], "operations": found["operations"]}
 
 
@@ -109,7 +111,7 @@ def leases(coordinators: list[str], tls: Tls | None) -> Leases:
             found.append({"address": address, "error": str(error)})
     if last is not None and all("error" in one for one in found):
         raise last
-    return {"problems": judge(gather(coordinators, tls=tls))["problems"], "coordinators": found}
+    return {"problems": judge(gather(coordinators, tls=tls, probe=True))["problems"], "coordinators": found}
 
 
 def execution(

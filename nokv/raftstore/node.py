@@ -185,7 +185,7 @@ class StoreNode:
         return [peer.region for peer in self.store.hosted()]
 
     def waits_for(self) -> str:
-        """Return "" if every replica of this store votes and has caught up, and otherwise one line that says why."""
+        """Return "" if the store gets timestamps and its replicas vote and have caught up, or else one line why not."""
         if not self.ready.is_set():
             return "recovering"
         if problems := self.link.problems():
@@ -196,7 +196,9 @@ class StoreNode:
             return f"no leader in {len(leaderless)} of its regions: {names}"
         behind = self.store.catching_up.regions()
         names = ", ".join(map(str, behind[:PROBLEMS_SHOWN_MAX]))
-        return f"it is catching up in {len(behind)} of its regions: {names}" if behind else ""
+        if behind:
+            return f"it is catching up in {len(behind)} of its regions: {names}"
+        return self.link.heartbeats.problem
 
     def stats(self) -> ServerStats:
         store = self.store

@@ -86,7 +86,7 @@ def test_an_expansion_a_leader_kill_and_a_lease_hand_over(cluster: LocalCluster)
         page.on("request", lambda request: asked.append(request.url))
         page.goto(links["admin"])
         expect(page.locator("#health")).to_contain_text("Degraded8 of 8 processes answer")
-        expect(page.locator("#problems")).to_contain_text("only one replica in 1 region")
+        expect(page.locator("#problems")).to_contain_text("region 1 has only one replica")
         expect(page.locator("#stores .memory dd")).to_have_text([re.compile(r"[\d.]+ MiB")] * 3)
         expect(page.locator("#stores")).to_contain_text(f"all processes run {nokv.__version__}")
         assert "token" not in page.url

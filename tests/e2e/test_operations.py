@@ -261,6 +261,13 @@ def test_health_and_readiness(cluster: LocalCluster) -> None:
         while (found := asked(record.metrics_address, "readyz")) != (200, b"ok\n"):
             # On a busy machine a region may be without a leader for a moment, and then this is the right answer.
             assert found[0] == 503 and time.monotonic() < deadline, (record.name, found)
+    coordinator = cluster.role("coordinator")[0].metrics_address
+    until(lambda: asked(coordinator, "readyz?cluster") == (200, b"ok\n"), "the cluster is healthy")
+    cluster.kill("store-2")
+    code, text = asked(coordinator, "readyz?cluster")
+    assert code == 503 and b"store 2 at" in text
+    until(lambda: asked(coordinator, "readyz") == (200, b"ok\n"), "a stopped store makes no coordinator unready")
+    cluster.start("store-2")
 
 
 @pytest.mark.long(ci=True)

@@ -29,6 +29,8 @@ logger = logging.getLogger("nokv.raftstore")
 
 BEATS_MISSED_MAX = 5
 """A warning is logged after this many consecutive heartbeats have failed."""
+UNDATED_NS_MAX = 10_000_000_000
+"""A store reports a problem if its heartbeats bring no timestamp for this long. A take-over of the lease is shorter."""
 CLOCK_LAG_TS = compose(1)
 """A heartbeat's timestamp is used one millisecond late, so that commits between two heartbeats stay below the next
 TSO value."""
@@ -67,6 +69,7 @@ class Heartbeats:
         self._views: frozenset[str] = frozenset()  # the view ids of the coordinators that have received every report
         self._known_addresses: object = None
         self._missed = 0  # consecutive failed heartbeats
+        self._undated_since_ns: int | None = None  # since when the answers have had no timestamp
         self._soon = asyncio.Event()
 
     def soon(self) -> None:
@@ -75,10 +78,12 @@ class Heartbeats:
 
     @property
     def problem(self) -> str:
-        """A message if no coordinator accepts the heartbeats, otherwise "". Clients are served in either case."""
-        if self._missed < BEATS_MISSED_MAX:
-            return ""
-        return f"no coordinator takes the heartbeats of this store: {self.last_error}"
+        """A message if the heartbeats do not reach a lease holder, otherwise "". Gets and puts are served anyway."""
+        if self._missed >= BEATS_MISSED_MAX:
+            return f"no coordinator takes the heartbeats of this store: {self.last_error}"
+        if self._undated_since_ns is not None and self._store.now_ns() - self._undated_since_ns > UNDATED_NS_MAX:
+            return "this store gets no timestamps, because none of the coordinators that it reaches holds the lease"
+        return ""
 
     async def run(self) -> None:
         while True:
@@ -123,6 +128,9 @@ class Heartbeats:
         if timestamp > CLOCK_LAG_TS:
             store.timestamps.heard(timestamp - CLOCK_LAG_TS, asked_ns)
             store.timestamps.heard_fence(timestamp - CLOCK_LAG_TS, control.timestamp_fence)
+            self._undated_since_ns = None
+        elif self._undated_since_ns is None:
+            self._undated_since_ns = asked_ns
         store.timestamps.safe_point = max(store.timestamps.safe_point, control.safe_point)
         if control.addresses is not self._known_addresses:
             self._known_addresses = control.addresses

@@ -65,7 +65,7 @@ def test_one_replica_beside_empty_stores_is_not_healthy() -> None:
     viewer = Viewer(1)
     viewer.responses.routes = [viewer.responses.routes[0]._replace(voters=(1,))]
     assert viewer.look()[0] == "weak" and viewer.frame["regions"]["rows"][0].health == "single"
-    assert viewer.frame["picture"]["health"]["next"] == ["nokv region move 1 1 2 3 --db c"]
+    assert viewer.frame["picture"]["health"]["next"] == ["nokv region replicate --replicas 3 --db c"]
     viewer.responses.of("coordinator")[0].answer.replicas = 1
     assert viewer.look()[0] == "well"
 
@@ -73,10 +73,20 @@ def test_one_replica_beside_empty_stores_is_not_healthy() -> None:
 def test_only_a_process_that_is_not_running_needs_a_start() -> None:
     viewer = Viewer(1)
     viewer.stores[2].error = "timed out"
-    for stopped, command in (((), "status"), (("store-2",), "start store-2")):
-        viewer.responses.stopped = frozenset(stopped)
-        viewer.look()
-        assert viewer.frame["picture"]["health"]["next"] == [f"nokv cluster {command} --db c"]
+    viewer.look()
+    assert not any("cluster start" in command for command in viewer.frame["picture"]["health"]["next"])
+    viewer.responses.stopped = frozenset({"store-2"})
+    viewer.look()
+    assert viewer.frame["picture"]["health"]["next"] == ["nokv cluster start store-2 --db c"]
+
+
+def test_the_page_shares_the_judgement_of_the_status() -> None:
+    viewer = Viewer(2)
+    viewer.responses.routes = [viewer.responses.routes[0], viewer.responses.routes[1]._replace(voters=(1, 2))]
+    assert viewer.look()[0] == "weak"
+    assert viewer.frame["picture"]["health"]["problems"] == ["region 2 has only 2 replicas while others have 3"]
+    viewer.responses.probes.timestamp_error = "refused"
+    assert viewer.look()[0] == "down"
 
 
 def test_a_nearly_full_disk_is_a_problem() -> None:
@@ -86,7 +96,9 @@ def test_a_nearly_full_disk_is_a_problem() -> None:
     assert viewer.look()[0] == "well"
     counters.disk_free_bytes = 0
     viewer.look()
-    assert viewer.frame["picture"]["health"]["problems"] == ["store-3 has only 0 MiB of disk left"]
+    assert viewer.frame["picture"]["health"]["problems"] == [
+        "store 3 is nearly full: its disk has 0 MiB free, and should have 256"
+    ]
 
 
 def test_a_merged_region_leaves_the_page() -> None:

@@ -22,6 +22,7 @@ class Coordinator(coordinator_pb2_grpc.CoordinatorServicer):
     def __init__(self) -> None:
         self.meta_roots: list[tuple[int, str]] = []
         self.degraded = "healthy"
+        self.advertised = NOBODY
         self.needs_s = 0.0
         """A call with a shorter timeout gets no answer."""
 
@@ -30,11 +31,15 @@ class Coordinator(coordinator_pb2_grpc.CoordinatorServicer):
         if context.time_remaining() < self.needs_s and context.add_callback(ended.set):
             ended.wait()
         return coordinator_pb2.CoordinatorStatusResponse(
+            coordinator_id="c1",
             lease_holder=True,
-            lease=root_pb2.RootLease(holder="c1"),
+            lease=root_pb2.RootLease(holder="c1", address=self.advertised),
             view=coordinator_pb2.ViewInfo(degraded=self.degraded),
             meta_roots=[root_pb2.RootPeer(node_id=number, address=address) for number, address in self.meta_roots],
         )
+
+    def GetTimestamp(self, request: Any, context: Any) -> coordinator_pb2.TsoResponse:
+        return coordinator_pb2.TsoResponse(first=1)
 
     def ListStores(self, request: Any, context: Any) -> coordinator_pb2.ListStoresResponse:
         return coordinator_pb2.ListStoresResponse()
@@ -93,6 +98,13 @@ def test_a_slow_coordinator_is_asked_again_if_no_other_process_is_known(coordina
     coordinator.needs_s = 0.5
     assert gather([address], timeout_s=0.02).coordinators[0].holds
     assert gather([address], {}, timeout_s=0.02).coordinators[0].error
+
+
+def test_a_timestamp_is_taken_at_the_advertised_address(coordinator: Coordinator, address: str) -> None:
+    (problem,) = judge(gather([address], probe=True))["problems"]
+    assert problem.startswith(f"c1 holds the lease, but gives no timestamp at {NOBODY}")
+    coordinator.advertised = address
+    assert judge(gather([address], probe=True))["healthy"]
 
 
 def test_nobody_answers() -> None:

@@ -10,12 +10,23 @@ from dataclasses import replace
 import pytest
 
 from nokv.admin.store import Progress, RegionStatus
-from nokv.operator import views
-from nokv.operator.facts import CoordinatorFacts, Facts, RootFacts, StoreFacts
-from nokv.operator.health import disruptions, duration, judge
+from nokv.control import Reach
+from nokv.coordinator.disks import Disk
+from nokv.operator import health, views
+from nokv.operator.facts import CoordinatorFacts, Facts, OperationFacts, RootFacts, StoreFacts
+from nokv.operator.health import disruptions, duration
+from nokv.operator.probes import Probes
 from nokv.region import Peer, PeerRole, Region
 
 REGION = Region(1, peers=(Peer(101, 1), Peer(201, 2), Peer(301, 3)))
+
+
+def judge(facts: Facts):
+    """Judge the facts, and check that problems come with commands."""
+    found = health.judge(facts)
+    assert bool(found["next"]) == bool(found["problems"])
+    assert all(command.startswith("nokv ") for command in found["next"])
+    return found
 
 
 def leading(peer_id: int, matches: dict[int, int], region: Region = REGION) -> RegionStatus:
@@ -84,8 +95,8 @@ def test_a_store_that_hosts_nothing_is_not_there(facts: Facts) -> None:
     facts.stores[2].regions = {}
     facts.stores[2].problems = ("region 1: peer 201 lost its log",)
     assert judge(facts)["problems"] == [
-        "region 1 works without peer 201 on store 2: one more loss stops its writes",
         "store 2: region 1: peer 201 lost its log",
+        "region 1 works without peer 201 on store 2: one more loss stops its writes",
     ]
 
 
@@ -165,3 +176,85 @@ def test_a_single_replica_beside_empty_stores_is_not_healthy(facts: Facts, monke
     assert not disruptions(judge(facts))  # It does not block a rolling upgrade.
     monkeypatch.setattr(views, "gather", lambda *_, **__: facts)
     assert not disruptions(views.cluster([], None))  # `nokv cluster up` does not wait for it to go away.
+
+
+def test_a_silent_store_is_started_or_replaced(facts: Facts) -> None:
+    silence(facts, 3, 0)
+    assert judge(facts)["next"][:2] == [
+        "nokv serve --store-id 3 ...  # start it on its machine",
+        "nokv store replace 3 --db h:9  # if it is lost for good",
+    ]
+
+
+def test_failed_probes_are_problems_although_every_process_answers(facts: Facts) -> None:
+    facts.coordinators = [CoordinatorFacts("h:9", holder="c2", holder_address="h:8")]
+    facts.probes = Probes("h:8", "refused", {1: (1, "busy")}, {(1, 3)})
+    assert judge(facts)["problems"] == [
+        "c2 holds the lease, but gives no timestamp at h:8, the address to which clients are sent: refused",
+        "a read of region 1 fails on store 1: busy",
+        "the leaders on store 1 hear nothing from store 3, so its replicas fall behind",
+    ]
+
+
+def test_a_standby_that_running_stores_do_not_reach(facts: Facts) -> None:
+    facts.coordinators.append(CoordinatorFacts("h:8", holder="c1", reach=Reach(3, 0), advertised="typo:8"))
+    (problem,) = disruptions(judge(facts))
+    assert problem.startswith("no store reaches the coordinator at typo:8")
+    for store_id in facts.stores:
+        silence(facts, store_id, 0)
+    assert problem not in judge(facts)["problems"]
+
+
+def test_a_nearly_full_store_is_a_warning(facts: Facts) -> None:
+    facts.stores[2].disk = Disk(free_bytes=41 << 20, size_bytes=160 << 20)
+    assert judge(facts)["healthy"]
+    facts.stores[2].disk = Disk(free_bytes=15 << 20, size_bytes=160 << 20)
+    assert judge(facts)["warnings"] == ["store 2 is nearly full: its disk has 15 MiB free, and should have 40"]
+
+
+def with_voters(facts: Facts, *counts: int) -> None:
+    """Replace the regions by ones with these numbers of voters, on four running stores."""
+    peers = [Peer(100 * n + 1, n) for n in (1, 2, 3, 4)]
+    facts.regions = [Region(number, peers=tuple(peers[:count])) for number, count in enumerate(counts, 1)]
+    facts.leaders = {one.region_id: leading(101, {101: 1}, one) for one in facts.regions}
+    hosted = {n: {one.region_id: one for one in facts.regions if one.peer_on(n)} for n in (1, 2, 3, 4)}
+    facts.stores = {n: StoreFacts(n, f"h:{n}", regions=regions) for n, regions in hosted.items()}
+
+
+@pytest.mark.parametrize(
+    ("counts", "asked", "problems"),
+    [
+        ((2, 2), 0, []),
+        ((3, 2, 2, 2), 0, ["3 regions have only 2 replicas while others have 3"]),
+        ((3, 1), 0, ["region 2 has only one replica while others have 3"]),
+        ((3, 3, 4), 0, ["region 3 has 4 replicas while others have 3"]),
+        ((2, 2), 3, ["2 regions have only 2 replicas although the coordinators ask for 3"]),
+        ((1, 1), 1, []),
+    ],
+)
+def test_the_number_of_replicas(facts: Facts, counts: tuple[int, ...], asked: int, problems: list[str]) -> None:
+    with_voters(facts, *counts)
+    facts.coordinators[0].replicas = asked
+    found = judge(facts)
+    assert found["problems"] == found["warnings"] == problems
+
+
+def test_replicas_that_went_with_a_removed_store_are_missed(facts: Facts) -> None:
+    with_voters(facts, 2, 2)
+    facts.stores[4].state = "tombstone"
+    assert judge(facts)["next"] == ["nokv region replicate --replicas 3 --db h:9"]
+
+
+def test_the_extra_voter_of_a_move_is_no_problem(facts: Facts) -> None:
+    with_voters(facts, 3, 4)
+    facts.coordinators[0].operations = (OperationFacts(1, "remove-peer", 2, 4, "", 0),)
+    assert judge(facts)["healthy"]
+
+
+def test_too_few_stores_are_a_problem_except_in_a_local_cluster(facts: Facts) -> None:
+    with_voters(facts, 2)
+    facts.stores = {n: facts.stores[n] for n in (1, 2)}
+    facts.coordinators[0].replicas = 3
+    assert judge(facts)["next"][0].endswith("# start another store")
+    facts.coordinators[0].replicas_up_to = True
+    assert judge(facts)["healthy"]

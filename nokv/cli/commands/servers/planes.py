@@ -26,6 +26,7 @@ from nokv.server.addresses import advertised_address, is_wildcard
 from nokv.server.config import configurable
 from nokv.server.daemon import run_daemon, run_loop
 from nokv.server.options import DaemonOptions, tls_of
+from nokv.server.partition import LOCAL_VARIABLE
 
 if TYPE_CHECKING:
     from nokv.local.topology import Topology
@@ -328,6 +329,7 @@ def coordinator(
         raise UsageError("--lease-renew-before must be smaller than --lease-ttl")
     options = {"lease_ttl_s": lease_ttl_s, "lease_renew_before_s": renew_s, "id_start": id_start, "ts_start": ts_start}
     options |= {"replicas": replicas, "store_grace_s": store_grace_s, "spread_leaders": spread_leaders}
+    options["replicas_up_to"] = bool(os.environ.get(LOCAL_VARIABLE))  # `cluster up` asks for 3 even with one store.
     daemon = settle(addr, workdir)
     address = {"advertise_address": advertised_address(addr, advertise_addr, roots.values())}
     run_loop(_coordinator(addr, coordinator_id, roots, workdir, {**options, **address}, daemon))
@@ -346,6 +348,7 @@ async def _coordinator(
     options: dict[str, Any],
     daemon: DaemonOptions,
 ) -> None:
+    from nokv.cli.commands.servers.readiness import coordinator_readiness
     from nokv.cli.commands.servers.upgrading import UpgradingCoordinator
     from nokv.coordinator.server import CoordinatorConfig
     from nokv.metaroot.server import ServerPorts
@@ -354,13 +357,9 @@ async def _coordinator(
         coordinator_id=coordinator_id, address=addr, root_peers=roots or None, workdir=workdir, **options
     )
     server = UpgradingCoordinator(config, ports=ServerPorts.over(daemon.tls, daemon.limits))
-
-    def waits_for() -> str:
-        held = server.node is not None and server.node.stats()["holder"]
-        return server.waits_for or ("" if held else "no coordinator holds the lease")
-
+    pages = {"/readyz": partial(coordinator_readiness, server, daemon.tls)}
     ready = f"coordinator id={coordinator_id} addr={addr}"
-    await run_daemon(server, lambda: ready, daemon, waits_for, server.refused)
+    await run_daemon(server, lambda: ready, daemon, refused=server.refused, pages=pages)
     if server.refusal is not None:
         raise server.refusal
 

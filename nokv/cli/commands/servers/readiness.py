@@ -1,0 +1,61 @@
+"""The page /readyz of a coordinator, which applies the judgement of `nokv cluster status`.
+
+The plain page counts only the problems of this coordinator. If it counted those of the whole cluster, one stopped store
+would make every coordinator unready, and a rolling restart could not go on. /readyz?cluster counts them all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from nokv.errors import NoKVError
+from nokv.region import StoreState
+
+if TYPE_CHECKING:
+    from nokv.cli.commands.servers.upgrading import UpgradingCoordinator
+    from nokv.control import Reach
+    from nokv.rpc.tls import Tls
+    from nokv.server.metrics import Page
+
+__all__ = ["coordinator_readiness"]
+
+
+async def coordinator_readiness(server: UpgradingCoordinator, tls: Tls | None, query: str) -> Page:
+    """Return status 200, or 503 and one line for each problem."""
+    if query == "cluster":
+        problems = await asyncio.to_thread(_cluster_problems, server.address, tls)
+    else:
+        problems = await _own_problems(server, tls)
+    text = "".join(f"{line}\n" for line in problems or ["ok"])
+    return 503 if problems else 200, "text/plain", text.encode()
+
+
+async def _own_problems(server: UpgradingCoordinator, tls: Tls | None) -> list[str]:
+    assert server.node is not None
+    truth, reach = server.node.view.truth, server.node.fitness.reach
+    if server.waits_for:
+        return [server.waits_for]
+    if truth.lease is None:
+        return ["no coordinator holds the lease"]
+    stores = {number: one.address for number, one in truth.stores.items() if one.state is not StoreState.TOMBSTONE}
+    if not stores or reach.is_whole:
+        return []
+    return await asyncio.to_thread(_reach_problems, server.address, reach, stores, tls)
+
+
+def _reach_problems(address: str, reach: Reach, stores: dict[int, str], tls: Tls | None) -> list[str]:
+    """Return the problem of a coordinator that stores do not reach. It has none while no store runs, as at a start."""
+    from nokv.operator.facts import any_store_runs
+    from nokv.operator.health import reach_problem
+
+    return [reach_problem(address, reach)] if any_store_runs(stores, tls) else []
+
+
+def _cluster_problems(address: str, tls: Tls | None) -> list[str]:
+    from nokv.operator import views
+
+    try:
+        return views.cluster([address], tls)["problems"]
+    except NoKVError as error:
+        return [str(error)]
