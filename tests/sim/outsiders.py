@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from tests.sim.control.node import Process
 from tests.sim.control.transport import Links
 
-__all__ = ["strike", "stutter"]
+__all__ = ["DIRECTIONS", "cut", "strike", "stutter"]
 
 DIRECTIONS = ("in", "out", "both")
 
@@ -30,18 +30,19 @@ def strike(
     elif kind == "cut":
         direction = rng.choice(DIRECTIONS)
         for other in everybody:
-            _cut(links, process.node_id, other, direction)
+            cut(links, process.node_id, other, direction)
         kind = f"cut ({direction})"
     elif kind == "partly cut":
         groups = [(group, rng.choice(DIRECTIONS)) for group in some if rng.random() < 0.5]
         cuts = {other: direction for group, direction in groups for other in group if other != process.node_id}
         for other, direction in cuts.items():
-            _cut(links, process.node_id, other, direction)
+            cut(links, process.node_id, other, direction)
         kind = f"cut from {cuts}"
     return f"{process.name} is {kind}"
 
 
-def _cut(links: Links, one: int, other: int, direction: str) -> None:
+def cut(links: Links, one: int, other: int, direction: str) -> None:
+    """Block the messages that go in to `one` from `other`, out of it, or both ways."""
     if one != other and direction != "out":
         links.blocked.add((other, one))
     if one != other and direction != "in":

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
-from tests.sim.cluster.liveness import LivenessSim
+from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
 from tests.sim.cluster.mutants import CLUSTER_MUTANTS
 from tests.sim.cluster.watching import WatchSim
 from tests.sim.cluster.world import ClusterReport, ClusterSim
@@ -79,7 +79,8 @@ def _run_ledger(seed: int, mutant: str) -> ClusterReport:
 
 
 def _run_liveness(seed: int, mutant: str) -> ClusterReport:
-    return LivenessSim(seed).run()
+    with planted(mutant, LIVENESS_MUTANTS):
+        return LivenessSim(seed).run()
 
 
 def _run_watch(seed: int, mutant: str) -> ClusterReport:
@@ -91,7 +92,7 @@ SYSTEMS = {
     "control": System(_run_control, tuple(CONTROL_MUTANTS)),
     "cluster": System(_run_cluster, tuple(CLUSTER_MUTANTS)),
     "ledger": System(_run_ledger, tuple(LEDGER_MUTANTS)),
-    "liveness": System(_run_liveness, (), draws_knobs=False),
+    "liveness": System(_run_liveness, tuple(LIVENESS_MUTANTS), draws_knobs=False),
     "watch": System(_run_watch, ()),
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,10 +18,13 @@ from nokv.testing.faults import FaultFiles
 from nokv.testing.network import SimNetwork
 from tests.sim import etcd_liveness
 from tests.sim.cluster.clients import connect
-from tests.sim.cluster.liveness import LivenessSim
+from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
+from tests.sim.cluster.status import status
 from tests.sim.control.disks import copied
+from tests.sim.control.mutants import planted
 from tests.sim.etcd_world import World
 from tests.sim.outsiders import stutter
+from tests.sim.values import Violation
 
 
 def in_cluster(script: Any) -> None:
@@ -280,6 +284,76 @@ def test_a_coordinator_without_a_standby_keeps_its_lease() -> None:
         for _ in range(100):
             await asyncio.sleep(0.1)
             assert holder.serving()
+
+    in_cluster(script)
+
+
+def holder_and_standby(sim: LivenessSim) -> list[Any]:
+    return sorted(sim.coordinators, key=lambda each: not each.serving())
+
+
+async def restart(sim: LivenessSim, process: Any) -> None:
+    process.stop()
+    while process.up:
+        await asyncio.sleep(0.05)
+    process.start()
+
+
+@pytest.mark.parametrize("way", ["firewall", "answers lost", "wrong address"])
+def test_a_standby_that_the_stores_do_not_reach_leaves_the_lease_to_the_other(way: str, monkeypatch: Any) -> None:
+    warnings: list[str] = []
+    monkeypatch.setattr("nokv.coordinator.node.log.warning", lambda text, *values: warnings.append(text % values))
+
+    async def script(sim: LivenessSim, db: Any) -> None:
+        holder, standby = holder_and_standby(sim)
+        if way == "wrong address":
+            standby.config = replace(standby.config, advertise_address="nowhere:2379")
+        else:
+            pairs = {(store.node_id, standby.node_id) for store in sim.stores}
+            sim.links.blocked |= pairs if way == "firewall" else {(b, a) for a, b in pairs}
+        await restart(sim, standby)
+        await asyncio.sleep(8)
+        address = standby.node.lease.address
+        assert warnings[-1].startswith(f"no store reaches this coordinator at {address}")
+        (problem,) = (await status(sim, sim.coordinator_addresses))["problems"]
+        assert problem.startswith(f"no store reaches the coordinator at {address}")
+        holder.kill()
+        while not standby.serving():  # It is better than no coordinator.
+            await asyncio.sleep(0.1)
+        holder.start()
+        await asyncio.sleep(2)
+        assert not (await status(sim, [holder.config.address]))["healthy"]
+        await asyncio.sleep(12)
+        assert holder.serving()
+        await transact(db)
+
+    in_cluster(script)
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize(("to_holder", "to_standby"), [(0, 0), (1, 1), (2, 2), (1, 3), (0, 1)])
+def test_the_lease_moves_once_if_the_standby_has_more_stores_and_otherwise_never(
+    to_holder: int, to_standby: int
+) -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        holder, standby = holder_and_standby(sim)
+        era = holder.serving()
+        cut(sim, [holder], sim.stores[to_holder:])
+        cut(sim, [standby], sim.stores[: len(sim.stores) - to_standby])
+        await asyncio.sleep(36)
+        lease = sim.checker.state.lease
+        assert (lease.holder, lease.era) == ((standby.name, era + 1) if to_standby > to_holder else (holder.name, era))
+
+    in_cluster(script)
+
+
+def test_the_status_is_not_healthy_if_clients_get_timestamps_but_the_stores_do_not() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        cut(sim, sim.stores, sim.coordinators)
+        await asyncio.sleep(0.5)
+        assert (await status(sim, sim.coordinator_addresses))["problems"][0].startswith("a read of region")
+        await asyncio.sleep(10)
+        assert all(store.node.waits_for() for store in sim.stores)
 
     in_cluster(script)
 
@@ -561,6 +635,15 @@ def test_the_core_of_a_cluster_serves(first: int) -> None:
 @pytest.mark.parametrize("seed", [180, 229])
 def test_a_seed_that_found_a_fault(seed: int) -> None:
     LivenessSim(seed).run()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", LIVENESS_MUTANTS)
+def test_the_liveness_mode_finds_a_planted_bug(name: str) -> None:
+    with pytest.raises(Violation), planted(name, LIVENESS_MUTANTS):
+        for seed in range(200):
+            LivenessSim(seed).run()
 
 
 @pytest.mark.long(ci=True)

@@ -1,0 +1,53 @@
+"""Runs `nokv cluster status` in a simulated cluster: the product's own collection and judgement, on other channels."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from nokv.admin.coordinator import CoordinatorCalls
+from nokv.admin.store import StoreCalls
+from nokv.errors import Unavailable
+from nokv.metaroot.client import RootCalls
+from nokv.operator.connections import TIMEOUT_S
+from nokv.operator.facts import collect
+from nokv.operator.health import judge
+from nokv.operator.reports import Health
+from nokv.pb import admin_pb2_grpc, coordinator_pb2_grpc, root_pb2_grpc
+from nokv.rpc.callers import Endpoint
+from tests.sim.cluster.streams import StoreChannel
+from tests.sim.cluster.world import ClusterSim
+
+__all__ = ["status"]
+
+
+async def status(sim: ClusterSim, coordinators: list[str]) -> Health | None:
+    """Return the status as it is seen from the clients' network, or None if no process answers."""
+    now_ms = sim.coordinators[0].clock.time_ms()
+    try:
+        return judge(await collect(_Connections(sim), now_ms, coordinators, probe=True))
+    except Unavailable:
+        return None
+
+
+class _Connections:
+    def __init__(self, sim: ClusterSim) -> None:
+        self._sim = sim
+
+    def _endpoint(self, address: str, make_stub: Any, timeout_s: float = TIMEOUT_S) -> Endpoint:
+        return Endpoint(address, make_stub(StoreChannel(self._sim.rpc, self._sim.judge, address)), timeout_s)
+
+    def root(self, address: str) -> AbstractContextManager[RootCalls]:
+        return nullcontext(RootCalls(self._endpoint(address, root_pb2_grpc.RootStub)))
+
+    def coordinator(self, address: str, timeout_s: float | None = None) -> AbstractContextManager[CoordinatorCalls]:
+        endpoint = self._endpoint(address, coordinator_pb2_grpc.CoordinatorStub, timeout_s or TIMEOUT_S)
+        return nullcontext(CoordinatorCalls(endpoint, timeout_s or TIMEOUT_S))
+
+    def store(self, address: str) -> AbstractContextManager[StoreCalls]:
+        return nullcontext(StoreCalls(self._endpoint(address, admin_pb2_grpc.AdminStub)))
+
+    async def each(self, work: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
+        return list(await asyncio.gather(*work))
