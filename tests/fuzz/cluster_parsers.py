@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import struct
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -59,7 +58,6 @@ from tests.fuzz import backup_lists, etcd_files, etcd_store, family_parsers, htt
 from tests.fuzz.rdb_parser import rdb
 from tests.fuzz.references import Pieces, Refused
 from tests.fuzz.target import Target, put32, seal_tail
-from tests.sim.filelog import RECORD_BASE, RECORD_SYNCED, decode_file, encode_file
 from tests.support.steps import packed_step
 
 # -- commands and versions --------------------------------------------------------------------------------------------
@@ -385,40 +383,6 @@ def parse_raft_record(data: memoryview) -> None:
         assert CODEC.decode_record(kind, payload)[3:] == (state, entries)
 
 
-def raft_files() -> list[bytes]:
-    metadata = b"\x01\x02\x00\x01\x05\x03\x03\x01\x02\x03\x00\x00\x00\x00"  # a reset mark of group 1: raft_log.md
-    base = struct.pack("<QQI", 4, 2, len(metadata)) + metadata + b"state"
-    entry = b"\x01\x01\x01\x03\x02\x05\x01\x02\x05\x00\x01x"
-    found = []
-    for count in range(3):
-        body = bytearray(b"NoKVRLOG" + struct.pack("<IQQI", 1, 1, 32 + 17 + len(base), 0))
-        for kind, payload in ((RECORD_BASE, base), (16, entry), (RECORD_SYNCED, b""))[: count + 1]:
-            synced = len(body) if kind == RECORD_SYNCED else 0
-            body += struct.pack("<IIBQ", 0, len(payload), kind, synced) + payload
-        seal_raft_file(body)
-        found.append(bytes(body))
-    return found
-
-
-def seal_raft_file(data: bytearray) -> None:
-    if len(data) < 32:
-        return
-    put32(data, 28, crc32c(data[:28]))
-    at = 32
-    while at + 17 <= len(data):
-        end = at + 17 + struct.unpack_from("<I", data, at + 4)[0]
-        if end > len(data):
-            return
-        put32(data, at, crc32c(struct.pack("<Q", at) + data[at + 4 : end]))
-        at = end
-
-
-def parse_raft_file(data: memoryview) -> None:
-    held = decode_file(bytes(data), 1)
-    assert held.hard_state.commit <= held.last_index()
-    assert decode_file(encode_file(held, 1), 1).live_entries() == held.live_entries()
-
-
 def raft_odds() -> list[bytes]:
     change = ConfChangeV2((SingleChange(ConfChangeKind.ADD_VOTER, 7),), context=b"why")
     return [
@@ -592,7 +556,6 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "mvcc_versions": lambda: Target(versions(), parse_versions, (3, 450, 14400), reference_versions),
     "raft_messages": lambda: Target(messages(), parse_messages, (3, 850, 27200), None, seal_messages),
     "raft_record": lambda: Target(raft_records(), parse_raft_record, (3, 1000, 32000)),
-    "raft_file": lambda: Target(raft_files(), parse_raft_file, (3, 600, 19200), None, seal_raft_file),
     "protobuf": lambda: Target(protobuf_messages(), parse_protobuf_message, (3, 600, 19200), None, None),
     "raft_odds": lambda: Target(raft_odds(), parse_raft_odds, (3, 600, 19200), None, None),
     "snapshot_manifest": lambda: Target(

@@ -1,10 +1,7 @@
 """The storage of a simulated node: the real log formats and recovery code, on a faulty disk.
 
-The seed chooses between two kinds:
-
-    FileDisk  The plain-file log, which also holds the snapshot.
-    WalDisk   The Raft log in the engine's write-ahead log, plus a state file that represents the engine's data.
-              At each start, its applied index and origin are compared with the log (`recover_applied`).
+A node has the Raft log in the engine's write-ahead log, and a state file that represents the engine's data. At each
+start, the applied index and origin of that state are compared with the log (`recover_applied`).
 
 The faults are power loss in every mode of CrashFiles, a crash at any operation (`crash_after`), failing writes and
 syncs, syncs that falsely report success, and corrupted bytes. A node whose storage raises Corruption does not start.
@@ -22,12 +19,10 @@ from nokv.errors import Corruption
 from nokv.multiraft.raftlog import GroupLog, RaftLog
 from nokv.multiraft.wire import CODEC
 from nokv.raft import ConfState, Entry, HardState, RaftSnapshot, SnapshotMetadata
-from nokv.raft.storage import LogStorage
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CrashFiles, CrashMode
-from tests.sim.filelog import FILE_NAME, FileLog, decode_file
 
-__all__ = ["CRASHES", "FileDisk", "NodeDisk", "Stored", "Violation", "WalDisk"]
+__all__ = ["CRASHES", "NodeDisk", "Stored", "Violation"]
 
 GROUP = 1
 HOME = "raft"
@@ -65,34 +60,61 @@ class Stored:
 class NodeDisk:
     """A node's storage. After `open` has run recovery, the process reads `log` and writes with the methods below."""
 
-    log: LogStorage
+    log: GroupLog
 
     def __init__(self, seed: int) -> None:
         self.disk = CrashFiles(seed=seed)
         self.disk.makedirs(HOME)
         self.files = FaultFiles(self.disk)
         self.lies = False
-        """True if a sync has falsely reported success since the last start."""
+        """True if a sync has falsely reported success since the last loss of power."""
         self.log_first = False
         """A planted bug: write a snapshot to the log before publishing its state."""
 
     # -- what the process does -----------------------------------------------------------------------------------------
     def open(self, make_snapshot: Callable[[], RaftSnapshot] | None = None) -> None:
-        raise NotImplementedError
+        self._wal = Wal(self.files, WAL, SEGMENT_BYTES, retainers=("raft",))
+        self._raftlog = RaftLog.open(self._wal, rewrite_lag_segments=2)
+        self.log = self._raftlog.group(GROUP)  # Corruption if it is damaged
+        self._snapshot = RaftSnapshot(SnapshotMetadata())
+        if self.files.exists(STATE):
+            # The previous process may have died between the rename and the directory sync, and the log will rely on
+            # this state.
+            self.files.sync_dir(HOME)
+            self._snapshot, installed = _decode_state(self.files.read_file(STATE))
+            metadata = self._snapshot.metadata
+            self.log.recover_applied(metadata.index, metadata.term, metadata.conf_state, from_snapshot=installed)
+        self.log.snapshot_source = make_snapshot
 
     def stored_snapshot(self) -> RaftSnapshot:
-        raise NotImplementedError
+        return self._snapshot
 
     def write(self, hard_state: HardState | None, entries: list[Entry], snapshot: RaftSnapshot | None) -> None:
         """Write to the log. Unless there is a snapshot, the write is not durable before `sync`."""
-        raise NotImplementedError
+        if snapshot is not None and not self.log_first:
+            self._publish(snapshot, installed=True)  # It must be durable before the log drops earlier entries.
+        metadata = None if snapshot is None else snapshot.metadata
+        if hard_state is not None or entries or metadata is not None:
+            self._raftlog.save([(GROUP, hard_state, entries, metadata)], sync=snapshot is not None)
+        if snapshot is not None and self.log_first:
+            self._publish(snapshot, installed=True)
 
     def sync(self) -> None:
-        raise NotImplementedError
+        self._raftlog.sync()
 
     def compact(self, snapshot: RaftSnapshot, keep: int) -> None:
         """Make a snapshot of the applied state durable, then drop the log except for `keep` entries before it."""
-        raise NotImplementedError
+        self._publish(snapshot, installed=False)
+        self.log.compact(max(snapshot.metadata.index - keep, 0), snapshot.metadata.conf_state)
+
+    def _publish(self, snapshot: RaftSnapshot, *, installed: bool) -> None:
+        file = self.files.create(f"{STATE}.new")
+        file.write(_encode_state(snapshot, installed))
+        file.sync()
+        file.close()
+        self.files.rename(f"{STATE}.new", STATE)
+        self.files.sync_dir(HOME)
+        self._snapshot = snapshot
 
     def stored(self) -> Stored:
         state, conf = self.log.initial_state()
@@ -107,7 +129,8 @@ class NodeDisk:
         """Simulate a crash. `mode` determines which unsynced data survives."""
         self.disk = self.disk.crash_clone(mode, seed=rng(1 << 30))
         self.files = FaultFiles(self.disk)
-        self.lies = False
+        if mode != "process":  # Otherwise the data of a false sync is still waiting for a power loss.
+            self.lies = False
 
     def crash_after(self, operations: int) -> None:
         """Raise CrashPoint at the given number of disk operations from now."""
@@ -154,7 +177,12 @@ class NodeDisk:
 
     def _durable_bytes(self, rng: Callable[[int], int]) -> tuple[str, int]:
         """Return a file, and the number of its bytes that must survive any crash."""
-        raise NotImplementedError
+        # The newest segment is empty. A recovery has read and sealed all earlier ones.
+        paths = [f"{WAL}/{name}" for name in self.disk.listdir(WAL) if name.endswith(".wal")][:-1]
+        if self.disk.exists(STATE):
+            paths.append(STATE)
+        path = paths[rng(len(paths))]
+        return path, max(len(self.disk.read_file(path).rstrip(b"\0")), 1)
 
     def _overwrite(self, path: str, offset: int, end: int, rng: Callable[[int], int]) -> None:
         kind = rng(3)
@@ -168,84 +196,6 @@ class NodeDisk:
         content = bytearray(self.disk.read_file(path))
         content[offset : offset + len(data)] = data
         self.disk.rot(path, bytes(content))
-
-
-class FileDisk(NodeDisk):
-    log: FileLog
-
-    def open(self, make_snapshot: Callable[[], RaftSnapshot] | None = None) -> None:
-        self.log = FileLog.open(self.files, HOME, GROUP)
-        self.log.snapshot_source = make_snapshot
-
-    def stored_snapshot(self) -> RaftSnapshot:
-        return self.log.stored_snapshot()
-
-    def write(self, hard_state: HardState | None, entries: list[Entry], snapshot: RaftSnapshot | None) -> None:
-        self.log.save(hard_state, entries, snapshot, sync=False)
-
-    def sync(self) -> None:
-        self.log.sync()
-
-    def compact(self, snapshot: RaftSnapshot, keep: int) -> None:
-        self.log.compact(snapshot, max(snapshot.metadata.index - keep, 0))
-
-    def _durable_bytes(self, rng: Callable[[int], int]) -> tuple[str, int]:
-        path = f"{HOME}/{FILE_NAME}"
-        return path, decode_file(self.disk.read_file(path), GROUP).synced
-
-
-class WalDisk(NodeDisk):
-    log: GroupLog
-
-    def open(self, make_snapshot: Callable[[], RaftSnapshot] | None = None) -> None:
-        self._wal = Wal(self.files, WAL, SEGMENT_BYTES, retainers=("raft",))
-        self._raftlog = RaftLog.open(self._wal, rewrite_lag_segments=2)
-        self.log = self._raftlog.group(GROUP)  # Corruption if it is damaged
-        self._snapshot = RaftSnapshot(SnapshotMetadata())
-        if self.files.exists(STATE):
-            # The previous process may have died between the rename and the directory sync, and the log will rely on
-            # this state.
-            self.files.sync_dir(HOME)
-            self._snapshot, installed = _decode_state(self.files.read_file(STATE))
-            metadata = self._snapshot.metadata
-            self.log.recover_applied(metadata.index, metadata.term, metadata.conf_state, from_snapshot=installed)
-        self.log.snapshot_source = make_snapshot
-
-    def stored_snapshot(self) -> RaftSnapshot:
-        return self._snapshot
-
-    def write(self, hard_state: HardState | None, entries: list[Entry], snapshot: RaftSnapshot | None) -> None:
-        if snapshot is not None and not self.log_first:
-            self._publish(snapshot, installed=True)  # It must be durable before the log drops earlier entries.
-        metadata = None if snapshot is None else snapshot.metadata
-        if hard_state is not None or entries or metadata is not None:
-            self._raftlog.save([(GROUP, hard_state, entries, metadata)], sync=snapshot is not None)
-        if snapshot is not None and self.log_first:
-            self._publish(snapshot, installed=True)
-
-    def sync(self) -> None:
-        self._raftlog.sync()
-
-    def compact(self, snapshot: RaftSnapshot, keep: int) -> None:
-        self._publish(snapshot, installed=False)
-        self.log.compact(max(snapshot.metadata.index - keep, 0), snapshot.metadata.conf_state)
-
-    def _publish(self, snapshot: RaftSnapshot, *, installed: bool) -> None:
-        file = self.files.create(f"{STATE}.new")
-        file.write(_encode_state(snapshot, installed))
-        file.sync()
-        file.close()
-        self.files.rename(f"{STATE}.new", STATE)
-        self.files.sync_dir(HOME)
-        self._snapshot = snapshot
-
-    def _durable_bytes(self, rng: Callable[[int], int]) -> tuple[str, int]:
-        # The newest segment is empty. A recovery has read and sealed all earlier ones.
-        paths = [f"{WAL}/{name}" for name in self.disk.listdir(WAL) if name.endswith(".wal")][:-1]
-        if self.disk.exists(STATE):
-            paths.append(STATE)
-        path = paths[rng(len(paths))]
-        return path, max(len(self.disk.read_file(path).rstrip(b"\0")), 1)
 
 
 def _encode_state(snapshot: RaftSnapshot, installed: bool) -> bytes:

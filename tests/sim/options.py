@@ -65,7 +65,6 @@ class Options:
         self.voters_min = 3 if self.step_down else 1
         if self.strike:
             self._draw_strikes(draw)
-        self.storage = draw.choice(("file", "wal", "both"))
         if draw.random() < 0.4:
             self.kinds += ["stop_in_io", "disk_error"]
         if not self.changes and self.voter_count >= 3 and draw.random() < 0.3:

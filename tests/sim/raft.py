@@ -51,7 +51,7 @@ from nokv.raft.types import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD
 from nokv.testing.files import CrashPoint
 from tests.sim.checks import Checks
 from tests.sim.clients import Clients
-from tests.sim.disk import CRASHES, FileDisk, WalDisk
+from tests.sim.disk import CRASHES, NodeDisk
 from tests.sim.faults import Nemesis
 from tests.sim.options import Options
 from tests.sim.quiet import Hibernation
@@ -132,8 +132,7 @@ class RaftSim:
         node.disk.crash("keep", self.pick)
 
     def _make_node(self, node_id: int) -> SimNode:
-        kinds = {"file": (FileDisk,), "wal": (WalDisk,), "both": (FileDisk, WalDisk)}[self.options.storage]
-        return SimNode(node_id, kinds[self.pick(len(kinds))](self.seed * 16 + node_id))
+        return SimNode(node_id, NodeDisk(self.seed * 16 + node_id))
 
     # -- time ----------------------------------------------------------------------------------------------------------
     def pick(self, bound: int) -> int:
@@ -278,7 +277,9 @@ class RaftSim:
                 node.disk.heal()
         except CrashPoint:
             self.count("crash_in_recovery")
-            node.disk.crash(CRASHES[self.pick(len(CRASHES))], self.pick)
+            mode = CRASHES[self.pick(len(CRASHES))]
+            # Only `stop` can record what a lying disk has promised, so such a disk keeps its power here.
+            node.disk.crash("process" if node.disk.lies else mode, self.pick)
             self.at(50 + self.pick(200), lambda: self.faults.restart(node))
             return False
         except Corruption:

@@ -9,7 +9,7 @@ from nokv.raft.core import RaftCore
 from nokv.testing.files import CrashPoint
 from tests.counts import sampled
 from tests.sim.__main__ import main, run_mutants
-from tests.sim.disk import WalDisk
+from tests.sim.disk import NodeDisk
 from tests.sim.mutants import MUTANTS
 from tests.sim.raft import RaftSim
 from tests.sim.seeds import first_found, run_seed
@@ -19,33 +19,34 @@ SLICE = 20
 """The number of seeds that `make test` plays."""
 CI_SEEDS = 100
 FIRST_SEED = {
-    "vote_twice": 3,
-    "vote_for_shorter_log": 4,
+    "vote_twice": 5,
+    "vote_for_shorter_log": 5,
     "no_sync_before_vote": 3,
     "restart_forgets_vote": 1,
-    "answer_before_sync": 22,
-    "commit_old_term": 112,
-    "read_without_quorum": 24,
-    "read_before_own_commit": 13,
+    "answer_before_sync": 5,
+    "commit_old_term": 201,
+    "read_without_quorum": 32,
+    "read_before_own_commit": 51,
     "conf_change_too_early": 6,
-    "joint_needs_one_half": 268,
-    "snapshot_forgets_members": 6,
-    "follower_commits_all": 9,
-    "any_answer_confirms_read": 33,
+    "joint_needs_one_half": 1,
+    "snapshot_forgets_members": 4,
+    "any_answer_confirms_read": 7244,  # rare: search among seeds with three voters, no loss and no pre-vote
     "leader_counts_unstable": 2,
     "own_appends_count_early": 2,
-    "snapshot_goes_back": 18,
-    "learners_count": 27,
-    "restart_forgets_members": 31,
+    "snapshot_goes_back": 13,
+    "learners_count": 4,
+    "restart_forgets_members": 4,
+    "forget_directory_sync": 2,
     "recover_without_sync": 2,
-    "log_before_data": 80,
-    "start_over_when_damaged": 43,
-    "lease_without_end": 1,
-    "lease_from_the_answer": 3,
-    "lease_counts_ticks": 6,
-    "lease_with_wild_clocks": 30,
-    "restart_forgets_promise": 29,
-    "quiet_leader_reads": 100,
+    "log_before_data": 15,
+    "start_over_when_damaged": 24,
+    "lease_after_transfer": 1,
+    "lease_from_the_answer": 2,
+    "lease_counts_ticks": 12,
+    "lease_with_wild_clocks": 54,
+    "restart_forgets_promise": 4,
+    "quiet_leader_reads": 182,
+    "quiet_host_is_deaf": 1,
 }
 """The seed that last found each planted bug, which is tried first. A change of the schedules may move it."""
 
@@ -170,7 +171,7 @@ def test_a_recovery_relies_on_nothing_that_a_crash_may_take() -> None:
     log.
     """
     for operation in range(1, 40):
-        disk = WalDisk(0)
+        disk = NodeDisk(0)
         disk.open()
         disk.crash_after(operation)
         try:

@@ -1,6 +1,6 @@
-"""Contract tests for every log storage: in memory, a plain file, and the shared write-ahead log.
+"""Contract tests for every log storage: in memory, and the shared write-ahead log.
 
-Each durable storage runs on real files and on a simulated disk that loses unsynced data. It is reopened, or loses
+The durable storage runs on real files and on a simulated disk that loses unsynced data. It is reopened, or loses
 power, after every write.
 """
 
@@ -22,7 +22,6 @@ from nokv.raft.rawnode import RawNode
 from nokv.raft.storage import LogStorage, MemoryStorage, entry_size_bytes
 from nokv.raft.types import ConfState, Entry, EntryKind, HardState, NodeRole, RaftSnapshot, SnapshotMetadata
 from nokv.testing.files import CrashFiles
-from tests.sim.filelog import FileLog
 
 BIG = 1 << 30
 GROUP = 7
@@ -51,32 +50,6 @@ class Memory:
     def compact(self, index: int, conf: ConfState = CONF) -> None:
         self.log.create_snapshot(index, conf, b"")
         self.log.compact(index)
-
-
-class OnFile:
-    def __init__(self, files: Files, home: str) -> None:
-        self.files, self.home = files, home
-        self.log = FileLog.open(files, home, GROUP)
-
-    @property
-    def read(self) -> LogStorage:
-        return self.log
-
-    def _again(self) -> None:
-        if isinstance(self.files, CrashFiles):
-            self.files.kill()
-            self.files = self.files.crash_clone("drop")
-        else:
-            self.log.close()
-        self.log = FileLog.open(self.files, self.home, GROUP)
-
-    def save(self, state: HardState | None, items: list[Entry], snapshot: SnapshotMetadata | None = None) -> None:
-        self.log.save(state, items, None if snapshot is None else RaftSnapshot(snapshot), sync=True)
-        self._again()
-
-    def compact(self, index: int, conf: ConfState = CONF) -> None:
-        self.log.compact(RaftSnapshot(SnapshotMetadata(index, self.log.term(index), conf)), index)
-        self._again()
 
 
 class OnWal:
@@ -110,11 +83,9 @@ class OnWal:
         self._again()
 
 
-Storage = Memory | OnFile | OnWal
+Storage = Memory | OnWal
 STORAGES: dict[str, Callable[[Path], Storage]] = {
     "memory": lambda home: Memory(),
-    "file": lambda home: OnFile(OsFiles(), str(home / "log")),
-    "file_losing_power": lambda home: OnFile(CrashFiles(seed=2), "log"),
     "wal": lambda home: OnWal(OsFiles(), str(home / "wal")),
     "wal_losing_power": lambda home: OnWal(CrashFiles(seed=2), "wal"),
 }
@@ -248,13 +219,8 @@ def test_a_node_lives_on_it(storage: Storage) -> None:
 
 
 def test_a_group_is_seeded_once(tmp_path: Path) -> None:
-    start = SnapshotMetadata(10, 5, CONF)
-    log = OnFile(OsFiles(), str(tmp_path / "log")).log
-    log.initialise(RaftSnapshot(start, b"state"))
-    with pytest.raises(UsageError, match="already"):
-        log.initialise(RaftSnapshot(start, b"state"))
     group = OnWal(OsFiles(), str(tmp_path / "wal")).log.group(GROUP)
     group.initialise(10, 5, CONF)
     with pytest.raises(UsageError, match="already"):
         group.initialise(10, 5, CONF)
-    assert log.initial_state() == group.initial_state() == (HardState(5, 0, 10), CONF)
+    assert group.initial_state() == (HardState(5, 0, 10), CONF)
