@@ -47,17 +47,17 @@ class Release:
     enabled: tuple[str, ...] = ()
 
     @property
-    def may_lack_formats(self) -> bool:
-        """True for the releases that serve without cluster-v3. Later ones switch it on before they serve."""
+    def is_too_old(self) -> bool:
+        """True for the releases before 0.4.0, whose servers cannot be in one cluster with those of this release."""
         return self.version.startswith(("0.1.", "0.2.", "0.3."))
 
 
 def no_rolling_upgrade(process: str) -> MemberRefused:
-    """Return the error for a process of this release that meets `process`, which serves without cluster-v3."""
+    """Return the error for a process of this release that meets `process`, which runs 0.3.0 or an earlier release."""
     return MemberRefused(
-        f"{process} runs an earlier release without the format {FORMAT_V3}, and this release cannot run beside it",
+        f"{process} runs an earlier release than 0.4.0, and this release cannot run beside it",
         hint="stop every process of the cluster, and then start them all with this release. To upgrade without a stop, "
-        f"go to release 0.3.0 first, and run `nokv upgrade enable {FORMAT_V3}` there",
+        "go through each release in turn, as its manual describes",
     )
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.admin.store import RegionStatus
-from nokv.control import FORMAT_V2, FORMAT_V3, FORMATS, Release, no_rolling_upgrade
+from nokv.control import FORMAT_V2, FORMATS, Release, no_rolling_upgrade
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, Unavailable, UsageError
 from nokv.operator.facts import Facts, gather
 from nokv.operator.health import disruptions, judge
@@ -224,11 +224,10 @@ def _release(reported: meta_pb2.Release, cluster_id: str, *, since_0_2: bool) ->
 
 
 def _refuse_earlier(processes: list[ReleaseRow]) -> None:
-    """Raise MemberRefused if cluster-v3 is off, and one of the processes runs a release that serves without it."""
-    if not any(FORMAT_V3 in one["formats_enabled"] for one in processes):
-        for one in processes:
-            if one["release"] and Release(one["release"]).may_lack_formats:
-                raise no_rolling_upgrade(one["name"])
+    """Raise MemberRefused if one of the processes runs a release that this one cannot run beside."""
+    for one in processes:
+        if one["release"] and Release(one["release"]).is_too_old:
+            raise no_rolling_upgrade(one["name"])
 
 
 def _formats(processes: list[ReleaseRow], common_blockers: list[str]) -> list[FormatRow]:

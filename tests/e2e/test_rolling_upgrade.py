@@ -316,6 +316,33 @@ def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped
     check_replicas(coordinators)
 
 
+@pytest.mark.long(ci=False)  # It builds one more release.
+@pytest.mark.parametrize("old", ["0.3.0"], indirect=True)
+def test_a_cluster_of_0_3_needs_a_stop_although_it_has_every_format(machines: Machines, old: Path) -> None:
+    (settings, _), (link, prepare, *_) = blocks("A rolling upgrade")
+    machines.run([settings])
+    coordinators = os.environ["NOKV_COORDINATOR"].split(",")
+    founded = [old / "bin/nokv", "upgrade", "enable", "cluster-v3", "--confirm", "cluster-v3"]
+    until(lambda: subprocess.run(founded, check=False).returncode == 0, "cluster-v3 is on")
+    program = "import nokv, sys; nokv.connect(sys.argv[1:], tls_dir='ca/admin', timeout_s=60).put(b'b', b'1')"
+    subprocess.run([old / "bin/python", "-P", "-c", program, *coordinators], check=True)
+
+    assert "stop every process of the cluster" in refusal(machines.meant(prepare, 1))
+    for unit in ("nokv-meta-root", "nokv-store"):
+        machines.run([link, f"systemctl restart {unit}"])
+        assert "stop every process of the cluster" in machines.last_words(1, unit)
+
+    for commands in blocks("An upgrade with a stop"):
+        for node in NODES:
+            machines.run(commands, node)
+    assert machines.roll(Upgrade(coordinators, load_tls("ca/admin")), []) == {nokv.__version__}
+    with load(old, coordinators, "ca/admin"), nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db:
+        assert db.get(b"b") == b"1"
+        ok("region", "split", "--key", "o")
+        db.run(lambda txn: (txn.put(b"a", LARGE), txn.put(b"z", b"2")))
+    check_replicas(coordinators)
+
+
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("old", ["0.4.0"], indirect=True)
 def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, request: pytest.FixtureRequest) -> None:

@@ -11,18 +11,25 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from random import Random
 
 import pytest
 from redis.sentinel import Sentinel
 
+import nokv
 from bench.redis_servers import Gateway
 from nokv.admin.blocking import AdminClient
 from nokv.cli.main import run
+from nokv.errors import MemberRefused
 from nokv.local.cluster import LocalCluster, free_ports
+from nokv.redis.core.relay import Relay
 from nokv.redis.core.settings import Settings
+from nokv.redis.core.state import GatewayState
 from nokv.redis.server.cluster import ClusterDatabase
 from nokv.redis.server.connection import Connection
+from nokv.redis.server.database import DirectoryDatabase
 from nokv.redis.server.listener import RedisServer
+from nokv.redis.server.peers import Peers
 from tests.e2e.etcd_clients.programs import ask
 from tests.redis_gateway.celery_app import make_app
 from tests.redis_gateway.test_eviction import Transport
@@ -33,6 +40,18 @@ from tests.support.waiting import until
 
 JOBS = int(os.environ.get("CELERY_JOBS", 10_000))
 WORKERS = 8
+
+
+async def test_a_gateway_does_not_start_beside_one_of_a_release_before_0_4(tmp_path):
+    with nokv.open(tmp_path) as db:
+        database = DirectoryDatabase(db)
+        database.state, database.run_alone = GatewayState(Random(1), has_peers=True), database.run
+        other, earlier = GatewayState(Random(2), has_peers=True), GatewayState(Random(3), has_peers=True)
+        await database.run(lambda call: Relay(call, other).register(("host", 1), ("host", 2)))
+        assert not await database.run(lambda call: Relay(call, database.state).has_earlier_peer())
+        await database.run(lambda call: Relay(call, earlier).renew(()))  # a lease without a client address
+        with pytest.raises(MemberRefused, match="stop every such gateway"):
+            await Peers(database, None, None, None).start("127.0.0.1", 0)
 
 
 def test_a_gateway_that_loses_its_cluster_sends_its_clients_to_another():

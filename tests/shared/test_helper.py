@@ -6,7 +6,6 @@ that it reads.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import multiprocessing
 import operator
@@ -173,24 +172,16 @@ def test_a_helper_that_starts_after_the_last_member_died_touches_nothing(start, 
     files.let_go()
 
 
-def test_only_processes_of_release_0_2_are_the_holder_while_one_is_a_member(start, join, path):
-    """Release 0.2.0 is recognized by the header of its control page and by the range of its slots."""
+def test_processes_of_release_0_2_are_not_joined_but_their_directory_opens_after_them(start, join, path):
+    """Release 0.2.0 is recognized by the header of its control page."""
     old = start()
     old.run("db[b'old'] = b'1'; db.sync()")
     with (path / "shared" / "board").open("r+b", buffering=0) as page:
-        fcntl.lockf(page, fcntl.LOCK_EX, 1, 1 << 22)
-        page.write(folder.LEGACY_HEADER)
-        db = join(helper=True)
-        db.put(b"new", b"2", sync=True)
-        assert helper_of(db) == old.pid and old.run("answer = db[b'new']") == b"2"
-        old.kill()
-        db._page.timeout_s = 0.3
-        with pytest.raises(nokv.Busy):
-            db.flush()
-        assert not db._page.has_holder()
-    db._page.timeout_s = 30
-    db.flush()
-    assert (path / "shared" / "board").read_bytes().startswith(folder.HEADER) and list(db) == [b"new", b"old"]
+        page.write(folder.FIRST_HEADER)
+    with pytest.raises(nokv.NotSupported, match=r"NoKV 0\.2\.0[^$]*close the directory in all those processes"):
+        join()
+    old.kill()
+    assert join()[b"old"] == b"1"
 
 
 def test_readers_copy_neither_large_records_nor_the_log_after_a_compaction(join, monkeypatch):

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -18,7 +19,7 @@ from nokv.etcd.core.machine import Machine
 from nokv.etcd.core.watches import Watches, WatchStream
 from nokv.etcd.member.expiries import Expiries
 from nokv.etcd.member.node import LEASE_GRACE_S, SWEEP_WAIT_S_MAX, EtcdNode
-from nokv.etcd.member.peers import Introduction
+from nokv.etcd.member.peers import Introduction, MemberStatus
 from nokv.etcd.member.requests import answer
 from nokv.multiraft.membership.driver import RENEW_S, MembershipDriver
 from nokv.multiraft.raftlog import RaftLog
@@ -367,13 +368,15 @@ async def test_a_leader_that_was_replaced_meanwhile_renews_nothing(world: World)
 
 
 @scenario()
-async def test_renewals_are_logged_beside_a_member_of_the_previous_release(world: World) -> None:
-    leader = world.members[world.leader()].server
-    await world.call(1, "LeaseGrant", ID=7, TTL=5)
-    await leader.membership.status(Introduction(world.leader() % 3 + 1, "", ""))
-    assert [await renewed(world, node_id) for node_id in world.ids] == [5] * 3
-    await asyncio.sleep(0.1)
-    assert logged(world) == 3
+async def test_members_of_a_release_before_0_4_are_refused(world: World) -> None:
+    leader, follower = world.members[world.leader()], world.members[world.leader() % 3 + 1]
+    with pytest.raises(RpcError, match="stop every process of the cluster"):
+        await leader.server.membership.status(Introduction(follower.config.node_id, "", ""))
+    with patch("nokv.etcd.member.membership.MemberStatus", lambda *fields, extends: MemberStatus(*fields)):
+        follower.end()
+        follower.start()
+        await world.until(lambda: follower.refusal)
+    assert "runs an earlier release than 0.4.0" in str(follower.refusal)
 
 
 @scenario(progress_interval_s=1.0)

@@ -131,7 +131,7 @@ cdef enum:
     SLOTS_START = 1 << PID_BITS
 
 cdef uint64_t HELPER_SLOTS = <uint64_t>1 << 62  # this bit is set in the slot of a helper process
-cdef uint64_t MEMBER_SLOTS = <uint64_t>1 << 61  # this bit is set in other slots, except those of release 0.2.0
+cdef uint64_t MEMBER_SLOTS = <uint64_t>1 << 61  # this bit is set in all other slots; without it, 0.4.0 would take one for a slot of 0.2.0
 cdef double PAUSE_MIN_S = 0.00005
 cdef double PAUSE_MAX_S = 0.001
 cdef uint64_t PACE_MIN_NS = 2_000_000       # shorter delays are accumulated
@@ -209,10 +209,6 @@ cdef class Descriptor:
     def sees_members(self):
         """Return True if a process other than a helper has a slot."""
         return checked(nokv_bytes_are_taken(self.entry.fd, SLOTS_START, HELPER_SLOTS - SLOTS_START)) == 1
-
-    def sees_legacy_members(self):
-        """Return True if a process of release 0.2.0 has a slot."""
-        return checked(nokv_bytes_are_taken(self.entry.fd, SLOTS_START, MEMBER_SLOTS - SLOTS_START)) == 1
 
     def sees_helper(self):
         return checked(nokv_bytes_are_taken(self.entry.fd, HELPER_SLOTS, 0)) == 1

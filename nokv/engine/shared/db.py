@@ -39,7 +39,7 @@ from nokv.engine.access import Access
 from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.db import DB
 from nokv.engine.directory.checks import directory_name, typed_os_errors
-from nokv.engine.directory.contents import SHARED_DIRECTORY, WAL_DIRECTORY
+from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.handles import Family, Snapshot, mark_dropped
 from nokv.engine.reader import LiveManifest
 from nokv.engine.shared.arguments import Setup
@@ -69,7 +69,6 @@ CHECK_NS = 50_000_000  # a process that writes checks this often that a holder e
 OWN_SYNCS_S, OWN_SYNCS_SHARE, SYNC_S_MIN = 0.05, 0.01, 0.001
 START_RETRY_S = 3.0
 RESERVED_PAUSE_S = 0.001
-LEGACY_POLL_S = 0.02  # writers of release 0.2.0 do not wake watchers
 
 _shared_databases: weakref.WeakSet[SharedDB] = weakref.WeakSet()
 
@@ -435,8 +434,7 @@ class SharedDB(SharedCore, DB):
         paths = [[one if isinstance(one, str) else one.table.path for one in group] for group in groups]
         self._check_open()
         with typed_os_errors(self.path, "written"), staged(self._setup.files, self.path, paths) as names:
-            folder = f"{self._absolute_path}/{SHARED_DIRECTORY}"  # only a holder of release 0.2.0 needs whole paths
-            self._ask("ingest", [[f"{folder}/{name}" for name in group] for group in names])
+            self._ask("ingest", names)
 
     def _export(
         self,
@@ -558,7 +556,6 @@ class _SharedLog:
     def __init__(self, db: SharedDB) -> None:
         self._db = db
         member, self._page = db._membership()
-        self._folder = member.folder
         with typed_os_errors(db.path, "read"):
             self._mark = member.folder.open_page()
             self._mark.mark(WATCHING_BYTE)
@@ -572,7 +569,7 @@ class _SharedLog:
     def wait(self, ready: Callable[[], bool], timeout_s: float) -> None:
         ticket = self._page.arm()
         if not ready():
-            sleep_on(self._page, ticket, min(timeout_s, LEGACY_POLL_S) if self._folder.is_legacy else timeout_s)
+            sleep_on(self._page, ticket, timeout_s)
 
     def wake(self) -> None:
         self._page.wake()

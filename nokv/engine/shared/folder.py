@@ -63,7 +63,7 @@ def _header(version: int) -> bytes:
 
 
 HEADER = _header(2)
-LEGACY_HEADER = _header(1)  # written by release 0.2.0
+FIRST_HEADER = _header(1)  # written by release 0.2.0
 
 
 class Word(enum.IntEnum):
@@ -100,7 +100,12 @@ def check_header(data: bytes, path: str) -> None:
     hint = "close the directory in all processes, and open it again"
     if not data.startswith(MAGIC) or data[12:16] != struct.pack("<I", crc32c(data[:12])) or len(data) < PAGE_BYTES:
         raise Corruption("the control page of the shared directory is damaged", path=path, hint=hint)
-    if not data.startswith((HEADER, LEGACY_HEADER)):
+    if data.startswith(FIRST_HEADER):
+        raise NotSupported(
+            f"{path} is shared by processes of NoKV 0.2.0, and this release cannot run beside them",
+            hint="close the directory in all those processes, and then open it with this release",
+        )
+    if not data.startswith(HEADER):
         raise NotSupported(f"{path} is shared by processes of a newer version of NoKV", hint=hint)
 
 
@@ -196,12 +201,6 @@ class Folder:
         return page
 
     @property
-    def is_legacy(self) -> bool:
-        """Whether processes of release 0.2.0 may be members. Only they may then be the holder, because they cannot read
-        the tables of later releases."""
-        return self._map[: len(HEADER)] != HEADER
-
-    @property
     def is_removed(self) -> bool:
         """Whether the control page's file has been removed, and with it the way to the holder."""
         with contextlib.suppress(OSError):  # this member has left
@@ -215,14 +214,6 @@ class Folder:
             check_header(bytes(self._map), self.path)
         if self.page[Word.RETIRED]:
             raise ReadOnly(f"{self.path} has been replaced", hint="close it, and open it again")
-
-    def upgrade(self) -> bool:
-        """Refuse processes of release 0.2.0 from now on, unless one is a member. Return True if they are refused."""
-        if self.is_legacy and not self.page.descriptor.sees_legacy_members():
-            with self.exclusively() as alone:
-                if alone and not self.page.descriptor.sees_legacy_members():
-                    self._map[: len(HEADER)] = HEADER
-        return not self.is_legacy
 
     def _unlock(self) -> None:
         while self._locks:

@@ -109,7 +109,7 @@ class Member:
         # This process may have a resource limit that a helper can lift. Otherwise the helper reports the same error.
         with contextlib.suppress(OSError):
             for _ in range(RESUME_PAUSES):
-                if folder.page[Word.SEGMENT] or folder.is_legacy:
+                if folder.page[Word.SEGMENT]:
                     break
                 finish_first(resume)
                 if not long:
@@ -204,8 +204,6 @@ class Member:
             self._leaving = self._leaving or self.holder.retiring
         elif self._kind and seen:
             return WATCH_S  # a helper that has not become the holder is about to leave
-        elif not self.folder.upgrade():
-            return WATCH_S  # processes of release 0.2.0 do not wake this thread
         elif self.in_process and not self._leaving and not self.folder.page.has_holder():
             try:
                 self._take_over()
@@ -232,7 +230,7 @@ class Member:
     def provide_holder(self) -> None:
         """Start a helper if there is no holder, or let this member's thread become the holder. Raises the errors of the
         helper's open. Another process may still be starting one when this returns."""
-        if not self.in_process and not self.folder.page.has_holder() and self.folder.upgrade():
+        if not self.in_process and not self.folder.page.has_holder():
             self.folder.page.position()  # raises Busy behind a stopped writer, which a helper could not pass either
             self._start_helper()
         if self.in_process:
@@ -242,7 +240,7 @@ class Member:
     def provide_holder_soon(self) -> None:
         """Like `provide_holder`, but do not wait for the helper, unless the last one that was started so never came."""
         page = self.folder.page
-        if self.in_process or self.folder.is_legacy or self._spawned_in == page[Word.TERM]:
+        if self.in_process or self._spawned_in == page[Word.TERM]:
             self.provide_holder()
         elif not page.has_holder() and not self._is_starting():
             from nokv.engine.shared.launch import spawn_helper

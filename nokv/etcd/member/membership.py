@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 
+from nokv.control import no_rolling_upgrade
 from nokv.errors import MemberRefused, PreconditionFailed, UsageError
 from nokv.etcd.core.commands import Op
 from nokv.etcd.core.members import Member
@@ -25,7 +26,7 @@ from nokv.multiraft.membership.driver import ANNOUNCE_S, MembershipDriver, rando
 from nokv.multiraft.membership.leader import needed_changes, promotable, successor
 from nokv.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange
 from nokv.raft.errors import ProposalDropped
-from nokv.rpc.http2.status import RpcError
+from nokv.rpc.http2.status import RpcError, StatusCode
 
 __all__ = ["Membership"]
 
@@ -159,6 +160,9 @@ class Membership:
         now = asyncio.get_running_loop().time
         asked_s = now()
         statuses = await self.ask_others() if self.others else []
+        for one in statuses:
+            if not one.extends:  # As the next leader, it would let leases expire that were renewed in memory.
+                raise no_rolling_upgrade(f"member {one.report.node_id}")
         if not (node.directory.has_log or node.config.joins) and node.config.token:
             for one in statuses:
                 if one.token not in ("", node.config.token):
@@ -300,6 +304,9 @@ class Membership:
 
     # -- serving other members -----------------------------------------------------------------------------------------
     async def status(self, asker: Introduction) -> MemberStatus:
+        if asker.node_id in self._peers.known() and not asker.extends:
+            refusal = no_rolling_upgrade(f"member {asker.node_id}")
+            raise RpcError(StatusCode.FAILED_PRECONDITION, f"{refusal}: {refusal.hint}")
         node, me = self._node, self._local_member()
         roster, raft = node.machine.roster, node.machine.applied.membership
         known = roster.members.get(asker.node_id)
@@ -307,7 +314,6 @@ class Membership:
             self._peers.heard[asker.node_id] = asker.address
         if asker.node_id in self._peers.known():
             self._driver.met(asker.node_id, asker.directory, asker.incarnation)
-            self._peers.note(asker.node_id, extends=asker.extends)
         entries = {i: MemberEntry(i, one.peer_id, one.peer_address, one.directory) for i, one in roster.members.items()}
         # A removed member is announced only when Raft no longer needs its vote.
         entries |= {i: MemberEntry(i, peer, "", "") for i, peer in roster.removed.items() if peer not in raft.voters}

@@ -42,7 +42,7 @@ class Introduction:
     directory: str
     incarnation: int = 0
     extends: bool = False
-    """True if the member honours the renewals that a leader has not logged (core/leases.py)."""
+    """True if the member honours the renewals that a leader has not logged, as all do since release 0.4.0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,8 +156,6 @@ class Peers(PeerCalls):
     def __init__(self, directory: Directory, config: EtcdConfig, ports: ServerPorts, ask_s: float) -> None:
         self.heard: dict[int, str] = {}
         """Addresses that members have announced. A member may have moved while there was no leader to record that."""
-        self.extending = {config.node_id}
-        """The members whose last introduction or status had `extends`."""
         super().__init__(ports, config.urls, ask_s)
         self._to_leader: tuple[int, Any] | None = None  # the node id and the channel of the last `renew`
         self._directory = directory
@@ -191,14 +189,10 @@ class Peers(PeerCalls):
         for (node_id, _), answer in zip(targets, answers, strict=True):
             if answer is not None and answer.report.node_id == node_id:
                 found.setdefault(node_id, answer)
-                self.note(node_id, extends=answer.extends)
                 for other in answer.report.roots.values():
                     if other.address and not self.addresses(other.node_id):
                         self.heard[other.node_id] = other.address
         return list(found.values())
-
-    def note(self, node_id: int, *, extends: bool) -> None:
-        (self.extending.add if extends else self.extending.discard)(node_id)
 
     async def renew(self, node_id: int, lease_ids: list[int], timeout_s: float) -> list[int]:
         """Return the leader's answer to Renew, one call at a time. Raises RpcError. The connection stays open."""

@@ -11,7 +11,7 @@ from nokv.etcd.core.commands import Op
 from nokv.etcd.core.dump import hash_changes
 from nokv.etcd.member.node import EtcdNode
 from nokv.etcd.member.peers import Peers, Question
-from nokv.rpc.http2.status import RpcError, StatusCode
+from nokv.rpc.http2.status import RpcError
 
 __all__ = ["NO_LEASE", "Questions"]
 
@@ -39,8 +39,6 @@ class Questions:
                 try:
                     left = await self._peers.question(node.leader_id, "Lease", Question(lease_id))
                 except RpcError as error:
-                    if error.code() is StatusCode.UNIMPLEMENTED:  # the leader runs release 0.2.0
-                        return self._left_here(lease_id)
                     log.debug("the leader did not tell the time of a lease: %s", error.details())
             if left is not None:
                 return left

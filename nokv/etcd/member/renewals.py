@@ -42,7 +42,7 @@ class Renewals:
         node.expiries.hold(lease_id)
         reply = partial(self._release, lease_id, reply)
         needs_log = node.leads and not node.machine.leases.is_kept_alive(lease_id)
-        if needs_log or not node.leader_id or not self._all_extend():
+        if needs_log or not node.leader_id:
             self._finish(lease_id, 0, reply)
         else:
             self._waiting.append((lease_id, reply))
@@ -101,10 +101,6 @@ class Renewals:
         self._node.expiries.release(self._node.machine.leases, lease_id)
         reply(response)
 
-    def _all_extend(self) -> bool:
-        """Return True if every member would honour renewals in memory as the next leader. Release 0.3.0 does not."""
-        return self._node.machine.roster.members.keys() <= self._peers.extending
-
     def _is_current(self) -> bool:
         """Return True if the term is confirmed, and no revocation can have been acknowledged unseen."""
         node = self._node
@@ -113,7 +109,7 @@ class Renewals:
 
     def _extend(self, lease_ids: list[int]) -> list[int]:
         node = self._node
-        if not node.owns_leases or node.applying or not self._all_extend():
+        if not node.owns_leases or node.applying:
             return [0] * len(lease_ids)
         node.read_clock()
         return [node.machine.leases.extend(lease_id) for lease_id in lease_ids]

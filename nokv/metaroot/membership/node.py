@@ -189,7 +189,7 @@ class MemberNode:
         driver, others, now = self._driver, self._host.others(), asyncio.get_running_loop().time
         asked_s = now()
         answers = await self._statuses(others)
-        if (earlier := next(filter(_serves_without_v3, answers), None)) is not None:
+        if (earlier := next(filter(_is_too_old, answers), None)) is not None:
             self._refuse(no_rolling_upgrade(f"meta-root {earlier.node_id}"))
             return
         reports = [report_from_pb(answer) for answer in answers]
@@ -626,12 +626,10 @@ class MemberNode:
                         await node.changed.wait()
 
 
-def _serves_without_v3(status: root_pb2.RootStatusResponse) -> bool:
-    """Return True for a meta-root of an earlier release without cluster-v3. Only a leader is sure to be up to date."""
+def _is_too_old(status: root_pb2.RootStatusResponse) -> bool:
+    """Return True for a meta-root of a release before 0.4.0. The first two releases report no version."""
     release = release_from_pb(status.release)
-    if release is None:
-        return True
-    return release.may_lack_formats and status.leader_id == status.node_id and FORMAT_V3 not in release.enabled
+    return release is None or release.is_too_old
 
 
 def _all_support(name: str, statuses: list[root_pb2.RootStatusResponse]) -> bool:

@@ -56,9 +56,9 @@ class StoreIdClaim:
             record = await self._control.store_identity(store.store_id)
         except NotSupported:
             record = StoreRecord("", switches_formats=False)
+        if not record.switches_formats:
+            raise no_rolling_upgrade("a coordinator")
         if not record.v3 and not (record.cluster_id and self.identity.cluster_id and store.meta.format_v3()):
-            if not record.switches_formats:
-                raise no_rolling_upgrade("a coordinator")
             self.waits_for = f"the format {FORMAT_V3} is not on yet; the coordinator's log says why"
             return
         verdict = judge(self.identity, record, self.heartbeat_number)

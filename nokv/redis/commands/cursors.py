@@ -116,7 +116,7 @@ def _stored_cursor(call: Call, place: bytes) -> int:
 def _cursor_row(call: Call, cursor: int) -> bytes:
     """Return the row in which a cursor would be stored. Its number has the whole period."""
     period = cursor >> 32
-    if period < PERIODS:  # release 0.2.0 gave out the whole period
+    if period < PERIODS:  # no larger one is given out, so it finds no row
         latest = call.now_ms // CURSOR_PERIOD_MS + 1
         period += (latest - period) // PERIODS * PERIODS
     return CURSORS + u64(period << 32 | cursor & 0xFFFFFFFF)

@@ -75,12 +75,16 @@ class Relay:
         return [name for name, until_ms in leases.items() if name != self._state.name and until_ms > self._step.now_ms]
 
     def addresses(self) -> dict[bytes, tuple[str, int]]:
-        """Return where the other gateways receive wake-up datagrams. Those of release 0.2.0 have no address."""
+        """Return where the other gateways receive wake-up datagrams."""
         return self._addresses(b"a")
 
     def client_addresses(self) -> dict[bytes, tuple[str, int]]:
-        """Return where the other gateways serve clients. Those of release 0.3.0 have no such address."""
+        """Return where the other gateways serve clients."""
         return self._addresses(b"c")
+
+    def has_earlier_peer(self) -> bool:
+        """Return True if a gateway of a release before 0.4.0 holds a lease. It has registered no client address."""
+        return len(self.client_addresses()) < len(self.peers())
 
     def _addresses(self, kind: bytes) -> dict[bytes, tuple[str, int]]:
         peers = self.peers()

@@ -392,9 +392,9 @@ class ClusterDatabase(Database):
         request = call.step.source.fetched(PRIORITY) if lane.writes and call.step.writes else None
         if not request or request == lane.honoured or PRIORITY in call.step.writes:
             return False
-        wait_ms = min(int.from_bytes(request[:8]), PRIORITY_MS_MAX)
-        if len(request) > 20:  # release 0.2.0 names only a duration
-            wait_ms = min(int.from_bytes(request[20:28]) - call.now_ms, wait_ms)
+        duration_ms = int.from_bytes(request[:8])
+        until_ms = int.from_bytes(request[20:28])
+        wait_ms = min(duration_ms, until_ms - call.now_ms, PRIORITY_MS_MAX)
         if wait_ms <= 0 or (len(request) > 28 and not any(each in request for each in _digests(call.step.writes))):
             return False
         lane.honoured = request

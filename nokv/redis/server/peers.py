@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, TypeVar
 from zlib import crc32
 
+from nokv.errors import MemberRefused
 from nokv.redis.core.call import Call
 from nokv.redis.core.relay import LEASE_MS, Letter, Message, Relay, last_message_row, message_row
 from nokv.redis.server.cluster import PREFETCHED_KEY_BYTES_MAX, ClusterDatabase
@@ -88,6 +89,12 @@ class Peers:
 
     async def start(self, host: str, port: int) -> int:
         """Register this gateway, and return a number that no other gateway has."""
+        if await self._run(Relay.has_earlier_peer):
+            raise MemberRefused(
+                "another gateway of this cluster runs an earlier release than 0.4.0, and this one cannot run beside it",
+                hint="stop every such gateway, and then start them with this release. One that was killed counts as "
+                f"running for {LEASE_MS // 1000} s",
+            )
         listen = partial(asyncio.get_running_loop().create_datagram_endpoint, lambda: self._listener)
         try:
             await listen(local_addr=(host, port))

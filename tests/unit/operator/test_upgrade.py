@@ -116,8 +116,10 @@ def test_prepare_lets_the_calls_finish_that_have_waited_for_a_new_lease_holder(m
     assert events == [0.1, 0.1, "a timestamp from the holder", upgrade.RESUME_S]
 
 
-@pytest.mark.parametrize("earlier", [FIRST, SECOND_ON, reporting("0.3.0.dev0", BOTH, ["cluster-v2"])])
-def test_nothing_is_upgraded_beside_a_release_that_serves_without_the_format(cluster, earlier):
+@pytest.mark.parametrize(
+    "earlier", [FIRST, SECOND_ON, reporting("0.3.0.dev0", [*BOTH, "cluster-v3"], [*BOTH, "cluster-v3"])]
+)
+def test_nothing_is_upgraded_beside_a_release_before_0_4(cluster, earlier):
     both = cluster(reporting("9", BOTH), earlier)
     for step in (both.finish, lambda: both.prepare("store-1", Waiter(0))):
         with pytest.raises(nokv.errors.MemberRefused, match=r"store-2 runs an earlier release[^$]*stop every process"):

@@ -127,11 +127,12 @@ async def test_a_directory_without_the_format_serves_nothing_until_it_is_on(tmp_
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(LocalMeta, "save_format_v3", lambda self: None)
         seed(workdir, {b"k": b"old"})
-    truth.formats = {"switches_formats": False}
-    refused = node(workdir, 1, truth)
-    with pytest.raises(MemberRefused, match="a coordinator runs an earlier release without the format cluster-v3"):
-        await refused.start()
-    await refused.stop()
+    for v3 in (False, True):
+        truth.formats = {"switches_formats": False, "v3": v3}
+        refused = node(workdir, 1, truth)
+        with pytest.raises(MemberRefused, match=r"a coordinator runs an earlier release than 0\.4\.0"):
+            await refused.start()
+        await refused.stop()
     truth.formats = {}
     try:
         await cluster.start(1)
