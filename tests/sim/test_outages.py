@@ -347,6 +347,25 @@ def test_the_lease_moves_once_if_the_standby_has_more_stores_and_otherwise_never
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
+def test_after_a_restart_of_all_the_lease_leaves_a_coordinator_that_started_first_behind_a_firewall() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        hidden, other = holder_and_standby(sim)
+        for process in sim.processes.values():
+            process.kill()
+        cut(sim, [hidden], [*sim.stores, other, sim.judge])
+        for process in (*sim.roots, hidden):
+            process.start()
+        await asyncio.sleep(19)  # Its first offer has just been declined.
+        for process in (other, *sim.stores):
+            process.start()
+        await asyncio.sleep(20)
+        assert other.serving()
+        await transact(db)
+
+    in_cluster(script)
+
+
 def test_the_status_is_not_healthy_if_clients_get_timestamps_but_the_stores_do_not() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         cut(sim, sim.stores, sim.coordinators)
