@@ -14,10 +14,9 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Iterator, KeysView
-from dataclasses import dataclass
 from threading import get_ident
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 __all__ = ["CopyableKeys", "pair_for_copy"]
 
@@ -27,8 +26,7 @@ _CallSite = tuple[FrameType, int]
 """A running function, and the offset of its current instruction."""
 
 
-@dataclass(slots=True)
-class _Copy:
+class _Copy(NamedTuple):
     """A copy in progress. `pairs` are those that it has not asked for yet, in the order in which it will ask."""
 
     call_site: _CallSite
