@@ -9,8 +9,6 @@ cases. The only difference is that a copy makes them all while its caller stays 
 this module compares. A copy that is not recognised is still correct as long as nothing is written meanwhile.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Iterator, KeysView
