@@ -3,6 +3,7 @@
 # ruff: noqa: S301
 import collections
 import contextlib
+import collections
 import io
 import pickle
 import random
@@ -287,3 +288,30 @@ def test_the_sql_of_key_lookups_and_raw_writes_agrees_with_diskcache(tmp_path):
 def test_other_sql_is_refused(cache, statement):
     with pytest.raises(nokv.NotSupported, match="not in SQLite"):
         cache._sql(statement, ["a"] * statement.count("?"))
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_handles_of_a_deque_with_maxlen_agree_with_a_model(memory_path, seed):
+    rng, model = random.Random(seed), collections.deque(maxlen=12)
+    with diskcache.Cache(memory_path / "deque", eviction_policy="none") as cache:
+        handles = [diskcache.Deque.fromcache(cache, maxlen=12) for _ in range(2)]
+        for number in range(400):
+            name = rng.choices(["append", "appendleft", "pop", "popleft", "remove", "clear"], [30, 6, 2, 2, 2, 0.3])[0]
+            arguments = [number] if name.startswith("append") else []
+            if name == "remove" and model:
+                arguments = [rng.choice(model)]
+            if model or name.startswith("append"):
+                assert getattr(rng.choice(handles), name)(*arguments) == getattr(model, name)(*arguments)
+            assert list(handles[0]) == list(model)
+
+
+def test_appends_to_a_full_deque_count_its_items_once(memory_path, monkeypatch):
+    with diskcache.Cache(memory_path / "deque", eviction_policy="none") as cache:
+        handles = [diskcache.Deque.fromcache(cache, range(10), maxlen=10) for _ in range(2)]
+        for handle in handles:
+            handle.append(0)
+        with monkeypatch.context() as patch:
+            patch.delattr(diskcache.Cache, "__len__")
+            for number in range(30):
+                handles[number % 2].append(number)
+        assert list(handles[0]) == list(range(20, 30))

@@ -12,8 +12,10 @@ from itertools import chain, islice, zip_longest
 from typing import Any, Self
 
 from nokv.cache import cache as native
+from nokv.cache.keyspace import database_of
 from nokv.cache.store import scan
 from nokv.compat.diskcache.core import ENOVAL, Cache
+from nokv.engine.shared.handles import SharedTransaction
 
 __all__ = ["Deque", "Index"]
 
@@ -45,6 +47,7 @@ class Deque(Sequence[Any]):
     def _begin(self, cache: Cache, iterable: Iterable[Any], maxlen: int | None) -> None:
         self._cache = cache
         self._maxlen = float("inf") if maxlen is None else maxlen
+        self._gapless: tuple[int, range] | None = None  # a sequence number at which all of these keys had an item
         self.extend(iterable)
 
     @property
@@ -63,17 +66,53 @@ class Deque(Sequence[Any]):
     @maxlen.setter
     def maxlen(self, value: float | None) -> None:
         self._maxlen = float("inf") if value is None else value
-        self._cache._atomically(lambda _: self._trim("front"))
+        self._cache._atomically(lambda _: self._trim("front", len(self)))
 
     def transact(self) -> contextlib.AbstractContextManager[None]:
         return self._cache.transact(retry=True)
 
     # -- the ends -----------------------------------------------------------------------------------------------------
     def append(self, value: Any) -> None:
-        self._cache._atomically(lambda _: (self._cache.push(value, side="back"), self._trim("front")))
+        self._push(value, "back", "front")
 
     def appendleft(self, value: Any) -> None:
-        self._cache._atomically(lambda _: (self._cache.push(value, side="front"), self._trim("back")))
+        self._push(value, "front", "back")
+
+    def _push(self, value: Any, side: str, other_side: str) -> None:
+        is_alone = self._cache._current.cache is self._cache._cache  # the transaction has no earlier writes
+
+        def push(view: native.Cache) -> None:
+            length = 0 if self._maxlen == float("inf") else self._length_near_maxlen(view if is_alone else None)
+            self._cache.push(value, side=side)
+            self._trim(other_side, length + 1)
+
+        self._cache._atomically(push)
+
+    def _length_near_maxlen(self, view: native.Cache | None) -> int:
+        """Return the number of items, or a larger number that is still below `maxlen`. `view` is a transaction that has
+        not written yet, if there is one.
+
+        The items have consecutive keys, unless one was removed from the middle. Only counting shows that, so a count is
+        reused for as long as the moves of the two ends account for every write to the database."""
+        first, last = (next(self._cache._queue(None, side), (0,))[0] for side in ("front", "back"))
+        keys = range(first, last + 1) if first else range(0)
+        if len(keys) < self._maxlen:
+            return len(keys)
+        sequence = None if view is None else _sequence_of(view)
+        if sequence is None:
+            return len(self)
+        known, self._gapless = self._gapless, None
+        is_gapless = False
+        if known is not None:
+            known_sequence, known_keys = known
+            moves = abs(keys.start - known_keys.start) + abs(keys.stop - known_keys.stop)
+            writes = sequence - known_sequence
+            # After as many writes as there are keys, the deque may have been emptied, and its keys begun again.
+            is_gapless = moves == writes < len(keys)
+        length = len(keys) if is_gapless else len(self)
+        if length == len(keys):
+            self._gapless = sequence, keys
+        return length
 
     def extend(self, iterable: Iterable[Any]) -> None:
         for value in iterable:
@@ -99,11 +138,10 @@ class Deque(Sequence[Any]):
     def peekleft(self) -> Any:
         return _value(self._cache.peek(default=None, side="front"), "peek")
 
-    def _trim(self, side: str) -> int:
-        excess = 0 if self._maxlen == float("inf") else len(self) - int(self._maxlen)
-        for key, _ in list(islice(self._cache._queue(None, side), max(excess, 0))):
-            self._cache._current.cache.delete(key)
-        return excess
+    def _trim(self, side: str, length: int) -> None:
+        if length > self._maxlen:
+            for key, _ in list(islice(self._cache._queue(None, side), length - int(self._maxlen))):
+                self._cache._current.cache.delete(key)
 
     # -- all items ----------------------------------------------------------------------------------------------------
     def __len__(self) -> int:
@@ -183,6 +221,15 @@ class Deque(Sequence[Any]):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(directory={self.directory!r})"
+
+
+def _sequence_of(view: native.Cache) -> int | None:
+    """Return the number of writes that a transaction sees. Return None if entries can also vanish by expiring, or if the
+    cache is not in a directory."""
+    txn = database_of(view._store.db)
+    if not isinstance(txn, SharedTransaction) or txn._db._expiring:
+        return None
+    return txn._snapshot.sequence
 
 
 def _value(pair: tuple[Any, Any] | None, verb: str) -> Any:
