@@ -143,14 +143,14 @@ def test_the_first_segment_after_a_takeover_does_not_wait_for_the_replay(start, 
     assert len(db) == 1000
 
 
-def test_a_takeover_leaves_the_members_a_whole_segment(start, join):
+def test_a_takeover_leaves_the_members_a_segment_that_is_not_smaller(start, join):
     """They write into it while the next helper starts, if this one is killed too."""
-    dead = start(durability="process", sync_interval_ms=3_600_000)
-    dead.run("db.put(b'a', b'1')")
+    dead = start(durability="process", sync_interval_ms=3_600_000, wal_segment_bytes=4 * MIB)
+    capacity = dead.run(f"db.put(b'a', bytes(300_000)); answer = db._page[{Word.CAPACITY:d}]")
     dead.kill()
-    db = join(wal_segment_bytes=MIB)
+    db = join(wal_segment_bytes=4 * MIB)
     db.sync()
-    assert db._page[Word.CAPACITY] == MIB
+    assert db._page[Word.CAPACITY] >= capacity > 300_000
 
 
 def test_a_new_holder_keeps_the_log_of_a_memtable_that_waits_for_its_flush(join, path, monkeypatch):

@@ -5,15 +5,19 @@ import signal
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import nokv
 from nokv.engine.shared import db as shared_db
+from nokv.engine.shared import log as shared_log
 from nokv.engine.shared.folder import Word
 from nokv.env.files import MappedLogFile
 from tests.shared.processes import ENVIRONMENT, SMALL
+from tests.support.knobs import knobs
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
@@ -119,6 +123,70 @@ def test_a_helper_ends_on_sigterm_and_so_does_one_that_the_stopping_service_star
     until(lambda: has_ended(second))
     db.put(b"b", b"2", sync=True)
     assert list(db) == [b"a", b"b"]
+
+
+def log_bytes(path):
+    return sum(file.stat().st_size for file in (path / "wal").iterdir())
+
+
+def test_members_add_small_segments_themselves_until_the_log_is_long(join, path):
+    db, other = join(helper=True, durability="process"), join(helper=True, durability="process")
+    for number in range(12):
+        (db, other)[number % 2].put(b"%d" % number, bytes(300_000))
+        assert len(db) == len(other) == number + 1 and log_bytes(path) < 3 * 300_000 * (number + 2)
+    db.close(), other.close()
+    db = join(helper=True, durability="process")
+    assert len(db) == 12 and not db._page[Word.HOLDER]
+    for number in range(12, 60):
+        db.put(b"%d" % number, bytes(300_000))
+    assert db._page.has_holder() and len(db) == 60
+
+
+def test_processes_that_add_segments_at_once_lose_no_write(start, join):
+    others = [start(helper=True, durability="process") for _ in range(3)]
+    write = "for n in range(8): db.put(b'%d-%%d' %% n, bytes(150_000)); assert db[b'%d-0']"
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda number: others[number].run(write % (number, number)), range(3)))
+    for other in others:
+        other.kill()
+    assert len(join(helper=True)) == 24
+
+
+def test_segments_follow_the_rate_of_writes(join, monkeypatch):
+    clock = SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr(shared_log, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    db, capacities = join(durability="process", wal_segment_bytes=2 << 20), []
+    for pause_s, writes in ((1, 100), (0, 1000), (1, 700)):
+        for _ in range(writes):
+            clock.now_s += pause_s
+            db.put(b"key", bytes(10_000))
+        capacities.append(db._page[Word.CAPACITY])
+    assert capacities == [256 << 10, 2 << 20, 256 << 10]
+
+
+@knobs({"engine.shared.helper.IDLE_S": 0.05, "engine.shared.helper.POLL_S": 0.05})
+def test_a_helper_without_work_ends_and_the_next_write_starts_another(join, path):
+    db = join(helper=True)
+    db.put_many({b"%d" % number: bytes(1000) for number in range(500)})
+    first = db.stats()["shared"]["holder_pid"]
+    until(lambda: has_ended(first))
+    assert log_bytes(path) <= 256 << 10 and len(db) == 500
+    db.put(b"later", b"1", sync=True)
+    until(lambda: db._page[Word.HOLDER] != first)
+    assert len(db) == 501
+
+
+def test_a_holder_has_work_while_values_will_expire_or_the_log_is_watched(join):
+    db = join()
+    holder = db._member.holder
+    db.put(b"a", b"1")
+    db.flush()
+    assert not holder.has_work()
+    with db.watch():
+        assert holder.has_work()
+    db.put(b"b", os.urandom(2 << 20), ttl=3_600_000)
+    db.flush()
+    assert holder.has_work()
 
 
 def test_a_helper_whose_socket_is_removed_is_replaced(join, path):

@@ -222,7 +222,8 @@ class SharedDB(SharedCore, DB):
                     if page[Word.EPOCH] == epoch:  # else the segment has been filled and freed meanwhile
                         raise
         elif not usable or (writer is not None and not writer.fits(size)):
-            self._ask_for_room(member, epoch, size, usable=usable, deletes=deletes)
+            if not member.make_room_alone(epoch, size):
+                self._ask_for_room(member, epoch, size, usable=usable, deletes=deletes)
 
     @staticmethod
     def _ask_for_room(member: Member, epoch: int, size: int, *, usable: bool, deletes: bool) -> None:
@@ -398,6 +399,14 @@ class SharedDB(SharedCore, DB):
             self._ask("compact")
         else:
             self._compact_family(0, start, end)
+
+    def _compact_garbage(self, size: int) -> None:
+        """Have the holder free about `size` bytes, if there is that much garbage. Unlike `compact`, this needs little
+        additional room."""
+        try:
+            self._ask("compact_garbage", size)
+        except NotSupported:  # the holder is of release 0.4.0
+            self.flush()
 
     def _compact_family(self, number: int, start: Buffer | None, end: Buffer | None) -> None:
         family_bounds(number, start, end)  # validates the bounds

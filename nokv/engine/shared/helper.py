@@ -4,7 +4,7 @@ It inherits a descriptor of the directory, and reports its start on standard out
 ends with the last member. If that member closes, the helper closes the engine while the member waits. If it was killed,
 the helper exits at once, which leaves the directory as the death of all processes does.
 
-On SIGTERM it closes the engine and ends, and the next member that needs a helper starts another one.
+On SIGTERM, and after a while without work, it closes the engine and ends. The next write starts another helper.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import time
 from functools import partial
 from typing import NoReturn
 
-from nokv._ext.shared.controlpage import Descriptor
+from nokv._ext.shared.controlpage import ControlPage, Descriptor
 from nokv.engine.options import make_options
 from nokv.engine.shared.arguments import HolderKind, Setup
 from nokv.engine.shared.folder import CLOSING_BYTE, Folder, Word
@@ -33,7 +33,10 @@ from nokv.env.files import OsFiles
 __all__ = ["main"]
 
 STOPPING_S = 120.0  # a service manager waits about this long between its SIGTERM and its SIGKILL
-STARTER_POLL_S = 0.5
+POLL_S = 0.5
+# A helper ends after this long without work. Each later one of the same members waits twice as long, up to the maximum,
+# so that occasional writes do not start an interpreter each.
+IDLE_S, IDLE_DOUBLINGS_MAX = 6.0, 6
 
 
 def main(directory: int, settings: str) -> NoReturn:
@@ -58,7 +61,8 @@ def main(directory: int, settings: str) -> NoReturn:
     else:
         member.leave()  # another helper was faster
     report(encode("ok", None))
-    _end_with_starter(member, arguments.get("slot", 0))
+    _wait_until_unneeded(member, arguments.get("slot", 0))
+    member.leave(wait=False)
     while not member.has_left(threading.TIMEOUT_MAX):
         pass
     os._exit(0)
@@ -85,17 +89,30 @@ def _end_on_sigterm(member: Member) -> None:
     member.leave(wait=False)
 
 
-def _end_with_starter(member: Member, slot: int) -> None:
-    """Shortly after a SIGTERM, leave when the member that started this helper does. That member may belong to the
-    service that is being stopped, whose manager would wait for this helper without signalling it."""
+def _wait_until_unneeded(member: Member, starter_slot: int) -> None:
+    """Return when this helper has left or should leave: no member has written or asked for a while and the engine has
+    nothing left to do, or its starter has been stopped."""
     page = member.folder.page
-    while slot and page[Word.TERMINATED] and abs(time.monotonic() - page[Word.TERMINATED] / 1000) < STOPPING_S:
-        if member.has_left(STARTER_POLL_S):
+    idle_s_max = IDLE_S * 2 ** min(page[Word.TERM] - 1, IDLE_DOUBLINGS_MAX)
+    idle_s, seen = 0.0, None
+    while not member.has_left(POLL_S) and not _starter_was_stopped(page, starter_slot):
+        # The holder counts heartbeats while it has a request.
+        activity = page[Word.SEQUENCE], page[Word.MANIFEST], page[Word.BEAT]
+        idle_s = idle_s + POLL_S if activity == seen else 0.0
+        seen = activity
+        holder = member.holder
+        if idle_s >= idle_s_max and holder is not None and not holder.has_work():
             return
-        with contextlib.suppress(OSError):  # this helper is leaving
-            if not page.is_taken(slot):
-                member.leave(wait=False)
-                return
+
+
+def _starter_was_stopped(page: ControlPage, slot: int) -> bool:
+    """Return True if the member that started this helper has left shortly after a SIGTERM. It may belong to the service
+    that is being stopped, whose manager would wait for this helper without signalling it."""
+    if not slot or not page[Word.TERMINATED] or abs(time.monotonic() - page[Word.TERMINATED] / 1000) >= STOPPING_S:
+        return False
+    with contextlib.suppress(OSError):  # this helper is leaving
+        return not page.is_taken(slot)
+    return False
 
 
 def _end_with_members(member: Member) -> None:

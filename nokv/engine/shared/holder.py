@@ -25,6 +25,7 @@ from nokv.engine.directory.contents import SHARED_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.shared.arguments import HolderKind, Setup
 from nokv.engine.shared.folder import WATCHING_BYTE, Folder, Word
+from nokv.engine.shared.garbage import remove_garbage
 from nokv.engine.shared.log import LentWal
 from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.shared.requests import Server
@@ -279,6 +280,11 @@ class Holder:
         self._read_log_for_deletes()
         self._engine._compact_family(family, *(None if key is None else bytes.fromhex(key) for key in bounds))
 
+    def on_compact_garbage(self, size: int) -> None:
+        """Flush, and free about `size` bytes in steps that need little room. A cache waits for this when it is full."""
+        self._read_log_for_deletes()
+        self._engine._compact_now(partial(remove_garbage, self._engine._versions, size))
+
     def on_make_families(self, names: list[str]) -> None:
         with self._alone() as engine:
             engine._make_families(names)
@@ -305,6 +311,17 @@ class Holder:
     def hurry(self) -> None:
         """Announce that a close is coming, so that waits for stopped members end. Any thread may call this."""
         self._wal.leaving = True
+
+    def has_work(self) -> bool:
+        """Return True if a flush or a compaction is due or may become due, or if a watcher may need old segments."""
+        engine = self._engine
+        try:
+            background = engine._writable()
+        except NoKVError:  # it is closing, or has to tell the members why it is read-only
+            return True
+        if engine._view.immutables or engine._versions.pick() is not None:
+            return True
+        return background.cleaner.has_work(engine) or self._wal.is_watched()
 
     def may_close(self) -> bool:
         """Return False during a requested compaction. It cannot be handed over and may take minutes, during which

@@ -9,6 +9,7 @@ has recovered the log.
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterator
 from typing import Any, cast
 
@@ -18,11 +19,13 @@ from nokv._ext.threads.process import QuietLock
 from nokv._ext.wal.segment import DATA_START, SegmentReader
 from nokv.engine.shared.folder import Word
 from nokv.engine.wal import Wal
-from nokv.engine.wal.log import PAGE
+from nokv.engine.wal.log import FIRST_SEGMENT_BYTES, GROWTH, PAGE
 from nokv.engine.wal.recovery import Walk
 from nokv.errors import Busy, ReadOnly
 
 __all__ = ["LentWal"]
+
+SEGMENT_S = 1.0  # a segment should last this long, so that members can go on while a helper is replaced
 
 
 class _EndLock:
@@ -63,6 +66,8 @@ class LentWal(Wal):
         self.found_sequence = 0
         super().__init__(*arguments, walk=self._pass_over, first_needed=first_needed, **options)
         self._read_to = max(first_needed, self._segments[0].number), DATA_START
+        self._wanted_bytes = 2 * self._segments[-1].capacity  # the size of the next segments
+        self._began_s = time.monotonic()  # when the active segment was begun
 
     def _pass_over(self, reader: SegmentReader, stop: int, path: str) -> None:
         self.found_sequence = max(self.found_sequence, skip_batches(reader, stop, path))
@@ -189,12 +194,29 @@ class LentWal(Wal):
             self._check_usable()
             if self.page[Word.EPOCH] != epoch:
                 return
+            self._follow_rate(self.page[Word.END] + size)
             if self._spare is not None and self._spare.capacity < 2 * size + PAGE:
                 self._drop_spare()
             self._spare = self._spare or self._create_next(size, deletes=deletes)
             with self._lock:
                 spare, self._spare = self._spare, None
                 self._rotate(spare)
+
+    def _follow_rate(self, filled_bytes: int) -> None:
+        """Choose the size of the next segments from the time that the members needed to fill the active one."""
+        now_s = time.monotonic()
+        rate = filled_bytes / max(now_s - self._began_s, 1e-3)
+        self._wanted_bytes = int(min(rate * SEGMENT_S, GROWTH * filled_bytes))
+        self._began_s = now_s
+
+    def add_segment(self, size: int) -> None:
+        """Begin a segment with room for `size` bytes, and sync the earlier ones. The log must not be lent."""
+        with self._making, self._lock:
+            self._rotate(self._create_next(size))
+        self.sync()
+
+    def used_bytes(self) -> int:
+        return sum(end for _, _, end in self._plan())
 
     def _leave(self) -> None:
         """Make the segment that follows a takeover here, while members append. `Wal` would make a small one under the
@@ -205,10 +227,12 @@ class LentWal(Wal):
         super()._leave()
 
     def _next_capacity(self, payload_size: int, growth: int) -> int:
-        """Return the full segment size, so that members can write that much without the holder. Other members continue
-        to write while one maps the segment that it asked for, so a large record gets additional room."""
-        extra = payload_size + PAGE if 2 * payload_size > self._segment_bytes else 0
-        return -(-(self._segment_bytes + extra) // PAGE) * PAGE
+        """Other members continue to write while one maps the segment that it asked for, so a large record gets
+        additional room."""
+        capacity = min(max(self._wanted_bytes, FIRST_SEGMENT_BYTES), self._segment_bytes)
+        if 2 * payload_size > capacity:
+            capacity += payload_size + PAGE
+        return -(-capacity // PAGE) * PAGE
 
     def is_far_ahead(self) -> bool:
         """Return True if the engine must replay the sealed segments before members get a new one.
@@ -219,4 +243,4 @@ class LentWal(Wal):
 
     def is_nearly_full(self) -> bool:
         end, capacity = self.page[Word.END], self.page[Word.CAPACITY]
-        return capacity - end < self._segment_bytes // 4 and end > capacity // 4
+        return capacity - end < min(capacity, self._segment_bytes) // 4

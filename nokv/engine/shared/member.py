@@ -73,7 +73,7 @@ class Member:
             with typed_os_errors(self._setup.path), collector_paused:
                 finish_first(self._enter)
                 page = self.folder.page
-                has_work = self._replace_limited_helper() or (not self.in_process and self._resume())
+                has_work = self._replace_limited_helper() or (not self.in_process and bool(self._resume()))
             if self.in_process:
                 self._start_thread()
                 _wait(self._stepped)
@@ -96,25 +96,55 @@ class Member:
     def _enter(self) -> None:
         self.folder = Folder(self._setup.files, self._setup.path, helper=bool(self._kind))
 
-    def _resume(self) -> bool:
-        """Recover the log if no process has done so. Return True if there is work for a holder."""
+    def _resume(self, room: int | None = None, epoch: int = 0) -> bool | None:
+        """Recover the log unless another process does so, and return True if there is work for a holder. Return None if
+        the log could not be opened this way. With `room`, add a segment, unless the `epoch` is over."""
         folder, long = self.folder, []
+
+        def is_done() -> bool:
+            return bool(folder.page[Word.SEGMENT]) if room is None else folder.page[Word.EPOCH] != epoch
 
         def resume() -> None:
             if (page := folder.claim()) is not None:
                 with contextlib.closing(page.descriptor):
-                    if not page[Word.SEGMENT]:
-                        long.append(resume_log(self._setup, page))
+                    if not is_done():
+                        long.append(resume_log(self._setup, page, room))
 
         # This process may have a resource limit that a helper can lift. Otherwise the helper reports the same error.
         with contextlib.suppress(OSError):
             for _ in range(RESUME_PAUSES):
-                if folder.page[Word.SEGMENT]:
-                    break
+                if is_done():
+                    return any(long)
                 finish_first(resume)
                 if not long:
                     time.sleep(PAUSE_S)
-        return any(long)
+        return None
+
+    def make_room_alone(self, epoch: int, size: int) -> bool:
+        """Add a segment to the log, if there has been no holder or the last one has closed. Return False if the caller
+        has to ask a holder instead. A log that has become long gets a helper."""
+        page = self.folder.page
+        if self.in_process or page[Word.FAILED] or self._is_starting():
+            return False
+        if page[Word.HOLDER] and (page[Word.CLOSED] != epoch or page.has_holder()):
+            return False
+        self._check_joined()
+        with collector_paused:  # a finalizer that wrote here would wait for this very call
+            self._await_other_member()
+            has_work = self._resume(size, epoch)
+        if has_work:
+            self.provide_holder()
+        elif page[Word.HOLDER]:  # the members have needed one before, and their next writes may leave garbage
+            self.provide_holder_soon()
+        return has_work is not None and bool(page[Word.OPEN])
+
+    def _await_other_member(self) -> None:
+        """Wait briefly while another member adds a segment."""
+        page = self.folder.page
+        for _ in range(RESUME_PAUSES):
+            if page[Word.HOLDER] or not page.has_holder():
+                return
+            time.sleep(PAUSE_S)
 
     def leave(self, *, wait: bool = True) -> None:
         """Leave the directory, and raise any error of the holder's close. An interrupt ends the wait for that close,

@@ -1,7 +1,8 @@
-"""The first member recovers the log by itself, so that a directory without background work needs no holder.
+"""A member opens the log by itself, so that a directory without background work needs no holder.
 
-It takes the holder's role for that time only. It syncs what an earlier process has left, and creates a new database.
-Afterwards the control page is as a holder would leave it, and members append until the segment is full.
+It takes the holder's role for that time only. The first member syncs what an earlier process has left, and creates a
+new database. A member that has no room for its record adds a segment. Afterwards the control page is as a holder would
+leave it, and members append until the segment is full.
 """
 
 from __future__ import annotations
@@ -19,30 +20,52 @@ from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.folder import Word
 from nokv.engine.shared.log import LentWal
 from nokv.engine.tree.versions import VersionSet
+from nokv.errors import ReadOnly
 
 __all__ = ["resume_log"]
 
+# Without a holder nothing is flushed, and each open reads the whole log. It may grow as long as that costs far less
+# than starting a helper.
+LOG_BYTES_MAX = 8 << 20
+LOG_WRITES_MAX = 2048
 
-def resume_log(setup: Setup, page: ControlPage) -> bool:
+
+def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool:
     """Recover the log, and let members append. Return True if a holder has work, because the log is long.
 
-    `page` has claimed the holder's role, and names no segment yet. Raises the errors of an open."""
+    `page` has claimed the holder's role. With `room`, members continue in a new segment that takes a record of that size.
+    Raises the errors of an open."""
+    if room is not None:
+        with page:  # as at a takeover, so members wait for a holder if this process dies
+            page[Word.OPEN] = 0
+            page.count(Word.EPOCH)
     if not setup.files.exists(f"{setup.path}/CURRENT"):
         check_new(setup.files, setup.path, True, False)
     versions = VersionSet(setup.path, setup.files, setup.lsm_options, clock=setup.clock)
     store = cast(WritableStore, SimpleNamespace(_durability=DURABILITY_SYNC))  # a LentWal replays nothing into it
     try:
         wal = cast(LentWal, recover(store, versions, setup.files, setup.options, ArenaPool(0, 0), None, LentWal))
+        sequence = max(versions.last_sequence, wal.found_sequence)
+        if room is not None:
+            # Always, because the recovery may have replaced the last segment by a copy, and readers map the original.
+            wal.add_segment(room)
         assert wal.active is not None
         with page:
-            page[Word.SEQUENCE] = max(versions.last_sequence, wal.found_sequence)
+            page[Word.SEQUENCE] = sequence
             page[Word.END] = page[Word.PENDING] = wal.active.end
             page[Word.CAPACITY], page[Word.OPEN] = wal.active.capacity, wal.active.fits(0)
             for word in (Word.MANIFEST, Word.NAMES, Word.EPOCH):
                 page.count(word)
             page[Word.SETTLED] = page[Word.EPOCH]
             page[Word.SEGMENT] = wal.active.number  # last, because joining members wait for it
-        return wal.grown or len(wal.segments()) > 1
+        if not wal.grown and len(wal.segments()) == 1:
+            return False
+        bytes_max = min(setup.options.write_buffer_bytes, LOG_BYTES_MAX)
+        return wal.used_bytes() + (room or 0) > bytes_max or sequence - versions.last_sequence > LOG_WRITES_MAX
+    except ReadOnly:
+        if room is not None:  # a sync has failed, on which the members' earlier writes may depend
+            page[Word.FAILED] = 1
+        raise
     finally:
         if hasattr(store, "_wal"):
             cast(LentWal, store._wal).close(sync=False)

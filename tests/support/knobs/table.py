@@ -84,6 +84,9 @@ ENGINE: Table = {
 SHARED: Table = {
     "_ext.shared.db.CHANGES_BYTES": (1, 200),
     "engine.shared.holder.READ_BYTES": (1, 200),
+    "engine.shared.log.SEGMENT_S": (0.0,),
+    "engine.shared.resume.LOG_BYTES_MAX": (0,),
+    "engine.shared.resume.LOG_WRITES_MAX": (0,),
     "engine.shared.tail.LARGE_RECORD_BYTES": (0,),
     "engine.shared.tail.RETIRED_BUFFERS_MAX": (0, 1),
 }

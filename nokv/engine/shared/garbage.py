@@ -1,0 +1,59 @@
+"""Frees a given amount of space on request, without ever needing much more. A cache keeps its size limit with this."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from nokv.engine.compaction.picker import merge_into, pick_compaction
+from nokv.engine.compaction.survey import stored_bytes
+from nokv.engine.tree.versions import VersionSet
+
+__all__ = ["remove_garbage"]
+
+GARBAGE_SHARE_MIN = 0.1  # a value file with less garbage is not worth copying
+COPIED_SHARE_MAX = 0.12  # of the database, by one merge
+
+
+def remove_garbage(
+    versions: VersionSet, size: int, snapshots: Iterable[int], expired_ms: int, after_step: Callable[[], None]
+) -> bool:
+    """Merge level 0 down, which finds the values that it hides. Then collect the value files with the most garbage,
+    until the database is `size` bytes smaller. The last arguments and the result are those of a compactor's `Merge`."""
+    wanted_bytes = stored_bytes(versions.current) - size
+    if versions.runner.unfinished is not None:
+        versions.maybe_compact(snapshots, expired_ms)
+        after_step()
+    levels = versions.current.files()
+    if _may_merge_level0(versions):
+        step = merge_into(levels, levels[0], 1, "asked for")
+    else:
+        step = pick_compaction(levels, versions.options, l0_tables=0)
+    while step is not None:
+        versions.run(step, snapshots, expired_ms, frugal=True)
+        after_step()
+        step = pick_compaction(versions.current.files(), versions.options, l0_tables=0)
+    while stored_bytes(versions.current) > wanted_bytes and (files := _worst_files(versions)):
+        versions.collect_values(files, snapshots, expired_ms, after_step)
+    return True
+
+
+def _may_merge_level0(versions: VersionSet) -> bool:
+    """Return False if level 0 would become so few tables that each one's next merge copies much of the database."""
+    level0_bytes, *deeper = (sum(meta.size for meta in level) for level in versions.current.files())
+    tables = max(level0_bytes // versions.options.table_bytes, 1)
+    return level0_bytes > 0 and sum(deeper) / tables <= COPIED_SHARE_MAX * stored_bytes(versions.current)
+
+
+def _worst_files(versions: VersionSet) -> list[int]:
+    """Return the value files with the largest shares of garbage, whose live values fill about one new file."""
+    metas = versions.values.metas
+    shares = {number: meta.dead_bytes / max(meta.value_bytes, 1) for number, meta in metas.items()}
+    room = versions.options.value_file_bytes
+    chosen: list[int] = []
+    for number in sorted(shares, key=shares.__getitem__, reverse=True):
+        meta = metas[number]
+        room -= meta.value_bytes - meta.dead_bytes
+        if shares[number] < GARBAGE_SHARE_MIN or (room < 0 and chosen):
+            break
+        chosen.append(number)
+    return chosen
