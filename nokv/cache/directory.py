@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import sys
 import warnings
 from collections.abc import Callable, Iterator
 from time import monotonic
@@ -17,8 +18,9 @@ from nokv.cache.codec import Malformed
 from nokv.cache.keyspace import database_of
 from nokv.cache.layout import Label, generation_path, generations, survey
 from nokv.cache.settings import Settings, cull_limit_of, limit_of
+from nokv.cache.space import DiskSpace
 from nokv.cache.store import ATTEMPTS_MAX, NOTE_S, UNOPENED, Batch, Store, log
-from nokv.cache.sweeper import Sweeper, engine_options
+from nokv.cache.sweeper import STEPS_PER_LIMIT, Sweeper, engine_options
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.engine.directory.holder import has_shared_lock
 from nokv.env.ownership import in_the_way
@@ -61,6 +63,7 @@ class DirectoryStore(Store):
         self._timeout_s: float | None = None
         self._blocks: set[object] = set()  # the open transactions of `reserved`
         self._refusal: tuple[float, NoKVError] | None = None  # the time and the error of a failed open
+        self._space = DiskSpace(self.prefix)
 
     @property
     def hides_failures(self) -> bool:  # type: ignore[override]
@@ -135,6 +138,7 @@ class DirectoryStore(Store):
     def load_settings(self, db: Any, changes: Settings | None = None) -> None:
         before = self.settings
         super().load_settings(db, changes)
+        self.large_bytes = sys.maxsize if self.size_limit is None else self.size_limit // STEPS_PER_LIMIT
         if db is self.db and self.settings != before:
             self._update_label(database_of(db))
 
@@ -214,6 +218,24 @@ class DirectoryStore(Store):
             return bool(self._blocks) or (not self.read_only and self.db._membership()[1].is_reserved())
         return False
 
+    def _pay(self, sweeper: Sweeper, db: Any) -> None:
+        if self.size_limit is None:
+            sweeper.pay(db)
+        else:
+            self._space.pay(db, sweeper, self.size_limit)
+
+    @contextlib.contextmanager
+    def room_for(self, size: int) -> Iterator[None]:
+        sweeper, limit = self.sweeper, self.size_limit
+        with contextlib.ExitStack() as stack:
+            if sweeper is not None and limit is not None and size <= limit // 4:  # a larger one is not stored
+                try:
+                    self.run(lambda db: stack.enter_context(self._space.turn(db)))
+                    self.run(lambda db: self._space.make_room(db, sweeper, limit, size))
+                except NoKVError as error:
+                    self.report("an eviction", error)
+            yield
+
     def cull(self) -> int:
         """If the data exceeds the size limit, evict down to half of that and free the space. Return the number of
         entries that were removed."""
@@ -222,7 +244,7 @@ class DirectoryStore(Store):
 
         def cull(db: Any) -> int:
             before = db.count(prefix=self.prefix + b"e")
-            Sweeper(self.prefix, max(limit or 0, CULL_BYTES_MIN)).sweep(db, float("inf"))
+            Sweeper(self.prefix, max(limit or 0, CULL_BYTES_MIN)).cull(db)
             db.compact()
             return max(int(before - db.count(prefix=self.prefix + b"e")), 0)
 

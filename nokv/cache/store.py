@@ -74,6 +74,7 @@ class Store(StoreCore):
 
     key_bytes_max = 58_232
     hides_failures = False  # a read that fails is a miss
+    large_bytes = sys.maxsize
 
     def __init__(self, location: str, namespace: str, changes: Settings, options: dict[str, Any]) -> None:
         self.location, self.namespace = location, namespace
@@ -255,7 +256,14 @@ class Store(StoreCore):
         self._stamp_due = 0.0
         self._exchange(db)
         if (sweeper := self.sweeper) is not None and sweeper.credit < 0:
-            sweeper.pay(db)
+            self._pay(sweeper, db)
+
+    def _pay(self, sweeper: Sweeper, db: Database) -> None:
+        sweeper.pay(db)
+
+    def room_for(self, size: int) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which to write an entry of more than `large_bytes`."""
+        return contextlib.nullcontext()
 
     def note_reads(self) -> None:
         """Note the last reads before the database is closed. If that fails, only the order of eviction suffers."""
@@ -289,6 +297,7 @@ class Batch:
     transaction, who also calls `Store.wrote(written)` after the commit."""
 
     due = float("inf")
+    large_bytes = sys.maxsize
 
     def __init__(self, store: Store, txn: Transaction) -> None:
         self.db, self.written = txn, 0

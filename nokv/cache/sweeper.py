@@ -1,4 +1,9 @@
-"""The size limit of a cache. There is no thread and no leader: each writer sweeps in proportion to what it writes.
+"""The size limit of a cache. There is no thread and no leader: each writer records what it writes, and evicts as much
+as the entries then exceed their room. docs/cache_design.md explains the method.
+
+A *hand* moves over the entries in the order of their keys, one *slice* at a time, and only while they take too much. It
+removes the entries that are older than the cutoff, and counts the others. When it has passed them all, a *round* ends,
+and the count gives the cutoff for the next one.
 
 Stamps count the bytes that all processes have written, so they need no clock. Each write is counted as a share of the
 size limit at that time, so stamps keep rising when the cache is opened with another limit. An entry has the stamp of
@@ -8,6 +13,7 @@ its write. A later read is noted under a key of its own, so that reading never r
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -19,18 +25,25 @@ if TYPE_CHECKING:
     from nokv.api import Store as Database
     from nokv.api import Transaction
 
-__all__ = ["Sweeper", "engine_options", "stored_stamp"]
+__all__ = ["STEPS_PER_LIMIT", "Sweeper", "engine_options", "stored_stamp"]
 
 STAMPS_PER_LIMIT = 64  # the stamp rises this often while the size limit is written once
 UNITS_PER_LIMIT = 1 << 40  # the stored total of all writes rises this much in the same time
-SWEEP_RATIO = 4  # bytes that a sweep examines and keeps for each byte written
-KEPT_SHARE = 0.5  # the share of the limit that a round keeps; the writes of the next round add to it
+STEPS_PER_LIMIT = 256  # a process reports its writes this often while it writes the size limit once
+KEPT_SHARE = 2 / 3  # a cutoff spares this share of the room
+SWEEP_RATIO = 6  # a slice of this many bytes then holds a little more than one byte to evict
+SWEEP_RATIO_MAX = 16  # bytes that a sweep may examine for each byte written
+RETURN_RATIO = 3  # the entries get one withheld byte back for this many bytes written
 ENTRY_OVERHEAD = 16
 SEPARATE_BYTES = 512  # an entry of this size is stored in a value file, together with a second copy of its key
 PIECE_BYTES_MAX = 16 << 20  # the largest size of a memtable and of a log segment
 L0_FILES_MAX = 16
+SLICES_PER_LIMIT = 32  # a slice is at most this part of the limit, so that little more is evicted than is needed
 SLICE_KEYS_MAX, SLICE_BYTES_MAX = 4096, 64 << 20
 NOTED_MAX = 200_000  # keys that a process remembers having noted; then it forgets them all
+UNCOUNTED = 1 << 62  # the size of the entries until a round has counted them
+# These are stored like the sizes of negative stamps, because release 0.4.0 accepts no further fields in the state.
+COUNTERS = {-1: "held", -2: "withheld", -3: "round_written", -4: "round_evicted"}
 
 
 def _random() -> float:
@@ -71,48 +84,71 @@ def engine_options(size_limit: int | None) -> dict[str, Any]:
         "l0_files_slow": 2 * l0_files,
         "levels_max": 3,
         "level_base_bytes": 1,
-        "table_bytes": piece // 2,
+        "table_bytes": piece // 4,
         "table_garbage_percent": 95,  # half of all entries in level 0 are the deletes of the eviction
         "value_file_threshold": SEPARATE_BYTES,
         "value_file_bytes": 2 * piece,
-        "value_garbage_percent": 33,
+        "value_garbage_percent": 70,
     }
 
 
 class _State:
-    def __init__(
-        self, written: int = 0, hand: bytes = b"", cutoff: Cutoff | None = None, census: Census | None = None
-    ) -> None:
-        self.written = written  # in units of 1 / UNITS_PER_LIMIT of the size limit
-        self.hand = hand  # the next slice begins at this key
-        self.cutoff = cutoff or Cutoff()
-        self.census = census or Census()
+    """What all processes know about the sweep. It is only advisory, so an unreadable one is replaced by a new one.
+
+    `held` rises with each write and falls with each eviction. Overwritten, deleted and expired entries stay in it until
+    a round ends, so it is an upper bound of the entries' size."""
+
+    def __init__(self) -> None:
+        self.written = 0  # in units of 1 / UNITS_PER_LIMIT of the size limit
+        self.hand = b""  # the next slice begins at this key
+        self.cutoff = Cutoff()
+        self.census = Census()  # the entries that this round has kept
+        self.held = UNCOUNTED
+        self.withheld = 0  # the part of the size limit that is left to the log and the garbage of a directory
+        self.round_written = 0  # the bytes that were written since this round began
+        self.round_evicted = 0
 
     @property
     def stamp(self) -> int:
         return min(self.written * STAMPS_PER_LIMIT // UNITS_PER_LIMIT, 0xFFFFFFFF)
 
+    def end_round(self, room: int) -> None:
+        """Correct `held` by the count, and choose the next cutoff. If all entries fitted, that evicts nothing."""
+        kept = sum(self.census.sizes.values())
+        self.held = min(max(self.held, kept), kept + self.round_written)
+        fitted = kept + self.round_evicted <= room
+        self.cutoff = Cutoff() if fitted else self.census.cutoff(int(KEPT_SHARE * room))
+        self.census = Census()
+        self.round_written = self.round_evicted = 0
+
     @classmethod
     def decode(cls, data: bytes | None) -> _State:
-        """Decode the stored state. It is only advisory, so an unreadable one is replaced by a new one."""
         return cls.parse(data) or cls()
 
     @classmethod
     def parse(cls, data: bytes | None) -> _State | None:
         import json
 
+        state = cls()
         try:
-            written, hand, stamp, share, sizes = json.loads(data or b"")
-            census = Census({int(each): int(size) for each, size in sizes})
-            return cls(int(written), bytes.fromhex(hand), Cutoff(int(stamp), float(share), _random()), census)
+            written, hand, stamp, share, pairs = json.loads(data or b"")
+            sizes = {int(each): int(size) for each, size in pairs}
+            state.written = int(written)
+            state.hand = bytes.fromhex(hand)
+            state.cutoff = Cutoff(int(stamp), float(share), _random())
         except (ValueError, TypeError, OverflowError, RecursionError):
             return None
+        for number, name in COUNTERS.items():
+            setattr(state, name, sizes.pop(number, getattr(state, name)))
+        state.census = Census(sizes)
+        return state
 
     def encode(self) -> bytes:
         import json
 
-        cutoff, sizes = self.cutoff, list(self.census.sizes.items())
-        return json.dumps([self.written, self.hand.hex(), cutoff.stamp, cutoff.share, sizes]).encode()
+        counters = [(number, getattr(self, name)) for number, name in COUNTERS.items()]
+        pairs = [*counters, *self.census.sizes.items()]
+        return json.dumps([self.written, self.hand.hex(), self.cutoff.stamp, self.cutoff.share, pairs]).encode()
 
 
 def stored_stamp(data: bytes | None) -> int | None:
@@ -126,18 +162,18 @@ class Sweeper:
     the count, which is harmless."""
 
     def __init__(self, prefix: bytes, size_limit: int, *, evicts: bool = True) -> None:
-        """Without `evicts`, `pay` only advances the stamp."""
+        """Without `evicts`, `pay` only records the writes."""
         self._evicts = evicts
         self._limit = size_limit
         self._entries, self._notes, self._state = prefix + b"e", prefix + b"u", prefix + b"s"
-        self._step_bytes = min(size_limit // 128, 1 << 20)
+        self.step_bytes = min(size_limit // STEPS_PER_LIMIT, 1 << 20)
         self._noted: set[bytes] = set()
         self.stamp = 0
         self.restart()
 
     def restart(self) -> None:
         """Take the first step after a random number of bytes, so that short-lived processes do their share too."""
-        self.credit = int(_random() * self._step_bytes)
+        self.credit = int(_random() * self.step_bytes)
 
     def note(self, db: Database, keys: set[bytes]) -> None:
         """Fetch the current stamp, and record that these entries have been read."""
@@ -155,27 +191,68 @@ class Sweeper:
             self.stamp, self._noted = state.stamp, set()
 
     def pay(self, db: Database) -> None:
-        """Sweep for the bytes that have been written. Call it when `credit` is negative."""
-        steps = -(self.credit // self._step_bytes)
-        self.credit += steps * self._step_bytes
-        written = steps * self._step_bytes
-        if not self._evicts or (hasattr(db, "table_bytes") and db.table_bytes() + written < self._limit // 2):
-            db.run(lambda txn: self._update(txn, written, Census(), reset=True))
-            return
-        self.sweep(db, SWEEP_RATIO * written, written)
+        """Record the bytes that have been written, and evict for them. Call it when `credit` is negative."""
+        steps = -(self.credit // self.step_bytes)
+        written = steps * self.step_bytes
+        self.credit += written
 
-    def sweep(self, db: Database, due: float, written: int = 0) -> None:
-        """Move over about `due` bytes of entries that stay, and add `written` to the total of all writes.
+        def record(state: _State) -> None:
+            state.written += written * UNITS_PER_LIMIT // self._limit
+            state.held += written
+            if state.hand:
+                state.round_written += written
+            self._withhold(state, -written // RETURN_RATIO)
 
-        Each slice costs three transactions. A full cache evicts as much as is written, so the slice includes room for
-        that, and a small remainder is not worth another one."""
-        rounds, remainder_max = 0, written // 8
-        while due > remainder_max and rounds < 3:  # a whole round to count, and one to evict
-            start, end, pairs, cutoff, last = self._claim(db, int(min(due * (1 + 1 / SWEEP_RATIO), SLICE_BYTES_MAX)))
-            census = self._sweep(db, start, end, pairs, cutoff)
-            db.run(partial(self._update, written=written, census=census, last=last))
-            due -= sum(census.sizes.values())
-            rounds, written = rounds + last, 0
+        state = self._change(db, record)
+        if self._evicts:
+            self._evict(db, state, SWEEP_RATIO * written, SWEEP_RATIO_MAX * written)
+
+    def withhold(self, db: Database, size: int) -> None:
+        """Take this much of the entries' room, down to half of the limit. Later writes give it back gradually."""
+        self._change(db, lambda state: self._withhold(state, size))
+
+    def shrink(self, db: Database, size: int) -> bool:
+        """Evict at least `size` bytes now, and keep their room free. Return False if nothing could be evicted, because
+        the entries are always left half of the limit."""
+
+        def withhold(state: _State) -> None:
+            unused_room = max(-self._excess(state), 0)
+            self._withhold(state, unused_room + size)
+
+        return self._evict(db, self._change(db, withhold), SWEEP_RATIO * max(size, self.step_bytes)) > 0
+
+    def cull(self, db: Database) -> None:
+        """Count the entries, and evict them down to half of the limit."""
+
+        def forget(state: _State) -> None:
+            state.held = UNCOUNTED
+            self._withhold(state, self._limit)
+
+        self._evict(db, self._change(db, forget), self._limit)
+        self.withhold(db, -self._limit)
+
+    def _withhold(self, state: _State, more: int) -> None:
+        state.withheld = min(max(state.withheld + more, 0), self._limit // 2)
+
+    def _room(self, state: _State) -> int:
+        return self._limit - min(state.withheld, self._limit // 2)  # the limit may have been lowered
+
+    def _excess(self, state: _State) -> int:
+        return state.held - self._room(state)
+
+    def _evict(self, db: Database, state: _State, slice_bytes: int, examined_max: int = UNCOUNTED) -> int:
+        """Move the hand until the entries fit into their room, or `examined_max` bytes have been examined. Return the
+        size of the evicted entries."""
+        slice_bytes = min(slice_bytes, self._limit // SLICES_PER_LIMIT, SLICE_BYTES_MAX)
+        rounds = all_evicted = 0
+        while self._excess(state) > 0 and examined_max > 0 and rounds < 3:  # the rest of one, one to count, one to evict
+            start, end, pairs, cutoff, last = self._claim(db, slice_bytes)
+            kept, evicted = self._sweep(db, start, end, pairs, cutoff)
+            state = self._change(db, partial(self._count, kept=kept, evicted=evicted, last=last))
+            examined_max -= sum(kept.sizes.values()) + evicted
+            all_evicted += evicted
+            rounds += last
+        return all_evicted
 
     def _claim(self, db: Any, due: int) -> tuple[bytes, bytes, list[tuple[bytes, bytes]], Cutoff, bool]:
         """Move the hand over the next slice. Return the start and end of the entries that were read (an empty end is
@@ -213,8 +290,8 @@ class Sweeper:
 
     def _sweep(
         self, db: Database, start: bytes, end: bytes, pairs: list[tuple[bytes, bytes]], cutoff: Cutoff
-    ) -> Census:
-        """Evict the old entries of a slice, and count the others."""
+    ) -> tuple[Census, int]:
+        """Evict the old entries of a slice. Return the count of the others, and the size of the evicted ones."""
         cut = len(self._entries)
         scan = db.scan(self._notes + start, self._notes + end if end else successor(self._notes))
         notes = {self._entries + key[cut:]: stamp for key, stamp in scan}
@@ -229,18 +306,25 @@ class Sweeper:
 
         if victims or notes:
             db.run(remove)
-        return Census(sizes)
+        return Census(sizes), sum(len(key) + len(entry) + ENTRY_OVERHEAD for key, entry in victims)
 
-    def _update(
-        self, txn: Transaction, written: int, census: Census, *, last: bool = False, reset: bool = False
-    ) -> None:
-        state = _State.decode(txn.get(self._state))
-        if reset:  # the cache is far from full
-            state = _State(state.written)
-        state.written += written * UNITS_PER_LIMIT // self._limit
-        for stamp, size in census.sizes.items():
+    def _count(self, state: _State, kept: Census, evicted: int, *, last: bool) -> None:
+        state.held -= evicted
+        state.round_evicted += evicted
+        for stamp, size in kept.sizes.items():
             state.census.add(stamp, size)
         if last:
-            state.cutoff, state.census = state.census.cutoff(int(KEPT_SHARE * self._limit)), Census()
-        txn.put(self._state, state.encode())
+            state.end_round(self._room(state))
+
+    def _change(self, db: Database, change: Callable[[_State], None]) -> _State:
+        """Apply `change` to the stored state in a transaction, and return the result."""
+
+        def step(txn: Transaction) -> _State:
+            state = _State.decode(txn.get(self._state))
+            change(state)
+            txn.put(self._state, state.encode())
+            return state
+
+        state = db.run(step)
         self._set_stamp(state)
+        return state

@@ -101,7 +101,7 @@ def test_the_least_recently_used_entries_are_evicted(cache):
         cache[n] = bytes(1000)
         assert cache.get(0) is not None
         if n > 4000 and n % 50 == 0:
-            # A round of eviction keeps half of the limit, in which each entry counts with about 60 bytes more.
+            # The entries always have room for half of the limit, in which each counts with about 60 bytes more.
             assert 0.45 < len(cache) * 1000 / cache.size_limit < 1
     assert 1 not in cache and all(n in cache for n in range(7500, 8000))
     until(lambda: cache._store.db.table_bytes() < 1.5 * cache.size_limit)
