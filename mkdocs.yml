@@ -77,6 +77,7 @@ nav:
   - Internals:
       - docs/architecture.md
       - docs/engine_design.md
+      - docs/cache_design.md
       - docs/control_plane.md
       - docs/execution.md
       - docs/transactions.md
