@@ -93,8 +93,8 @@ class DiskSpace:
     @contextlib.contextmanager
     def turn(self, db: Any) -> Iterator[None]:
         """Keep other threads and processes from making room during the block, so that they neither evict for the same
-        excess nor fill the same room. Only the size of the directory depends on this. So a caller that has waited in vain
-        goes on without the turn, and does not wait again until it has had it once."""
+        excess nor fill the same room. Only the size of the directory depends on this. So a caller that has waited in
+        vain goes on without the turn, and does not wait again until it has had it once."""
         if getattr(self._thread, "has_turn", False):
             yield
             return

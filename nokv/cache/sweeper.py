@@ -245,7 +245,9 @@ class Sweeper:
         size of the evicted entries."""
         slice_bytes = min(slice_bytes, self._limit // SLICES_PER_LIMIT, SLICE_BYTES_MAX)
         rounds = all_evicted = 0
-        while self._excess(state) > 0 and examined_max > 0 and rounds < 3:  # the rest of one, one to count, one to evict
+        while (
+            self._excess(state) > 0 and examined_max > 0 and rounds < 3
+        ):  # the rest of one, one to count, one to evict
             start, end, pairs, cutoff, last = self._claim(db, slice_bytes)
             kept, evicted = self._sweep(db, start, end, pairs, cutoff)
             state = self._change(db, partial(self._count, kept=kept, evicted=evicted, last=last))

@@ -3,7 +3,6 @@
 # ruff: noqa: S301
 import collections
 import contextlib
-import collections
 import io
 import pickle
 import random

@@ -100,7 +100,7 @@ def test_each_write_to_a_full_cache_evicts_about_its_size(tmp_path):
             sweeper.credit -= 8037
             sweeper.pay(db)
             counts.append(db.count(prefix=b"cache/e"))
-        assert 122 < min(counts[150:]) and max(counts) < 145  # 130 entries fit
+        assert min(counts[150:]) > 122 and max(counts) < 145  # 130 entries fit
 
 
 def test_the_state_keeps_the_form_that_release_0_4_reads():

@@ -9,13 +9,16 @@ import os
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from itertools import chain, islice, zip_longest
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from nokv.cache import cache as native
 from nokv.cache.keyspace import database_of
 from nokv.cache.store import scan
 from nokv.compat.diskcache.core import ENOVAL, Cache
 from nokv.engine.shared.handles import SharedTransaction
+
+if TYPE_CHECKING:
+    from nokv.engine.shared.db import SharedDB
 
 __all__ = ["Deque", "Index"]
 
@@ -224,10 +227,10 @@ class Deque(Sequence[Any]):
 
 
 def _sequence_of(view: native.Cache) -> int | None:
-    """Return the number of writes that a transaction sees. Return None if entries can also vanish by expiring, or if the
-    cache is not in a directory."""
+    """Return the number of writes that a transaction sees. Return None if entries can also vanish by expiring, or if
+    the cache is not in a directory."""
     txn = database_of(view._store.db)
-    if not isinstance(txn, SharedTransaction) or txn._db._expiring:
+    if not isinstance(txn, SharedTransaction) or cast("SharedDB", txn._db)._expiring:
         return None
     return txn._snapshot.sequence
 

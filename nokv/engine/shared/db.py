@@ -221,9 +221,10 @@ class SharedDB(SharedCore, DB):
                 except OSError:
                     if page[Word.EPOCH] == epoch:  # else the segment has been filled and freed meanwhile
                         raise
-        elif not usable or (writer is not None and not writer.fits(size)):
-            if not member.make_room_alone(epoch, size):
-                self._ask_for_room(member, epoch, size, usable=usable, deletes=deletes)
+            return
+        lacks_room = not usable or (writer is not None and not writer.fits(size))
+        if lacks_room and not member.make_room_alone(epoch, size):
+            self._ask_for_room(member, epoch, size, usable=usable, deletes=deletes)
 
     @staticmethod
     def _ask_for_room(member: Member, epoch: int, size: int, *, usable: bool, deletes: bool) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from nokv.engine.compaction.picker import merge_into, pick_compaction
+from nokv.engine.compaction.picker import Compaction, merge_into, pick_compaction
 from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.tree.versions import VersionSet
 
@@ -24,6 +24,7 @@ def remove_garbage(
         versions.maybe_compact(snapshots, expired_ms)
         after_step()
     levels = versions.current.files()
+    step: Compaction | None
     if _may_merge_level0(versions):
         step = merge_into(levels, levels[0], 1, "asked for")
     else:
@@ -39,7 +40,7 @@ def remove_garbage(
 
 def _may_merge_level0(versions: VersionSet) -> bool:
     """Return False if level 0 would become so few tables that each one's next merge copies much of the database."""
-    level0_bytes, *deeper = (sum(meta.size for meta in level) for level in versions.current.files())
+    level0_bytes, *deeper = (sum(int(meta.size) for meta in level) for level in versions.current.files())
     tables = max(level0_bytes // versions.options.table_bytes, 1)
     return level0_bytes > 0 and sum(deeper) / tables <= COPIED_SHARE_MAX * stored_bytes(versions.current)
 

@@ -33,8 +33,8 @@ LOG_WRITES_MAX = 2048
 def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool:
     """Recover the log, and let members append. Return True if a holder has work, because the log is long.
 
-    `page` has claimed the holder's role. With `room`, members continue in a new segment that takes a record of that size.
-    Raises the errors of an open."""
+    `page` has claimed the holder's role. With `room`, members continue in a new segment that takes a record of that
+    size. Raises the errors of an open."""
     if room is not None:
         with page:  # as at a takeover, so members wait for a holder if this process dies
             page[Word.OPEN] = 0
