@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import time
 from collections.abc import Iterable, Iterator, Mapping
 
 from nokv._ext.sst.tablebuilder import TableBuilder
@@ -12,7 +13,7 @@ from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import WrittenTable, table_name, write_table
 from nokv.env.ports import Files
 
-__all__ = ["FamilyRow", "level_for", "write_database"]
+__all__ = ["FamilyRow", "level_for", "new_history_sequence", "write_database"]
 
 FamilyRow = tuple[int, bytes, bytes, int | None]
 """(family id, key, value, expires_at_ms)"""
@@ -32,7 +33,18 @@ def write_database(files: Files, directory: str, families: Mapping[str, int], ro
     tables = list(_write_tables(files, directory, rows))
     level = level_for(sum(table.properties["size"] for table in tables))
     metas = [table.meta(level) for table in tables]
-    write_manifest(files, directory, len(tables) + 1, metas, dict(families), SEQUENCE, FIRST_LOG_NUMBER)
+    write_manifest(
+        files, directory, len(tables) + 1, metas, dict(families), new_history_sequence(SEQUENCE), FIRST_LOG_NUMBER
+    )
+
+
+def new_history_sequence(source_sequence: int) -> int:
+    """Return the sequence at which a restored directory begins. Its source has not reached it, even after the backup.
+
+    The position of a watcher of the source is therefore never taken for one of the new directory. The clock in
+    microseconds is ahead of any count of writes.
+    """
+    return max(source_sequence + 1, time.time_ns() // 1000)
 
 
 def _write_tables(files: Files, directory: str, rows: Iterable[FamilyRow]) -> Iterator[WrittenTable]:

@@ -14,7 +14,7 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueFile
 from nokv.backup.building import building
-from nokv.backup.bulk import level_for
+from nokv.backup.bulk import level_for, new_history_sequence
 from nokv.backup.catalog import choose, read_catalog
 from nokv.backup.listing import Backup, BackupFile
 from nokv.backup.repository import Repository, open_storage
@@ -23,7 +23,7 @@ from nokv.backup.upload import Progress, Say
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import MODE_FILE, read_mode
-from nokv.engine.keyversions import write_origin
+from nokv.engine.keyversions import MARKER, VERSIONS_FAMILY, write_origin
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_manifest
 from nokv.engine.sst.table import WrittenTable, open_table, table_name
@@ -192,9 +192,11 @@ def _merge_runs(backup: Backup, target: str, download: _Download) -> None:
         table = open_table(files, path, BlockCache(0))
         properties = {**table.properties, "size": file.size, "crc32c": crc32c(files.map_file(path))}
         metas.append(WrittenTable(number, path, properties).meta(0 if file.run else level))
-    sequence = max(backup.runs, backup.sequence if backup.source == "directory" else 0)
+    sequence = new_history_sequence(max(backup.runs, backup.sequence if backup.source == "directory" else 0))
     write_manifest(files, target, len(metas) + 1, metas, backup.families, sequence, FIRST_LOG_NUMBER)
     with nokv.open(target, create=False) as db:
+        if VERSIONS_FAMILY in backup.families:  # versions count from the marker, and must not include the jump
+            db.family(VERSIONS_FAMILY).put(MARKER, b"")
         db.compact()
 
 

@@ -5,7 +5,7 @@ back. Compaction normally sets the sequence numbers of old entries to zero. The 
 the hidden family `VERSIONS_FAMILY`, whose existence turns that off, and then writes one marker key into it. Entries
 that are older than the marker have version 1, whether or not they have lost their sequence numbers.
 
-A restore takes the sequence numbers back to those of the backup. It therefore gives the directory an *origin*, which is
+After a restore, the versions count from a new marker. A restore therefore gives the directory an *origin*, which is
 added to all versions and lifts them above those that were returned before. The origin is in the name of an empty file,
 so it can be made durable before the directory becomes a database.
 """
@@ -21,7 +21,7 @@ from nokv.api.types import Ttl
 from nokv.env.ports import Files
 from nokv.errors import Conflict
 
-__all__ = ["VERSIONS_FAMILY", "get_versioned", "origin_number", "write_expecting", "write_origin"]
+__all__ = ["MARKER", "VERSIONS_FAMILY", "get_versioned", "origin_number", "write_expecting", "write_origin"]
 
 VERSIONS_FAMILY = "nokv:versions"
 MARKER = b"since"

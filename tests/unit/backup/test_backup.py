@@ -63,6 +63,27 @@ def test_a_second_backup_stores_only_the_changes(db: nokv.DB, tmp_path: Path) ->
     assert not [name for name in os.listdir(db.path) if name.endswith(".tmp")]
 
 
+def test_a_restored_directory_refuses_the_positions_of_its_source(db: nokv.DB, tmp_path: Path) -> None:
+    to = str(tmp_path / "place")
+    create_from_database(db, to)
+    for name in ("restored", "restored again"):
+        with db.watch() as changes:
+            db.put(b"lost", b"")
+            position = next(changes).sequence
+        restore(to, str(tmp_path / name))
+        db.close()
+        db = nokv.open(tmp_path / name)
+        with db.watch() as changes:
+            own_position = changes.sequence
+        for number in range(10):
+            db.put(b"new", b"%d" % number)
+        with pytest.raises(nokv.FellBehind), db.watch(after=position) as changes:
+            changes.poll()
+        with db.watch(after=own_position) as changes:
+            assert changes.poll().value == b"0"
+    db.close()
+
+
 def test_a_restored_directory_is_backed_up_to_the_same_repository(db: nokv.DB, tmp_path: Path) -> None:
     """Both directories give their next table the same number."""
     to = str(tmp_path / "place")
