@@ -130,6 +130,10 @@ class RootNode(GroupCallbacks):
         self._dialled += len(found) > 1
         return found[self._dialled % len(found)] if found else None
 
+    def time_ms(self) -> int:
+        """Return the time that a record gets if its author names none."""
+        return self._clock.time_ms()
+
     # -- requests ------------------------------------------------------------------------------------------------------
     @property
     def leader_address(self) -> str:

@@ -7,12 +7,25 @@ it comes from a process that has not learned the id yet, or from release 0.1.0.
 
 from __future__ import annotations
 
+import re
+
 from nokv.errors import WrongCluster
 
-__all__ = ["CLUSTER_KEY", "INCARNATION_KEY", "ClusterId"]
+__all__ = ["CLUSTER_KEY", "INCARNATION_KEY", "ClusterId", "dated_id", "founded_ms"]
 
 CLUSTER_KEY = "nokv-cluster"
 INCARNATION_KEY = "nokv-incarnation"
+
+
+def dated_id(random_part: str, time_ms: int) -> str:
+    """Return the id of a cluster that was founded at this Unix time."""
+    return f"{random_part}-{time_ms:x}"
+
+
+def founded_ms(cluster_id: str) -> int:
+    """Return the Unix time at which the cluster was founded, or 0 for an id of release 0.4.0 or earlier."""
+    match = re.fullmatch(r"[0-9a-f]{16}-([0-9a-f]{1,11})", cluster_id)
+    return 0 if match is None else int(match[1], 16)
 
 
 class ClusterId:

@@ -31,6 +31,7 @@ from nokv.pb import root_pb2
 from nokv.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange
 from nokv.raft.errors import LogLost
 from nokv.rpc.callers import Dial
+from nokv.rpc.cluster import dated_id
 from nokv.rpc.release import formats_on, own_release, release_from_pb
 
 __all__ = ["MemberHost", "MemberNode"]
@@ -446,7 +447,7 @@ class MemberNode:
             return
         state, record = node.machine.state, self._driver.record
         v3 = bool(record.founders) and _all_support(FORMAT_V3, answers)  # a new cluster begins with the newest format
-        events: list[RootEvent] = [] if state.cluster_id else [ClusterNamed(random_id(self._rng), format_v3=v3)]
+        events: list[RootEvent] = [] if state.cluster_id else [ClusterNamed(self._new_cluster_id(), format_v3=v3)]
         found = [RootPeer(node.node_id, record.peer_id, self._address, record.directory)]
         found += [RootPeer(a.node_id, a.peer_id, node.address(a.node_id), a.directory) for a in answers]
         # A member that has only just started is recorded next time. One that lost its disk calls Join itself.
@@ -454,6 +455,17 @@ class MemberNode:
         events += [RootJoined(root) for root in found]
         if events:
             await node.append(events)
+
+    def _new_cluster_id(self) -> str:
+        """Return an id that has the time of the founding, by which watchers tell the positions of an earlier cluster.
+
+        A coordinator may have handed out timestamps already, so the time is that of the first record if there is one.
+        """
+        machine = self._node.machine
+        if not self._driver.record.founders or machine.first_revision > 1:
+            return random_id(self._rng)
+        first = machine.read(1, 1)
+        return dated_id(random_id(self._rng), first[0].time_ms if first else self._node.time_ms())
 
     async def _has_cluster_id(self) -> bool:
         """Return True if the cluster has an id. A newly elected leader tries to assign one first."""

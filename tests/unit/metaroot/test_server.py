@@ -31,7 +31,7 @@ from nokv.pb import root_pb2, root_pb2_grpc
 from nokv.region import Peer, Region, Store
 from nokv.rpc.callers import dial_plain
 from nokv.rpc.client import with_cluster
-from nokv.rpc.cluster import ClusterId
+from nokv.rpc.cluster import ClusterId, founded_ms
 from tests.support.addresses import free_addresses
 from tests.unit.metaroot.harness import Roots, eventually
 
@@ -310,7 +310,7 @@ async def test_a_cluster_is_named_once_and_its_members_refuse_another(tmp_path: 
     async with Roots(tmp_path / "a", 3) as ours, Roots(tmp_path / "b", 1) as theirs:
         client, other = ours.client(), theirs.client()
         name = (await client.snapshot()).cluster_id
-        assert len(name) == 16 and name != (await other.snapshot()).cluster_id
+        assert founded_ms(name) > 0 and name != (await other.snapshot()).cluster_id
         assert {(await client.status(address)).cluster_id for address in ours.peers.values()} == {name}
         await ours.stop(1)
         await ours.start(1)
