@@ -216,8 +216,16 @@ class Backend(ABC):
         """Prolong what `begin_watch` promises, for the changes after `timestamp`."""
         raise self._no_watch()
 
-    async def changes(self, low: bytes, high: bytes, after_ts: int, until_ts: int) -> ChangePage:
+    async def changes(self, low: bytes, high: bytes, after_ts: int, until_ts: int, bytes_max: int) -> ChangePage:
         """Return changes after `after_ts` for the first keys of [low, high). See `txn/listings.py`."""
+        raise self._no_watch()
+
+    async def founded_ts(self, deadline: float) -> int:
+        """Return a timestamp below all that the cluster has handed out, or 0 if it has not recorded one."""
+        raise self._no_watch()
+
+    def known_parts(self, low: bytes, high: bytes) -> list[KeyRange]:
+        """Divide [low, high) at the borders of regions, as far as they are known without a request."""
         raise self._no_watch()
 
     def _no_watch(self) -> NotSupported:

@@ -41,11 +41,13 @@ from nokv.keyspace import (
     own_ranges,
 )
 from nokv.pb import kv_pb2
-from nokv.rpc.cluster import ClusterId
+from nokv.rpc.cluster import ClusterId, founded_ms
 from nokv.rpc.tls import Tls, load_tls
+from nokv.timestamps import compose
 
 if TYPE_CHECKING:
     from nokv.client.txn.commit import Committer
+    from nokv.client.txn.listings import ChangeLister
     from nokv.client.txn.ranges import RangeLocks
     from nokv.client.txn.steps import Steps
     from nokv.mvcc.changes import ChangePage
@@ -106,6 +108,7 @@ class ClusterBackend(Backend):
         self.reader = Reader(self.sender, self.oracle)
         self.finishing = Finishing()
         self._long_scans = 0
+        self._lister: ChangeLister | None = None
         self._steps: list[Steps] = []
         self._new_committer: Callable[[Commit, RangeLocks | None], Committer] | None = None
 
@@ -201,10 +204,25 @@ class ClusterBackend(Backend):
     async def renew_watch(self, timestamp: int, timeout_s: float) -> None:
         await self.sender.control.renew(timestamp, SNAPSHOT_HOLD_MS, timeout_s, FOR_WATCH)
 
-    async def changes(self, low: bytes, high: bytes, after_ts: int, until_ts: int) -> ChangePage:
-        from nokv.client.txn.listings import ChangeLister
+    async def changes(self, low: bytes, high: bytes, after_ts: int, until_ts: int, bytes_max: int) -> ChangePage:
+        if self._lister is None:
+            from nokv.client.txn.listings import ChangeLister
 
-        return await ChangeLister(self.sender, self.oracle, self.reader).page(low, high, after_ts, until_ts)
+            self._lister = ChangeLister(self.sender)
+        return await self._lister.page(low, high, after_ts, until_ts, bytes_max)
+
+    async def founded_ts(self, deadline: float) -> int:
+        async def founded(_: Route) -> int:  # the answer that brings a route also has the cluster's id
+            return compose(founded_ms(self.cluster.value))
+
+        return await self.sender.at(b"", founded, deadline)
+
+    def known_parts(self, low: bytes, high: bytes) -> list[KeyRange]:
+        parts: list[KeyRange] = []
+        while (route := self._find(low)) is not None and (end := route.region.end_key) and (not high or end < high):
+            parts.append((low, end))
+            low = end
+        return [*parts, (low, high)]
 
     # -- writes -------------------------------------------------------------------------------------------------------
     async def commit(self, commit: Commit, deadline: float) -> None:

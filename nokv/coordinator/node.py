@@ -23,7 +23,7 @@ from nokv.control import LeaderReport, Reach, StoreReport
 from nokv.coordinator.fitness import CHECK_NS, Fitness
 from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
 from nokv.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
-from nokv.coordinator.safepoint import HOLD_MS_MAX, SafePoint
+from nokv.coordinator.safepoint import HOLD_MS_MAX, WATCH_RETENTION_S, SafePoint
 from nokv.coordinator.scheduler import Operation, Scheduler
 from nokv.coordinator.tso import TSO_COUNT_MAX, TsoAllocator
 from nokv.coordinator.view import ClusterView
@@ -45,8 +45,8 @@ from nokv.metaroot.ports import RootLog
 from nokv.metaroot.state import Incarnation
 from nokv.metaroot.wire import Assessment
 from nokv.region import StoreState
-from nokv.rpc.cluster import ClusterId
-from nokv.timestamps import logical
+from nokv.rpc.cluster import ClusterId, founded_ms
+from nokv.timestamps import compose, logical
 
 __all__ = ["CatchUp", "CoordinatorNode", "CoordinatorStats", "Degraded", "Freshness", "NotLeaseHolder", "Published"]
 
@@ -122,6 +122,7 @@ class CoordinatorStats(TypedDict):
     reads_served: int
     id_next: int
     tso_last: int
+    watch_history_seconds: int
     operations_pending: int
     operations_issued: int
     operations_ended: dict[str, int]
@@ -146,6 +147,7 @@ class CoordinatorNode:
         tso_window_ms: int = 2_400,
         scheduler: Scheduler | None = None,
         cluster: ClusterId | None = None,
+        watch_retention_s: int = WATCH_RETENTION_S,
     ) -> None:
         self.view = ClusterView()
         self.scheduler = scheduler if scheduler is not None else Scheduler()
@@ -162,6 +164,7 @@ class CoordinatorNode:
         self._ids = IdAllocator(window=id_window)
         self._tso = TsoAllocator(window_ms=tso_window_ms)
         self._safe_point = SafePoint()
+        self._watch_retention_s = watch_retention_s
         self._write_leases = WriteLeases()
         self._closed_until_ns = 0  # no client gets a timestamp until then, whatever the stores release
         self._wait_ns = 0  # how long the client of the last `try_tso` has to wait at most
@@ -410,7 +413,9 @@ class CoordinatorNode:
         if era != self._era:
             self._era = era
             inherited = self._inherited = view.tso_fence > self._ts_start
-            self._tso.begin(view.tso_fence, now, self._clock.time_ms(), inherited=inherited)
+            # Watchers refuse positions from before the founding, whose time may come from a clock that is ahead.
+            frontier = max(view.tso_fence, compose(founded_ms(self.view.truth.cluster_id)))
+            self._tso.begin(frontier, now, self._clock.time_ms(), inherited=inherited)
             self._safe_point.begin(fresh=not inherited, now_ns=now, longest_hold_s=logical(view.tso_fence))
             self._ids.begin(view.id_fence)
             if inherited:  # the predecessor may have granted a write lease a moment ago
@@ -594,9 +599,18 @@ class CoordinatorNode:
 
     def _hold(self, timestamp: int, hold_ms: int, now_ns: int) -> bool:
         held = self._safe_point.hold(timestamp, hold_ms, now_ns)
-        if self._safe_point.longest_hold_s(now_ns) > logical(self._tso.fence):
-            self._kick.set()  # a successor must learn of it
+        self._tell_successor(now_ns)
         return held
+
+    def hold_position(self, timestamp: int) -> None:
+        """Keep the changes after the position of a watcher for the time of the retention."""
+        now_ns = self._clock.monotonic_ns()
+        self._safe_point.hold_position(timestamp, self._watch_retention_s, now_ns)
+        self._tell_successor(now_ns)
+
+    def _tell_successor(self, now_ns: int) -> None:
+        if self._safe_point.longest_hold_s(now_ns) > logical(self._tso.fence):
+            self._kick.set()
 
     def safe_point(self) -> int:
         """Return the GC safe point for heartbeats.
@@ -777,6 +791,7 @@ class CoordinatorNode:
             "reads_served": self.reads_served,
             "id_next": self._ids.next,
             "tso_last": self._tso.last,
+            "watch_history_seconds": self._safe_point.kept_for_watchers_s(self._tso.last, now_ns),
             "operations_pending": len(self.scheduler.pending),
             "operations_issued": self.scheduler.issued,
             "operations_ended": dict(self.scheduler.ended),

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from nokv.coordinator.lease import LeaseTerms
 from nokv.coordinator.node import CoordinatorNode
+from nokv.coordinator.safepoint import WATCH_RETENTION_S, WATCH_RETENTION_S_MAX
 from nokv.coordinator.scheduler import Scheduler
 from nokv.coordinator.service import CoordinatorService
 from nokv.errors import UsageError
@@ -57,6 +58,8 @@ class CoordinatorConfig:
     """How long a store may be silent before its replicas are replaced on other stores."""
     spread_leaders: bool = False
     """Keep the leaders spread over the stores even while no store is saturated."""
+    watch_retention_s: int = WATCH_RETENTION_S
+    """How long the changes after a watcher's position are kept when the watcher is away."""
     root: dict[str, Any] = field(default_factory=dict)  # options of the inner RootConfig
     advertise_address: str = ""
     """The address that is advertised to other processes, if it differs from `address`."""
@@ -72,6 +75,8 @@ class CoordinatorConfig:
             raise UsageError("lease_renew_before_s must lie between 0 and lease_ttl_s, and that be at least 0.1")
         if self.replicas < 0 or self.store_grace_s < 1:
             raise UsageError("replicas must not be negative, and a store may be away for at least a second")
+        if not 1 <= self.watch_retention_s <= WATCH_RETENTION_S_MAX:
+            raise UsageError(f"watch_retention_s must be between 1 and {WATCH_RETENTION_S_MAX}")
         if self.id_start < 1 or self.ts_start < 1:
             raise UsageError("id_start and ts_start are positive")
 
@@ -137,6 +142,7 @@ class CoordinatorServer:
                 spread_leaders=config.spread_leaders,
             ),
             cluster=ports.cluster,
+            watch_retention_s=config.watch_retention_s,
         )
         roots = config.root_peers or {1: self.address}
         service = CoordinatorService(

@@ -192,6 +192,8 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             if request.relay and error.address and (answer := await self._relay(request, error.address, context)):
                 return answer
             raise
+        if request.purpose == pb.TSO_WATCH:
+            self._node.hold_position(request.held or first)
         return pb.TsoResponse(first=first, count=count, era=era)
 
     async def _relay(self, request: pb.TsoRequest, holder: str, context: Context) -> pb.TsoResponse | None:

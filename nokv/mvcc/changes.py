@@ -8,10 +8,13 @@ from typing import Any, NamedTuple
 from nokv._ext.cluster.command import PackedPairs, pack_results, unpack_results
 from nokv.errors import Corruption, KeyLocked, UsageError
 
-__all__ = ["SCAN_CHANGES", "ChangePage", "RawChange", "decode_page", "encode_page"]
+__all__ = ["INDEXING", "SCAN_CHANGES", "ChangePage", "RawChange", "decode_page", "encode_page"]
 
 SCAN_CHANGES = 32
 """The flag of a scan that asks for changes. Its limit is the timestamp after which they are wanted."""
+
+INDEXING = 0
+"""The `resolved_ts` of an empty page that says that the store is still indexing the changes of the range."""
 
 _HEAD = struct.Struct(">BQ")  # kind, commit_ts
 _PUT, _DELETE, _DELETE_RANGE = 1, 2, 3

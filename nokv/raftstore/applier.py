@@ -24,8 +24,8 @@ from nokv.mvcc.counting import write_counted
 from nokv.raft import ConfChange, ConfChangeV2, ConfState, Entry, EntryKind, decode_conf_change
 from nokv.raftstore.kv import undated
 from nokv.raftstore.kv.collected import collected_key, encode_collected, read_collected
+from nokv.raftstore.kv.commit_index import CommitIndex
 from nokv.raftstore.kv.parts import PartJoiner
-from nokv.raftstore.kv.recent import RecentCommits
 from nokv.raftstore.kv.views import region_view
 from nokv.raftstore.lifecycle.bootstrap import RAFT_INIT_INDEX, RAFT_INIT_TERM
 from nokv.raftstore.localmeta import (
@@ -139,7 +139,7 @@ class Applier:
         """Set while the region waits to be merged into its neighbour."""
         self.counts_versions = counts_versions(db, region_id)
         """True once a client has asked for a version in this region. From then on every write records one."""
-        self.recent: RecentCommits | None = None
+        self.index: CommitIndex | None = None
         """Set while the region is watched. A merge or a snapshot brings commits from outside the log, and ends it."""
         self.rejected_entries = 0
         self._db = db
@@ -258,9 +258,9 @@ class Applier:
 
     def _write(self, batch: WriteBatch, state: ApplyState) -> None:
         batch.put(self._applied_key, encode_applied(state), self._meta.family)
+        if self.index is not None:
+            self.index.add_rows(batch)
         self._db.write(batch, log=False)
-        if self.recent is not None:
-            self.recent.add(batch, state.max_ts)
         if self.view.ranges.records:
             self.view.ranges.written(self._committed_keys(batch), self.state.max_ts)
 
@@ -336,7 +336,7 @@ class Applier:
         """Take over the source's range. Return the merged region, the source as it was, and the event."""
         source = self._source_of(step)
         assert source.region is not None
-        whole, self.recent = after_merge(region, source.region), None
+        whole, self.index = after_merge(region, source.region), None
         state.max_ts = max(state.max_ts, source.state.max_ts)  # stay above what was read in either region
         state.undated = undated.joined(state.undated, source.state.undated)
         ended = self._meta.end_records(gone(source.region), Frozen(step.merge, step.index, step.term))
@@ -378,7 +378,7 @@ class Applier:
         self._locked_keys.load(self._db)
         self._parts.clear()
         self.region, self.state = region, state
-        self.frozen = self.recent = None
+        self.frozen = self.index = None
         self.collected_ts = read_collected(self._db, self._region_id)
         self.counts_versions = counts_versions(self._db, self._region_id)
         self._load_view()

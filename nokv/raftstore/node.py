@@ -216,6 +216,8 @@ class StoreNode:
                 "control_failures": self.link.heartbeats.failures,
                 "incarnation": self.link.incarnation,
                 "replicas_lost": len(store.lost),
+                "writes_kept": store.garbage.writes_kept(),
+                "watch_fills": store.watchers.indexes.fills,
             },
             "operations": dict(self.operations.counts),
             "admissions": {

@@ -301,7 +301,7 @@ class StorePeer(GroupCallbacks):
                 return
             for tracer in store.tracers:
                 tracer.applied()
-            if self.applier.recent is not None:
+            if self.applier.index is not None:
                 store.commits_applied(self)
             requests.applied(done)
             for writes in done.writes:

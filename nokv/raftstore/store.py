@@ -42,7 +42,8 @@ from nokv.raftstore.watchers import Watchers
 from nokv.region import Region, RegionState
 
 if TYPE_CHECKING:
-    pass
+    from nokv.raft import RaftSnapshot
+    from nokv.raftstore.localmeta import ApplyState
 
 __all__ = ["RegionStore", "StoreOptions"]
 
@@ -94,7 +95,7 @@ class RegionStore(StoreContext):
         # Every request passes through these, so they are bound directly.
         self.submit, self.commits_applied = self.admission.submit, self.watchers.applied
         self.replica_lost, self.source_lost = self.replicas.replica_lost, self.replicas.source_lost
-        self.snapshot_payload, self.install_snapshot = self.snapshots.payload, self.snapshots.publish
+        self.snapshot_payload = self.snapshots.payload
         self.written, self.keep_versions = self.garbage.written, self.garbage.promise
         self.change_applied, self.split_applied = self.topology.change_applied, self.topology.split_applied
         self.merge_applied, self.source_of = self.topology.merge_applied, self.merges.source_of
@@ -153,6 +154,7 @@ class RegionStore(StoreContext):
                 self.replicas.open_peer(region)
         self.catching_up.add(self.hosted())
         self.children.clear_gaps()
+        self.watchers.indexes.data_arrived()
 
     def close(self) -> None:
         """Answer all pending requests and refuse new ones. The host must have stopped already."""
@@ -205,6 +207,10 @@ class RegionStore(StoreContext):
         peer.log.snapshot_source = lambda: self.snapshots.source(peer)
         self.merges.opened(peer)
         self.garbage.opened(peer)
+
+    def install_snapshot(self, peer: StorePeer, snapshot: RaftSnapshot) -> tuple[Region, ApplyState]:
+        self.watchers.indexes.data_arrived()
+        return self.snapshots.publish(peer, snapshot)
 
     def peer_stopped(self, peer: StorePeer) -> None:
         self.uninitialized.settled(peer.region_id)

@@ -1,35 +1,35 @@
-"""Answers the requests of watchers from the applied log, as soon as their range has changed.
+"""Answers the requests of watchers with pages of changes, in the order of their commits.
 
 A request names a range and the timestamp after which it wants changes. It waits here until there is one, or until the
 range is *resolved* up to the request's `read_ts`. A range is resolved up to the region's largest applied timestamp,
 except that a lock may still commit at its `min_commit_ts`. Both are replicated, so an answer needs no confirmation of
 the leader and stays true after an election. To resolve a quiet region, its leader proposes an entry without writes.
+All pages are read from the replica's index (kv/commit_index.py), however far behind the watcher is.
 docs/transactions.md has the whole design. One thread.
 """
 
 from __future__ import annotations
 
-import sys
 from bisect import bisect_left
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import chain
-from operator import attrgetter
-from typing import cast
+from typing import NamedTuple, cast
 
-from nokv._ext.cluster.mvcc import decode_key, encode_key
+from nokv._ext.cluster.mvcc import decode_key, encode_key, versioned_key
 from nokv._ext.sst.residency import NotInMemory, without_waiting
-from nokv.errors import Busy, EpochNotMatch, KeyLocked, NoKVError, NotLeader, PreconditionFailed
+from nokv.errors import Busy, Corruption, EpochNotMatch, KeyLocked, NoKVError, NotLeader, PreconditionFailed
 from nokv.keyspace import intersection
-from nokv.mvcc import FAMILY_LOCK
-from nokv.mvcc.changes import ChangePage, RawChange, encode_page
+from nokv.mvcc import FAMILY_LOCK, FAMILY_WRITE
+from nokv.mvcc.changes import INDEXING, ChangePage, RawChange, encode_page
 from nokv.mvcc.locks import decode_lock, is_lock
 from nokv.mvcc.view import RegionView
 from nokv.raftstore.context import StoreContext
 from nokv.raftstore.kv.calls import KvRequest
-from nokv.raftstore.kv.changes import BYTES_MAX, changes, range_deletes, value_of
+from nokv.raftstore.kv.changes import range_deletes, value_of
 from nokv.raftstore.kv.cleanup import CommitCleanup
-from nokv.raftstore.kv.recent import LOOK_BACK_ENTRIES, Commit, RecentCommits
+from nokv.raftstore.kv.commit_index import CommitIndex, IndexedRange
+from nokv.raftstore.kv.indexing import CommitIndexes
 from nokv.raftstore.kv.scans import Scan
 from nokv.raftstore.peer import StorePeer
 
@@ -39,11 +39,19 @@ WAIT_NS = 2_000_000_000
 """A request is answered after this time even if nothing has changed, so that its client notices a dead store."""
 LOCK_WAIT_NS = 50_000_000
 """A request with a timestamp waits this long for a lock. Then its client checks whether the lock's owner is alive."""
-UNWATCHED_NS = 30_000_000_000
-"""A region stops indexing its commits this long after its last request."""
+INDEXING_WAIT_NS = 200_000_000
+"""A request waits this long for the index. Then its client is told that the store is at work, and asks again."""
 WAITING_MAX = 4096
-SEARCHES_MAX = 4
-"""At most this many requests wait in one region, and are served by other threads of one store. Others get Busy."""
+"""At most this many requests wait in one region. Others get Busy."""
+READERS_MAX = 2
+"""At most this many pages are read by other threads of one store. Other requests wait."""
+PAGE_BYTES_MAX = 1 << 20
+"""A page ends with the change that reaches this size, or the smaller size that its client asks for."""
+CHANGE_BYTES = 32  # what a change counts beside its key and value
+PAGE_ROWS_MAX = 32_768
+"""A page also ends after this many rows of the index, which may be those of other ranges."""
+AT_ONCE_ROWS_MAX = 256
+"""A page of more rows than this is left to another thread."""
 STORE_LOCKS_MAX, RANGE_LOCKS_MAX = 4096, 256
 """With more locked keys than this in the store or in its range, a request is left to another thread."""
 
@@ -58,103 +66,123 @@ class _Waiter:
     high: bytes
     after_ts: int
     since_ns: int
+    needs: IndexedRange | None = None
+    """Set while it waits for a fill of this range."""
+    has_nothing_in: CommitIndex | None = None
+    """Set while this index is known to have no rows for it, so that it need not pass those of other ranges again."""
 
 
-@dataclass(slots=True)
-class _WatchedRegion:
-    waiters: list[_Waiter] = field(default_factory=list)
-    asked_ns: int = 0
+class _Row(NamedTuple):
+    commit_ts: int
+    key: bytes
+
+
+class _Found(NamedTuple):
+    """The puts and deletes of a page. `next_row` is the first row that was not read, or None if there is none."""
+
+    changes: list[RawChange]
+    next_row: _Row | None
 
 
 class Watchers:
-    """The watched regions of one store, and the requests that wait for their changes."""
+    """The requests of one store that wait for changes."""
 
     def __init__(self, store: StoreContext, cleanup: CommitCleanup) -> None:
+        self.indexes = CommitIndexes(store, self._filled)
         self._store = store
         self._cleanup = cleanup
-        self._regions: dict[StorePeer, _WatchedRegion] = {}
-        self._searches = 0
+        self._waiters: dict[StorePeer, list[_Waiter]] = {}
+        self._readers = 0
+        self._want_reader: dict[StorePeer, None] = {}
 
     def submit(self, peer: StorePeer, request: KvRequest) -> None:
         """Answer a checked request now or later. Raises Busy if too many wait."""
-        region = self._regions.get(peer) or self._regions.setdefault(peer, _WatchedRegion())
-        if len(region.waiters) >= WAITING_MAX:
+        if len(self._waiters.get(peer, ())) >= WAITING_MAX:
             raise Busy(f"region {peer.region_id}: {WAITING_MAX} watchers are waiting")
         low, high, after_ts, _ = cast("Scan", request.reads[0])
-        region.asked_ns = self._store.now_ns()
         if request.read_ts > peer.applied.max_ts:
             peer.requests.pass_time(request.read_ts)
             self._store.flush_soon(peer)
-        waiter = _Waiter(request, low, high, after_ts, region.asked_ns)
-        if not self._serve(peer, waiter):
-            region.waiters.append(waiter)
+        if request.outlet is not None:
+            request.outlet.watching += 1
+        self._serve_or_keep(peer, _Waiter(request, low, high, after_ts, self._store.now_ns()))
 
     def applied(self, peer: StorePeer) -> None:
         """Serve the waiters whose range the last entries have touched."""
-        region, recent = self._regions.get(peer), peer.applier.recent
-        if region is None:
-            return
-        touched = None if recent is None else recent.take_touched()
-        is_full = recent is not None and recent.is_full
-        waiters, region.waiters = region.waiters, []
-        for waiter in waiters:
-            is_due = touched is None or is_full or waiter.request.read_ts or _any_in(touched, waiter.low, waiter.high)
-            if not (is_due and self._serve(peer, waiter, hurried=is_full)):
-                region.waiters.append(waiter)
-        if recent is not None:
-            recent.trim()
+        index = peer.applier.index
+        touched = None if index is None else index.take_touched()
+        for waiter in self._waiters.pop(peer, ()):
+            is_touched = touched is None or _any_in(touched, waiter.low, waiter.high)
+            if is_touched:
+                waiter.has_nothing_in = None
+            self._serve_or_keep(peer, waiter, is_due=is_touched or waiter.request.read_ts != 0)
 
     def changed(self, peer: StorePeer) -> None:
-        """Redirect the waiters of a replica that may have lost its leadership or a part of its range."""
-        if (region := self._regions.get(peer)) is not None:
-            waiters, region.waiters = region.waiters, []
-            region.waiters += [waiter for waiter in waiters if not self._serve(peer, waiter)]
+        """Serve all waiters of a replica, which may have lost its leadership or a part of its range."""
+        for waiter in self._waiters.pop(peer, ()):
+            self._serve_or_keep(peer, waiter)
 
     def tick(self) -> None:
+        self.indexes.tick()
         now_ns = self._store.now_ns()
-        for peer, region in list(self._regions.items()):
-            waiters, region.waiters = region.waiters, []
-            for waiter in waiters:
-                is_late = now_ns - waiter.since_ns >= WAIT_NS
-                is_due = is_late or waiter.request.read_ts or not peer.is_leader
-                if not (is_due and self._serve(peer, waiter, hurried=is_late)):
-                    region.waiters.append(waiter)
-            if not region.waiters and now_ns - region.asked_ns >= UNWATCHED_NS:
-                peer.applier.recent = None
-                del self._regions[peer]
+        for peer in list(self._waiters):
+            for waiter in self._waiters.pop(peer, ()):
+                is_late = now_ns - waiter.since_ns >= (WAIT_NS if waiter.needs is None else INDEXING_WAIT_NS)
+                is_due = is_late or waiter.request.read_ts != 0 or not peer.is_leader
+                self._serve_or_keep(peer, waiter, is_due=is_due, hurried=is_late)
 
     def close(self) -> None:
-        for peer, region in self._regions.items():
-            waiters, region.waiters = region.waiters, []
-            for waiter in waiters:
-                waiter.request.reply(waiter.request, NotLeader("the store stops", region_id=peer.region_id), b"", 0)
+        waiters, self._waiters = self._waiters, {}
+        for peer, of_peer in waiters.items():
+            for waiter in of_peer:
+                _answer(waiter, NotLeader("the store stops", region_id=peer.region_id))
+
+    def _filled(self, peer: StorePeer, indexed: IndexedRange, error: NoKVError | None) -> None:
+        for waiter in self._waiters.pop(peer, ()):
+            if waiter.needs is indexed and error is not None:
+                _answer(waiter, error)
+            else:
+                self._serve_or_keep(peer, waiter, is_due=waiter.needs is indexed)
 
     # -- one request --------------------------------------------------------------------------------------------------
-    def _serve(self, peer: StorePeer, waiter: _Waiter, *, hurried: bool = False) -> bool:
-        """Answer the request if there is something to tell or it is `hurried`. Return False if it goes on waiting."""
-        request = waiter.request
+    def _serve_or_keep(self, peer: StorePeer, waiter: _Waiter, *, is_due: bool = True, hurried: bool = False) -> None:
         try:
-            self._check(peer, waiter)
-            recent = peer.applier.recent or _start_index(peer)
-            is_indexed = waiter.after_ts >= recent.floor
-            commits = recent.since(waiter.after_ts, waiter.low, waiter.high) if is_indexed else None
-            if commits is None or (page := self._page_at_once(peer, waiter, commits)) is None:
-                self._search(peer, waiter, commits)
-                return True
+            if not (is_due and self._serve(peer, waiter, hurried=hurried)):
+                self._waiters.setdefault(peer, []).append(waiter)
         except NoKVError as error:
-            request.reply(request, error, b"", 0)
-            return True
-        if not request.read_ts:
-            is_ready = bool(page.changes)
-        elif page.lock is not None:
+            _answer(waiter, error)
+
+    def _serve(self, peer: StorePeer, waiter: _Waiter, *, hurried: bool) -> bool:
+        """Answer the request if there is something to tell or it is `hurried`. Return False if it goes on waiting."""
+        request, max_ts = waiter.request, peer.applied.max_ts
+        self._check(peer, waiter)
+        index = self.indexes.of(peer)
+        indexed = index.range_for(waiter.low, waiter.high, waiter.after_ts, max_ts)
+        waiter.needs = indexed if waiter.after_ts < indexed.floor else None
+        if waiter.needs is not None:
+            self.indexes.fill(peer, indexed, waiter.after_ts)
+            if hurried:
+                _answer(waiter, encode_page(ChangePage([], waiter.high, INDEXING)))
+            return hurried
+        if request.read_ts > max_ts and not hurried:
+            return False
+        if (at_once := self._page_at_once(peer, index, waiter)) is None:
+            return self._read_in_thread(peer, index, waiter)
+        page, is_full = at_once
+        if page.lock is not None:
             is_ready = self._store.now_ns() - waiter.since_ns >= LOCK_WAIT_NS
+        elif request.read_ts:
+            is_ready = is_full or page.resolved_ts >= request.read_ts
         else:
-            is_ready = page.resolved_ts >= request.read_ts
+            is_ready = bool(page.changes)
         if is_ready or hurried:
-            request.reply(request, None, encode_page(page), 0)
-        elif self._cleanup.commits:
+            _answer(waiter, encode_page(page))
+            return True
+        if not page.changes:
+            waiter.has_nothing_in = index
+        if self._cleanup.commits:
             self._cleanup.hurry(self._cleanup.keys_of(request))
-        return is_ready or hurried
+        return False
 
     def _check(self, peer: StorePeer, waiter: _Waiter) -> None:
         request, collected_ts = waiter.request, peer.applier.collected_ts
@@ -167,63 +195,97 @@ class Watchers:
         if request.outlet is not None and request.outlet.full:
             raise Busy("the client has not taken its earlier answers")
 
-    def _page_at_once(self, peer: StorePeer, waiter: _Waiter, commits: list[Commit]) -> ChangePage | None:
-        """Return the page of these commits, or None if that needs the disk or a look at many locks."""
+    def _page_at_once(self, peer: StorePeer, index: CommitIndex, waiter: _Waiter) -> tuple[ChangePage, bool] | None:
+        """Return the page and whether more changes follow, or None if it needs the disk, many rows or many locks."""
         view, locked, high = peer.applier.view, self._store.locked_keys, waiter.high
         if len(locked) > STORE_LOCKS_MAX:
             return None
         keys = list(locked.between(encode_key(waiter.low), encode_key(high) if high else None)) if locked else []
         if len(keys) > RANGE_LOCKS_MAX:
             return None
-        locks = ((key, view.family(FAMILY_LOCK).get(key)) for key in keys)
+
+        def read() -> tuple[ChangePage, bool] | None:
+            found = _Found([], None)
+            if waiter.has_nothing_in is not index:
+                found = _find(view, index, waiter, AT_ONCE_ROWS_MAX)
+            if found.next_row is not None and _size_of(found.changes) < _page_bytes(waiter):
+                return None
+            locks = ((key, view.family(FAMILY_LOCK).get(key)) for key in keys)
+            return _page(view, waiter, found, locks, peer.applied.max_ts), found.next_row is not None
+
         try:
-            return without_waiting(_page, view, waiter, commits, locks, peer.applied.max_ts)
+            return without_waiting(read)
         except NotInMemory:
             return None
 
-    def _search(self, peer: StorePeer, waiter: _Waiter, commits: list[Commit] | None) -> None:
-        """Answer from a snapshot, on another thread. Without `commits` from the index, it reads the stored versions."""
-        if self._searches >= SEARCHES_MAX:
-            raise Busy(f"{SEARCHES_MAX} watchers are catching up on this store")
-        request, low, high, max_ts, db = waiter.request, waiter.low, waiter.high, peer.applied.max_ts, self._store.db
-        snapshot, bounds = db.snapshot(), (peer.region.start_key, peer.region.end_key)
+    def _read_in_thread(self, peer: StorePeer, index: CommitIndex, waiter: _Waiter) -> bool:
+        """Answer from a snapshot, on another thread. Return False if the request must wait for a free one."""
+        if self._readers >= READERS_MAX:
+            self._want_reader[peer] = None
+            return False
+        low, high, max_ts = waiter.low, waiter.high, peer.applied.max_ts
+        snapshot = self._store.db.snapshot()
         view = peer.applier.view.at(snapshot)
-        outcome: bytes | NoKVError = Busy("the search for changes has failed")
+        outcome: bytes | NoKVError = Busy("the changes could not be read")
 
-        def search() -> None:
+        def read() -> None:
             nonlocal outcome
             try:
                 with snapshot:
+                    found = _find(view, index, waiter, PAGE_ROWS_MAX)
                     locks = view.family(FAMILY_LOCK).scan(encode_key(low), encode_key(high) if high else None)
-                    page = _page(view, waiter, commits or [], locks, max_ts)
-                if commits is None:
-                    found = changes(db, bounds, low, high, waiter.after_ts, max_ts)
-                    page = page._replace(changes=found.found, end=found.next_key)
-                outcome = encode_page(page)
+                    outcome = encode_page(_page(view, waiter, found, locks, max_ts))
             except NoKVError as error:
                 outcome = error
 
         def done() -> None:
-            self._searches -= 1
-            try:
-                self._check(peer, waiter)  # the versions were not removed during the search
-                if isinstance(outcome, NoKVError):
-                    raise outcome
-            except NoKVError as error:
-                request.reply(request, error, b"", 0)
-            else:
-                request.reply(request, None, outcome, 0)
+            self._readers -= 1
+            _answer(waiter, outcome)
+            while self._want_reader and self._readers < READERS_MAX:
+                first = next(iter(self._want_reader))
+                del self._want_reader[first]
+                self.changed(first)
 
-        self._searches += 1
-        self._store.load_pages(search, done)
+        self._readers += 1
+        self._store.load_pages(read, done)
+        return True
 
 
-def _start_index(peer: StorePeer) -> RecentCommits:
-    applier, end = peer.applier, peer.applied.index + 1
-    start = max(peer.log.first_index(), end - LOOK_BACK_ENTRIES)
-    tail = peer.log.entries(start, end, sys.maxsize) if start < end <= peer.log.last_index() + 1 else []
-    applier.recent = RecentCommits(applier.view.family_ids, applier.state.max_ts, reversed(tail))
-    return applier.recent
+def _answer(waiter: _Waiter, outcome: bytes | NoKVError) -> None:
+    request = waiter.request
+    if request.outlet is not None:
+        request.outlet.watching -= 1
+    if isinstance(outcome, NoKVError):
+        request.reply(request, outcome, b"", 0)
+    else:
+        request.reply(request, None, outcome, 0)
+
+
+# -- one page ---------------------------------------------------------------------------------------------------------
+def _page_bytes(waiter: _Waiter) -> int:
+    return min(waiter.request.answer_bytes_max or PAGE_BYTES_MAX, PAGE_BYTES_MAX)
+
+
+def _size_of(changes: list[RawChange]) -> int:
+    return sum(CHANGE_BYTES + len(change.key) + len(change.value or b"") for change in changes)
+
+
+def _find(view: RegionView, index: CommitIndex, waiter: _Waiter, rows_max: int) -> _Found:
+    """Read the first puts and deletes after the waiter's position, by timestamp and then by key."""
+    low, high, room = waiter.low, waiter.high, _page_bytes(waiter)
+    get_record = view.engine.family(FAMILY_WRITE).get
+    changes: list[RawChange] = []
+    for count, (commit_ts, key) in enumerate(index.rows(view.engine, waiter.after_ts, low)):
+        if count >= rows_max or room <= 0:
+            return _Found(changes, _Row(commit_ts, key))
+        if low <= key and (not high or key < high):
+            record = get_record(versioned_key(key, commit_ts))
+            if record is None:
+                raise Corruption(f"the commit record of {key[:64]!r} at {commit_ts} is missing")
+            value = value_of(view, key, record)
+            changes.append(RawChange(commit_ts, key, value, None))
+            room -= CHANGE_BYTES + len(key) + len(value or b"")
+    return _Found(changes, None)
 
 
 def _resolved(view: RegionView, waiter: _Waiter, stored: _Locks, max_ts: int) -> tuple[int, KeyLocked | None]:
@@ -246,21 +308,28 @@ def _resolved(view: RegionView, waiter: _Waiter, stored: _Locks, max_ts: int) ->
     return resolved_ts, blocking
 
 
-def _page(view: RegionView, waiter: _Waiter, commits: list[Commit], locks: _Locks, max_ts: int) -> ChangePage:
-    """Return the changes of these commits. A page of more than BYTES_MAX ends before a key, or within its first key."""
+def _page(view: RegionView, waiter: _Waiter, found: _Found, locks: _Locks, max_ts: int) -> ChangePage:
+    """Return the page of these changes.
+
+    If more follow, it ends after its last whole commit. A commit that is larger than a page is divided by key, once the
+    watcher's position is just before it. The rest of the range is then resolved up to that position.
+    """
     resolved_ts, lock = _resolved(view, waiter, locks, max_ts)
-    end, size = waiter.high, 0
-    found: list[RawChange] = []
-    for commit_ts, key, record in sorted(commits, key=attrgetter("key")):
-        if size >= BYTES_MAX and (commit_ts, key) != found[-1][:2]:
-            end = key
-            if key == found[0].key:
-                end, resolved_ts = key + b"\0", min(resolved_ts, commit_ts - 1)
-            break
-        found.append(RawChange(commit_ts, key, value_of(view, key, record), None))
-        size += len(key) + len(found[-1].value or b"")
-    found += range_deletes(view.ranges, waiter.low, end, waiter.after_ts, max_ts)
-    return ChangePage(found, end, resolved_ts, lock)
+    changes, end, until_ts = found.changes, waiter.high, max_ts
+    if found.next_row is not None:
+        until_ts, next_key = found.next_row
+        is_whole = bool(waiter.high) and next_key >= waiter.high
+        if not is_whole and until_ts == waiter.after_ts + 1 and until_ts <= resolved_ts:
+            end = next_key
+        elif not is_whole:
+            until_ts -= 1
+            # One later change remains if there is no other, so that the client asks for its timestamp.
+            changes = [change for change in changes if change.commit_ts <= until_ts] or changes[:1]
+        if waiter.after_ts < until_ts <= resolved_ts:
+            lock = None  # it does not affect this page
+        resolved_ts = min(resolved_ts, until_ts)
+    deletes = range_deletes(view.ranges, waiter.low, end, waiter.after_ts, until_ts)
+    return ChangePage(changes + deletes, end, resolved_ts, lock)
 
 
 def _any_in(keys: list[bytes], low: bytes, high: bytes) -> bool:

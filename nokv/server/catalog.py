@@ -52,6 +52,11 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_store_control_failures": (COUNTER, "Failed heartbeats to the coordinator."),
         "nokv_store_incarnation": (GAUGE, "The number by which the cluster tells the starts of this store apart."),
         "nokv_store_replicas_lost": (GAUGE, "Replicas that have lost their data and wait to be rebuilt."),
+        "nokv_store_writes_kept": (
+            GAUGE,
+            "Writes whose earlier versions are kept for watchers and snapshots. A large one counts once per 4 KiB.",
+        ),
+        "nokv_store_watch_fills": (COUNTER, "Passes over the stored versions of a range to index them for a watcher."),
         "nokv_operations_ended_*": (COUNTER, "Operations of the coordinator that ended with the outcome in the name."),
         "nokv_operations_pending": (GAUGE, "Operations that the coordinator has issued and that have not ended."),
         "nokv_operations_issued": (COUNTER, "Operations that the coordinator has issued to stores."),
@@ -75,6 +80,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_reads_served": (COUNTER, "Requests for routes that this coordinator has answered."),
         "nokv_id_next": (GAUGE, "The next id that this coordinator hands out."),
         "nokv_tso_last": (GAUGE, "The last timestamp that this coordinator has handed out."),
+        "nokv_watch_history_seconds": (GAUGE, "Age of the oldest position whose changes are kept for a watcher."),
     },
     "Meta-roots": {
         "nokv_node_id": (GAUGE, "The id of this member."),

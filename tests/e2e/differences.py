@@ -10,6 +10,7 @@ from datetime import timedelta
 
 import nokv
 from nokv import Closed, Conflict, FellBehind, Forked, NotFound, NotSupported, UsageError
+from nokv.client.txn.feed import FutureSequence
 from tests.support.waiting import until
 
 
@@ -187,7 +188,9 @@ DIFFERENT = {
     ],
     "numbers of versions": [(version_comes_back, False, True)],
     "the changes of one write": [(changes_of_a_batch, (b"zcz", 3), (b"cz", 1))],
-    "`watch(after=)` with a sequence of the future": [(lambda db: polled(db, after=1 << 63), FellBehind, UsageError)],
+    "`watch(after=)` with a sequence of the future": [
+        (lambda db: polled(db, after=1 << 63), FellBehind, FutureSequence)
+    ],
     "families": [
         (reserved_name, True, False),
         (lambda db: db.family("plain") is db.family("plain"), True, False),

@@ -1,13 +1,11 @@
-"""Watchers under faults, splits, merges and moves. See cluster/watching.py."""
+"""Watchers under faults, splits, merges, moves, garbage collection and restores. See cluster/watching.py."""
 
 import pytest
 
-from nokv.coordinator.write_leases import WriteLeases
-from nokv.raftstore import watchers
 from tests.counts import sampled
-from tests.sim.cluster.watching import WatchSim
+from tests.sim.cluster.watching import WATCH_MUTANTS, run_watch
 from tests.sim.values import Violation
-from tests.support.knobs import drawn_from, knobs
+from tests.support.knobs import drawn_from
 from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
 
 SEEDS = 200
@@ -15,15 +13,7 @@ SEEDS = 200
 
 @drawn_from(CLUSTER, every=SIMULATED_EVERY)
 def play(seed):
-    values = {}
-    if seed % 2:  # so that watchers fall behind the index
-        values["raftstore.kv.recent.COMMITS_MAX"] = 4
-    if seed % 3 == 0:  # so that other threads look at the locks
-        values["raftstore.watchers.RANGE_LOCKS_MAX"] = 1
-    with knobs(values):
-        sim = WatchSim(seed)
-        sim.run()
-    assert len(sim.changes) > len(sim.resumed) > 1
+    assert run_watch(seed).operations > 1
 
 
 @pytest.mark.parametrize("seed", sampled(range(6), 6))
@@ -38,16 +28,8 @@ def test_more_seeds(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("owner", "name", "bug"),
-    [
-        (watchers, "_resolved", lambda view, waiter, stored, max_ts: (max_ts, None)),
-        (WriteLeases, "suspend", lambda self, until_ns: None),
-    ],
-    ids=["locks_ignored", "leases_go_on"],
-)
-def test_planted_bugs_are_found(owner, name, bug, monkeypatch):
-    monkeypatch.setattr(owner, name, bug)
-    with pytest.raises(Violation, match=r"replay|acknowledged|does not follow|resumed"):
+@pytest.mark.parametrize("mutant", WATCH_MUTANTS)
+def test_planted_bugs_are_found(mutant):
+    with pytest.raises(Violation, match=r"replay|acknowledged|does not follow|resumed|behind|Behind|position|twice"):
         for seed in range(SEEDS):
-            WatchSim(seed).run()
+            run_watch(seed, mutant)

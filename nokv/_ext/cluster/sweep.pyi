@@ -21,6 +21,31 @@ def sweep(
     skip: int = 0,
     read_ahead: int = 0,
 ) -> tuple[bytes | None, int, int, int]: ...
+def find_commits(
+    core: Store,
+    sequence: int,
+    low: bytes,
+    high: bytes,
+    write_family: int,
+    batch: WriteBatch,
+    row_family: int,
+    row_prefix: bytes,
+    *,
+    after_ts: int,
+    until_ts: int,
+    old_sequence: int,
+    entries_max: int,
+    bytes_max: int,
+) -> bytes | None: ...
+def index_batch(
+    batch: WriteBatch,
+    write_family: int,
+    lock_family: int,
+    row_family: int,
+    row_prefix: bytes,
+    borders: list[bytes],
+    touched_max: int,
+) -> list[bytes] | None: ...
 def find_larger(
     core: Store, sequence: int, *, key_max: int, value_max: int, limit: int, family: int = 0
 ) -> list[tuple[bytes, int]]: ...

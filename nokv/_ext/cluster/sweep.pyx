@@ -6,6 +6,9 @@ removed as well, and so are rollback records. Adjacent garbage is removed with o
 drop unread.
 
 `sweep` only reads. If it is given a batch, nothing may be written between the call and the write of that batch.
+
+`find_commits` and `find_larger` are other passes over stored records, which delete nothing. `index_batch` does for a batch what
+`find_commits` does for the stored records.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -14,17 +17,19 @@ from libc.stdlib cimport free, realloc
 from libc.string cimport memcmp, memcpy, memmove, memset
 
 from nokv._ext.cluster.mvcc cimport (
-    LOGICAL_BITS,
+    KEY_GROUP, LOGICAL_BITS,
     TIMESTAMP_BYTES, WRITE_DELETE, WRITE_INLINE, WRITE_LOCK, WRITE_PUT, WRITE_ROLLBACK, get_big_endian, get_decoded, get_timestamp,
     is_write_record, put_timestamp, write_expires_ms,
 )
-from nokv._ext.base.batch cimport WriteBatch
-from nokv._ext.base.codec cimport get_fixed32
+from nokv._ext.base.batch cimport BATCH_HEADER_SIZE, WriteBatch
+from nokv._ext.base.codec cimport Reader, get_fixed32, read_byte, read_bytes, reader
 from nokv._ext.base.cursor cimport (
     CURSOR_OK, EXPIRY_SIZE, KIND_DELETE, KIND_PUT, TRAILER_SIZE, Cursor, Slice, compare_bytes, kind_expires, kind_is_reference,
     put_trailer, read_trailer,
 )
+from nokv._ext.sst.table cimport Table
 from nokv._ext.sst.valuefile cimport FORM_PLAIN, Reference, ValueFile, read_reference
+from nokv._ext.read.version cimport Version
 from nokv._ext.read.view cimport Store, View
 
 from nokv.errors import Corruption
@@ -34,6 +39,7 @@ cdef enum:
     BAD_RECORD = -1
     BAD_CURSOR = -2
     NO_MEMORY = -3
+    RANGE_KEY_REST = 1                  # the length of a range record's key, modulo that of a group of an encoded key
 
 cdef Py_ssize_t POINTS_MAX = 8  # up to this many records are deleted one by one, and more as a range
 _KNOBS = {"POINTS_MAX": <size_t>&POINTS_MAX}
@@ -89,6 +95,19 @@ cdef bint _hold(Buffer* buffer, const uint8_t* data, size_t size, size_t more) n
         buffer.room = 2 * (size + more)
     memcpy(buffer.data, data, size)
     buffer.size = size
+    return True
+
+
+cdef bint _append(Buffer* buffer, const uint8_t* data, size_t size) noexcept nogil:
+    cdef void* grown
+    if buffer.size + size > buffer.room:
+        grown = realloc(buffer.data, 2 * (buffer.size + size))
+        if grown == NULL:
+            return False
+        buffer.data = <uint8_t*>grown
+        buffer.room = 2 * (buffer.size + size)
+    memcpy(buffer.data + buffer.size, data, size)
+    buffer.size += size
     return True
 
 
@@ -430,6 +449,149 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
         free(s.key.data)
         free(s.target.data)
     return go_on, floor, s.seen, 0 if s.next_ms == NEVER else s.next_ms
+
+
+cdef View _newer_than(View view, uint64_t sequence):
+    """Return the view without the tables whose entries are all at or below `sequence`."""
+    cdef Version version
+    cdef list levels = []
+    for level in view.version.levels:
+        levels.append([table for table in level if (<Table>table).t.newest_sequence > sequence])
+    version = Version(levels, view.version.values)
+    version.newest_sequence = view.version.newest_sequence      # the views share a skip cache, which depends on this
+    return View(view.mem, view.immutables, version)
+
+
+cdef int _collect_commits(Cursor* c, Sweep* s, uint64_t after_ts, uint64_t until_ts, uint64_t entries_max,
+                          size_t bytes_max) noexcept nogil:
+    """Append the versioned keys of the puts and deletes between the timestamps to `s.key`.
+
+    Return 1 if a limit has stopped it after the key in `s.last`, and 0 at the end."""
+    cdef uint64_t commit_ts
+    cdef int found, kind
+    while True:
+        found = _settle(c, s)
+        if found != 1:
+            return found
+        kind = c.value.data[0] & 15
+        commit_ts = get_timestamp(s.last.data + s.last.size - TIMESTAMP_BYTES)
+        if (kind == WRITE_PUT or kind == WRITE_DELETE) and after_ts < commit_ts <= until_ts:
+            if not _append(&s.key, s.last.data + 1, s.last.size - 1):
+                return NO_MEMORY
+        if s.seen >= entries_max or s.key.size >= bytes_max:
+            return 1
+        c.ops.next(c)
+
+
+cdef int _add_rows(Sweep* s, WriteBatch batch, int family, bytes prefix) except -1:
+    """Add a row for each of the versioned keys in `s.key`. Return 1 if one of them is malformed, and otherwise 0."""
+    cdef size_t at = 0, used = 0, head = PyBytes_GET_SIZE(prefix) + TIMESTAMP_BYTES
+    cdef Py_ssize_t key_size
+    if not _hold(&s.target, <const uint8_t*>PyBytes_AS_STRING(prefix), PyBytes_GET_SIZE(prefix), TIMESTAMP_BYTES + s.key.size):
+        raise MemoryError()
+    while at < s.key.size:
+        key_size = get_decoded(s.target.data + head, s.key.data + at, s.key.size - at, &used)
+        if key_size < 0 or s.key.size - at - used < TIMESTAMP_BYTES:
+            return 1
+        put_timestamp(s.target.data + s.target.size, ~get_timestamp(s.key.data + at + used))    # the oldest comes first
+        batch.add(KIND_PUT, family, (<char*>s.target.data)[:head + key_size], b"")
+        at += used + TIMESTAMP_BYTES
+    return 0
+
+
+def find_commits(Store core not None, uint64_t sequence, bytes low not None, bytes high not None, int write_family,
+                 WriteBatch batch not None, int row_family, bytes row_prefix not None, *, uint64_t after_ts, uint64_t until_ts,
+                 uint64_t old_sequence, uint64_t entries_max, size_t bytes_max):
+    """Add a row to `batch` for each put and delete among the versioned keys [low, high) with after_ts < commit_ts <= until_ts.
+
+    A row's key is `row_prefix`, the commit timestamp in big-endian order, and the user key. An empty `high` means no bound. The
+    tables without an entry after `old_sequence` are not read, unless that is 0. Return the key to continue at after about
+    `entries_max` entries or `bytes_max` bytes of keys, or None at the end.
+    """
+    cdef Sweep s
+    cdef Cursor* c
+    cdef int found
+    core.check_open()
+    cdef View view = _newer_than(core._view, old_sequence) if old_sequence else core._view
+    memset(&s, 0, sizeof(Sweep))
+    s.family, s.sequence = <uint8_t>write_family, sequence
+    s.high, s.high_size = <const uint8_t*>PyBytes_AS_STRING(high), <size_t>PyBytes_GET_SIZE(high)
+    c = core.open_cursor(view, sequence, cached=False)
+    try:
+        _seek_first(c, &s, low)
+        with nogil:
+            found = _collect_commits(c, &s, after_ts, until_ts, entries_max, bytes_max)
+        if found >= 0 and _add_rows(&s, batch, row_family, row_prefix):
+            found = BAD_RECORD
+        if found == BAD_RECORD:
+            raise Corruption(f"malformed write record at {s.last.data[:min(s.last.size, <size_t>64)].hex()} (docs/formats/mvcc.md)")
+        if found == NO_MEMORY:
+            raise MemoryError()
+        if found == BAD_CURSOR:
+            view.version.raise_status(c.status)
+            raise Corruption("a cursor failed without a reason")
+        return None if found == 0 else (<char*>s.last.data)[1:s.last.size] + b"\0"
+    finally:
+        c.ops.destroy(c)
+        free(s.last.data)
+        free(s.key.data)
+        free(s.target.data)
+
+
+cdef bint _is_between(list borders, const uint8_t* key, size_t size) except -1:
+    """Return True if an odd number of the sorted borders is at or below the key."""
+    cdef Py_ssize_t low = 0, high = len(borders), middle
+    cdef bytes border
+    while low < high:
+        middle = (low + high) // 2
+        border = borders[middle]
+        if compare_bytes(<const uint8_t*>PyBytes_AS_STRING(border), PyBytes_GET_SIZE(border), key, size) <= 0:
+            low = middle + 1
+        else:
+            high = middle
+    return low % 2 == 1
+
+
+def index_batch(WriteBatch batch not None, int write_family, int lock_family, int row_family, bytes row_prefix not None,
+                list borders not None, Py_ssize_t touched_max):
+    """Add a row to `batch` for each of its puts and deletes in the ranges that begin and end at `borders`, which are encoded keys.
+
+    The rows are those of `find_commits`. Return the encoded keys in these ranges that the batch commits or locks. Return None
+    instead if they are more than `touched_max`, or if the batch has a range record.
+    """
+    cdef Sweep s
+    cdef Reader r = reader(batch.data + BATCH_HEADER_SIZE, batch.size - BATCH_HEADER_SIZE)
+    cdef const uint8_t* key = NULL
+    cdef const uint8_t* value = NULL
+    cdef size_t key_size = 0, value_size = 0
+    cdef uint8_t kind = 0, family
+    cdef list touched = []
+    memset(&s, 0, sizeof(Sweep))
+    try:
+        while read_byte(&r, &kind) and read_bytes(&r, &key, &key_size):     # a WriteBatch is well formed
+            if kind == KIND_DELETE or not read_bytes(&r, &value, &value_size) or value_size == 0:
+                continue
+            family = key[0]
+            key += 1
+            key_size -= 1
+            if family == lock_family and key_size % (KEY_GROUP + 1) == RANGE_KEY_REST:
+                touched = None
+            if family == write_family and key_size > TIMESTAMP_BYTES and _is_between(borders, key, key_size):
+                if (value[0] & 15) in (WRITE_PUT, WRITE_DELETE) and not _append(&s.key, key, key_size):
+                    raise MemoryError()
+                key_size -= TIMESTAMP_BYTES
+            elif family != lock_family or key_size % (KEY_GROUP + 1) != 0 or not _is_between(borders, key, key_size):
+                continue
+            if touched is not None and len(touched) < touched_max:
+                touched.append(key[:key_size])
+            else:
+                touched = None
+        if _add_rows(&s, batch, row_family, row_prefix):
+            raise Corruption("a batch has a malformed key in the family write (docs/formats/mvcc.md)")
+    finally:
+        free(s.key.data)
+        free(s.target.data)
+    return touched
 
 
 cdef const uint8_t* _stored_value(View view, const Reference* reference) noexcept with gil:

@@ -190,11 +190,13 @@ class Sender:
         key_regions: Sequence[int] = (),
         more: bool = False,
         waits_s: float = 0.0,
+        answer_bytes_max: int = 0,
     ) -> Reply:
         """Send the commands once and return the reply. Raise Again if the attempt had no effect.
 
         kv.proto explains `key_regions`. `more` says that other requests follow, which should share the message.
-        `waits_s` is the time for which the store may keep a read waiting on purpose.
+        `waits_s` is the time for which the store may keep a read waiting on purpose. `answer_bytes_max` replaces
+        ANSWER_BYTES unless it is 0.
         """
         self.deadlines.check_open()
         region = route.region
@@ -210,6 +212,8 @@ class Sender:
         group = self.group(
             route, store_id, commands, write=write, read_ts=read_ts, left_s=left_s, key_regions=key_regions
         )
+        if answer_bytes_max:
+            group.answer_bytes_max = answer_bytes_max
         if read_ts and not write:
             group.passing = tuple(self.resolver.passing(read_ts))
         self.stats["attempts"] += 1

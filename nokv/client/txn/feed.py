@@ -1,7 +1,8 @@
 """Fetches the changes of a watcher from the leaders of its regions, in the background. One event loop.
 
 One request waits at each region until its range changes. A change can be released only when no other region can still
-commit below it, so the feed then asks the others to resolve up to its timestamp. docs/transactions.md has the design.
+commit below it, so the feed then asks the others, in *rounds*, to resolve up to its timestamp. The same rounds fetch a
+backlog page by page, no faster than the program reads it. docs/transactions.md has the design.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from nokv.api.changes import Change
 from nokv.client.backend import Backend
 from nokv.client.forks import notice_fork
 from nokv.client.keyspaces import Family, resolve
-from nokv.client.txn.ordering import ChangeOrder
+from nokv.client.txn.ordering import CHANGE_BYTES, ChangeOrder
 from nokv.client.txn.readpoint import ReadPoint
 from nokv.errors import (
     DeadlineExceeded,
@@ -31,24 +32,28 @@ from nokv.errors import (
     UsageError,
 )
 from nokv.keyspace import KeyRange, own_ranges
-from nokv.mvcc.changes import ChangePage, RawChange
+from nokv.mvcc.changes import INDEXING, ChangePage, RawChange
 
-__all__ = ["ChangeFeed"]
+__all__ = ["ChangeFeed", "FutureSequence"]
 
 READY_BYTES_MAX = 8 << 20
 """The feed stops fetching at this size of unread changes, until all of them have been read."""
-CHANGE_BYTES = 200  # the memory of a change beside its key and value
+PAGES_BYTES = 2 << 20
+PAGE_BYTES_MIN = 16 << 10
+"""The regions of a watcher share PAGES_BYTES for their pages, but each gets at least this much."""
 RENEW_S = 3.0
 RENEWALS_PER_ADVANCE = 5
 """After this many renewals the position moves to the present, so that a quiet range does not keep old versions."""
 PAUSE_S = 0.1
-REGION_PAUSE_S = 0.001
-"""The pause between two rounds for each region beyond the first, because a round may write an entry in every region."""
-FIRST_TIMESTAMP = 1 << 48
+FIRST_TIMESTAMP = 1 << 56
 """The sequences of a directory are below this, and the timestamps of a cluster are above it."""
 
 _TRANSIENT = (Unavailable, DeadlineExceeded, RetryError)
 _RESUME_HINT = "watch again, then scan for the current state"
+
+
+class FutureSequence(FellBehind, UsageError):
+    """A position that the cluster has not reached, so it is of another history. Release 0.4.0 raised UsageError."""
 
 
 class ChangeFeed:
@@ -70,10 +75,13 @@ class ChangeFeed:
         self._began_ts = 0
         self._wanted_ts = 0
         self._ready_bytes = 0
+        self._page_bytes = PAGE_BYTES_MIN  # until the number of regions is known
+        self._delivered = 0  # the number of changes that were put into `ready`
+        self._advances = 0  # the number of answers that have shown progress
         self._failure: BaseException | None = None
         self._last_error: NoKVError | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._news = asyncio.Event()  # set and replaced whenever a condition of `_until` may have changed
+        self._waiting: dict[asyncio.Future[None], Callable[[], bool]] = {}  # the callers of `_until`
         self._tasks: set[asyncio.Task[None]] = set()
         self._listeners: set[asyncio.Task[None]] = set()
 
@@ -81,7 +89,10 @@ class ChangeFeed:
     def sequence(self) -> int:
         """The timestamp up to which every change has been taken from `ready`."""
         released_ts = self._released_ts
-        return self.ready[0].sequence - 1 if self.ready else released_ts
+        try:
+            return self.ready[0].sequence - 1
+        except IndexError:  # another thread may take the last one at any time
+            return released_ts
 
     # -- the reader's side --------------------------------------------------------------------------------------------
     def start(self) -> None:
@@ -91,13 +102,16 @@ class ChangeFeed:
             self._spawn(self._run())
 
     async def open(self) -> None:
-        """Wait until the regions follow their changes. Raise the error that prevents that."""
+        """Wait for the first change, or until there is known to be none yet. Raise the error that prevents that."""
         self.deadlines.check_process()
         await self._wait_for(lambda: self._began_ts != 0)
         await self._reach(self._began_ts)
 
     async def wait(self, timeout_s: float | None) -> None:
         """Wait for a change or a close. If the time passes first, fetch the changes that have committed until then."""
+        if timeout_s is None:
+            await self._wait_for(lambda: False)
+            return
         try:
             async with asyncio.timeout(timeout_s):
                 await self._wait_for(lambda: False)
@@ -108,12 +122,17 @@ class ChangeFeed:
         return (await self._backend.begin_watch(self._backend.deadlines.deadline(None))).timestamp
 
     async def _reach(self, timestamp: int) -> None:
+        """Wait for a change or until this timestamp is released. The timeout counts from the last sign of progress."""
         self._wanted_ts = max(self._wanted_ts, timestamp)
-        try:
-            async with asyncio.timeout(self._backend.deadlines.timeout(None)):
-                await self._wait_for(lambda: self._released_ts >= timestamp)
-        except TimeoutError:
-            raise self._backend.deadlines.too_late(self._last_error or Unavailable("a region is silent")) from None
+        while True:
+            advances = self._advances
+            try:
+                async with asyncio.timeout(self._backend.deadlines.timeout(None)):
+                    return await self._wait_for(lambda: self._released_ts >= timestamp)
+            except TimeoutError:
+                if self._advances == advances:
+                    cause = self._last_error or Unavailable("a region is silent")
+                    raise self._backend.deadlines.too_late(cause) from None
 
     async def _wait_for(self, condition: Callable[[], bool]) -> None:
         """Wait for the condition, a change or a close. The changes before a failure are delivered before it."""
@@ -152,64 +171,90 @@ class ChangeFeed:
             self.fail(error)
 
     def _announce(self) -> None:
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+        """Wake the tasks whose condition holds. Call this whenever one may have changed."""
+        for future, condition in self._waiting.items():
+            if not future.done() and condition():
+                future.set_result(None)
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():
-            await self._news.wait()
+            future = asyncio.get_running_loop().create_future()
+            self._waiting[future] = condition
+            try:
+                await future
+            finally:
+                del self._waiting[future]
 
     def _has_room(self) -> bool:
         return not self.ready or self._ready_bytes < READY_BYTES_MAX
 
     async def _run(self) -> None:
-        """Start the other tasks, and keep the versions that they need for as long as the reader takes changes."""
+        """Start the other tasks, and keep the changes that the reader has not taken for as long as it takes some."""
         await self._begin()
         self._spawn(self._resolve_rounds())
-        unread = 0
+        last_taken = -1
         while True:
             for task in self._listeners:  # splits have left a listener for each part, also of a merged region
                 task.cancel()
-            for bounds in self._ranges:
+            for bounds in self._by_region(self._ranges):
                 self._listeners.add(self._spawn(self._listen(*bounds)))
             for _ in range(RENEWALS_PER_ADVANCE):
-                if self._has_room() or len(self.ready) != unread:
-                    with contextlib.suppress(*_TRANSIENT):  # at worst a store reports that the position is too old
-                        await self._backend.renew_watch(self._released_ts, RENEW_S)
-                unread = len(self.ready)
+                taken = self._delivered - len(self.ready)
+                if taken != last_taken:
+                    await self._keep_changes(self.sequence)
+                elif self._has_room():  # a reader that takes nothing must not keep old versions forever
+                    await self._keep_changes(self._released_ts)
+                last_taken = taken
                 await asyncio.sleep(RENEW_S)
             if self._has_room():
                 with contextlib.suppress(*_TRANSIENT):
                     self._want(await self._now_ts())
 
+    async def _keep_changes(self, after_ts: int) -> None:
+        with contextlib.suppress(*_TRANSIENT):  # at worst a store reports that the position is too old
+            await self._backend.renew_watch(after_ts, RENEW_S)
+
     async def _begin(self) -> None:
         assert self._start is not None
         await self._start.fix()
         now_ts, self._start = (await self._start.hold()).timestamp, None
+        if self._after is not None:
+            await self._check_history(self._after, now_ts)
         after_ts = now_ts if self._after is None else self._after
-        if after_ts > now_ts:
-            raise UsageError(f"the sequence {after_ts} is in the future of this cluster")
-        if after_ts < FIRST_TIMESTAMP <= now_ts:
-            raise FellBehind(f"the sequence {after_ts} is from before this cluster", hint=_RESUME_HINT)
         self._space = await resolve(self._backend, self._family, self._backend.deadlines.deadline(None))
         await self._check_family()
         self._ranges = own_ranges(*self._space.bounds(self._prefix, successor(self._prefix) or b""))
         self._order, self._released_ts, self._began_ts = ChangeOrder(self._ranges, after_ts), after_ts, now_ts
         self._announce()
 
+    async def _check_history(self, after_ts: int, now_ts: int) -> None:
+        """Raise FellBehind if the position is outside the life of this cluster."""
+        if after_ts > now_ts:
+            raise FutureSequence(f"the sequence {after_ts} is in the future of this cluster", hint=_RESUME_HINT)
+        founded_ts = await self._backend.founded_ts(self._backend.deadlines.deadline(None))
+        if after_ts < founded_ts or after_ts < FIRST_TIMESTAMP <= now_ts:
+            raise FellBehind(
+                f"the sequence {after_ts} is from before this cluster was restored or promoted", hint=_RESUME_HINT
+            )
+
+    def _by_region(self, ranges: list[KeyRange]) -> list[KeyRange]:
+        return [part for bounds in ranges for part in self._backend.known_parts(*bounds)]
+
     async def _listen(self, low: bytes, high: bytes) -> None:
         """Keep a request waiting for the changes of a range. Leave the keys beyond its region to another listener."""
         now = asyncio.get_running_loop().time
         while True:
+            await self._until(self._is_current)  # until then the rounds fetch the changes
             began_s, resolved_ts = now(), self._order.resolved_ts(low, high)
             page = await self._fetch(low, high, 0)
-            if page.end != high:
+            if _ends_with_region(page, high):
                 self._listeners.add(self._spawn(self._listen(page.end, high)))
                 high = page.end
             elif not page.changes and page.resolved_ts <= resolved_ts:
                 await asyncio.sleep(began_s + PAUSE_S - now())
-            newest_ts = max((change.commit_ts for change in page.changes), default=0)
-            await self._until(partial(self._has_released, newest_ts))  # or the next request would return them again
+
+    def _is_current(self) -> bool:
+        return self._released_ts >= self._wanted_ts
 
     def _has_released(self, timestamp: int) -> bool:
         return self._released_ts >= timestamp
@@ -219,48 +264,62 @@ class ChangeFeed:
         self._announce()
 
     async def _resolve_rounds(self) -> None:
+        now = asyncio.get_running_loop().time
         while True:
-            await self._until(lambda: self._wanted_ts > self._released_ts)
-            timestamp = self._wanted_ts
-            requests = await self._resolve(self._order.unresolved(timestamp), timestamp)
-            await asyncio.sleep((requests - 1) * REGION_PAUSE_S)
+            await self._until(lambda: not self._is_current() and self._has_room())
+            began_s, timestamp = now(), self._wanted_ts
+            requests = await self._resolve(timestamp)
+            if requests > 1 and self._has_released(timestamp) and not self._is_current():
+                # A round may write an entry in every region. Under steady writes, rounds take half of the time at most.
+                await asyncio.sleep(min(now() - began_s, PAUSE_S))
 
-    async def _resolve(self, ranges: list[KeyRange], timestamp: int) -> int:
-        """Ask all regions of `ranges` at once to resolve up to `timestamp`, and return the number of requests."""
+    async def _resolve(self, timestamp: int) -> int:
+        """Fetch one page of each region that keeps changes up to `timestamp` back. Return the number of requests."""
+        only_first = self._order.is_within_large_commit
+        parts = self._by_region(self._order.next_ranges(timestamp))
 
         async def ask(low: bytes, high: bytes) -> None:
             page = await self._fetch(low, high, timestamp)
-            if page.resolved_ts < timestamp and page.end != high and not page.changes:  # it spans regions
+            if _ends_with_region(page, high):
                 tasks.append(self._spawn(ask(low, page.end)))
-            if page.end != high:
-                tasks.append(self._spawn(ask(page.end, high)))
+                if not only_first:
+                    tasks.append(self._spawn(ask(page.end, high)))
 
         tasks: list[asyncio.Task[None]] = []
-        tasks += [self._spawn(ask(*bounds)) for bounds in ranges]
+        tasks += [self._spawn(ask(*bounds)) for bounds in (parts[:1] if only_first else parts)]
         for task in tasks:  # the list grows meanwhile
             await task
-        return (len(tasks) + 1) // 2
+        return len(tasks)
 
     async def _fetch(self, low: bytes, high: bytes, until_ts: int) -> ChangePage:
         """Get one page, however long that takes, and deliver the changes that it releases."""
         while True:
             await self._until(self._has_room)
+            after_ts = self._order.resolved_ts(low, high)
             try:
-                page = await self._backend.changes(low, high, self._order.resolved_ts(low, high), until_ts)
+                page = await self._backend.changes(low, high, after_ts, until_ts, self._page_bytes)
                 break
             except PreconditionFailed as error:
                 raise FellBehind(f"the changes are gone: {error}", hint=_RESUME_HINT) from None
             except _TRANSIENT as error:
                 self._last_error = error
                 await asyncio.sleep(PAUSE_S)
-        self._deliver(self._order.add(low, page))
-        self._want(max((change.commit_ts for change in page.changes), default=0))
+        released_ts = self._released_ts
+        self._deliver(self._order.add(low, high, page))
+        if self._released_ts > released_ts:  # every region has answered, so the routes are known
+            self._page_bytes = max(PAGE_BYTES_MIN, PAGES_BYTES // len(self._by_region(self._ranges)))
+            self._advances += 1
+        elif page.resolved_ts == INDEXING and page.end == high:
+            self._advances += 1
+        newest_ts = max((change.commit_ts for change in page.changes), default=0)
+        self._want(newest_ts if page.end == high else max(newest_ts, page.resolved_ts))
         return page
 
     def _deliver(self, released: list[RawChange]) -> None:
         space, last = self._space, self._space.bounds(b"", b"")[1]
         if not self.ready:
             self._ready_bytes = 0
+        self._delivered += len(released)
         for commit_ts, key, value, end in released:
             self._ready_bytes += CHANGE_BYTES + len(key) + len(value or b"")
             if end is None:
@@ -288,3 +347,8 @@ class ChangeFeed:
                     raise NotFound(f"the family {self._space.name!r} was dropped") from None
             except _TRANSIENT:
                 await asyncio.sleep(PAUSE_S)
+
+
+def _ends_with_region(page: ChangePage, high: bytes) -> bool:
+    """Return True if the page only says that the range spans regions, and where the first one ends."""
+    return page.end != high and not page.resolved_ts

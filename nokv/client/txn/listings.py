@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
 
 from nokv._ext.cluster.command import pack_reads, pack_scan
-from nokv.client.backend import Scan
 from nokv.client.routing.attempt import Again, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
-from nokv.client.txn.oracle import Oracle
-from nokv.client.txn.reads import Reader
-from nokv.errors import AmbiguousTimestamp, Closed, NoKVError, RetryError, Unavailable, UsageError
-from nokv.mvcc.changes import SCAN_CHANGES, ChangePage, RawChange, decode_page
+from nokv.errors import NoKVError, NotSupported, RetryError, Unavailable, UsageError
+from nokv.mvcc.changes import SCAN_CHANGES, ChangePage, decode_page
 from nokv.pb import admin_pb2
 
 __all__ = ["ChangeLister", "first_expiries", "read_expiries"]
 
 WAITS_S = 2.5
 """A store answers a request for changes within this time, even if there are none."""
-POLL_PAUSE_S = 0.2
-"""The pause after a poll of a store of release 0.3.0 has found nothing."""
+
+_Arguments = tuple[bytes, bytes, int, int, int]
 
 
 async def read_expiries(sender: Sender, low: bytes, high: bytes, read_ts: int, deadline: float) -> dict[bytes, int]:
@@ -45,78 +43,91 @@ async def first_expiries(
     return {expiry.key: expiry.expires_at_ms for expiry in answer.found}, answer.next_key
 
 
+class _SharedRequest:
+    """One request and the watchers that wait for its page. It is cancelled when the last of them leaves."""
+
+    def __init__(self, task: asyncio.Task[ChangePage]) -> None:
+        self.task = task
+        self.is_abandoned = False
+        self._answers: dict[asyncio.Future[None], None] = {}
+        task.add_done_callback(self._ended)
+
+    async def page(self) -> ChangePage:
+        answer = self.task.get_loop().create_future()
+        self._answers[answer] = None
+        try:
+            await answer
+        finally:
+            del self._answers[answer]
+            if not self._answers:
+                self.is_abandoned = self.task.cancel()
+        return self.task.result()
+
+    def _ended(self, task: asyncio.Task[ChangePage]) -> None:
+        if not task.cancelled():
+            task.exception()  # mark it as retrieved, because all callers may have left
+        for answer in self._answers:
+            if not answer.done():
+                answer.set_result(None)
+
+
 class ChangeLister:
-    """Sends the requests of watchers (nokv/raftstore/watchers.py)."""
+    """Sends the requests of a client's watchers (nokv/raftstore/watchers.py). Equal ones share a request."""
 
-    def __init__(self, sender: Sender, oracle: Oracle, reader: Reader) -> None:
+    def __init__(self, sender: Sender) -> None:
         self._sender = sender
-        self._oracle = oracle
-        self._reader = reader
+        self._requests: dict[_Arguments, _SharedRequest] = {}
 
-    async def page(self, low: bytes, high: bytes, after_ts: int, until_ts: int) -> ChangePage:
+    async def page(self, low: bytes, high: bytes, after_ts: int, until_ts: int, bytes_max: int) -> ChangePage:
         """Wait until [low, high) is resolved up to `until_ts`, or has a change if that is 0, and return its changes.
 
-        The wait may end early. If the range spans regions, return at once an empty page that ends with the first one.
+        The wait may end early, and the page ends at about `bytes_max`. If the range spans regions, return at once an
+        empty page that ends with the first one and is resolved up to 0.
         """
+        arguments = (low, high, after_ts, until_ts, bytes_max)
+        shared = self._requests.get(arguments)
+        if shared is None or shared.task.done() or shared.is_abandoned:
+            shared = self._requests[arguments] = _SharedRequest(asyncio.create_task(self._ask(*arguments)))
+            shared.task.add_done_callback(partial(self._forget, arguments))
+        return await shared.page()
+
+    def _forget(self, arguments: _Arguments, task: asyncio.Task[ChangePage]) -> None:
+        if arguments in self._requests and self._requests[arguments].task is task:
+            del self._requests[arguments]
+
+    async def _ask(self, low: bytes, high: bytes, after_ts: int, until_ts: int, bytes_max: int) -> ChangePage:
         sender = self._sender
         deadline = sender.deadlines.deadline(None) + WAITS_S
 
-        async def ask(route: Route) -> ChangePage | None:
+        async def ask(route: Route) -> ChangePage:
             end = route.region.end_key
             if end and (not high or end < high):
                 return ChangePage([], end, 0)
             commands = pack_reads([(low, high, after_ts, SCAN_CHANGES)])
             try:
-                answer = await sender.attempt(
-                    route, commands, write=False, read_ts=until_ts, deadline=deadline, waits_s=WAITS_S
+                _, results = await sender.attempt(
+                    route,
+                    commands,
+                    write=False,
+                    read_ts=until_ts,
+                    deadline=deadline,
+                    waits_s=WAITS_S,
+                    answer_bytes_max=bytes_max,
                 )
-            except Closed:
-                raise
-            except UsageError:  # our request is well formed, so the store is of an earlier release
-                return None
-            if (page := decode_page(answer[1])).lock is not None:
+            except UsageError as error:
+                if "malformed reads" not in str(error):
+                    raise
+                raise NotSupported(  # our request is well formed, so the store does not know its flag
+                    f"watch() needs stores of release 0.4.0 or later, and region {route.region.region_id} has another",
+                    hint="upgrade the cluster to 0.4.0 first (docs/upgrading.md), or use the client of its own release",
+                ) from None
+            if (page := decode_page(results)).lock is not None:
                 raise Again(page.lock)
             return page
 
-        if (page := await sender.at(low, ask, deadline, read_ts=until_ts)) is None:
-            page = await self._poll(low, high, after_ts, deadline)
-            if not (page.changes or until_ts):
-                await asyncio.sleep(POLL_PAUSE_S)
+        page = await sender.at(low, ask, deadline, read_ts=until_ts)
         sender.seen_ts = max((change.commit_ts for change in page.changes), default=0)
         return page
-
-    async def _poll(self, low: bytes, high: bytes, after_ts: int, deadline: float) -> ChangePage:
-        """Make a store of release 0.3.0 search the stored versions for the changes up to now."""
-
-        async def ask(read_ts: int) -> list[admin_pb2.ChangesResponse]:
-            request = admin_pb2.ChangesRequest(start_key=low, end_key=high, read_ts=read_ts, after_ts=after_ts)
-            answers: list[admin_pb2.ChangesResponse] = []
-            while not answers or _goes_on(request.start_key, high):
-                answers.append(await _first_part(self._sender, "Changes", request, after_ts, deadline))
-                request.start_key = answers[-1].next_key
-            return answers
-
-        now_ts = await self._oracle.watch_timestamp(deadline)
-        try:
-            answers = await ask(now_ts)
-            if any(answer.locked for answer in answers):
-                # After a scan at `now_ts`, every transaction in the range has finished or will commit later.
-                async for _ in self._reader.pages_until(Scan(low, high, values=False), now_ts, deadline):
-                    pass
-                answers = await ask(now_ts)
-        except AmbiguousTimestamp:
-            answers, now_ts = await ask(after_ts), after_ts  # if this is still readable, a later poll succeeds
-        found = [
-            RawChange(
-                one.commit_ts,
-                one.key,
-                one.value if one.HasField("value") else None,
-                one.range_end if one.HasField("range_end") else None,
-            )
-            for answer in answers
-            for one in answer.found
-        ]
-        return ChangePage(found, high, now_ts)
 
 
 def _goes_on(next_key: bytes, high: bytes) -> bool:

@@ -3,21 +3,36 @@
 Each answer of a region says that a range is *resolved* up to a timestamp: it has no other changes up to there. A change
 is released when the whole watched range is resolved up to it. Answers may overlap and repeat, so they stay valid across
 splits, merges and elections.
+
+Only the ranges that keep the oldest change back are asked for more, so about one page of each region waits here. A
+commit that is too large for that is fetched and released in the order of its keys.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from itertools import groupby
+from dataclasses import dataclass, field
+from heapq import heappop, heappush
 from operator import attrgetter
 
-from nokv.keyspace import AREA_END, AREA_START, KeyRange, disjoint
+from nokv.keyspace import AREA_END, AREA_START, KeyRange, disjoint, intersection
 from nokv.mvcc.changes import ChangePage, RawChange
 
-__all__ = ["ChangeOrder"]
+__all__ = ["CHANGE_BYTES", "ChangeOrder"]
+
+CHANGE_BYTES = 200  # the memory of a change beside its key and value
+COMMIT_BYTES_MAX = 8 << 20
+"""A commit whose changes take more memory than this is released in parts."""
 
 _UNWATCHED = 1 << 64
+
+
+@dataclass(slots=True)
+class _Commit:
+    changes: list[RawChange] = field(default_factory=list)
+    size_bytes: int = 0
+    """The size of all its changes that have arrived, including those that were released."""
 
 
 class ChangeOrder:
@@ -27,26 +42,79 @@ class ChangeOrder:
         self.released_ts = after_ts
         """Every change up to this timestamp has been released."""
         self._starts, self._resolved = [b""], [_UNWATCHED]  # a step function from keys to timestamps
-        self._pending: dict[tuple[int, bytes, bytes | None], RawChange] = {}
+        self._commits: dict[int, _Commit] = {}  # by timestamp, all above `released_ts`
+        self._timestamps: list[int] = []  # the keys of `_commits`, as a heap
         for low, high in ranges:
             for at in self._steps(low, high):
                 self._resolved[at] = after_ts
 
-    def add(self, low: bytes, page: ChangePage) -> list[RawChange]:
-        """Add the answer for a range that begins at `low`, and return the changes that it releases, in order."""
+    def add(self, low: bytes, high: bytes, page: ChangePage) -> list[RawChange]:
+        """Add the answer for the range [low, high), and return the changes that it releases, in order."""
+        steps = self._steps(low, page.end)
         for change in page.changes:
-            if change.commit_ts > self.released_ts:
-                self._pending[change.commit_ts, change.key, change.end] = change
-        for at in self._steps(low, page.end):
+            if change.commit_ts <= page.resolved_ts:  # a later one comes again
+                self._add_if_new(change, steps)
+        if page.end != high and page.resolved_ts > self.released_ts:
+            self._commit_at(page.resolved_ts)  # so that the rest of the range is asked for next
+        for at in steps:
             self._resolved[at] = max(self._resolved[at], page.resolved_ts)
-        if (resolved_ts := min(self._resolved)) == self.released_ts:
-            return []
-        self.released_ts = resolved_ts
-        kept = [at for at, ts in enumerate(self._resolved) if not at or ts != self._resolved[at - 1]]
-        self._starts, self._resolved = [self._starts[at] for at in kept], [self._resolved[at] for at in kept]
-        due = [self._pending.pop(name) for name in list(self._pending) if name[0] <= resolved_ts]
-        due.sort(key=attrgetter("commit_ts", "key"))
-        return [change for _, commit in groupby(due, attrgetter("commit_ts")) for change in _one_commit(list(commit))]
+        released: list[RawChange] = []
+        if (resolved_ts := min(self._resolved)) > self.released_ts:
+            self.released_ts = resolved_ts
+            self._join_steps()
+            while self._timestamps and self._timestamps[0] <= resolved_ts:
+                released += _one_commit(self._commits.pop(heappop(self._timestamps)).changes)
+        if self.is_within_large_commit:
+            self._join_steps()
+            released += self._release_first_keys()
+        return released
+
+    def _add_if_new(self, change: RawChange, steps: range) -> None:
+        """Keep the change, or those parts of a range delete, whose keys are not resolved up to it yet."""
+        if change.end is None:
+            if self._resolved[bisect_right(self._starts, change.key) - 1] < change.commit_ts:
+                self._keep(change)
+            return
+        for at in steps:
+            end = self._starts[at + 1] if at + 1 < len(self._starts) else b""
+            common = intersection(self._starts[at], end, change.key, change.end)
+            if common and self._resolved[at] < change.commit_ts:
+                self._keep(RawChange(change.commit_ts, common[0], None, common[1]))
+
+    def _keep(self, change: RawChange) -> None:
+        commit = self._commit_at(change.commit_ts)
+        commit.changes.append(change)
+        commit.size_bytes += CHANGE_BYTES + len(change.key) + len(change.value or b"")
+
+    def _commit_at(self, timestamp: int) -> _Commit:
+        commit = self._commits.get(timestamp)
+        if commit is None:
+            commit = self._commits[timestamp] = _Commit()
+            heappush(self._timestamps, timestamp)
+        return commit
+
+    @property
+    def is_within_large_commit(self) -> bool:
+        """True if the next commit is released in parts. Only the first of the `next_ranges` should be fetched then."""
+        commit = self._commits.get(self.released_ts + 1)
+        return commit is not None and commit.size_bytes > COMMIT_BYTES_MAX
+
+    def _release_first_keys(self) -> Iterator[RawChange]:
+        """Release the changes of the next commit that are below the first key which is not resolved up to it."""
+        commit = self._commits[self.released_ts + 1]
+        unresolved_key = self._starts[self._resolved.index(self.released_ts)]
+        first = [change for change in commit.changes if change.key < unresolved_key]
+        commit.changes = [change for change in commit.changes if change.key >= unresolved_key]
+        return _one_commit(first)
+
+    def next_ranges(self, wanted_ts: int) -> list[KeyRange]:
+        """Return the ranges to fetch on the way to `wanted_ts`: those that keep the oldest waiting change back."""
+        if not self._timestamps or wanted_ts < self._timestamps[0]:
+            return self.unresolved(wanted_ts)
+        oldest_ts = self._timestamps[0]
+        if self._commits[oldest_ts].size_bytes > COMMIT_BYTES_MAX and self.released_ts < oldest_ts - 1:
+            return self.unresolved(oldest_ts - 1)  # fetch no more of it until its parts can be released
+        return self.unresolved(oldest_ts)
 
     def resolved_ts(self, low: bytes, high: bytes) -> int:
         """Return the timestamp up to which all of [low, high) is resolved."""
@@ -57,6 +125,13 @@ class ChangeOrder:
         """Return the ranges that are not resolved up to this timestamp."""
         steps = zip(self._starts, [*self._starts[1:], b""], self._resolved, strict=True)
         return disjoint([(low, high) for low, high, resolved_ts in steps if resolved_ts < timestamp])
+
+    def _join_steps(self) -> None:
+        kept = [at for at, ts in enumerate(self._resolved) if not at or ts != self._resolved[at - 1]]
+        if len(kept) == len(self._resolved):
+            return
+        self._starts = [self._starts[at] for at in kept]
+        self._resolved = [self._resolved[at] for at in kept]
 
     def _steps(self, low: bytes, high: bytes) -> range:
         """Make steps begin at both bounds, and return the positions of those between them."""
@@ -72,6 +147,10 @@ class ChangeOrder:
 
 def _one_commit(changes: list[RawChange]) -> Iterator[RawChange]:
     """Yield the range deletes of a commit, joined across regions, and then the other changes that have an effect."""
+    if len(changes) == 1:
+        yield changes[0]
+        return
+    changes.sort(key=attrgetter("key"))
     ranges: list[KeyRange] = []
     for low, high in disjoint([(change.key, change.end) for change in changes if change.end is not None]):
         if ranges and (ranges[-1][1], low) == (AREA_START, AREA_END):  # the named families lie between plain keys

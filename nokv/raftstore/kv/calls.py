@@ -29,6 +29,8 @@ class Outlet(Protocol):
 
     unsent_bytes: int
     """The size of the unsent answers. A reader adds the answers that it holds back, and subtracts them to reply."""
+    watching: int
+    """The number of unanswered requests that wait for a change. They do not keep the store from reading others."""
 
     @property
     def full(self) -> bool:

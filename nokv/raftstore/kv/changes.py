@@ -1,6 +1,6 @@
 """Finds the writes between two timestamps among the stored versions, which takes a scan of their range.
 
-This serves a watcher that is behind the index of recent commits (recent.py), and the polls of earlier clients.
+This serves the polls of clients of release 0.3.0. Later clients get their changes from an index (commit_index.py).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from nokv.mvcc.view import FAMILY_DEFAULT, FAMILY_WRITE, ReadView, RegionView
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["BYTES_MAX", "Changes", "changes", "range_deletes", "value_of"]
+__all__ = ["Changes", "changes", "range_deletes", "value_of"]
 
 ROWS_MAX = 50_000
 BYTES_MAX = 2 << 20

@@ -163,6 +163,10 @@ class GarbageCollector:
         """Keep the versions of this timestamp for a minute, because a client was told to continue reading at it."""
         self._promises[timestamp >> _SECOND_BITS] = self._store.clock.monotonic_ns() + PROMISE_NS
 
+    def writes_kept(self) -> int:
+        """Return the number of entries written after the safe point, whose earlier versions cannot be removed yet."""
+        return sum(region.written - region.old for region in self._regions.values())
+
     def safe_point(self, now_ns: int) -> int:
         for second in [second for second, until_ns in self._promises.items() if until_ns <= now_ns]:
             del self._promises[second]

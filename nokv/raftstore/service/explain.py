@@ -61,6 +61,7 @@ class _Get(Tracer):
 
     def __init__(self, store: RegionStore, peer: StorePeer, key: bytes) -> None:
         self.full, self.unsent_bytes = True, 0
+        self.watching = 0
         self.steps: list[ExplainedStep] = []
         self.value: bytes | None = None
         self.error: NoKVError | None = None

@@ -25,7 +25,10 @@ from nokv.rpc.regions import peer_to_pb, region_to_pb
 __all__ = ["PIECE_BYTES", "UNSENT_BYTES_MAX", "Outbox"]
 
 UNANSWERED_MAX = 65_536
-"""Maximum number of unanswered groups on one stream. At this bound the store stops reading from the stream."""
+"""Maximum number of unanswered groups on one stream. At this bound the store stops reading from the stream.
+
+The requests of watchers do not count, because they may wait for a write on the same stream. Each region limits them.
+"""
 UNSENT_BYTES_MAX = 8 << 20
 PIECE_BYTES = 256 << 10
 """The size of a piece. It is small so that pieces keep arriving on a slow link, as the client times out on silence."""
@@ -39,6 +42,7 @@ class Outbox:
         """`send_now(replies)` sends a message if it can do so without waiting, and returns whether it did."""
         self._send_now = send_now
         self.unanswered = 0
+        self.watching = 0
         self.unsent_bytes = 0
         self.finished = False
         self.last_read = 0  # the largest request id read from the stream; ids increase
@@ -83,7 +87,7 @@ class Outbox:
                 self.unsent_bytes += len(results)
             if self.unanswered or not self._answer_now():
                 self.wake()
-        if self._room is not None and self.unanswered < UNANSWERED_MAX // 2:
+        if self._room is not None and self.unanswered - self.watching <= UNANSWERED_MAX // 2:
             room, self._room = self._room, None
             if not room.done():
                 room.set_result(None)
@@ -139,7 +143,7 @@ class Outbox:
     @property
     def crowded(self) -> bool:
         """True if the stream has too many unanswered requests to read more."""
-        return self.unanswered >= UNANSWERED_MAX
+        return self.unanswered - self.watching >= UNANSWERED_MAX
 
     async def room(self) -> None:
         """Wait until the stream may read more requests."""

@@ -7,16 +7,16 @@ from functools import partial
 
 import pytest
 
-from nokv.client.txn import feed
+from nokv.client.txn import feed, ordering
 from nokv.client.txn.ordering import ChangeOrder
-from nokv.errors import Closed, EpochNotMatch, FellBehind, KeyLocked, UsageError
+from nokv.errors import Closed, EpochNotMatch, FellBehind, KeyLocked, NotSupported, UsageError
 from nokv.mvcc.changes import ChangePage, RawChange, decode_page, encode_page
 from nokv.mvcc.requests import (
     StepKind,
 )
 from nokv.raftstore import admission, watchers
-from nokv.raftstore.kv import recent
-from nokv.raftstore.service import handlers
+from nokv.raftstore.kv import commit_index, indexing
+from nokv.raftstore.service import handlers, replies
 from nokv.transfer import cluster as transfer
 from tests.sim.cluster.stage import A, B, Z, play
 from tests.support.steps import decoded_step
@@ -26,18 +26,113 @@ async def taken(watcher, count):
     return [await anext(watcher) for _ in range(count)]
 
 
-async def the_stored_versions_are_not_searched(stage, patch):
+def fills(stage):
+    return sum(store.node.store.watchers.indexes.fills for store in stage.sim.stores)
+
+
+def count_pages(db):
+    """Return a list that gets every page that the client's watchers fetch."""
+    pages, fetch = [], db.backend.changes
+
+    async def counted(*arguments):
+        pages.append(page := await fetch(*arguments))
+        return page
+
+    db.backend.changes = counted
+    return pages
+
+
+async def position_of(db, **options):
+    async with db.watch(**options) as watcher:
+        return watcher.sequence
+
+
+async def the_stored_versions_are_read_only_by_a_new_leader(stage, patch):
     db, sim = await stage.client(), stage.sim
-    patch(watchers, "changes", None)
-    patch(recent, "COMMITS_MAX", 16)
-    async with db.watch(prefix=b"0-") as watcher:
-        for number in range(100):  # they push the watcher's position out of the index several times
-            await db.put(B, b"%d" % number)
-        await db.put(A, b"first")
-        store, peer = next(pair for pair in sim.operator.leaders() if pair[1].region.contains(A))
-        await sim.operator._transfer(store, peer)
-        await db.put(A, b"second")
-        assert [change.value for change in await taken(watcher, 2)] == [b"first", b"second"]
+    position = await position_of(db, prefix=b"0-")
+    values = [b"%d" % number for number in range(20)]
+    for value in values:
+        await db.put(A, value)
+    for expected_fills in (0, 1):
+        async with db.watch(prefix=b"0-", after=position) as watcher:
+            assert [change.value for change in await taken(watcher, len(values))] == values
+        assert fills(stage) == expected_fills
+        await sim.operator._transfer(*next(pair for pair in sim.operator.leaders() if pair[1].region.contains(A)))
+
+
+async def a_backlog_is_fetched_no_faster_than_it_is_read(stage, patch):
+    """One region has few changes and the other many, and one commit over both is larger than all limits."""
+    db = await stage.client()
+    patch(watchers, "PAGE_BYTES_MAX", 500)
+    patch(feed, "READY_BYTES_MAX", 2000)
+    patch(ordering, "COMMIT_BYTES_MAX", 2000)
+    position, expected = await position_of(db), []
+    for number in range(60):
+        expected.append((A if number % 20 else Z, b"%d" % number))
+        await db.put(*expected[-1])
+    large = [(key + b"%03d" % number, b"large") for key in (A, Z) for number in range(300)]
+    await db.put_many(large)
+    await db.put(B, b"last")
+    pages = count_pages(db)
+    async with db.watch(after=position) as watcher:
+        for count, pair in enumerate([*expected, *large, (B, b"last")]):
+            change = await anext(watcher)
+            assert (change.key, change.value) == pair
+            assert watcher.sequence < change.sequence or pair not in large[:-1]
+            await asyncio.sleep(0.005)
+            fetched = {one for page in pages for one in page.changes}
+            assert len(fetched) < count + 70
+    assert sum(len(page.changes) for page in pages) < 1.1 * count
+
+
+async def equal_watchers_share_a_request(stage, patch):
+    db, reader = await stage.client(), await stage.client()
+    group = [await reader.watch(prefix=A).__aenter__() for _ in range(10)]
+    for value in (b"1", b"2", b"3"):
+        attempts = reader.backend.stats["attempts"]
+        await db.put(A, value)
+        assert [(await anext(watcher)).value for watcher in group] == [value] * len(group)
+        await asyncio.sleep(0.05)
+        group.pop().close()  # the others go on
+    assert reader.backend.stats["attempts"] == attempts + 1
+
+
+async def waiting_watchers_leave_room_for_other_requests(stage, patch):
+    db, loop = await stage.client(), asyncio.get_running_loop()
+    patch(replies, "UNANSWERED_MAX", 2)
+    group = [await db.watch(prefix=A[:size]).__aenter__() for size in range(2, 7)]
+    began_s = loop.time()
+    await db.put(A, b"")
+    assert [(await anext(watcher)).key for watcher in group] == [A] * len(group)
+    assert loop.time() - began_s < 0.5
+
+
+async def a_long_fill_is_no_timeout(stage, patch):
+    db = await stage.client()
+    position = await db.timestamp()
+    await db.put_many({A + b"%02d" % number: b"" for number in range(20)})
+    patch(commit_index, "FILL_ENTRIES", 1)
+    store, loop = stage.leader().node.store, asyncio.get_running_loop()
+    background, began_s = store.background, loop.time()
+    patch(store, "background", lambda work, done: asyncio.get_running_loop().call_later(0.4, background, work, done))
+    async with db.watch(prefix=A, after=position) as watcher:
+        assert len(await taken(watcher, 20)) == 20
+    assert loop.time() - began_s > 2 * db.backend.deadlines.timeout_s and fills(stage) == 1
+
+
+async def the_index_ends_when_the_changes_are_no_longer_kept(stage, patch):
+    db, store = await stage.client(), stage.leader().node.store
+    patch(indexing, "FORGET_NS", 200_000_000)
+    store.watchers.indexes._forget_due_ns = 0
+    await position_of(db, prefix=A)
+    await db.put(B, b"not watched")
+    await asyncio.sleep(3)
+    assert not commit_index.stored_indexes(store.db)
+    await db.put(A, b"")
+    assert commit_index.stored_indexes(store.db)
+    store.timestamps.safe_point = await db.timestamp()
+    await asyncio.sleep(1)
+    assert not commit_index.stored_indexes(store.db) and all(peer.applier.index is None for peer in store.hosted())
 
 
 async def a_change_arrives_with_the_answer_to_its_put(stage, patch):
@@ -53,7 +148,7 @@ async def a_change_arrives_with_the_answer_to_its_put(stage, patch):
 
 async def large_changes_come_in_pages(stage, patch):
     db = await stage.client()
-    patch(watchers, "BYTES_MAX", 3000)
+    patch(watchers, "PAGE_BYTES_MAX", 3000)
     async with db.watch() as watcher:
         start = watcher.sequence
     puts = [(key, bytes([number]) * 2000) for number in range(4) for key in (A, A, B, Z)]
@@ -104,6 +199,20 @@ async def a_forgotten_watcher_lets_versions_go(stage, patch):
     assert 0 < len(seen) < 5 and seen == [b"%d" % number for number in range(len(seen))]
 
 
+async def the_position_that_the_reader_has_seen_is_kept(stage, patch):
+    db, renewed = await stage.client(), []
+    renew = db.backend.renew_watch
+    db.backend.renew_watch = lambda *arguments: renewed.append(arguments[0]) or renew(*arguments)
+    async with db.watch(prefix=A) as watcher:
+        for number in range(5):
+            await db.put(A, b"%d" % number)
+        await anext(watcher)
+        await asyncio.sleep(feed.RENEW_S)
+        assert renewed[-1] == watcher.sequence < watcher._feed._released_ts
+        await asyncio.sleep(feed.RENEW_S)
+        assert renewed[-1] > watcher.sequence  # nothing was read, so the retention of that position runs out
+
+
 async def a_quiet_watcher_moves_on_and_its_tasks_end(stage, patch):
     db = await stage.client()
     watcher, dropped = await db.watch(prefix=b"nothing").__aenter__(), db.watch()._feed
@@ -111,8 +220,9 @@ async def a_quiet_watcher_moves_on_and_its_tasks_end(stage, patch):
     gc.collect()
     await asyncio.sleep(feed.RENEW_S * feed.RENEWALS_PER_ADVANCE + 1)
     assert watcher.sequence > began and not dropped._tasks
-    with pytest.raises(UsageError, match="future"):
+    with pytest.raises(FellBehind, match="future") as raised:
         await db.watch(after=began * 2).__aenter__()
+    assert isinstance(raised.value, UsageError)
     with pytest.raises(FellBehind, match="before this cluster"):
         await db.watch(after=7).__aenter__()
     await db.close()
@@ -122,7 +232,7 @@ async def a_quiet_watcher_moves_on_and_its_tasks_end(stage, patch):
     assert not watcher._feed._tasks
 
 
-async def stores_of_the_previous_release_are_polled(stage, patch):
+async def stores_before_release_0_4_are_refused(stage, patch):
     def unpack_reads(*arguments, unpack=admission.unpack_reads):
         reads, all_gets = unpack(*arguments)
         if not all_gets and reads[0][3] >= 32:
@@ -131,12 +241,9 @@ async def stores_of_the_previous_release_are_polled(stage, patch):
 
     db = await stage.client()
     patch(admission, "unpack_reads", unpack_reads)
-    async with db.watch() as watcher:
-        await db.put_many({A: b"1", Z: b"1"})
-        assert [change.key for change in await taken(watcher, 2)] == [A, Z]
-        await stage.sim._patiently(B, partial(stage.sim.operator.split, key=B))
-        await db.delete(B)
-        assert (await anext(watcher)).kind == "delete"
+    with pytest.raises(NotSupported, match=r"release 0\.4\.0 or later") as raised:
+        await anext(db.watch())
+    assert "upgrade" in raised.value.hint
 
 
 async def a_split_does_not_fail_the_listing_of_expiries(stage, patch):
@@ -170,13 +277,19 @@ async def a_split_during_the_listing_does_not_fail_an_export(stage, patch):
 @pytest.mark.parametrize(
     "script",
     [
-        the_stored_versions_are_not_searched,
+        the_stored_versions_are_read_only_by_a_new_leader,
+        a_backlog_is_fetched_no_faster_than_it_is_read,
+        equal_watchers_share_a_request,
+        waiting_watchers_leave_room_for_other_requests,
+        a_long_fill_is_no_timeout,
+        the_index_ends_when_the_changes_are_no_longer_kept,
         a_change_arrives_with_the_answer_to_its_put,
         large_changes_come_in_pages,
         the_locks_of_other_transactions,
         a_forgotten_watcher_lets_versions_go,
+        the_position_that_the_reader_has_seen_is_kept,
         a_quiet_watcher_moves_on_and_its_tasks_end,
-        stores_of_the_previous_release_are_polled,
+        stores_before_release_0_4_are_refused,
         a_split_does_not_fail_the_listing_of_expiries,
         a_split_during_the_listing_does_not_fail_an_export,
     ],
@@ -188,15 +301,12 @@ def test_on_a_cluster(script, monkeypatch):
 def test_changes_are_released_once_and_in_order_when_all_ranges_are_resolved():
     order = ChangeOrder([(b"a", b"z")], 10)
     put, left, right = RawChange(12, b"b", b"", None), RawChange(12, b"a", None, b"m"), RawChange(12, b"k", None, b"z")
-    assert order.add(b"a", ChangePage([put, left, RawChange(12, b"a", None, None)], b"m", 20)) == []
-    assert (order.unresolved(12), order.resolved_ts(b"a", b"m"), order.resolved_ts(b"a", b"n")) == (
-        [(b"m", b"z")],
-        20,
-        10,
-    )
+    assert order.add(b"a", b"m", ChangePage([put, left, RawChange(12, b"a", None, None)], b"m", 20)) == []
+    assert order.next_ranges(30) == [(b"m", b"z")]
+    assert (order.resolved_ts(b"a", b"m"), order.resolved_ts(b"a", b"n")) == (20, 10)
     late, early = RawChange(16, b"x", b"", None), RawChange(11, b"y", b"", None)
-    assert order.add(b"k", ChangePage([late, right, early], b"z", 15)) == [early, left._replace(end=b"z"), put]
-    assert order.add(b"a", ChangePage([put, late], b"z", 16)) == [late]
+    assert order.add(b"k", b"z", ChangePage([late, right, early], b"z", 15)) == [early, left._replace(end=b"z"), put]
+    assert order.add(b"a", b"z", ChangePage([put, late], b"z", 16)) == [late]
 
 
 def test_a_page_is_packed():

@@ -62,3 +62,26 @@ def test_no_promise_is_broken_whatever_the_order():
             named = found
             promised = {timestamp: until for timestamp, until in promised.items() if until > now}
             assert all(found <= timestamp for timestamp in promised), seed
+
+
+def test_the_position_of_a_watcher_is_held_for_the_retention_and_across_a_hand_over():
+    point, hour_ms = SafePoint(), 3_600_000
+    point.begin(fresh=True, now_ns=0)
+    point.hold_position(5000 * TS, 3600, 0)
+    assert point.advance(9000 * TS, (hour_ms - 1) * MS) == 5000 * TS
+    assert point.kept_for_watchers_s(9000 * TS, (hour_ms - 1) * MS) == 4
+
+    successor = SafePoint()
+    successor.begin(fresh=False, now_ns=0, longest_hold_s=point.longest_hold_s(0))
+    assert successor.advance(9000 * TS, (hour_ms - 1) * MS) == 0
+    for one in (point, successor):
+        assert one.advance(9000 * TS, hour_ms * MS) == 9000 * TS
+        assert one.kept_for_watchers_s(9000 * TS, hour_ms * MS) == 0
+
+
+def test_a_position_below_the_safe_point_stops_it():
+    point = SafePoint()
+    point.begin(fresh=True, now_ns=0)
+    point.advance(9000 * TS, 0)
+    point.hold_position(5000 * TS, 60, 0)
+    assert point.advance(20_000 * TS, 59_000 * MS) == 9000 * TS

@@ -2,11 +2,15 @@
 
 import pytest
 
+import nokv
 from nokv._ext.cluster.command import pack_reads
+from nokv._ext.cluster.mvcc import TS_MAX, encode_write, versioned_key
 from nokv._ext.sst.residency import NotInMemory
 from nokv.mvcc.changes import SCAN_CHANGES, decode_page
+from nokv.mvcc.locks import KIND_PUT
 from nokv.mvcc.requests import StepKind
 from nokv.raftstore import watchers
+from nokv.raftstore.kv.commit_index import CommitIndex, stored_indexes
 
 from .sim import Sim
 from .test_transactions import LONG, do
@@ -24,6 +28,13 @@ def ask(sim, after_ts, **fields):
     return sim.submit(sim.leader(), write=False, commands=pack_reads([(b"k", b"l", after_ts, SCAN_CHANGES)]), **fields)
 
 
+def watched_from(sim):
+    """Make the leader index the range, and return a timestamp to ask from."""
+    timestamp = sim.put({b"a": b""})
+    page_of(sim, ask(sim, timestamp, read_ts=timestamp))
+    return timestamp
+
+
 def page_of(sim, answer):
     sim.loop.run_until(lambda: bool(answer))
     ((error, packed, _),) = answer
@@ -33,7 +44,7 @@ def page_of(sim, answer):
 
 @pytest.mark.parametrize("prefix, count", [(b"k", watchers.RANGE_LOCKS_MAX + 1), (b"z", watchers.STORE_LOCKS_MAX + 1)])
 def test_the_locks_of_a_large_transaction_are_left_to_another_thread(sim, monkeypatch, prefix, count):
-    before_ts = sim.put({b"a": b""})
+    before_ts = watched_from(sim)
     put_ts = sim.put({b"k": b"v"})
     earliest = do(sim, StepKind.PREWRITE, put_ts + 1, *(b"%s%05d" % (prefix, number) for number in range(count))).ts
     last_ts = sim.put({b"a": b""})
@@ -54,10 +65,38 @@ def test_a_value_that_has_left_the_memory_is_read_by_another_thread(sim, monkeyp
     def on_disk(*_):
         raise NotInMemory
 
-    before_ts = sim.put({b"a": b""})
+    before_ts = watched_from(sim)
     put_ts = sim.put({b"k": LONG})
     with monkeypatch.context() as patch:
         patch.setattr(watchers, "value_of", on_disk)
         answer = ask(sim, before_ts)
     assert not answer
     assert page_of(sim, answer)[:3] == ([(put_ts, b"k", LONG, None)], b"l", put_ts)
+
+
+def test_a_fill_sorts_the_commits_by_time_and_skips_older_tables(tmp_path):
+    with nokv.open(tmp_path / "db") as db:
+        lock, write, default, _ = (db.family(name, create=True) for name in ("lock", "write", "default", "local"))
+
+        def commit(key, timestamp):
+            write.put(versioned_key(key, timestamp), encode_write(KIND_PUT, timestamp, b""))
+
+        def filled(number, old_sequence):
+            index = CommitIndex(db, number, (lock.id, write.id, default.id))
+            indexed = index.range_for(b"b", b"", 5, TS_MAX)
+            fill = index.begin_fill(indexed, 5, old_sequence)
+            while indexed.fill is not None:
+                index.write_rows(indexed, fill, *index.find_rows(indexed, fill, db.sequence))
+            return list(index.rows(db, 5, b""))
+
+        commit(b"old table", 6)
+        db.flush()
+        old_sequence = db.sequence
+        for key, timestamp in [(b"a", 9), (b"b", 9), (b"c", 5), (b"c", 7), (b"new table", 8)]:
+            commit(key, timestamp)
+        db.flush()
+        commit(b"memory", 7)
+        newer = [(7, b"c"), (7, b"memory"), (8, b"new table"), (9, b"b")]
+        assert filled(1, old_sequence) == newer
+        assert filled(2, 0) == [(6, b"old table"), *newer]
+        assert stored_indexes(db) == [1, 2]

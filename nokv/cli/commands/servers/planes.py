@@ -286,6 +286,14 @@ async def _meta_root(
     is_flag=True,
     help="Always spread the leaders over the stores. By default they spread when a store's processor is the limit.",
 )
+@click.option(
+    "--watch-retention",
+    "watch_retention_s",
+    type=click.IntRange(1),
+    default=900,
+    show_default=True,
+    help="Seconds for which the changes after a watcher's position are kept when it is away. At most three days.",
+)
 @server_options
 def coordinator(
     addr: str | None,
@@ -299,6 +307,7 @@ def coordinator(
     replicas: int,
     store_grace_s: float,
     spread_leaders: bool,
+    watch_retention_s: int,
     advertise_addr: str | None,
     topology: Topology | None,
     settle: Settle,
@@ -330,6 +339,7 @@ def coordinator(
     options = {"lease_ttl_s": lease_ttl_s, "lease_renew_before_s": renew_s, "id_start": id_start, "ts_start": ts_start}
     options |= {"replicas": replicas, "store_grace_s": store_grace_s, "spread_leaders": spread_leaders}
     options["replicas_up_to"] = bool(os.environ.get(LOCAL_VARIABLE))  # `cluster up` asks for 3 even with one store.
+    options["watch_retention_s"] = watch_retention_s
     daemon = settle(addr, workdir)
     address = {"advertise_address": advertised_address(addr, advertise_addr, roots.values())}
     run_loop(_coordinator(addr, coordinator_id, roots, workdir, {**options, **address}, daemon))
