@@ -3,7 +3,8 @@
 Both systems have three members on loopback. One asyncio program puts 256 bytes at a time, and waits for the events
 before its next put. Its watchers use a second connection, which for etcd is grpcio's. A row has the median time until
 the last watcher of the key has the change, in rounds that alternate between the systems. The time from the return is 0
-if the change came first. The idle watchers watch other prefixes.
+if the change came first. The idle watchers watch other prefixes. For the last row, NoKV's watched prefix is split into
+100 regions.
 """
 
 from __future__ import annotations
@@ -22,13 +23,15 @@ import grpc
 
 from bench.callers import local_cluster
 from bench.etcd import PUT, EtcdCluster, find_leader
+from bench.resume import split_at
 from bench.shapes import VALUE
 from nokv.api.arguments import successor
 from nokv.client import AsyncClusterClient
 from nokv.pb import etcd_pb2 as pb
 
 KEY = b"watched:key"
-ROWS = {"1 watcher": (1, 0), "1 watcher and 99 idle ones": (1, 99), "100 watchers": (100, 0)}
+SPLIT_ROW = "1 watcher of 100 regions"
+ROWS = {"1 watcher": (1, 0), "1 watcher and 99 idle ones": (1, 99), "100 watchers": (100, 0), SPLIT_ROW: (1, 0)}
 
 Put = Callable[[], Awaitable[object]]
 Watch = Callable[[bytes], Awaitable[AsyncIterator[Any]]]
@@ -86,6 +89,8 @@ async def run(directory: Path, rounds: int, puts: int) -> None:
         leader = etcd.addresses[await find_leader(etcd)]
         print("| ms to the event | NoKV, from the call | etcd | NoKV, from the return | etcd |\n|---|--:|--:|--:|--:|")
         for name, (busy, idle) in ROWS.items():
+            if name == SPLIT_ROW:
+                await asyncio.to_thread(split_at, cluster, [b"watched:%02d" % number for number in range(99)])
             ours: list[tuple[float, float]] = []
             theirs: list[tuple[float, float]] = []
             for _ in range(rounds):
