@@ -15,8 +15,9 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from string import Template
 
@@ -275,6 +276,26 @@ def load(old: Path, coordinators: list[str], tls_dir: str = "", *options: str) -
             assert db.get_many([b"a counter", b"z counter"]) == [b"%d" % increments] * 2
 
 
+@contextmanager
+def watched(coordinators: list[str]) -> Iterator[None]:
+    """Keep a watcher of all regions open. It must get each of the load's keys once, and each increment in order."""
+    with (
+        nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db,
+        ThreadPoolExecutor(1) as thread,
+        db.watch() as watcher,
+    ):
+        reading = thread.submit(lambda: list(takewhile(lambda change: change.key != b"the end", watcher)))
+        yield
+        stored = list(db.scan())
+        db.put(b"the end", b"")
+        changes = reading.result(120)
+    assert dict(stored) == {change.key: change.value for change in changes}
+    loaded = [change.key for change in changes if change.key.startswith((b"old", b"new"))]
+    assert len(loaded) == len(set(loaded))
+    counted = [int(change.value) for change in changes if change.key == b"z counter"]
+    assert counted == list(range(1, len(counted) + 1))
+
+
 @pytest.mark.long(ci=False)  # It builds two more releases.
 @pytest.mark.parametrize("old", ["0.1.0", "0.2.0"], indirect=True)
 def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped(machines: Machines, old: Path) -> None:
@@ -358,6 +379,7 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
     previous = f"{request.node.callspec.params['old']}.dev0"  # as those commits call themselves
 
     with (
+        watched(coordinators) if previous.startswith("0.4.0") else nullcontext(),
         load(old, coordinators, "ca/admin", "transactions"),
         nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db,
     ):
