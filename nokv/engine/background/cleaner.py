@@ -50,6 +50,13 @@ class _History:
             found[number] = Waste(size, lasting, min(size, first.get(number, 0)), (size - lasting) / (now_s - last_s))
         return found
 
+    def least_total(self) -> int:
+        """Return the amount of waste that there has always been during the last PATIENCE_S, in whichever files."""
+        past = self._past
+        if not past or past[-1][0] - past[0][0] < cleanup.PATIENCE_S:
+            return 0
+        return min(sum(sizes.values()) for _, sizes in past)
+
 
 class Cleaner:
     """The timer calls `advance`. The other methods read tables, and their caller holds the compaction lock.
@@ -64,6 +71,7 @@ class Cleaner:
         self._round: _Round | None = None
         self._now_s = 0.0
         self._measured_s = 0.0
+        self._logged_bytes = 0  # at the last measurement
         self._paused_until_s = 0.0  # after a failure, only the steps that free disk space are tried
         self._settled: object = None  # the state at the last measurement, if no waste had grown
         self._counted = self._excess_writes(store)  # at the last `advance`
@@ -94,7 +102,7 @@ class Cleaner:
         """Return the next step of cleaning up, or None if nothing is due."""
         if self.hurried or self._now_s - self._measured_s >= MEASURE_S:
             self._measure(store)
-        step = self._pick_in_round(store) or self._pick_for_seeks(store)
+        step = self._pick_for_seeks(store) or self._pick_in_round(store)
         if step is None and self._now_s >= self._paused_until_s:
             percent = self._versions.options.table_garbage_percent
             step = cleanup.pick_for_dead_entries(self._versions.current.files(), self._dead, percent)
@@ -139,6 +147,7 @@ class Cleaner:
 
     def _measure(self, store: WritableStore) -> None:
         state, previous_s, self._measured_s = self._state(store), self._measured_s, self._now_s
+        logged, self._logged_bytes = self._logged_bytes, store._wal.appended_bytes
         if not self.may_have_waste():
             self._dead, self._round = {}, None
             return
@@ -152,6 +161,10 @@ class Cleaner:
         sizes = self._find(store, version).homes + Counter(self._versions.values.dead_bytes())
         for waste in self._aged(self._garbage, sizes).values():
             garbage = garbage.plus(waste)
+        if not self.hurried:
+            # Any write may make garbage, and leads to a compaction that removes some, or moves it to another file.
+            logged_per_s = (self._logged_bytes - logged) / (self._measured_s - previous_s)
+            garbage = garbage._replace(growth=max(garbage.growth, logged_per_s), old=self._garbage.least_total())
         if is_due(garbage, stored_bytes(version), self._versions.options.table_garbage_percent):
             self._round = _Round(sequence, expired_ms, self._versions.next_file_number)
         grown = garbage.growth or any(waste.growth for waste in self._dead.values())
