@@ -90,8 +90,11 @@ class Flusher:
             if not store._view.immutables:
                 return False
             # One memtable needs the least room, and its flush frees a part of the log for the next.
-            if (error := self._try_oldest(store)) is not None and self._compactor.free_space(store):
-                error = self._try_oldest(store)
+            compactions = self._versions.compactions
+            if (error := self._try_oldest(store)) is not None:
+                self._compactor.free_space(store)
+                if self._versions.compactions > compactions:  # the compaction thread may have freed the space first
+                    error = self._try_oldest(store)
             if error is not None:
                 if not any(map(frees_space, (store._view.mem, *store._view.immutables))):
                     raise error

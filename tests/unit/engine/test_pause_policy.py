@@ -215,8 +215,8 @@ def test_a_writer_is_paced_however_long_a_flush_trains_its_dictionary(paced, mon
 def test_a_writer_is_paced_while_the_previous_flush_frees_its_log(paced):
     flusher, pauses = paced.parts.flusher, []
 
-    def after_the_table():
-        flusher.on_table = lambda: None
+    def after_the_table(_store):
+        flusher.on_table = lambda _: None
         paced.clock.advance_ms(10_000)
         on_another_thread(paced.fill_memtable)
         pauses.append(on_another_thread(paced.pauses_in_half_a_memtable))
