@@ -30,6 +30,7 @@ class SharedCore(Core):
     _epoch: int
     _names: int
     _check_at_ns: int
+    _delete_check_at_ns: int
     _transaction_type: type[PointTransaction]
     _snapshot_type: Callable[..., Any]
     def run(

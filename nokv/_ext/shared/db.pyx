@@ -5,7 +5,7 @@
     read    compare the page's sequence with the tail's -> insert the records in between -> read from the tail
 
 Neither needs a system call or another process. The slow cases go to methods of the Python subclass (nokv/engine/shared/db.py):
-`_make_room`, `_catch_up`, `_read_families`, `_sync_log` and `_after_write`.
+`_make_room`, `_catch_up`, `_read_families`, `_sync_log`, `_after_write` and `_after_delete`.
 
 Any thread may call the methods. An append keeps the GIL while it has the lock, and so does the insertion of a record.
 """
@@ -247,6 +247,7 @@ cdef class SharedCore(Core):
     cdef readonly uint64_t _epoch       # the page's epoch when it named the segment that `_writer` maps
     cdef public uint64_t _names         # the page's `names` counter when the families were last read
     cdef public uint64_t _check_at_ns   # the first write after this monotonic time calls `_after_write`
+    cdef public uint64_t _delete_check_at_ns    # the same for deletes and `_after_delete`
     cdef public object _transaction_type    # a subclass of PointTransaction
     cdef public object _snapshot_type
 
@@ -401,7 +402,7 @@ cdef class SharedCore(Core):
         return True
 
     @cython.final
-    cdef int after_append(self, uint64_t size, object sync) except -1:
+    cdef int after_append(self, uint64_t size, bint deletes, object sync) except -1:
         cdef ControlPage page = self._page
         self._dirty = True
         if page is not None:
@@ -410,6 +411,8 @@ cdef class SharedCore(Core):
             self._sync_log()
         elif self.durability and <uint64_t>nokv_monotonic_ns() > self._check_at_ns:
             self._after_write()
+        if deletes and <uint64_t>nokv_monotonic_ns() > self._delete_check_at_ns:
+            self._after_delete()
         if page is not None and load(&page.words.pace):
             page.keep_pace(size)
         if gil_needed[0] > 0:
@@ -458,7 +461,7 @@ cdef class SharedCore(Core):
             self._deletes += 1
         else:
             self._puts += 1
-        return self.after_append(size, sync)
+        return self.after_append(size, kind == KIND_DELETE, sync)
 
     cdef int _put_many(self, int family, object pairs, object sync, FamilyRef handle=None) except -1:
         cdef WriteBatch batch = WriteBatch()
@@ -523,7 +526,7 @@ cdef class SharedCore(Core):
         finally:
             batch.frozen = False
         if written:
-            self.after_append(batch.size, sync)
+            self.after_append(batch.size, batch.deletes != 0 or batch.range_deletes != 0, sync)
         return written
 
     def run(self, function, *, attempts_max=1000, sync=None, isolation=None):
@@ -561,7 +564,7 @@ cdef class SharedCore(Core):
             self.check_batch(batch)
             if batch.count and not (self.fits(batch.size) and self.append(batch)):
                 return False
-        self.after_append(batch.size, sync)
+        self.after_append(batch.size, batch.deletes != 0 or batch.range_deletes != 0, sync)
         return True
 
     @cython.final

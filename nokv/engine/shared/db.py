@@ -36,6 +36,7 @@ from nokv._ext.wal.segment import TYPE_SYNCED, SegmentWriter
 from nokv.api.arguments import check_isolation
 from nokv.api.types import Isolation
 from nokv.engine.access import Access
+from nokv.engine.compaction.cleanup import WASTE_BYTES_MIN
 from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.db import DB
 from nokv.engine.directory.checks import directory_name, typed_os_errors
@@ -68,6 +69,7 @@ CHECK_NS = 50_000_000  # a process that writes checks this often that a holder e
 # run. Beyond that, starting a helper is cheaper. A sync counts as at least SYNC_S_MIN.
 OWN_SYNCS_S, OWN_SYNCS_SHARE, SYNC_S_MIN = 0.05, 0.01, 0.001
 START_RETRY_S = 3.0
+CLEANED_BYTES_MIN = 8 << 20  # in a smaller directory, deletes start no helper
 RESERVED_PAUSE_S = 0.001
 
 _shared_databases: weakref.WeakSet[SharedDB] = weakref.WeakSet()
@@ -137,7 +139,7 @@ class SharedDB(SharedCore, DB):
         if self._tail is not None:
             self._tail.manifest = 0
         self._append_to(None, 0)
-        self._names = self._check_at_ns = 0
+        self._names = self._check_at_ns = self._delete_check_at_ns = 0
 
     def _ask(self, operation: str, *arguments: object) -> Any:
         self._check_open()
@@ -293,6 +295,23 @@ class SharedDB(SharedCore, DB):
                     self._own_syncs_paid_at = max(self._own_syncs_paid_at, now) + cost_s / OWN_SYNCS_SHARE
                     return
             self._start_at, self._check_at_ns = 0.0, time.monotonic_ns() + CHECK_NS
+
+    def _after_delete(self) -> None:
+        """Start a helper if the deletes may have made enough garbage, because only a holder cleans up.
+
+        The compiled code calls this when `_delete_check_at_ns` has passed. The write has happened, so no error is
+        raised."""
+        member, page = self._member, self._page
+        if member is None or page is None:
+            return
+        with contextlib.suppress(NoKVError, OSError):
+            if not page.has_holder() and self.table_bytes() >= CLEANED_BYTES_MIN:
+                is_bounded = not self._range_deletes and not self._fresh()._view.version.values
+                value_bytes_max = self._setup.lsm_options.value_file_threshold
+                if is_bounded and 0 < self._deletes * value_bytes_max < WASTE_BYTES_MIN:
+                    return
+                member.provide_holder_soon()
+        self._delete_check_at_ns = time.monotonic_ns() + CHECK_NS
 
     def _may_sync_alone(self) -> bool:
         """Return False if the segment has been hard-linked, which makes it part of a backup. A holder moves on."""

@@ -100,6 +100,9 @@ class Holder:
     def begin(self) -> None:
         """Start answering requests."""
         self._opened.set()
+        background = self._engine._background
+        if background is not None and background.cleaner.may_have_waste():  # the unread log may hold deletes
+            background.reclaimer.start()
         if self._finds_work:  # most opens need no more threads
             self._soon(self._reading, self._take_up)
 
@@ -150,7 +153,6 @@ class Holder:
 
     def _keep_up(self, _engine: object) -> None:
         with contextlib.suppress(OSError, ReadOnly):  # a member that runs out of room gets the same error
-            self._engine._writable().reclaimer.start()
             self._read_log_for_deletes()
             epoch = self._page[Word.EPOCH]
             if self._wal.is_nearly_full():

@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.engine.shared.folder import Word
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
+from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CrashFiles
@@ -149,6 +151,25 @@ def test_a_reopened_database_frees_space_by_itself(tmp_path, shared):
         until(lambda: not list(tmp_path.glob("*.val")))
 
 
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("by_range", [False, True])
+@knobs({"engine.background.reclaim.TICK_S": 0.1})
+def test_a_few_deletes_start_the_helper_that_frees_their_space(tmp_path, by_range):
+    keys = [b"%03d" % number for number in range(300)]
+    with nokv.open(tmp_path) as db:
+        db.put_many((key, os.urandom(30_000)) for key in keys)
+        db.compact()
+    with nokv.open(tmp_path, shared=True, durability="process") as db:
+        db.delete(keys[0])
+        assert not db._page[Word.STARTING] and not db._page.has_holder()
+        if by_range:
+            db.delete_range(None, keys[-1])
+        else:
+            for key in keys[:-1]:
+                db.delete(key)
+        until(lambda: db.table_bytes() < MB)
+
+
 def disk_bytes(path):
     total = 0
     for each in path.rglob("*"):
@@ -264,6 +285,88 @@ def test_deletes_that_need_a_new_log_segment_leave_the_reserve_to_their_flush(tm
         DELETES["each key"](db, keys)
         db.compact()
         assert db.table_bytes() < MB
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("size", [1000, 100_000], ids=["in tables", "in value files"])
+@pytest.mark.parametrize("how", ["delete", "delete_range", "ttl"])
+def test_deleting_a_part_of_every_table_leads_out_of_a_full_disk(tmp_path, how, size):
+    """No table is wholly deleted, and no merge has room. The reserve also outlasts a reopening."""
+    clock, keys, disk = FakeClock(), [], SmallDisk(tmp_path, 24 * MB)
+    options = {"write_buffer_bytes": 2 * MB, "wal_segment_bytes": MB, "durability": "process", "clock": clock}
+    with knobs({"engine.wal.log.RESERVE_BYTES": MB // 4}):
+        with nokv.open(tmp_path, files=disk, **options) as db, pytest.raises(nokv.ReadOnly, match="No space"):
+            while True:
+                key = b"%d:%06d" % (len(keys) % 10, len(keys))
+                db.put(key, os.urandom(size), ttl=1000 if how == "ttl" and key[:1] not in b"09" else None)
+                keys.append(key)
+        left = sorted(key for key in keys if key[:1] in b"09")
+        with nokv.open(tmp_path, files=disk, **options) as db:
+            if how == "delete":
+                for key in sorted(set(keys) - set(left)):
+                    db.delete(key)
+            elif how == "delete_range":
+                db.delete_range(b"1", b"9")
+            clock.advance_ms(2000)
+            db.compact()
+            assert list(db) == left and db.table_bytes() < 6 * MB and not db.verify().damaged
+            db._versions.check()
+
+
+@pytest.mark.parametrize("seed", range(8))
+@knobs({"engine.compaction.cleanup.WASTE_BYTES_MIN": 1, "engine.compaction.purge.KEYS_AT_ONCE": 7})
+def test_a_purge_changes_nothing_for_readers_or_after_a_power_loss(seed):
+    rng, disk, model, views = random.Random(seed), CrashFiles(seed=seed), {}, []
+    options = {"durability": "process", "value_file_threshold": 50, "table_garbage_percent": 100}
+    with nokv.open("db", files=disk, executor=StepExecutor(), **options) as db:
+        for part in range(6):
+            for _ in range(60):
+                key, chance = b"%02d" % rng.randrange(80), rng.random()
+                if chance < 0.65:
+                    db[key] = model[key] = rng.randbytes(rng.choice((5, 100)))
+                elif chance < 0.97:
+                    db.delete(key)
+                    model.pop(key, None)
+                else:
+                    db.delete_range(prefix=key[:1])
+                    model = {each: value for each, value in model.items() if each[0] != key[0]}
+            if part >= 2 and rng.random() < 0.3:
+                views.append((db.snapshot(), dict(model)))
+            if part < 5:
+                db.compact() if part == 0 else db.flush()
+        before = db.table_bytes()
+        assert db._writable().compactor.free_space(db) and db.table_bytes() < before
+        db._versions.check()
+        assert dict(db) == model and all(dict(view) == seen for view, seen in views)
+        with nokv.open("db", files=disk.crash_clone("drop"), executor=StepExecutor()) as crashed:
+            assert dict(crashed) == model
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists the mapped files in /proc/self/maps")
+def test_a_handle_whose_last_flush_has_failed_maps_no_file_after_the_close(tmp_path):
+    disk = SmallDisk(tmp_path, 10 * MB)
+    with nokv.open(tmp_path, files=disk, durability="process") as db:
+        for key in (b"flushed", b"in the log"):
+            db.flush()
+            db.put(key, os.urandom(100_000))
+        disk.capacity, disk.spares_manifest = 0, True
+    assert db._access.last_error is not None and str(tmp_path) not in Path("/proc/self/maps").read_text()
+
+
+def test_value_files_are_collected_together_and_each_table_is_rewritten_once():
+    store, rng = Store(value_file_threshold=1000, value_file_bytes=20_000, table_bytes=20_000), random.Random(1)
+    keys = [rng.randbytes(8) for _ in range(2000)]
+    for first in range(0, len(keys), 200):
+        store.db.put_many((key, rng.randbytes(rng.choice((100, 2000)))) for key in keys[first : first + 200])
+        store.db.flush()
+    store.db.compact()
+    size, before = store.size(), store.db.stats()
+    for key in rng.sample(keys, 800):
+        store.db.delete(key)
+    with knobs({"engine.compaction.cleanup.WASTE_BYTES_MIN": 10_000}):
+        assert rest(store) < 0.7 * size
+    written = store.db.stats()["compaction"]["bytes_written"] - before["compaction"]["bytes_written"]
+    assert written < 2 * sum(level["bytes"] for level in before["lsm"]["levels"])
 
 
 def test_a_family_is_dropped_on_a_full_disk(tmp_path):
