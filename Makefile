@@ -166,7 +166,7 @@ wheel: build $(VENV)/.wheel
 	else mkdir -p $(DIST); cp build/wheel/*.whl $(DIST)/; fi
 
 # Each part is a module of bench/. Choose some with, for example, `make bench PARTS="real_data steady"`.
-PARTS ?= report real_data steady cold_reads cluster rpc watch delay fast_paths startup shared cache stopped redis_gateway
+PARTS ?= report real_data steady space cold_reads cluster rpc watch delay fast_paths startup shared cache stopped redis_gateway
 ARGS_report := $(ARTIFACTS)/bench.json
 ARGS_redis_gateway := peers bullmq
 bench: build $(VENV)/.bench
