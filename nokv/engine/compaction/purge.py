@@ -16,6 +16,7 @@ from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.version import Version
 from nokv._ext.read.view import SEQUENCE_MAX
 from nokv._ext.sst.table import Table
+from nokv.engine.compaction import cleanup
 from nokv.engine.compaction.survey import deleted_in, hidden_by
 from nokv.engine.manifest.edit import FileMeta
 
@@ -24,12 +25,11 @@ __all__ = ["covered_tables", "frees_space", "hidden_ranges", "step_bytes"]
 DELETES_PART = 4
 KEYS_AT_ONCE = 4096
 STEP_PART = 16  # at most this part of the stored bytes is kept free for a purge
-STEP_BYTES_MIN = 1 << 20
 
 
 def step_bytes(stored: int, table_bytes: int) -> int:
     """Return the room to keep for one purge. It grows in powers of two, so that the reserve seldom changes."""
-    if stored < STEP_PART * STEP_BYTES_MIN:
+    if stored < STEP_PART * cleanup.WASTE_BYTES_MIN:
         return 0
     return min(1 << (stored // STEP_PART).bit_length() - 1, table_bytes)
 
