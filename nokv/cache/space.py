@@ -28,6 +28,7 @@ __all__ = ["DiskSpace"]
 # writing, and for the writes of processes that have not measured yet.
 FULL_FROM = 1.15
 FREED_SHARE = 0.1  # a wait frees this share of the limit more than is needed, and takes half as much from the entries
+MERGED_SHARE = 0.1  # a merge copies about this share of the tables before it frees any
 TURN_S_MAX = 5.0  # the process with the turn is taken to be stopped if no table has changed for this long
 TURN_PAUSE_S = 0.005
 
@@ -76,7 +77,8 @@ class DiskSpace:
         return int(max(FULL_FROM * limit, self._unavoidable + FREED_SHARE * limit))
 
     def _used_bytes(self, db: Any) -> int:
-        """Return the size of the database's files. Return 0 if they hold other data, which the limit is not for."""
+        """Return the size of the database's files, with the room that a merge of its tables needs. Return 0 if they
+        hold other data, which the limit is not for."""
         used = _file_bytes(db.path) + _file_bytes(f"{db.path}/{WAL_DIRECTORY}")
         self._unavoidable = min(self._unavoidable, used)
         return used if self._is_alone(db) else 0
@@ -125,10 +127,11 @@ def _lock(descriptor: int, page: ControlPage, timeout_s: float) -> bool:
 
 
 def _file_bytes(folder: str) -> int:
-    """Return the size of the files directly in a folder."""
+    """Return the size of the files directly in a folder. A table counts with its share of the room for a merge."""
     total = 0
     with contextlib.suppress(OSError), os.scandir(folder) as entries:
         for entry in entries:
             with contextlib.suppress(FileNotFoundError):
-                total += entry.stat(follow_symlinks=False).st_size
+                size = entry.stat(follow_symlinks=False).st_size
+                total += int(size * (1 + MERGED_SHARE)) if entry.name.endswith(".sst") else size
     return total
