@@ -69,7 +69,8 @@ class Deque(Sequence[Any]):
     @maxlen.setter
     def maxlen(self, value: float | None) -> None:
         self._maxlen = float("inf") if value is None else value
-        self._cache._atomically(lambda _: self._trim("front", len(self)))
+        is_alone = self._cache._current.cache is self._cache._cache  # the transaction has no earlier writes
+        self._cache._atomically(lambda view: self._trim("front", self._length_near_maxlen(view if is_alone else None)))
 
     def transact(self) -> contextlib.AbstractContextManager[None]:
         return self._cache.transact(retry=True)
