@@ -31,6 +31,7 @@ from bench.real_data import machine
 VALUE_BYTES, BATCH = 1000, 1000
 WRITES_PER_S = 100
 LIMIT_S, STEADY_S = 60, 10
+QUIET_S = 5  # after this long with hardly any bytes written, the compactions of the load have ended
 GOAL = 1.3  # times the compacted live data
 LOAD_BYTES_PER_S = 50e6  # the values expire when a load at this rate would have ended
 LOG_SUFFIXES = (".wal", ".free", ".log")
@@ -142,11 +143,11 @@ def measure(name: str, size_bytes: int, directory: str | None, *, expires: bool)
             store.put_many(pairs[: BATCH // 5], None)
             store.put_many(pairs[BATCH // 5 :], expires_s)
         store.flush()
-        loaded_s, before = time.time(), 0
+        loaded_s, counts = time.time(), list[int]()
         while time.time() < (expires_s - 1 if expires_s else loaded_s + LIMIT_S):
-            before, earlier = written_bytes(), before
             write_for_a_second(store)
-            if not expires and before - earlier < 1 << 20:  # the compactions of the load have ended
+            counts.append(written_bytes())
+            if not expires and len(counts) > QUIET_S and counts[-1] - counts[-1 - QUIET_S] < 1 << 20:
                 break
         size, before, began = disk_bytes(folder, DATA_SUFFIXES), written_bytes(), time.monotonic()
         if expires_s is None:
