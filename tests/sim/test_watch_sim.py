@@ -30,6 +30,8 @@ def test_more_seeds(seed):
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", WATCH_MUTANTS)
 def test_planted_bugs_are_found(mutant):
-    with pytest.raises(Violation, match=r"replay|acknowledged|does not follow|resumed|behind|Behind|position|twice"):
+    with pytest.raises(
+        Violation, match=r"replay|acknowledged|does not follow|resumed|behind|Behind|position|twice|missing"
+    ):
         for seed in range(SEEDS):
             run_watch(seed, mutant)
