@@ -64,7 +64,7 @@ class MemoryControl:
         self.safe_point = self.timestamp_fence = 0
         self.views = {"": "1"}
         self.addresses: dict[int, str] = {}
-        self.numbers: dict[tuple[int, int], int] = {}  # (store, incarnation) -> the number of its last heartbeat
+        self.heartbeat_numbers: dict[tuple[int, int], int] = {}  # by (store, incarnation)
         self.hidden = False  # the regions are not known yet
         self.formats = {"v3": True}
         self.ids = 1000
@@ -89,7 +89,7 @@ class MemoryControl:
     async def store_heartbeat(self, report: StoreReport) -> tuple[int, list[StoreOperation]]:
         self._check()
         self.timestamp += 1 << 18
-        self.numbers[report.store.store_id, report.incarnation] = report.number
+        self.heartbeat_numbers[report.store.store_id, report.incarnation] = report.number
         self.addresses = {number: store.address for number, store in self.state.stores.items()}
         mine, self.operations = self.operations, []
         return self.timestamp, mine
@@ -114,7 +114,7 @@ class MemoryControl:
         if started is None or store is None:
             return StoreRecord("c1", **self.formats)
         record = StoreRecord("c1", started.number, started.token, store.address, 60_000, **self.formats)
-        return replace(record, heartbeat_number=self.numbers.get((store_id, started.number), 0))
+        return replace(record, heartbeat_number=self.heartbeat_numbers.get((store_id, started.number), 0))
 
     async def all_regions(self) -> list[Region]:
         self._check()

@@ -85,7 +85,7 @@ async def test_a_copy_of_the_running_store_does_not_vote_after_one_more_heartbea
     workdir, copy = cluster.directory / "store-2", cluster.directory / "copy"
     shutil.copytree(workdir, copy)
     number = second.link.claim.heartbeat_number
-    await second.wait_until(lambda: cluster.control.numbers[2, 1] > number, 30, "no heartbeat")
+    await second.wait_until(lambda: cluster.control.heartbeat_numbers[2, 1] > number, 30, "no heartbeat")
     address = await cluster.stop(2)
     if rolled_back:
         shutil.rmtree(workdir)
