@@ -360,20 +360,12 @@ def test_compaction_converts_between_formats_and_options(tmp_path):
             assert dict(db) == model
 
 
-def test_a_cluster_directory_and_exports_stay_readable_for_older_releases(tmp_path):
-    def flushed_version(db):
-        fill(db, {}, random.Random(8), count=5)
-        return tables_of(db)[0].version
-
+def test_a_cluster_directory_writes_the_newest_format_and_exports_an_older_one(tmp_path):
     nokv.open(tmp_path / "db").close()
     write_mode(str(tmp_path / "db"), ModeRecord(CLUSTER, 1), OsFiles())
     with nokv.open(tmp_path / "db", mode="cluster") as db:
-        assert flushed_version(db) == 2
-        db.compact()
-        assert tables_of(db)[0].version < 3
-        db.enable_table_format()
-        assert flushed_version(db) == 3
+        fill(db, {}, random.Random(8), count=5)
+        assert tables_of(db)[0].version == 4
+        db.enable_table_format()  # Programs may still call this released method.
         (exported,) = db.export_sst(tmp_path / "out")
         assert opened((tmp_path / "out" / exported.name).read_bytes()).version < 3
-    with nokv.open(tmp_path / "db", mode="cluster") as db:
-        assert flushed_version(db) == 3
