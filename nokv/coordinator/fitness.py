@@ -29,7 +29,11 @@ STALLS_MAX = 3
 CONTACT_NS = 4_000_000_000
 """A heartbeat counts for this long. Differences between coordinators that last no longer are ignored."""
 OFFER_PAUSE_NS = 12_000_000_000
-"""The pause after an offer that no coordinator has taken."""
+"""The pause after offers that no coordinator has taken.
+
+The first offer is repeated after CONTACT_NS, because the better coordinator may just have been unable to reach the
+leader of the meta-roots. Its attempt then moves that leadership, but too late for this offer.
+"""
 STEP_OF_TTL = 0.3
 """The length of a step, as a share of the lease's duration. Half a step covers the permitted drift of two clocks."""
 
@@ -81,7 +85,7 @@ class Fitness:
         self._rests_until_ns = 0
         self._doubt_ns = 0  # how long this holder has had a reason to offer the lease
         self._offer_steps = 0  # not 0 during an offer
-        self._was_declined = False
+        self._declined = 0  # the number of consecutive offers that no coordinator has taken
         self.reach = _NOWHERE
         """How many stores reached this coordinator at the last check."""
 
@@ -112,7 +116,7 @@ class Fitness:
             return "its process keeps stalling"
         reason, steps = self._reason_to_offer() if holds_lease else ("", 0)
         if not reason:
-            self._doubt_ns, self._offer_steps, self._was_declined = 0, 0, False
+            self._doubt_ns = self._offer_steps = self._declined = 0
             return ""
         self._doubt_ns += ran_ns
         if self._offer_steps:
@@ -141,7 +145,8 @@ class Fitness:
             return True
         if free_ns < (self._offer_steps - 0.5) * self._step_ns:
             return False
-        self._doubt_ns, self._offer_steps, self._was_declined = 0, 0, True
+        self._doubt_ns = self._offer_steps = 0
+        self._declined += 1
         return True
 
     def claimed_reach(self, now_ns: int) -> Reach:
@@ -188,7 +193,9 @@ class Fitness:
 
     def _offer_after_ns(self) -> int:
         """Return how long a reason must last before the holder acts on it."""
-        if self._was_declined or self._has_standby is False:
+        if self._declined > 1 or self._has_standby is False:
             return OFFER_PAUSE_NS
+        if self._declined:
+            return CONTACT_NS
         has_just_lost_all = self._has_standby and not self.reach.stores  # That has taken CONTACT_NS to notice.
         return 0 if has_just_lost_all else CONTACT_NS

@@ -59,6 +59,9 @@ def test_a_holder_that_no_store_has_reached_offers_the_lease_again_and_again() -
     assert holder.run(4, {}) == ["no store reaches it"]
     assert not holder.fitness.may_renew(4 * S)  # A standby that one store reaches has taken it by now.
     assert holder.fitness.may_renew(5 * S)  # A standby that none reaches is still waiting.
+    assert not holder.run(3, {})
+    assert holder.run(1, {}) == ["no store reaches it"]  # Only the first offer is repeated so soon.
+    assert holder.fitness.may_renew(5 * S)
     assert not holder.run(11, {}) and holder.fitness.may_renew(-S)
     assert holder.run(1, {}) == ["no store reaches it"]
     assert not holder.run(1, dict.fromkeys(MEMBERS, GOOD)) and holder.fitness.may_renew(-S)
