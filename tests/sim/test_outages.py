@@ -356,7 +356,7 @@ def test_after_a_restart_of_all_the_lease_leaves_a_coordinator_that_started_firs
         cut(sim, [hidden], [*sim.stores, other, sim.judge])
         for process in (*sim.roots, hidden):
             process.start()
-        await asyncio.sleep(19)  # Its first offer has just been declined.
+        await asyncio.sleep(19)  # Its offers have been declined so far.
         for process in (other, *sim.stores):
             process.start()
         await asyncio.sleep(20)
