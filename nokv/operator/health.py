@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from nokv.operator.reports import Health, OperationRow, RegionRow, RootRow, StoreRow, Verdict
 
 __all__ = [
+    "USUAL_REPLICAS",
     "Finding",
     "Severity",
     "cluster_findings",

@@ -15,6 +15,7 @@ from nokv.coordinator.disks import Disk
 from nokv.coordinator.placement import Candidate, best_target, host_of
 from nokv.errors import DeadlineExceeded, NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.operator.facts import Facts, gather
+from nokv.operator.health import USUAL_REPLICAS
 from nokv.operator.leader import Waiter
 from nokv.operator.move import ELECTION_S, RegionMove, disk_of
 from nokv.operator.reports import Repaired
@@ -27,7 +28,6 @@ MOVES_MAX = 3
 """The number of regions that move at the same time."""
 STALLED_S = 10.0
 """A round ends if no region has finished for this long, because one may have been split or merged meanwhile."""
-USUAL_REPLICAS = 3
 
 
 @dataclass(frozen=True, slots=True)
