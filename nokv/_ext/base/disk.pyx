@@ -100,8 +100,9 @@ cdef extern from *:
     }
 
     /* 0, or an errno. An empty file has no map. */
-    static int nokv_map_file(int at, const char* path, void** base, size_t* size) {
+    static int nokv_map_file(int at, const char* path, void** base, size_t* size, int* owned) {
         long long found = 0;
+        struct stat about;
         void* p;
         int failed = 0, fd = nokv_open_file(at, path, &found);
         if (fd < 0) return -fd;
@@ -110,6 +111,7 @@ cdef extern from *:
             if (p == MAP_FAILED) failed = errno;
             else { *base = p; *size = (size_t)found; }
         }
+        *owned = fstat(fd, &about) == 0 && about.st_uid == geteuid();
         close(fd);
         return failed;
     }
@@ -363,7 +365,7 @@ cdef extern from *:
     int nokv_store_error(int fd, long long offset) noexcept nogil
     int nokv_about(int at, const char* path, int follow, long long* found) noexcept nogil
     int nokv_open_file(int at, const char* path, long long* size) noexcept nogil
-    int nokv_map_file(int at, const char* path, void** base, size_t* size) noexcept nogil
+    int nokv_map_file(int at, const char* path, void** base, size_t* size, bint* owned) noexcept nogil
     void nokv_unmap_file(void* base, size_t size) noexcept nogil
     long long nokv_read(int fd, char* into, size_t size) noexcept nogil
     int nokv_close "close"(int fd) noexcept nogil
@@ -705,6 +707,7 @@ cdef class FileMap:
     cdef void* base
     cdef size_t size
     cdef Guarded* guarded
+    cdef readonly bint owned            # the process's user owned the file when it was mapped
 
     def __cinit__(self, str path not None, Directory at=None, str name=None):
         cdef bytes encoded = c_path(path if at is None else name)
@@ -713,7 +716,7 @@ cdef class FileMap:
         cdef int failed, place = _place(at)
         with nogil:
             gil_away()
-            failed = nokv_map_file(place, raw, &self.base, &self.size)
+            failed = nokv_map_file(place, raw, &self.base, &self.size, &self.owned)
             gil_back()
         if failed:
             raise _error(failed, path)

@@ -46,7 +46,8 @@ cdef struct IndexEntry:
 
 cdef struct PageRun:                    # 64 consecutive pages of a mapped file (residency.pyx)
     uint64_t known                      # a bit for each page that is believed to be in memory
-    uint64_t checked_ms                 # when that was last confirmed
+    uint32_t epoch                      # in which the bits were last checked
+    uint32_t visible_pages              # the number of its pages, or 0 if the kernel would not say which of them are cached
 
 cdef struct TableData:                  # the fields that every get reads come first
     const uint8_t* filter               # in `filter_copy` once it has been checked
@@ -55,6 +56,7 @@ cdef struct TableData:                  # the fields that every get reads come f
     int parts                           # the parts that have been checked and may be used (tableparts.pxd)
     bint has_records                    # it has format 3 or 4
     bint has_format_4
+    bint has_readers                    # a get or a scan has read it, so a merge leaves the pages mapped
     PageRun* runs                       # NULL if it is not `mapped`
     const uint8_t* slots                # the hash index in the file, or NULL
     uint64_t slot_count
@@ -74,7 +76,6 @@ cdef struct TableData:                  # the fields that every get reads come f
     const uint8_t* common_bytes
     uint32_t blocks
     bint mapped                         # `base` is a mapping of the file, whose pages may leave memory and come back
-    bint has_readers                    # a get or a scan has set bits in `runs`, so a merge leaves the pages mapped
     uint64_t newest_sequence            # of its entries
     Slice smallest                      # family || user key; the range deletes are within these two keys as well
     Slice largest

@@ -1,11 +1,15 @@
-/* Asks Linux which pages of a mapping can be read without a fault. Unlike mincore, reading /proc/self/pagemap is allowed
- * by every system call filter. The process keeps one descriptor for it. */
+/* Two ways to ask Linux which pages of a mapping can be read without the disk.
+ *
+ * mincore reports the page cache, but a system call filter may forbid it. /proc/self/pagemap reports only the pages that
+ * this process has touched, and every filter allows reading it. The process keeps one descriptor for that file. */
 #ifndef NOKV_PAGEMAP_H
 #define NOKV_PAGEMAP_H
 #include <fcntl.h>
 #include <stdint.h>
+#include <sys/mman.h>
 #include <sys/stat.h>
 #include <unistd.h>
+#include "sandbox.h"
 
 static int nokv_pagemap = -1;
 static struct stat nokv_pagemap_identity;
@@ -45,5 +49,31 @@ static int nokv_pagemap_read(const uint8_t* start, uint64_t page_bytes, uint64_t
     *present = 0;
     for (int unit = 0; unit < 64; unit++) *present |= entries[unit >> shift] >> 63 << unit;
     return 1;
+}
+
+/* Set a bit in `present` for each of up to 64 units of 4 KiB that is in the page cache. Return 0 if that is not known.
+ * The process must own the file, because Linux may report all pages of another user's file as cached. */
+static int nokv_page_cache_read(const uint8_t* start, uint32_t units, uint64_t page_bytes, uint64_t* present) {
+#if defined(__linux__)
+    const int shift = __builtin_ctzll(page_bytes) - 12;
+    unsigned char flags[64];
+    if (!nokv_unfiltered() || mincore((void*)start, (size_t)units << 12, flags) != 0) return 0;
+    *present = 0;
+    for (uint32_t unit = 0; unit < units; unit++) *present |= (uint64_t)(flags[unit >> shift] & 1) << unit;
+    return 1;
+#else
+    (void)start; (void)units; (void)page_bytes; (void)present;
+    return 0;
+#endif
+}
+
+/* An emulator may report every page as cached, so ask about one that has never been touched. */
+static int nokv_page_cache_is_visible(uint64_t page_bytes) {
+    uint64_t present = 1;
+    void* page = mmap(NULL, page_bytes, PROT_READ, MAP_PRIVATE | MAP_ANON, -1, 0);
+    if (page == MAP_FAILED) return 0;
+    nokv_page_cache_read(page, 1, page_bytes, &present);
+    munmap(page, page_bytes);
+    return !present;
 }
 #endif

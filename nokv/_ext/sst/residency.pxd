@@ -15,12 +15,13 @@ cdef struct Extent:                     # bytes of a table's file
     uint64_t offset
     uint64_t size
 
-cdef uint64_t trusted_ms                                # a run that was checked before this time must be checked again
+cdef uint32_t epoch                                     # a run that was checked in another epoch must be checked again
 
-cdef PageRun* new_runs(uint64_t size) except NULL       # for a mapping of this size; the caller frees them
-cdef int track_pages(TableData* t) except -1            # once, for a mapped table; its owner frees `runs` and `pieces`
+# These two are called once for a mapping, with `FileMap.owned`. The caller frees the runs, and a table's `pieces`.
+cdef PageRun* new_runs(uint64_t size, bint owned) except NULL
+cdef int track_pages(TableData* t, bint owned) except -1
 
-cdef void check_run(PageRun* runs, const uint8_t* base, uint64_t run) noexcept nogil    # clears the bits of evicted pages
+cdef void check_run(PageRun* runs, const uint8_t* base, uint64_t run) noexcept nogil    # brings its bits up to date
 cdef void mark_known(PageRun* runs, const uint8_t* base, uint64_t offset, uint64_t size) noexcept nogil
 
 cdef void read_clock() noexcept nogil                   # Call this before a read that may follow a pause.
@@ -43,14 +44,14 @@ cdef inline bint are_known(PageRun* runs, const uint8_t* base, uint64_t offset, 
     cdef uint64_t page = offset >> PAGE_BITS
     if runs == NULL:
         return True
-    while runs[page >> 6].known >> (page & 63) & 1:
-        if runs[page >> 6].checked_ms < trusted_ms:
+    while True:
+        if runs[page >> 6].epoch != epoch:
             check_run(runs, base, page >> 6)
-            continue
+        if not runs[page >> 6].known >> (page & 63) & 1:
+            return False
         page += 1
         if page << PAGE_BITS >= offset + size:
             return True
-    return False
 
 cdef inline bint is_known(const TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
     return are_known(t.runs, t.base, offset, size)

@@ -1,22 +1,22 @@
 """Keeps a read that misses the page cache from holding the GIL, and from reading the device's whole read-ahead window.
 
-Releasing the GIL for every read would cost a fifth of a warm get, and milliseconds beside a busy thread. Asking the kernel costs
-more. So each table has a bit for each page that a read has touched. A read whose bits are set just goes on. Any other read
-releases the GIL, requests exactly its pages, and touches them.
+Releasing the GIL for every read would cost a fifth of a warm get, and milliseconds beside a busy thread. Asking the kernel for
+every read costs more. So each table has a bit for each page that is known to be in memory. A read whose bits are set just goes on.
+Any other read releases the GIL, requests exactly its pages, and touches them.
 
-The bits become wrong when the kernel evicts a page. So before a read trusts a run of 64 bits, it checks them against the
-process's page table (pagemap.h), once per tick of the clock. A check takes as long as several gets, and is paid from a credit:
+The bits come from the kernel (pagemap.h), in runs of 64, and are trusted for one *epoch*. The first read of a run in each epoch
+checks it again, which takes as long as several gets. An epoch ends at the next tick of the clock, but each repeated check extends it
+by EPOCH_US_PER_CHECK. So checks take less than 1 % of the time, and a program that reads at a moderate pace has all reads checked.
 
-- The credit grows by about 1 % of the time. That covers every read of a small store, or of a program that reads at a moderate
-  pace. Half of it is reserved for runs that have not been checked for a second, because the kernel evicts those first.
-- A check that finds an evicted page raises the credit so far that all reads are checked for as long as evictions go on.
+A sign of eviction cancels the extension. That is a check that finds a page gone, or a major fault, which each thread looks for once
+per tick. So a very busy reader may meet the first evicted page with the GIL held, and then checks for as long as evictions go on.
 
-Without credit, reads trust their bits. One that meets an evicted page then waits with the GIL, as a major fault. Each thread
-compares its count of such faults once per tick, and a new one brings credit. Without the page table, it clears all bits instead.
+The kernel does not always show its page cache. A check then only clears the bits of pages that have left the process's page table,
+and it takes a wait to set a bit. To keep those waits few, a wait touches its whole piece of the table if many waits in a row did not
+need the disk. Without the page table, a check clears all bits, so only a major fault ends an epoch.
 
-Two rules handle whole pieces of a table. If many waits in a row did not need the disk, the store is warm, and a wait touches its
-whole piece, so that few reads release the GIL. In a cold store, a piece is requested once its misses have taken about as long as
-that will. A later miss in such a piece shows that memory is short, and then no more pieces are requested for a while.
+In a cold store, a piece is requested once its misses have taken about as long as that will. A later miss in such a piece shows that
+memory is short, and then no more pieces are requested for a while.
 
 An event loop must not wait at all. Inside `without_waiting`, a read whose bits are not set raises NotInMemory instead. A server
 then repeats that read on another thread, which sets the bits, and tries again (nokv/server/cold_reads.py).
@@ -26,7 +26,7 @@ ignore which pages were used recently when it evicts some.
 """
 
 from cpython.pystate cimport PyThreadState
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc
 from posix.uio cimport iovec
 
@@ -47,6 +47,8 @@ cdef extern from "pagemap.h" nogil:
     int nokv_pagemap
     void nokv_pagemap_open(uint64_t page_bytes) noexcept
     bint nokv_pagemap_read(const uint8_t* start, uint64_t page_bytes, uint64_t* present) noexcept
+    bint nokv_page_cache_read(const uint8_t* start, uint32_t units, uint64_t page_bytes, uint64_t* present) noexcept
+    bint nokv_page_cache_is_visible(uint64_t page_bytes) noexcept
 
 cdef extern from "pages.h" nogil:
     void nokv_will_need(const iovec* ranges, int count) noexcept
@@ -61,7 +63,7 @@ cdef extern from *:
     static __thread struct { uint64_t tick, faults; } nokv_seen;
     static __thread int nokv_must_not_wait;
 
-    /* Return the time in ms about every 4 ms on each thread, and otherwise 0. */
+    /* Return the time in us about every 4 ms on each thread, and otherwise 0. */
     static inline uint64_t nokv_new_tick(void) {
         struct timespec now;
         uint64_t before = nokv_seen.tick;
@@ -71,7 +73,7 @@ cdef extern from *:
         clock_gettime(CLOCK_MONOTONIC, &now);
     #endif
         nokv_seen.tick = (uint64_t)now.tv_sec << 8 | (uint64_t)now.tv_nsec >> 22;
-        return nokv_seen.tick == before ? 0 : (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
+        return nokv_seen.tick == before ? 0 : (uint64_t)now.tv_sec * 1000000 + (uint64_t)now.tv_nsec / 1000;
     }
 
     /* Return the thread's major faults since its last call, and a number that grows whenever it reads from a disk or sleeps. */
@@ -110,17 +112,18 @@ cdef enum:
     PIECE_MISSES = 6                    # a piece is read at this miss
     ARRIVAL_MISSES = 64                 # for this many misses of the directory, the piece may still be on its way
     PAUSE_MISSES = 4096                 # after a piece was evicted, none is read for this many misses
-    CHECKS_PER_MS = 2                   # the credit grows at this rate,
-    CHECKS_SAVED_MAX = 256              # up to this
-    CHECKS_RESERVED = 128               # for runs that have not been checked for
-    OLD_MS = 1000
-    CHECKS_AFTER_FAULT = 1024           # a fault may also come from another file, or from swap
-    CHECKS_AFTER_EVICTION = 1 << 16
 
 cdef uint64_t PAGE_BYTES = mmap.PAGESIZE
-cdef uint64_t now_ms = OLD_MS           # the last tick of any thread
-cdef uint64_t forgotten_ms = 0          # the bits of a run that was checked before this time are void
-cdef int64_t credit = CHECKS_SAVED_MAX  # in checks; readers that run side by side may lose an update, which does no harm
+cdef uint64_t EPOCH_US_PER_CHECK = 500
+cdef uint64_t ASKS_PAGE_CACHE = nokv_page_cache_is_visible(PAGE_BYTES)
+_KNOBS = {
+    "ASKS_PAGE_CACHE": <size_t>&ASKS_PAGE_CACHE,
+    "EPOCH_US_PER_CHECK": <size_t>&EPOCH_US_PER_CHECK,
+}
+
+# Readers that run side by side may lose an update of these, which only moves the end of an epoch.
+cdef uint64_t epoch_began_us = 0
+cdef uint64_t epoch_checks = 0          # the repeated checks since the epoch began, or since it last found an eviction
 
 
 class NotInMemory(Exception):
@@ -148,15 +151,19 @@ cdef bint allow_waits(bint allowed) noexcept nogil:
 
 
 # -- knowing what is in memory ----------------------------------------------------------------------------------------
-cdef PageRun* new_runs(uint64_t size) except NULL:
-    cdef PageRun* runs = <PageRun*>calloc((size >> PAGE_BITS >> 6) + 1, sizeof(PageRun))
+cdef PageRun* new_runs(uint64_t size, bint owned) except NULL:
+    cdef uint64_t run, pages = (size + (1 << PAGE_BITS) - 1) >> PAGE_BITS
+    cdef PageRun* runs = <PageRun*>calloc(pages // 64 + 1, sizeof(PageRun))
     if runs == NULL:
         raise MemoryError
+    if owned and ASKS_PAGE_CACHE:
+        for run in range(pages // 64 + 1):
+            runs[run].visible_pages = <uint32_t>min(pages - 64 * run, <uint64_t>64)
     return runs
 
 
-cdef int track_pages(TableData* t) except -1:
-    t.runs = new_runs(t.size)
+cdef int track_pages(TableData* t, bint owned) except -1:
+    t.runs = new_runs(t.size, owned)
     t.pieces = <uint64_t*>calloc(t.size // PIECE_BYTES + 1, sizeof(uint64_t))
     if t.pieces == NULL:
         raise MemoryError
@@ -168,71 +175,65 @@ cdef void begin_read(TableData* t) noexcept nogil:
     cdef uint32_t cold_reads = state.cold_reads_left
     if cold_reads:                      # readers that run side by side must not compete for this cache line
         state.cold_reads_left = cold_reads - 1
+    if not t.has_readers:
+        t.has_readers = True
     read_clock()
 
 
 cdef void read_clock() noexcept nogil:
-    global now_ms
-    cdef uint64_t tick_ms = nokv_new_tick(), last_ms = now_ms
-    if tick_ms == 0:
+    global epoch_began_us
+    cdef uint64_t now_us = nokv_new_tick()
+    if now_us == 0:
         return
-    if tick_ms > last_ms:
-        now_ms = tick_ms
-        set_credit(max(credit, min(credit + CHECKS_PER_MS * <int64_t>(tick_ms - last_ms), <int64_t>CHECKS_SAVED_MAX)))
     notice_evictions()
+    if nokv_pagemap >= 0 and now_us > epoch_began_us + epoch_checks * EPOCH_US_PER_CHECK:
+        epoch_began_us = now_us
+        end_epoch()
 
 
-cdef void set_credit(int64_t checks) noexcept nogil:
-    global credit, trusted_ms
-    credit = checks
-    if nokv_pagemap < 0 or checks <= 0:
-        trusted_ms = forgotten_ms
-    else:
-        trusted_ms = now_ms if checks > CHECKS_RESERVED else max(forgotten_ms, now_ms - OLD_MS)
+cdef void end_epoch() noexcept nogil:
+    global epoch, epoch_checks
+    epoch += 1
+    epoch_checks = 0
 
 
 cdef void check_run(PageRun* runs, const uint8_t* base, uint64_t run) noexcept nogil:
+    global epoch_checks
+    cdef const uint8_t* start = base + (run << 6 << PAGE_BITS)
     cdef uint64_t present = 0, known = runs[run].known
-    if known and runs[run].checked_ms >= forgotten_ms and nokv_pagemap_read(base + (run << 6 << PAGE_BITS), PAGE_BYTES, &present):
-        set_credit(CHECKS_AFTER_EVICTION if known & ~present else credit - 1)
-    runs[run] = PageRun(known & present, now_ms)
+    cdef uint32_t pages = runs[run].visible_pages
+    cdef bint answered = pages != 0 and nokv_page_cache_read(start, pages, PAGE_BYTES, &present)
+    if not answered and known and nokv_pagemap_read(start, PAGE_BYTES, &present):
+        present &= known
+    if known & ~present:
+        epoch_checks = 0
+    elif known:
+        epoch_checks += 1
+    runs[run].known = present
+    runs[run].epoch = epoch
 
 
 cdef void mark_known(PageRun* runs, const uint8_t* base, uint64_t offset, uint64_t size) noexcept nogil:
     cdef uint64_t page
     for page in range(offset >> PAGE_BITS, end_page(Extent(NULL, offset, size))):
-        if runs[page >> 6].checked_ms < trusted_ms:
+        if runs[page >> 6].epoch != epoch:
             check_run(runs, base, page >> 6)
         runs[page >> 6].known |= <uint64_t>1 << (page & 63)
 
 
 cdef void notice_evictions() noexcept nogil:
     if nokv_look().faults:
-        count_fault()
+        end_epoch()
 
 
 cdef void forget_faults() noexcept nogil:
     nokv_look()
 
 
-cdef void count_fault() noexcept nogil:
-    if nokv_pagemap < 0:
-        forget_all()
-    else:
-        set_credit(max(credit, <int64_t>CHECKS_AFTER_FAULT))
-
-
-cdef void forget_all() noexcept nogil:
-    global forgotten_ms, now_ms
-    now_ms += 1
-    forgotten_ms = now_ms
-    set_credit(credit)
-
-
 cdef void begin_process() noexcept nogil:
     """The child of a fork has a page table of its own, in which no page of a file is mapped yet."""
     nokv_pagemap_open(PAGE_BYTES)
-    forget_all()
+    end_epoch()
 
 
 begin_process()
@@ -280,7 +281,7 @@ cdef bint bring_in(const Extent* requested, const Extent* needed, int count) noe
     cdef bint missed = nokv_look().waits != before.waits
     PyEval_RestoreThread(thread)
     if before.faults:
-        count_fault()
+        end_epoch()
     for i in range(count):
         needed[i].table.has_readers = True
         mark_known(needed[i].table.runs, needed[i].table.base, needed[i].offset, needed[i].size)

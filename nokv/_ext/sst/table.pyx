@@ -129,7 +129,7 @@ cdef class Table:
         self.t.mapped = type(whole) is FileMap and memoryview(whole).nbytes == self.view.len
         self.t.cache = cache.data
         if self.t.mapped and self.t.size:
-            track_pages(&self.t)
+            track_pages(&self.t, whole.owned)
             with nogil:                 # the disk may have to read the footer and the properties
                 read_end(&self.t)
         if global_sequence is not None:

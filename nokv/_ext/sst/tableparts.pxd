@@ -23,12 +23,12 @@ cdef int check_part(TableData* t, int part) noexcept nogil
 cdef inline int need(TableData* t, int part) noexcept nogil:
     return CURSOR_OK if nokv_parts(&t.parts) & part else check_part(t, part)
 
-cdef int load_without_gil(TableData* t, int parts) noexcept nogil
+cdef int load_parts(TableData* t, int parts) noexcept nogil
 
-# Load these parts, and release the GIL meanwhile, because that may wait for the disk. `need` reports any damage. Return
+# Load these parts, and release the GIL meanwhile unless they are small and in memory. `need` reports any damage. Return
 # CURSOR_OK, or CURSOR_NOT_IN_MEMORY if the thread must not wait (residency.pxd).
 cdef inline int preload(TableData* t, int parts) noexcept nogil:
-    return load_without_gil(t, parts) if ~nokv_parts(&t.parts) & parts else CURSOR_OK
+    return load_parts(t, parts) if ~nokv_parts(&t.parts) & parts else CURSOR_OK
 
 cdef void parts_init(TableData* t) noexcept nogil       # once, before any other thread sees the table
 cdef void parts_free(TableData* t) noexcept nogil

@@ -29,7 +29,7 @@ from nokv._ext.base.cursor cimport CURSOR_CORRUPT, CURSOR_NO_MEMORY, CURSOR_OK, 
 from nokv._ext.base.filter cimport LINE
 from nokv._ext.base.symbols cimport Symbols
 from nokv._ext.sst.dictionary cimport load_symbols, loaded_symbols
-from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY, may_wait
+from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY, is_known, may_wait, read_clock
 from nokv._ext.sst.zstd cimport zstd_dictionary_free, zstd_dictionary_new
 
 cdef extern from "Python.h" nogil:
@@ -45,6 +45,9 @@ cdef extern from "<pthread.h>" nogil:
     int pthread_mutex_lock(pthread_mutex_t* mutex)
     int pthread_mutex_unlock(pthread_mutex_t* mutex)
     int pthread_mutex_destroy(pthread_mutex_t* mutex)
+
+cdef uint64_t QUICK_BYTES_MAX = 2 << 20     # loading a part of this size takes about a millisecond
+_KNOBS = {"QUICK_BYTES_MAX": <size_t>&QUICK_BYTES_MAX}
 
 
 cdef void parts_init(TableData* t) noexcept nogil:
@@ -103,10 +106,24 @@ cdef void free_part(TableData* t, int part) noexcept nogil:
         zstd_dictionary_free(t.zstd_dictionary)
 
 
-cdef int load_without_gil(TableData* t, int parts) noexcept nogil:
+cdef inline bint is_quick(const TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
+    return size == 0 or (size <= QUICK_BYTES_MAX and is_known(t, offset, size + BLOCK_TRAILER_SIZE))
+
+
+cdef bint load_quickly(const TableData* t, int parts) noexcept nogil:
+    """Return True if these parts load faster than a busy thread would give the GIL back."""
+    read_clock()
+    if parts & PART_FILTER and not is_quick(t, t.filter_offset, t.filter_size):
+        return False
+    if parts & PART_INDEX and not is_quick(t, t.index_offset, t.index_size):
+        return False
+    return not parts & PART_DICTIONARY or is_quick(t, t.dictionary_offset, t.dictionary_size)
+
+
+cdef int load_parts(TableData* t, int parts) noexcept nogil:
     if t.mapped and not may_wait():
         return CURSOR_NOT_IN_MEMORY
-    cdef PyThreadState* thread = PyEval_SaveThread() if t.mapped else NULL
+    cdef PyThreadState* thread = PyEval_SaveThread() if t.mapped and not load_quickly(t, parts) else NULL
     cdef int part = PART_FILTER
     while part <= parts:
         if parts & part:

@@ -280,7 +280,7 @@ cdef class ValueFile:
         self.base = &self.data[0]
         self.size = total
         if type(getattr(buffer, "obj", None)) is FileMap:
-            self.mapping, self.runs = buffer.obj, new_runs(total)
+            self.mapping, self.runs = buffer.obj, new_runs(total, buffer.obj.owned)
         with nogil:                     # the disk may have to read the header
             found = crc32c(0, self.base, 28)
         if bytes(self.data[:8]) != MAGIC or found != get_fixed32(self.base + 28):

@@ -22,10 +22,18 @@ import pytest
 
 import nokv
 from nokv._ext.sst.residency import NotInMemory, without_waiting
+from tests.support.knobs import knobs
 from tests.support.slow_file import slow_file
 
 DATA = {b"%05d" % number: Random(number).randbytes(500) for number in range(8000)}
 KEYS = list(DATA)
+
+
+@pytest.fixture(autouse=True, params=["page cache", "page table"])
+def source(request):
+    """Run each test with both ways of learning what is in memory. A system call filter leaves only the second."""
+    with knobs({} if request.param == "page cache" else {"_ext.sst.residency.ASKS_PAGE_CACHE": 0}):
+        yield
 
 
 @pytest.fixture
@@ -44,6 +52,7 @@ def outcome_without_waiting(read):
 
 
 @pytest.mark.long(ci=True)
+@pytest.mark.parametrize("source", ["page table"], indirect=True)  # new tables then count as being on the disk
 @pytest.mark.parametrize("seed", range(6))
 def test_a_read_that_must_not_wait_gives_the_right_answer_or_none(tmp_path, seed):
     """Reads are interrupted in every kind of table and cursor. That must not leave wrong skip caches behind."""
@@ -245,8 +254,52 @@ def test_a_read_that_must_not_wait_leaves_the_disk_alone_and_succeeds_after_anot
         assert any(attempt() and outcome_without_waiting(attempt) is True for _ in range(3))  # a fault resets the bits
 
 
+WARM_READS = """
+import sys, threading, time, nokv
+def other():
+    global turns
+    while True:
+        turns += 1
+        time.sleep(0)
+turns = 0
+sys.setswitchinterval(1000)
+threading.Thread(target=other, daemon=True).start()
+with nokv.open(sys.argv[1], read_only=True) as db:
+    before = turns
+    for number in range(0, 8000, 20):
+        key = b"%05d" % number
+        assert {read}
+    print(turns - before)
+"""
+
+
+@linux
+@pytest.mark.parametrize("source", ["page cache"], indirect=True)
+@pytest.mark.parametrize(
+    "read", ["db[key]", "all(db.get_many([key]))", "next(db.scan(key))", "next(db.scan(end=key + b'x', reverse=True))"]
+)
+def test_the_first_reads_of_cached_tables_keep_the_gil(memory_path, read):
+    """Beside a busy thread, it takes milliseconds to get the GIL back. The pages of a tmpfs are never evicted."""
+    with nokv.open(memory_path / "db", table_bytes=1 << 16) as db:
+        db.put_many(DATA)
+        db.compact()
+    command = [sys.executable, "-c", WARM_READS.format(read=read), memory_path / "db"]
+    assert int(subprocess.check_output(command, env=os.environ | {"NOKV_ALL_SYSCALLS": "1"})) == 0
+
+
+@linux
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another user")
+def test_the_page_cache_is_not_trusted_for_the_table_of_another_user(cold, tmp_path):
+    """Linux tells a user who can only read a file that all its pages are cached."""
+    os.chown(next(tmp_path.glob("*.sst")), 12345, -1)
+    assert all(map(cold.get, KEYS))
+    with nokv.open(tmp_path, read_only=True) as db:
+        assert db.get(KEYS[0])  # reads the filter and the index
+        assert outcome_without_waiting(partial(db.get, KEYS[4000])) is NotInMemory
+
+
 def let_the_clock_tick() -> None:
-    time.sleep(0.1)  # a page is checked once per tick, and the credit for checks grows with time
+    time.sleep(0.1)  # a page is checked once per epoch, which ends with time
 
 
 @pytest.mark.long(ci=True)

@@ -1,7 +1,7 @@
 """Each server goes on serving while one of its reads waits for the disk.
 
-A table that has just been written or opened counts as being on the disk until a read has touched it. The tests stall
-the thread that takes over such a read.
+The tests hide the page cache, so that a table that has just been written or opened counts as being on the disk until a
+read has touched it. They stall the thread that takes over such a read.
 """
 
 from __future__ import annotations
@@ -37,12 +37,19 @@ from nokv.redis.server.sweeper import Sweeper
 from nokv.server import cold_reads
 from tests.etcd_peer import connected
 from tests.redis_gateway.wire import Wire
+from tests.support.knobs import knobs
 from tests.support.waiting import async_until
 from tests.unit.etcd import test_core
 from tests.unit.raftstore import test_node, test_queue
 
 LARGE = Random(1).randbytes(100_000)  # it goes to a value file
 cluster = test_node.cluster
+
+
+@pytest.fixture(autouse=True)
+def hidden_page_cache():
+    with knobs({"_ext.sst.residency.ASKS_PAGE_CACHE": 0}):
+        yield
 
 
 class SlowDisk:
