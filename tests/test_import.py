@@ -74,6 +74,30 @@ def test_opening_loads_no_costly_module_that_it_can_do_without(tmp_path: Path, c
     assert not set(loaded.split()) & (HEAVY | unneeded)
 
 
+@pytest.mark.parametrize(
+    "program",
+    ["db = nokv.Cache(path); db['k'] = 1", "db = nokv.open(path, shared=True); db[b'k'] = b'1'"],
+    ids=["cache", "shared"],
+)
+def test_a_short_program_on_a_shared_directory_loads_no_writer_of_tables(memory_path: Path, program: str) -> None:
+    for _ in range(2):  # the first run creates the directory
+        loaded = _run(
+            f"import sys, nokv; path = {str(memory_path / 'db')!r}; {program}; db.close(); print(*sys.modules)"
+        )
+        writers = {"nokv._ext.sst.tablebuilder", "nokv.engine.compaction.run", "nokv.engine.compaction.survey"}
+        assert not writers & set(loaded.split())
+
+
+def test_an_open_database_flushes_and_compacts_without_importing(tmp_path: Path) -> None:
+    """A service may lose access to its modules after the open, by a chroot, a change of user or an upgrade."""
+    count = _run(
+        f"import sys, nokv; db = nokv.open({str(tmp_path / 'db')!r}); sys.meta_path.clear();"
+        "db.put_many((b'%d' % n, b'value %d' % n * 20) for n in range(5000)); db.flush();"
+        "db.put(b'large', bytes(100_000)); db.compact(); print(len(db)); db.close()"
+    )
+    assert count == "5001"
+
+
 def test_version_help_and_completion_load_no_engine() -> None:
     complete = "os.environ.update(_NOKV_COMPLETE='zsh_complete', COMP_WORDS='nokv clu', COMP_CWORD='1')"
     for arguments, environment in ((["--version"], ""), (["--help"], ""), ([], complete)):

@@ -10,7 +10,8 @@ from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.sst.table import WrittenTable, table_name, write_table
+from nokv.engine.sst.table import table_name
+from nokv.engine.sst.writing import WrittenTable, write_table
 from nokv.env.ports import Files
 
 __all__ = ["FamilyRow", "level_for", "new_history_sequence", "write_database"]

@@ -26,7 +26,8 @@ from nokv.engine.directory.mode import MODE_FILE, read_mode
 from nokv.engine.keyversions import MARKER, VERSIONS_FAMILY, write_origin
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_manifest
-from nokv.engine.sst.table import WrittenTable, open_table, table_name
+from nokv.engine.sst.table import open_table, table_name
+from nokv.engine.sst.writing import WrittenTable
 from nokv.engine.tree.values import value_name
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import OsFiles

@@ -23,7 +23,7 @@ from nokv.backup.frames import FRAME_BYTES, FrameWriter, decode_frame, encode_fr
 from nokv.backup.listing import BackupFile, run_file
 from nokv.backup.storage import Storage, read_checked
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.sst.table import new_builder
+from nokv.engine.sst.writing import new_builder
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption
 

@@ -32,7 +32,6 @@ from nokv.api.arguments import as_bytes, check_isolation, check_sequence
 from nokv.api.derived import run_transaction
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.access import Access, is_held
-from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.directory.mode import STANDALONE, read_mode
 from nokv.engine.handles import INTERNALS, DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
 from nokv.engine.keyversions import VERSIONS_FAMILY
@@ -468,7 +467,7 @@ class DB(Core, DirectoryMapping):
 
     def table_bytes(self) -> int:
         """Return the size on disk of the tables and value files."""
-        return stored_bytes(self._versions.current)
+        return self._versions.current.stored_bytes()
 
     def _outline(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]], pieces: int = 1) -> list[Piece]:
         """Estimate the size and key distribution of the tables in each (family, start, end).

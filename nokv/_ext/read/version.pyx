@@ -451,6 +451,11 @@ cdef class Version:
                 found.append(Ranges.make(ranges_retain(self.range_sources[i].lists[j])))
         return found
 
+    def stored_bytes(self):
+        """Return the size of the tables and value files."""
+        tables = sum([table.meta.size for level in self.levels for table in level])
+        return tables + sum([value.size for value in self.values.values()])
+
     def files(self):
         """Return the FileMeta of every table, by level."""
         return [[table.meta for table in tables] for tables in self.levels]

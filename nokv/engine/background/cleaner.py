@@ -15,7 +15,7 @@ from nokv._ext.read.version import Version
 from nokv.engine.compaction import cleanup
 from nokv.engine.compaction.cleanup import FLUSH, MEMTABLES, Flush, Waste, is_due, read_weight, tolerated
 from nokv.engine.compaction.picker import Compaction
-from nokv.engine.compaction.survey import Garbage, Survey, dead_entries, stored_bytes
+from nokv.engine.compaction.survey import Garbage, Survey, dead_entries
 from nokv.engine.tree.versions import VersionSet
 
 __all__ = ["Cleaner", "unflushed"]
@@ -96,7 +96,7 @@ class Cleaner:
     def may_have_waste(self) -> bool:
         """Return False if the tables are too small for any clean-up. Any thread may call this."""
         version = self._versions.current
-        return max(stored_bytes(version), sum(map(read_weight, version.files()))) >= cleanup.WASTE_BYTES_MIN
+        return max(version.stored_bytes(), sum(map(read_weight, version.files()))) >= cleanup.WASTE_BYTES_MIN
 
     def pick(self, store: WritableStore) -> Compaction | Flush | None:
         """Return the next step of cleaning up, or None if nothing is due."""
@@ -165,7 +165,7 @@ class Cleaner:
             # Any write may make garbage, and leads to a compaction that removes some, or moves it to another file.
             logged_per_s = (self._logged_bytes - logged) / (self._measured_s - previous_s)
             garbage = garbage._replace(growth=max(garbage.growth, logged_per_s), old=self._garbage.least_total())
-        if is_due(garbage, stored_bytes(version), self._versions.options.table_garbage_percent):
+        if is_due(garbage, version.stored_bytes(), self._versions.options.table_garbage_percent):
             self._round = _Round(sequence, expired_ms, self._versions.next_file_number)
         grown = garbage.growth or any(waste.growth for waste in self._dead.values())
         self._settled = None if grown or previous_s < self._paused_until_s else state
@@ -183,7 +183,7 @@ class Cleaner:
         step: Compaction | None = None
         if current.value_files is None:
             hidden = self._find(store, version, current).hidden
-            live = stored_bytes(version) - hidden.total() - versions.values.stats()["dead_bytes"]
+            live = version.stored_bytes() - hidden.total() - versions.values.stats()["dead_bytes"]
             left = max(live, 0) * self._share_left
             if hidden[MEMTABLES, False] > left / 2:
                 return FLUSH

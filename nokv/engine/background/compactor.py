@@ -19,7 +19,6 @@ from nokv.engine.background.tasks import Step, StepQueue
 from nokv.engine.compaction.cleanup import FLUSH
 from nokv.engine.compaction.picker import Compaction
 from nokv.engine.compaction.purge import covered_tables, hidden_ranges, step_bytes
-from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.engine.write.bulk_load import Load
@@ -258,4 +257,4 @@ class Compactor:
     def size_reserve(self) -> None:
         """Tell the log how much room a purge may need."""
         if len(self._wal.retainers) == 1:
-            self._wal.step_bytes = step_bytes(stored_bytes(self._versions.current), self._versions.options.table_bytes)
+            self._wal.step_bytes = step_bytes(self._versions.current.stored_bytes(), self._versions.options.table_bytes)

@@ -1,5 +1,7 @@
 """Runs a compaction: merges the input tables into new ones and returns the VersionEdit that replaces them.
 
+The table of a flush is written here too.
+
 A compaction can take longer than its process lives. So one that runs in the background saves its progress after each
 table, and the next process goes on from there. The manifest still changes only once, at the end.
 """
@@ -7,8 +9,9 @@ table, and the next process goes on from there. The manifest still changes only 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
+from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.base.ranges import Ranges
 from nokv._ext.read.version import Version
 from nokv._ext.read.view import SEQUENCE_MAX
@@ -19,9 +22,10 @@ from nokv.engine.compaction.progress import Progress, ProgressFile
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.manifest.leftovers import PROGRESS
-from nokv.engine.sst.encoding import merge_encoding
+from nokv.engine.sst.encoding import Encoding, FlushEncodings, merge_encoding
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.sst.table import EVERYTHING, WrittenTable, join, write_tables
+from nokv.engine.sst.table import join
+from nokv.engine.sst.writing import EVERYTHING, WrittenTable, write_tables
 from nokv.engine.tree.values import ValueFiles
 from nokv.env.ports import Files
 
@@ -32,7 +36,7 @@ SAVE_TABLES = 16  # a save costs more with each table, so it waits until one in 
 
 
 class CompactionRunner:
-    """Runs one compaction at a time. `stop` may come from any thread."""
+    """Runs one compaction and one flush at a time. `stop` may come from any thread."""
 
     def __init__(self, path: str, files: Files, options: LsmOptions, values: ValueFiles) -> None:
         self._path = path
@@ -45,11 +49,12 @@ class CompactionRunner:
         self.interrupted = False  # True if the previous process ended during a compaction
         self.unfinished: Progress | None = None  # the progress of that compaction
         self.stopped = False
+        self.flush_encodings = FlushEncodings(options)
 
-    def recover(self, names: Container[str], levels: Levels) -> set[str]:
-        """Return those of the directory's `names` that are needed to resume a compaction."""
-        self.interrupted = PROGRESS in names
-        self.unfinished = self._file.load(levels, self._values.metas) if self.interrupted else None
+    def recover(self, levels: Levels) -> set[str]:
+        """Read the progress file that a process has left, and return the names of the files needed to resume."""
+        self.interrupted = True
+        self.unfinished = self._file.load(levels, self._values.metas)
         return set() if self.unfinished is None else {PROGRESS, *self.unfinished.names()}
 
     def stop(self) -> None:
@@ -57,6 +62,37 @@ class CompactionRunner:
         self.stopped = True
         if (running := self._running) is not None:
             running.stopped = True
+
+    def flush(
+        self,
+        source: OwnedCursor,
+        ranges: Ranges | None,
+        *,
+        snapshots: Sequence[int],
+        expired_ms: int,
+        next_file: Callable[[], tuple[int, str]],
+        created_ms: int,
+        sink: ValueSink | None,
+        encoding: Encoding | None,
+    ) -> tuple[list[WrittenTable], VersionFilter]:
+        """Write all of `source` and the range deletes to at most one table. Return it, and the filter."""
+        source.seek_first()
+        versions = VersionFilter(snapshots, now_ms=expired_ms, ranges=ranges)
+        written = write_tables(
+            self._files,
+            source,
+            versions,
+            self._options,
+            next_file=next_file,
+            compression=self._options.upper_compression,
+            created_ms=created_ms,
+            sink=sink,
+            ranges=ranges,
+            encoding=encoding,
+        )
+        if written and encoding is not None:
+            self.flush_encodings.observe(written[0].properties)
+        return written, versions
 
     def run(
         self,

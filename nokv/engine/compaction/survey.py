@@ -23,7 +23,7 @@ from nokv._ext.sst.table import Table
 from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES
 from nokv.errors import Corruption
 
-__all__ = ["Garbage", "Survey", "dead_entries", "deleted_in", "hidden_by", "stored_bytes"]
+__all__ = ["Garbage", "Survey", "dead_entries", "deleted_in", "hidden_by"]
 
 SAMPLES = 256  # a share of 15 % is then measured with a standard error of about 2 %
 BLOCKS_MAX = 4096  # a table with more blocks is sampled in pieces of several
@@ -32,12 +32,6 @@ GOLDEN_RATIO = (1 + math.sqrt(5)) / 2  # the fractions of its multiples are spre
 KIND_DELETE = 0
 
 Entry = tuple[bytes, int, int]  # family || user key, sequence, and expiry or 0
-
-
-def stored_bytes(version: Version) -> int:
-    """Return the size of the tables and value files."""
-    tables = sum(int(table.meta.size) for level in version.levels for table in level)
-    return tables + sum(int(value.size) for value in version.values.values())
 
 
 class Garbage(NamedTuple):
@@ -135,7 +129,7 @@ class Survey:
     def _draw(self, version: Version) -> Counter[_Sample]:
         """Return the samples, with the bytes that each stands for."""
         # A power of two changes seldom, so that the tables keep their samples.
-        stride = 1 << round(math.log2(max(stored_bytes(version) / SAMPLES, 1)))
+        stride = 1 << round(math.log2(max(version.stored_bytes() / SAMPLES, 1)))
         weights: Counter[_Sample] = Counter()
         drawn: dict[tuple[int, bool, int], list[_Sample]] = {}
         for table in (table for level in version.levels for table in level):

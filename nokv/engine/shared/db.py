@@ -37,7 +37,6 @@ from nokv.api.arguments import check_isolation
 from nokv.api.types import Isolation
 from nokv.engine.access import Access
 from nokv.engine.compaction.cleanup import WASTE_BYTES_MIN
-from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.db import DB
 from nokv.engine.directory.checks import directory_name, typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
@@ -156,7 +155,7 @@ class SharedDB(SharedCore, DB):
             self._check_open()
             member.folder.check_page()
             tail = self._tails.newest(self._tail, page, self._flush_for_reading)
-            if not member.has_thread and stored_bytes(tail.versions.current) >= WATCHED_BYTES:
+            if not member.has_thread and tail.versions.current.stored_bytes() >= WATCHED_BYTES:
                 member.watch()
             self._set_tail(tail)
             self._tails.spill(tail)

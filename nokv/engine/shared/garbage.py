@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from nokv.engine.compaction.picker import Compaction, merge_into, pick_compaction
-from nokv.engine.compaction.survey import stored_bytes
 from nokv.engine.tree.versions import VersionSet
 
 __all__ = ["remove_garbage"]
@@ -19,7 +18,7 @@ def remove_garbage(
 ) -> bool:
     """Merge level 0 down, which finds the values that it hides. Then collect the value files with the most garbage,
     until the database is `size` bytes smaller. The last arguments and the result are those of a compactor's `Merge`."""
-    wanted_bytes = stored_bytes(versions.current) - size
+    wanted_bytes = versions.current.stored_bytes() - size
     if versions.runner.unfinished is not None:
         versions.maybe_compact(snapshots, expired_ms)
         after_step()
@@ -33,7 +32,7 @@ def remove_garbage(
         versions.run(step, snapshots, expired_ms, frugal=True)
         after_step()
         step = pick_compaction(versions.current.files(), versions.options, l0_tables=0)
-    while stored_bytes(versions.current) > wanted_bytes and (files := _worst_files(versions)):
+    while versions.current.stored_bytes() > wanted_bytes and (files := _worst_files(versions)):
         versions.collect_values(files, snapshots, expired_ms, after_step)
     return True
 
@@ -42,7 +41,7 @@ def _may_merge_level0(versions: VersionSet) -> bool:
     """Return False if level 0 would become so few tables that each one's next merge copies much of the database."""
     level0_bytes, *deeper = (sum(int(meta.size) for meta in level) for level in versions.current.files())
     tables = max(level0_bytes // versions.options.table_bytes, 1)
-    return level0_bytes > 0 and sum(deeper) / tables <= COPIED_SHARE_MAX * stored_bytes(versions.current)
+    return level0_bytes > 0 and sum(deeper) / tables <= COPIED_SHARE_MAX * versions.current.stored_bytes()
 
 
 def _worst_files(versions: VersionSet) -> list[int]:

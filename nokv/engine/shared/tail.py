@@ -17,15 +17,13 @@ from nokv._ext.read.version import Version
 from nokv._ext.read.view import View
 from nokv._ext.shared.controlpage import ControlPage
 from nokv._ext.shared.db import TailCore
-from nokv._ext.sst.versionfilter import VersionFilter
 from nokv._ext.wal.segment import LiveSegmentReader
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.reader import ATTEMPTS_MAX, ATTEMPTS_SURE, LiveManifest
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.files import scratch_path
 from nokv.engine.shared.folder import Word
-from nokv.engine.sst.encoding import Encoding
-from nokv.engine.sst.table import open_table, write_tables
+from nokv.engine.sst.table import open_table
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal.follow import Follower
 from nokv.errors import Busy, Corruption, InvariantError, NoKVError, NotFound
@@ -94,6 +92,10 @@ class Tail(TailCore):
 
     def spill(self, setup: Setup) -> None:
         """Move the memtable of a retired tail into a table without a name, which the kernel can page out."""
+        from nokv._ext.sst.versionfilter import VersionFilter
+        from nokv.engine.sst.encoding import Encoding
+        from nokv.engine.sst.writing import write_tables
+
         view, path = self._view, scratch_path(setup.path)
         source, snapshots = self._memtable_cursor(view.mem), [*self._snapshot_sequences(), self.sequence]
         source.seek_first()

@@ -27,7 +27,8 @@ from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.engine.compaction.picker import overlapping
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.sst.table import WrittenTable, join, table_name, table_number, write_table
+from nokv.engine.sst.table import join, table_name, table_number
+from nokv.engine.sst.writing import WrittenTable, write_table
 from nokv.env.files import file_mode
 from nokv.env.ownership import partial_path
 from nokv.env.ports import Buffer, Files

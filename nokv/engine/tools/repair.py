@@ -48,7 +48,8 @@ from nokv.engine.manifest.log import CURRENT, manifest_name, manifest_number, re
 from nokv.engine.opening import open_db
 from nokv.engine.sst.encoding import Encoding
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.sst.table import open_table, table_name, table_number, write_table, write_tables
+from nokv.engine.sst.table import open_table, table_name, table_number
+from nokv.engine.sst.writing import write_table, write_tables
 from nokv.engine.tools.damage import Findings, find_damage, read_batches, readable_segments
 from nokv.engine.tools.destroy import destroy, is_ours, locked
 from nokv.engine.tools.salvage import Entry, Gap, Salvage

@@ -23,7 +23,6 @@ from nokv._ext.read.version import Version
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import FORMAT_VERSION, Table
 from nokv._ext.sst.valuefile import ValueFile, ValueSink
-from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.engine.compaction.picker import (
     Compaction,
     deepen,
@@ -34,12 +33,11 @@ from nokv.engine.compaction.picker import (
     pick_range,
     pick_sinking,
 )
-from nokv.engine.compaction.run import CompactionRunner
 from nokv.engine.directory.contents import is_own, refuse_other_store
 from nokv.engine.directory.mode import MODE_FILE
 from nokv.engine.events import ERROR, report
 from nokv.engine.manifest.edit import FAMILIES_MAX, FileMeta, VersionEdit
-from nokv.engine.manifest.leftovers import file_numbers, find_leftovers
+from nokv.engine.manifest.leftovers import PROGRESS, file_numbers, find_leftovers
 from nokv.engine.manifest.log import (
     CURRENT,
     REPAIR,
@@ -52,16 +50,18 @@ from nokv.engine.manifest.log import (
     read_manifest,
     write_current,
 )
-from nokv.engine.sst.encoding import Encoding, FlushEncodings
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.sst.table import join, open_table, table_name, table_number, write_tables
+from nokv.engine.sst.table import join, open_table, table_name, table_number
 from nokv.engine.tree.values import ValueFiles
 from nokv.engine.wal.found import NO_SPACE, store_again
 from nokv.env.ports import Clock, Files
 from nokv.errors import Corruption, InvariantError, NotFound, ReadOnly, UsageError
 
 if TYPE_CHECKING:
+    from nokv._ext.sst.versionfilter import VersionFilter
     from nokv.api.stats import TableStats, TreeStats
+    from nokv.engine.compaction.run import CompactionRunner
+    from nokv.engine.sst.encoding import Encoding
 
 __all__ = ["RESERVED_FAMILIES", "VersionSet"]
 
@@ -89,9 +89,8 @@ class VersionSet:
         self.read_only = read_only
         self.cache = cache if cache is not None else BlockCache(self.options.block_cache_bytes)
         self.table_format = self.options.table_format or FORMAT_VERSION  # of flushes and compactions
-        self._flush_encodings = FlushEncodings(self.options)
         self.values = ValueFiles(path, files, self.options)
-        self.runner = CompactionRunner(path, files, self.options, self.values)
+        self._runner: CompactionRunner | None = None
         self.current = Version([[] for _ in range(self.options.levels_max)])
         self.families: dict[str, int] = {"plain": 0}
         self.current.families = self.families
@@ -120,6 +119,18 @@ class VersionSet:
         self._damaged: dict[int, str] = {}  # such tables by number, each with its error
         self.lock = lock if lock is not None else threading.RLock()
         self.failure = ""  # a failed manifest write, or "closed"; no edit is applied afterwards
+
+    @property
+    def runner(self) -> CompactionRunner:
+        """The writer of tables. It is loaded on first use, because readers and members of a shared directory need none.
+
+        A writable database uses it during its open. Its threads therefore import nothing, which could fail after the
+        program has dropped its privileges, and could leave an import lock held in the child of a fork."""
+        if self._runner is None:
+            from nokv.engine.compaction.run import CompactionRunner
+
+            self._runner = CompactionRunner(self.path, self.files, self.options, self.values)
+        return self._runner
 
     # -- opening ------------------------------------------------------------------------------------------------------
     def recover(
@@ -150,7 +161,7 @@ class VersionSet:
         self.current.families = self.families
         self._next_file_number = max(self._next_file_number, 1 + max([number, *file_numbers(names), *metas, *values]))
         if torn is None and not self.read_only:
-            kept = self.runner.recover(names, self.current.files())
+            kept = self.runner.recover(self.current.files()) if PROGRESS in names else set()
             found = find_leftovers(names, self._manifest_name, metas, self.values.metas)
             self._leftovers = [name for name in found if name not in kept]
         return False
@@ -470,7 +481,7 @@ class VersionSet:
     def flush_encoding(self, source: OwnedCursor, on_training: Callable[[], None] = lambda: None) -> Encoding | None:
         """Return the encoding for a flush of `source`, or None for format 2. This may train a dictionary first."""
         table_format = self.table_format
-        return self._flush_encodings.choose(source, table_format, on_training) if table_format >= 3 else None
+        return self.runner.flush_encodings.choose(source, table_format, on_training) if table_format >= 3 else None
 
     def write_level0(
         self,
@@ -487,20 +498,15 @@ class VersionSet:
         The caller applies an edit that adds the table. If it passes that `edit` here, large values go to value files,
         which are added to it. `encoding` defaults to that of `flush_encoding`."""
         encoding = encoding or self.flush_encoding(source)
-        source.seek_first()
-        merged = Ranges.merged(ranges, snapshots) if ranges else None
         sink = None if edit is None else self.values.sink(self._new_number, self.table_format)
-        versions = VersionFilter(snapshots, now_ms=expired_ms, ranges=merged)
-        written = write_tables(
-            self.files,
+        written, versions = self.runner.flush(
             source,
-            versions,
-            self.options,
+            Ranges.merged(ranges, snapshots) if ranges else None,
+            snapshots=snapshots,
+            expired_ms=expired_ms,
             next_file=self.new_file,
-            compression=self.options.upper_compression,
             created_ms=self.now_ms(),
             sink=sink,
-            ranges=merged,
             encoding=encoding,
         )
         self._count(versions, sink)
@@ -508,8 +514,6 @@ class VersionSet:
             self.values.describe(sink, edit)
         if not written:
             return None
-        if encoding is not None:
-            self._flush_encodings.observe(written[0].properties)
         self.flushed_bytes_written += written[0].properties["size"]
         return written[0].meta(0)
 
