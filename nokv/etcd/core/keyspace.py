@@ -20,6 +20,7 @@ from itertools import islice, repeat
 from operator import itemgetter
 from struct import Struct
 
+from nokv._ext.cluster.etcdrows import add_deletions
 from nokv._ext.cluster.etcdwire import key_value, nested, number
 from nokv.errors import Corruption
 from nokv.etcd import errors
@@ -50,8 +51,7 @@ Its fields are the previous version's position, create revision, version (0 for 
 _COUNTERS = Struct(">Qq12sQQ")
 _LEASE = Struct(">q")
 _NO_POSITION = bytes(POSITION.size)
-_NO_VERSION = _NO_LEASE = bytes(8)
-_DELETED = bytes(24)  # no create revision, version or lease
+_NO_VERSION = bytes(8)
 _head_of = itemgetter(1)
 
 SLICE_KEYS = 100
@@ -289,22 +289,13 @@ class Keyspace:
             self.write(key, value, created, version + 1, lease, old)
 
     def delete(self, heads: Heads) -> None:
-        """Delete keys. Many are written one kind of row after the other, which is faster for the engine."""
+        """Delete keys. A compiled loop builds the rows if there are many."""
         if len(heads) < DELETED_TOGETHER_MIN:
             for row, old in heads:
                 self.write(row[1:], b"", 0, 0, 0, old)
             return
-        pending, revision = self.rows.pending, self.revision + 1
-        rows, olds = zip(*heads, strict=True)
-        keys = [row[1:] for row in rows]
-        sized_keys = [len(key).to_bytes(2) + key for key in keys]
-        positions = list(map(POSITION.pack, repeat(revision), range(self.changes, self.changes + len(keys))))
-        records = list(map(b"".join, zip([old[:12] for old in olds], repeat(_DELETED), sized_keys)))
-        pending.update({b"a" + old[28:] + row[1:]: None for row, old in heads if old[28:] != _NO_LEASE})
-        pending.update(zip(map(b"d".__add__, keys), positions, strict=True))
-        pending.update(zip(rows, repeat(None)))
-        pending.update(zip(map(b"".join, zip(repeat(b"o"), sized_keys, positions)), olds, strict=True))
-        pending.update(zip(map(b"r".__add__, positions), records, strict=True))
+        revision = self.revision + 1
+        keys, records = add_deletions(self.rows.pending, heads, revision, self.changes)
         self.events += zip(repeat(revision), keys, records)
         self.key_count -= len(keys)
         self.size_bytes += sum(map(len, records))

@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Protocol
 
+from nokv._ext.cluster.etcdrows import keys_of_kinds
+
 __all__ = ["Rows", "Source"]
 
 INSERTS_MAX = 100
@@ -39,7 +41,7 @@ class Rows:
     def take_except(self, kinds: bytes) -> dict[bytes, bytes | None]:
         """Like `take`, but the rows whose first byte is in `kinds` stay pending."""
         taken = self.take()
-        self.pending = {key: taken.pop(key) for key in [key for key in taken if key[0] in kinds]}
+        self.pending = {key: taken.pop(key) for key in keys_of_kinds(taken, kinds)}
         return taken
 
     def _pending_between(self, start: bytes, end: bytes) -> list[bytes]:

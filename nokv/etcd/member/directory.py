@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 import nokv
+from nokv._ext.cluster.etcdrows import fill_batch, rows_bytes
 from nokv.engine.directory.contents import holds_database, refuse_foreign_files, refuse_other_store
 from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
 from nokv.engine.options import Options
@@ -123,7 +124,7 @@ def _applied_of(row: bytes) -> Applied:
 
 
 def _write_rows(db: nokv.DB, rows: dict[bytes, bytes | None], files: Files) -> None:
-    if sum(map(len, rows)) + sum(map(len, filter(None, rows.values()))) > BATCH_BYTES_MAX:
+    if rows_bytes(rows) > BATCH_BYTES_MAX:
         # A few large entries can exceed the engine's batch limit. Ingesting a table is also atomic, and has no limit.
         path = f"{db.path}/{PARTIAL}large-batch"
         write_external(files, path, [(0, *row) for row in sorted(rows.items())], families=db.families())
@@ -131,12 +132,7 @@ def _write_rows(db: nokv.DB, rows: dict[bytes, bytes | None], files: Files) -> N
         files.remove(path)
         return
     batch = nokv.WriteBatch()
-    put, delete = batch.put, batch.delete
-    for key, value in rows.items():
-        if value is None:
-            delete(key)
-        else:
-            put(key, value)
+    fill_batch(batch, rows)
     db.write(batch, log=False)
 
 

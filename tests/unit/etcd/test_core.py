@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
+from nokv._ext.cluster.etcdrows import add_deletions
 from nokv._ext.cluster.etcdwire import nested, number
 from nokv.env.files import OsFiles
+from nokv.errors import Corruption
 from nokv.etcd.core import watches as limits
 from nokv.etcd.core.auth import TOKEN_IDLE_S, Tokens
 from nokv.etcd.core.commands import Op, Proposal, arguments, encode
@@ -22,6 +24,7 @@ from nokv.etcd.member.directory import GROUP_ID, Directory, dump_directory, load
 from nokv.etcd.member.requests import Reads
 from nokv.pb import etcd_pb2 as pb
 from nokv.raft.types import Entry
+from tests.support.knobs import knobs
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -315,3 +318,29 @@ def test_deleting_keys_together_writes_the_rows_of_deleting_them_singly(tmp_path
             keyspace.finish()
             results.append((store.machine.take_rows(), keyspace.events))
     assert results[0] == results[1]
+
+
+def test_deleting_keys_together_writes_the_same_rows_as_deleting_each(tmp_path: Path) -> None:
+    def outcome(together_min: int) -> object:
+        rng = random.Random(1)
+        with (
+            knobs({"etcd.core.keyspace.DELETED_TOGETHER_MIN": together_min}),
+            closing(Store(tmp_path / str(together_min))) as store,
+        ):
+            keyspace = store.keyspace
+            for number in range(600):
+                key = b"%d" % number + rng.randbytes(rng.choice([0, 5, 300]))
+                keyspace.write(key, b"value", 2, 1, rng.choice([0, 1, -5, 1 << 56]), None)
+            keyspace.finish()
+            for heads in keyspace.slices(b"\0", b"\0"):
+                keyspace.delete(heads)
+            assert keyspace.key_count == 0
+            return dict(keyspace.rows.pending), list(keyspace.events), keyspace.size_bytes, keyspace.changes
+
+    assert outcome(1) == outcome(1000)
+
+
+@pytest.mark.parametrize(("row_bytes", "head_bytes"), [(0, 36), (2, 35), (2, 37), (65537, 36)])
+def test_deleting_a_malformed_head_is_corruption(row_bytes: int, head_bytes: int) -> None:
+    with pytest.raises(Corruption):
+        add_deletions({}, [(b"k" * row_bytes, bytes(head_bytes))], 1, 0)
