@@ -22,6 +22,7 @@ from nokv._ext.base.cursor cimport (
 )
 from nokv._ext.base.merge cimport OwnedCursor
 from nokv._ext.sst.valuefile cimport Reference, read_reference
+from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
 
 cdef enum:
     HEAD = 20                   # of a recorded entry: sequence (8) | expiry (8) | size of the key (4)
@@ -38,6 +39,7 @@ def sample_references(OwnedCursor source not None, uint64_t step):
         raise ValueError("the step must be positive")
     source.check()
     with nogil:
+        gil_away()
         c.ops.seek_first(c)
         while c.valid and enough_memory:
             passed += referenced_bytes(c)
@@ -45,6 +47,7 @@ def sample_references(OwnedCursor source not None, uint64_t step):
                 passed -= step
                 enough_memory = record(&out, c)
             c.ops.next(c)
+        gil_back()
     return finish(source, &out, enough_memory)
 
 
@@ -64,11 +67,13 @@ def sample_ranges(OwnedCursor source not None, list places not None):
     cdef Slice first, last
     source.check()
     with nogil:
+        gil_away()
         while at < end and enough_memory and not c.status:
             at = take(take(at, &first), &last)
             walk(c, first, last, walk(c, first, last, UINT64_MAX) * get_fixed32(at) // PARTS)
             at += 4
             enough_memory = record(&out, c)
+        gil_back()
     return finish(source, &out, enough_memory)
 
 
@@ -86,10 +91,12 @@ def seek_each(OwnedCursor source not None, list keys not None, uint64_t sequence
     cdef Slice target
     source.check()
     with nogil:
+        gil_away()
         while at < end and enough_memory and not c.status:
             at = take(at, &target)
             c.ops.seek(c, target)
             enough_memory = record(&out, c)
+        gil_back()
     return finish(source, &out, enough_memory)
 
 

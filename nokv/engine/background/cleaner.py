@@ -21,6 +21,7 @@ from nokv.engine.tree.versions import VersionSet
 __all__ = ["Cleaner", "unflushed"]
 
 MEASURE_S = 1.0  # the time between two measurements
+BUSY_SURVEY_S = 5.0  # the time between two surveys of garbage that cannot have settled
 
 
 class _Round(NamedTuple):
@@ -71,6 +72,7 @@ class Cleaner:
         self._round: _Round | None = None
         self._now_s = 0.0
         self._measured_s = 0.0
+        self._surveyed_s = 0.0
         self._logged_bytes = 0  # at the last measurement
         self._paused_until_s = 0.0  # after a failure, only the steps that free disk space are tried
         self._settled: object = None  # the state at the last measurement, if no waste had grown
@@ -157,18 +159,31 @@ class Cleaner:
         self._dead = self._aged(self._entries, dead)
         if self._round is not None:
             return
+        # Any write may make garbage, and leads to a compaction that removes some, or moves it to another file.
+        logged_per_s = 0 if self.hurried else (self._logged_bytes - logged) / (self._measured_s - previous_s)
+        if self._survey_can_wait(version, logged_per_s):
+            self._settled = None
+            return
+        self._surveyed_s = self._now_s
         sequence, garbage = store.sequence, Waste()
         sizes = self._find(store, version).homes + Counter(self._versions.values.dead_bytes())
         for waste in self._aged(self._garbage, sizes).values():
             garbage = garbage.plus(waste)
         if not self.hurried:
-            # Any write may make garbage, and leads to a compaction that removes some, or moves it to another file.
-            logged_per_s = (self._logged_bytes - logged) / (self._measured_s - previous_s)
             garbage = garbage._replace(growth=max(garbage.growth, logged_per_s), old=self._garbage.least_total())
         if is_due(garbage, version.stored_bytes(), self._versions.options.table_garbage_percent):
             self._round = _Round(sequence, expired_ms, self._versions.next_file_number)
         grown = garbage.growth or any(waste.growth for waste in self._dead.values())
         self._settled = None if grown or previous_s < self._paused_until_s else state
+
+    def _survey_can_wait(self, version: Version, logged_per_s: float) -> bool:
+        """Return True if the last survey is recent enough for a store that is written this heavily.
+
+        A survey competes with the writers for the GIL, and costs most when there are many new tables. The bounds of the
+        levels limit the garbage meanwhile, but not that in value files."""
+        if version.values or self._now_s - self._surveyed_s >= BUSY_SURVEY_S:
+            return False
+        return not cleanup.has_settled(Waste(version.stored_bytes(), growth=logged_per_s))
 
     def _aged(self, history: _History, sizes: Mapping[int, int]) -> dict[int, Waste]:
         if self.hurried:

@@ -25,6 +25,7 @@ __all__ = [
     "WASTE_BYTES_MIN",
     "Flush",
     "Waste",
+    "has_settled",
     "is_due",
     "pick_for_dead_entries",
     "pick_for_garbage",
@@ -77,7 +78,7 @@ def is_due(waste: Waste, total: float, percent: int) -> bool:
     """Return True if `waste` should be cleaned up now, at the cost of reading `total` bytes."""
     if percent == 100 or waste.size < WASTE_BYTES_MIN or waste.size <= tolerated(total, percent):
         return False
-    return _has_settled(waste) or waste.old > tolerated(total, percent) or waste.lasting * 100 > total * percent
+    return has_settled(waste) or waste.old > tolerated(total, percent) or waste.lasting * 100 > total * percent
 
 
 def read_weight(files: Iterable[FileMeta]) -> int:
@@ -136,10 +137,11 @@ def pick_for_seeks(levels: Levels, writes_per_s: float) -> Compaction | None:
     if (weight := read_weight(inputs)) < LEVEL0_BYTES_MIN:
         return None
     growth = max(writes_per_s, 0) * weight / max(sum(f.entries for f in inputs), 1)
-    return step if _has_settled(Waste(weight, growth=growth * LEVEL0_PATIENCE)) else None
+    return step if has_settled(Waste(weight, growth=growth * LEVEL0_PATIENCE)) else None
 
 
-def _has_settled(waste: Waste) -> bool:
+def has_settled(waste: Waste) -> bool:
+    """Return True if `waste` has almost stopped growing."""
     return waste.growth * PATIENCE_S <= waste.size
 
 

@@ -42,6 +42,7 @@ ENGINE: Table = {
     "_ext.sst.valuefile.CHUNK": (1, 100),
     "api.buffer.INSERTS_MAX": (0, 2),
     "api.derived.COUNTED_AT_ONCE": (1, 3),
+    "engine.background.cleaner.BUSY_SURVEY_S": (0.0,),
     "engine.background.compactor.MEASURED_BYTES_MIN": (1,),
     "engine.background.parts.OLD_SEGMENTS_MAX": (0, NEVER),
     "engine.compaction.cleanup.LEVEL0_BYTES_MIN": (1, 2000),

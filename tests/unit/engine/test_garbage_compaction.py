@@ -253,6 +253,19 @@ def test_space_of_deleted_keys_comes_back_by_itself() -> None:
     assert store.settle() == 0  # nothing is picked twice
 
 
+def test_garbage_is_surveyed_less_often_under_heavy_writing_and_at_once_after_it() -> None:
+    store = Store(table_garbage_percent=100)  # no clean-up, which would make surveys of its own
+    fill(store.db)
+    store.settle()
+    with mock.patch.object(survey.Survey, "measure", autospec=True, side_effect=survey.Survey.measure) as surveys:
+        for _ in range(10):
+            fill(store.db)
+            store.wait(1)
+        assert surveys.call_count == 2
+        store.wait(1)
+        assert surveys.call_count == 3
+
+
 def test_a_few_deletes_cause_no_compaction() -> None:
     store = Store()
     fill(store.db)
