@@ -33,8 +33,9 @@ ROWS = ["get", "memoized call", "set", "set, full"]
 SHORT = "short program"
 SHORT_PROGRAM = (  # diskcache would import Django if that is installed
     "import sys; sys.modules['django'] = None; "
-    "import {0}; c = {0}.Cache(sys.argv[1]); c.get('a'); c.set('a', 1); c.close()"
+    "import {package}; c = {opener}(sys.argv[1]); c.get(b'a'); c[b'a'] = b'1'; c.close()"
 )
+OPENERS = ("nokv.Cache", "nokv.open", "diskcache.Cache")
 STORES: dict[str, Any] = {"nokv": nokv.Cache, "diskcache": diskcache.Cache}
 
 
@@ -102,20 +103,22 @@ def fill(store: str, path: str, row: str) -> None:
                 memoized(number)
 
 
-def short_program_ms(runs: int = 21) -> list[float]:
-    """Return the median processor time for each store, from interleaved runs."""
-    times: dict[str, list[float]] = {store: [] for store in STORES}
+def program_ms(opener: str, path: str) -> float:
+    """Run the short program once with one of OPENERS, and return its processor time."""
     # -S leaves out the start-up hooks of other installed packages, which would add the same time to both stores.
     folders = [os.path.dirname(package.__path__[0]) for package in (nokv, diskcache)]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(folders), "PYTHONDONTWRITEBYTECODE": ""}
+    program = SHORT_PROGRAM.format(package=opener.partition(".")[0], opener=opener)
+    before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+    subprocess.run([sys.executable, "-S", "-c", program, path], env=environment, check=True)
+    return 1000 * (sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before)
+
+
+def short_program_ms(runs: int = 21) -> list[float]:
+    """Return the median processor time for each of OPENERS, from interleaved runs."""
     with tempfile.TemporaryDirectory() as scratch:
-        for _ in range(runs):
-            for store, found in times.items():
-                before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
-                command = [sys.executable, "-S", "-c", SHORT_PROGRAM.format(store), f"{scratch}/{store}"]
-                subprocess.run(command, env=environment, check=True)
-                found.append(1000 * (sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before))
-    return [statistics.median(found) for found in times.values()]
+        rounds = [[program_ms(opener, f"{scratch}/{opener}") for opener in OPENERS] for _ in range(runs)]
+    return [statistics.median(times) for times in zip(*rounds, strict=True)]
 
 
 def main() -> None:
@@ -138,8 +141,9 @@ def main() -> None:
                     cells = [row, processes, human(ours), human(peer), f"{ours / peer:.1f}x"]
                     print("|", " | ".join(map(str, cells)), "|", f"{size / LIMIT:.2f}" if size else "", "|", flush=True)
     if SHORT in given.rows:
-        ours_ms, peer_ms = short_program_ms()
-        print(f"\n{SHORT}: {ours_ms:.0f} ms, diskcache {peer_ms:.0f} ms, {ours_ms / peer_ms:.2f} times as much")
+        cache_ms, open_ms, peer_ms = short_program_ms()
+        print(f"\nA short program takes {cache_ms:.0f} ms of processor time with `nokv.Cache`,", end=" ")
+        print(f"{open_ms:.0f} ms with `nokv.open`, and {peer_ms:.0f} ms with diskcache.")
 
 
 if __name__ == "__main__":

@@ -178,6 +178,12 @@ def rate(name: str, path: str, row: str, batches: list[Pairs], processes: int, s
     return sum(done) / (max(ended) - min(began))
 
 
+def draw_batches() -> list[Pairs]:
+    """Return all keys with values, in random order."""
+    pairs = [(b"%016d" % n, random.choice(VALUES)) for n in random.sample(range(KEY_COUNT), KEY_COUNT)]
+    return [pairs[at : at + BATCH] for at in range(0, KEY_COUNT, BATCH)]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=0.5)
@@ -185,8 +191,7 @@ def main() -> None:
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
     parser.add_argument("--stores", nargs="+", choices=STORES, default=list(filter(importlib.util.find_spec, STORES)))
     given = parser.parse_args()
-    pairs = [(b"%016d" % n, random.choice(VALUES)) for n in random.sample(range(KEY_COUNT), KEY_COUNT)]
-    batches = [pairs[at : at + BATCH] for at in range(0, KEY_COUNT, BATCH)]
+    batches = draw_batches()
     print(f"| operations/s | processes | {' | '.join(given.stores)} | ours / best peer |")
     print("|---|" + "--:|" * (len(given.stores) + 2))
     ratios: dict[str, list[float]] = {"reads": [], "writes": []}
@@ -194,7 +199,7 @@ def main() -> None:
         paths = {name: tempfile.mkdtemp(dir=scratch) for name in given.stores}
         for name, path in paths.items():
             store = STORES[name](path, False)
-            store.put_many(sorted(pairs))
+            store.put_many(sorted(pair for pairs in batches for pair in pairs))
             store.close()
         for row in given.rows:
             for processes in given.processes:

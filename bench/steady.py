@@ -26,17 +26,19 @@ import rocksdict
 import nokv
 from bench.manual import markdown, publish
 from bench.real_data import machine, source_files
-from bench.report import human
+from bench.report import shown
 
 RECORDS, VALUE_BYTES = 1_000_000, 1000
 LARGE_RECORDS, LARGE_VALUE_BYTES = 4000, 100_000
 PHASE_S = 3.0
+OVERWRITES = "overwrite (ops/s)"
 
 
 @dataclass(slots=True)
 class Store:
     """In every store a finished put survives the death of the process, and none syncs."""
 
+    get: Callable[[bytes], Any]
     put: Callable[[bytes, bytes], Any]
     scan: Callable[[bytes, int, bool], list[Any]]  # from a key, so many pairs, and whether backward
 
@@ -47,11 +49,15 @@ def open_nokv(path: str) -> Iterator[Store]:
         return list(db.scan(end=key, limit=count, reverse=True) if backward else db.scan(key, limit=count))
 
     with nokv.open(path, durability="process") as db:
-        yield Store(db.put, scan)
+        yield Store(db.get, db.put, scan)
 
 
 @contextlib.contextmanager
 def open_lmdb(path: str) -> Iterator[Store]:
+    def get(key: bytes) -> Any:
+        with env.begin() as txn:
+            return txn.get(key)
+
     def put(key: bytes, value: bytes) -> None:
         with env.begin(write=True) as txn:
             txn.put(key, value)
@@ -63,7 +69,7 @@ def open_lmdb(path: str) -> Iterator[Store]:
             return list(itertools.islice(cursor.iterprev() if backward else cursor, count))
 
     with lmdb.open(path, map_size=1 << 34, sync=False, metasync=False, writemap=True, meminit=False) as env:
-        yield Store(put, scan)
+        yield Store(get, put, scan)
 
 
 @contextlib.contextmanager
@@ -82,7 +88,7 @@ def open_rocksdb(path: str) -> Iterator[Store]:
     table.set_block_cache(rocksdict.Cache(256 << 20))
     options.set_block_based_table_factory(table)
     with contextlib.closing(rocksdict.Rdict(path, options)) as db:
-        yield Store(db.put, scan)
+        yield Store(db.get, db.put, scan)
 
 
 STORES = {"NoKV": open_nokv, "RocksDB": open_rocksdb, "LMDB": open_lmdb}
@@ -105,49 +111,76 @@ class Load:
         at = self.rng.randrange(len(self._text) - self._value_bytes)
         return self._text[at : at + self._value_bytes]
 
-    def overwrite(self, store: Store) -> list[float]:
-        """Fill the store, overwrite each key once on average, and return the sorted seconds of the overwrites."""
+    def fill(self, store: Store) -> None:
         for number in range(self.records):
             store.put(key_of(number), self.value())
-        seconds = []
-        for _ in range(self.records):
-            key, value, began = self.key(), self.value(), time.perf_counter()
-            store.put(key, value)
-            seconds.append(time.perf_counter() - began)
+
+    def overwrite(self, store: Store) -> list[float]:
+        """Fill the store, overwrite each key once on average, and return the sorted seconds of the overwrites."""
+        self.fill(store)
+        return sorted(self.timed_put(store) for _ in range(self.records))
+
+    def timed_put(self, store: Store) -> float:
+        key, value, began = self.key(), self.value(), time.perf_counter()
+        store.put(key, value)
+        return time.perf_counter() - began
+
+    def paced_puts(self, store: Store, per_s: float) -> list[float]:
+        """Overwrite half as many keys as there are, at a fixed rate, and return the sorted seconds of the puts."""
+        seconds, began = [], time.perf_counter()
+        for done in range(self.records // 2 + 1):
+            early_s = began + done / per_s - time.perf_counter()
+            if early_s > 0.001:
+                time.sleep(early_s)
+            seconds.append(self.timed_put(store))
         return sorted(seconds)
 
+    def scan_or_insert(self, store: Store) -> None:
+        if self.rng.random() < 0.05:
+            store.put(key_of(self.records + self.rng.getrandbits(40)), self.value())
+        else:
+            store.scan(self.key(), self.rng.randint(1, 100), False)
 
-def rate(operation: Callable[[], object]) -> str:
+
+def quantile(ordered: list[float], share: float) -> float:
+    return ordered[int(len(ordered) * share)]
+
+
+def rate(operation: Callable[[], object], seconds: float = PHASE_S) -> float:
     count, began = 0, time.perf_counter()
-    while (elapsed := time.perf_counter() - began) < PHASE_S:
+    while (elapsed := time.perf_counter() - began) < seconds:
         operation()
         count += 1
-    return human(count / elapsed)
+    return count / elapsed
 
 
-def measure(name: str, text: bytes, scale: float, directory: str | None) -> dict[str, str]:
-    def scan_or_insert() -> object:
-        if load.rng.random() < 0.05:
-            return store.put(key_of(load.records + load.rng.getrandbits(40)), load.value())
-        return store.scan(load.key(), load.rng.randint(1, 100), False)
-
+def measure(name: str, text: bytes, scale: float, directory: str | None, peer_rate: float | None) -> dict[str, float]:
+    """Return the rows of one store. `peer_rate` is RocksDB's rate of overwrites, or None if this is RocksDB."""
     with tempfile.TemporaryDirectory(dir=directory) as folder, STORES[name](folder) as store:
         load = Load(text, max(int(RECORDS * scale), 1), VALUE_BYTES)
-        seconds = load.overwrite(store)
+        load.fill(store)
+        began = time.perf_counter()
+        seconds = [load.timed_put(store) for _ in range(load.records)]
+        full_rate = load.records / (time.perf_counter() - began)
+        seconds.sort()
         found = {
-            "put p99.9 (us)": f"{seconds[len(seconds) * 999 // 1000] * 1e6:,.0f}",
-            "longest put (ms)": f"{seconds[-1] * 1e3:.1f}",
-            "scans of 1 to 100, with 5 % inserts (ops/s)": rate(scan_or_insert),
+            OVERWRITES: full_rate,
+            "put p99.9 (us)": quantile(seconds, 0.999) * 1e6,
+            "longest put (ms)": seconds[-1] * 1e3,
+            "scans of 1 to 100, with 5 % inserts (ops/s)": rate(lambda: load.scan_or_insert(store)),
         }
         for count, backward in itertools.product((10, 1000), (False, True)):
             row = f"{'reverse' if backward else 'forward'} scans of {count:,} (ops/s)"
             found[row] = rate(lambda: store.scan(load.key(), count, backward))  # noqa: B023 - it is called at once
+        seconds = load.paced_puts(store, (peer_rate or full_rate) / 2)
+        for percent in (99.9, 99.99):
+            found[f"put p{percent} at half of RocksDB's rate (us)"] = quantile(seconds, percent / 100) * 1e6
     with tempfile.TemporaryDirectory(dir=directory) as folder:
         with STORES[name](folder) as store:
             seconds = Load(text, max(int(LARGE_RECORDS * scale), 1), LARGE_VALUE_BYTES).overwrite(store)
-        found["values of 100 KB: overwrite (MB/s)"] = f"{len(seconds) * LARGE_VALUE_BYTES / sum(seconds) / 1e6:,.0f}"
+        found["values of 100 KB: overwrite (MB/s)"] = len(seconds) * LARGE_VALUE_BYTES / sum(seconds) / 1e6
         blocks = sum(path.stat().st_blocks for path in Path(folder).rglob("*"))  # LMDB's file is sparse
-        found["values of 100 KB: disk (MB)"] = f"{blocks * 512 / 1e6:,.0f}"
+        found["values of 100 KB: disk (MB)"] = blocks * 512 / 1e6
     return found
 
 
@@ -158,9 +191,12 @@ def main() -> None:
     parser.add_argument("--publish", action="store_true", help="update the manual")
     arguments = parser.parse_args()
     source = b"".join(source_files().values())
-    found = [measure(name, source, arguments.scale, arguments.directory) for name in STORES]
+    found = {"RocksDB": measure("RocksDB", source, arguments.scale, arguments.directory, None)}
+    for name in ("NoKV", "LMDB"):
+        found[name] = measure(name, source, arguments.scale, arguments.directory, found["RocksDB"][OVERWRITES])
+    rows = ([row, *(shown(row, found[name][row]) for name in STORES)] for row in found["NoKV"])
     title = f"{int(RECORDS * arguments.scale):,} records of {VALUE_BYTES:,} bytes"
-    text = f"{markdown([title, *STORES], ([row, *(each[row] for each in found)] for row in found[0]))}\n\n{machine()}"
+    text = f"{markdown([title, *STORES], rows)}\n\n{machine()}"
     print(text)
     if arguments.publish:
         publish("steady", text)
