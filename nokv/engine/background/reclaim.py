@@ -6,13 +6,13 @@ Garbage grows old, values expire, and snapshots end, without any flush that woul
 from __future__ import annotations
 
 import contextlib
-import queue
 import weakref
 from collections.abc import Callable
 
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.threads.process import QuietLock
 from nokv.engine.background.compactor import Compactor
+from nokv.engine.background.signal import Wakeup
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.executor import DaemonThread
 
@@ -32,7 +32,7 @@ class Reclaimer:
         self._versions = versions
         self._compactor = compactor
         self._mutex = QuietLock()
-        self._ends: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._ends = Wakeup()
         self._stopping = False
         self.enabled = enabled
         self.thread = DaemonThread("nokv-reclaim", self._run)
@@ -48,14 +48,13 @@ class Reclaimer:
         """Stop the timer and wait for it. This is idempotent, and must be called again after an interrupt."""
         with self._mutex:
             self._stopping = True
-        self._ends.put(None)
+        self._ends.send()
         self.thread.join()
 
     def _run(self, in_charge: Callable[[], bool]) -> None:
         seen, seconds = -1, 1 / BUSY_TICKS
         while in_charge() and not self._stopping:
-            with contextlib.suppress(queue.Empty):
-                self._ends.get(timeout=seconds * TICK_S)
+            self._ends.take(seconds * TICK_S)
             store = self._store()
             if store is None or self._stopping or store._state != 0:
                 return

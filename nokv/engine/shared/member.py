@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import queue
 import threading
 import time
 from collections.abc import Callable
@@ -19,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from nokv._ext.shared.controlpage import ControlPage
 from nokv._ext.threads.process import collector_paused
-from nokv.engine.background.signal import Signal
+from nokv.engine.background.signal import Signal, Wakeup
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.shared.arguments import HolderKind, Setup
 from nokv.engine.shared.folder import Folder, Word
@@ -56,7 +55,7 @@ class Member:
         self.holder: Holder | None = None
         self._setup = setup
         self._on_wake = on_wake
-        self._wakes: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._wakes = Wakeup()
         self._leaving = False
         self._spawned_in = -1  # the term in which this member last started a helper without waiting
         self._error: Exception | None = None  # the error that ended the thread
@@ -187,7 +186,7 @@ class Member:
             finish_first(start)
 
     def _wake(self) -> None:
-        self._wakes.put(None)
+        self._wakes.send()
         self.folder.page.wake()
 
     # -- the member's thread ------------------------------------------------------------------------------------------
@@ -214,12 +213,13 @@ class Member:
         page = self.folder.page
         if pause_s is None:
             ticket = page.arm()
-            if self._wakes.empty() and self._seen == self._look() and not (self.holder and self.holder.retiring):
+            if (
+                not self._wakes.is_pending()
+                and self._seen == self._look()
+                and not (self.holder and self.holder.retiring)
+            ):
                 sleep_on(page, ticket)
-        with contextlib.suppress(queue.Empty):
-            self._wakes.get(timeout=pause_s or 0)
-            while True:
-                self._wakes.get_nowait()
+        self._wakes.take(pause_s or 0)
 
     def _look(self) -> tuple[int, ...]:
         page = self.folder.page

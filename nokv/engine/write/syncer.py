@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import queue
 import threading
 import weakref
 from collections.abc import Callable
@@ -11,6 +10,7 @@ from collections.abc import Callable
 from nokv._ext.base.arena import ArenaPool
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.threads import gilhandoff
+from nokv.engine.background.signal import Wakeup
 from nokv.engine.wal import Wal
 from nokv.env.executor import DaemonThread
 from nokv.errors import Closed, ReadOnly
@@ -42,8 +42,8 @@ class IntervalSyncer:
         self._idle_s = idle_s
         self._interval_s = interval_s
         self._mutex = threading.Lock()
-        self._wakes: queue.SimpleQueue[None] = queue.SimpleQueue()
-        self._ends: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._wakes = Wakeup()
+        self._ends = Wakeup()
         self._stopping = False
         self.thread = DaemonThread("nokv-sync", self._run)
 
@@ -52,26 +52,25 @@ class IntervalSyncer:
         with self._mutex:
             if not self._stopping:
                 self.thread.ensure()
-            self._wakes.put(None)
+            self._wakes.send()
 
     def stop(self) -> None:
         """Stop the thread and wait for it. This is idempotent, and should be called again after an interrupt."""
         self._stopping = True
-        self._ends.put(None)
-        self._wakes.put(None)
+        self._ends.send()
+        self._wakes.send()
         self.thread.join()
 
     def _run(self, in_charge: Callable[[], bool]) -> None:
         while in_charge():
-            if not self._woken(self._wakes, self._idle_s):
+            if not self._wakes.take(self._idle_s):
                 self._arena.trim()
-                self._wakes.get()
+                self._wakes.take(None)
             # The interval starts at the first write, and only `stop` cuts it short.
-            if self._stopping or self._woken(self._ends, self._interval_s):
+            if self._stopping or self._ends.take(self._interval_s):
                 return
-            while not self._wakes.empty():
-                self._wakes.get()
-            if self._stopping:  # the wake-up of `stop` may have been among them, and none comes after it
+            self._wakes.take()
+            if self._stopping:  # the wake-up of `stop` may just have been taken, and none comes after it
                 return
             store = self._store()
             if store is None:
@@ -82,11 +81,3 @@ class IntervalSyncer:
             finally:
                 gilhandoff.end()
             del store
-
-    @staticmethod
-    def _woken(wakes: queue.SimpleQueue[None], timeout_s: float) -> bool:
-        try:
-            wakes.get(timeout=timeout_s)
-        except queue.Empty:
-            return False
-        return True

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import queue
 import threading
 import time
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 
 import nokv
 from nokv._ext.base.arena import ArenaPool
+from nokv.engine.background.signal import Wakeup
 from nokv.engine.write.syncer import IntervalSyncer
 
 
@@ -36,13 +36,13 @@ def test_an_end_that_comes_as_the_interval_ends_is_seen() -> None:
         def sync(self, *, background: bool) -> None:
             """There is nothing to sync."""
 
-    class Ends(queue.SimpleQueue):  # type: ignore[type-arg]
-        def get(self, block: bool = True, timeout: float | None = None) -> None:
+    class Ends(Wakeup):
+        def take(self, timeout_s: float | None = 0) -> bool:
             """End the interval, and let another thread stop the syncer before it continues."""
             threading.Thread(target=stop, daemon=True).start()
-            while syncer._wakes.empty():
+            while not syncer._wakes.is_pending():
                 time.sleep(0)
-            raise queue.Empty
+            return False
 
     def stop() -> None:
         syncer.stop()

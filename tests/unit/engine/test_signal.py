@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import threading
 
-from nokv.engine.background.signal import Signal
+from nokv.engine.background.signal import Signal, Wakeup
 
 
 def test_a_set_ends_a_wait_that_would_last_for_hours() -> None:
@@ -43,3 +45,24 @@ def test_a_wait_ends_with_its_time() -> None:
     signal.wait(0.0)
     signal.wait(0.001)
     assert not signal.is_set()
+
+
+SLOW_HANDLER = """
+import signal, time
+from nokv.engine.background.signal import Signal
+signal.signal(signal.SIGALRM, lambda *_: time.sleep(0.1))
+signal.setitimer(signal.ITIMER_REAL, 0.02)
+Signal().wait(0.05)
+"""
+
+
+def test_a_wait_ends_if_its_time_passes_during_a_signal_handler() -> None:
+    subprocess.run([sys.executable, "-c", SLOW_HANDLER], check=True, timeout=60)
+
+
+def test_wakeups_that_are_not_taken_count_as_one() -> None:
+    wakeup = Wakeup()
+    wakeup.send()
+    wakeup.send()
+    assert wakeup.is_pending() and wakeup.take(None)
+    assert not wakeup.is_pending() and not wakeup.take()
