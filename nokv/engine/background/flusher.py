@@ -90,25 +90,29 @@ class Flusher:
             if not store._view.immutables:
                 return False
             # One memtable needs the least room, and its flush frees a part of the log for the next.
-            compactions = self._versions.compactions
-            if (error := self._try_oldest(store)) is not None:
-                self._compactor.free_space(store)
-                if self._versions.compactions > compactions:  # the compaction thread may have freed the space first
-                    error = self._try_oldest(store)
-            if error is not None:
-                if not any(map(frees_space, (store._view.mem, *store._view.immutables))):
-                    raise error
-                if any(map(frees_space, store._view.immutables)):
-                    self._wal.release_reserve()
-                self._help_offered = False
-                # In one table, the deletes of the newer memtables drop what they have deleted from the older ones.
-                self._write(store, len(store._view.immutables))
+            if self._try_oldest(store) is not None:
+                with self._access.compaction:  # a merge that cannot succeed would still take the room of the flush
+                    self._flush_on_full_disk(store)
         self._compactor.size_reserve()
         self.on_table(store)
         self._compactor.submit(store)
         for callback in list(self._on_flush):
             callback()
         return True
+
+    def _flush_on_full_disk(self, store: WritableStore) -> None:
+        """Free space and flush again. Even if there is no garbage, a merge may have held the room at the first try."""
+        self._compactor.free_space(store)
+        error = self._try_oldest(store)
+        if error is None:
+            return
+        if not any(map(frees_space, (store._view.mem, *store._view.immutables))):
+            raise error
+        if any(map(frees_space, store._view.immutables)):
+            self._wal.release_reserve()
+        self._help_offered = False
+        # In one table, the deletes of the newer memtables drop what they have deleted from the older ones.
+        self._write(store, len(store._view.immutables))
 
     def _try_oldest(self, store: WritableStore) -> BaseException | None:
         """Flush the oldest memtable. Return the error if the disk is full and nothing has changed."""

@@ -24,14 +24,16 @@ __all__ = ["covered_tables", "frees_space", "hidden_ranges", "step_bytes"]
 
 DELETES_PART = 4
 KEYS_AT_ONCE = 4096
-STEP_PART = 16  # at most this part of the stored bytes is kept free for a purge
+STEP_PART = 16  # about this part of the stored bytes is kept free for a purge
+RESERVED_FROM_BYTES = 4 << 20  # a smaller database keeps no room, because the whole reserve would exceed its data
 
 
 def step_bytes(stored: int, table_bytes: int) -> int:
     """Return the room to keep for one purge. It grows in powers of two, so that the reserve seldom changes."""
-    if stored < STEP_PART * cleanup.WASTE_BYTES_MIN:
+    if stored < RESERVED_FROM_BYTES:
         return 0
-    return min(1 << (stored // STEP_PART).bit_length() - 1, table_bytes)
+    wanted = max(stored // STEP_PART, cleanup.WASTE_BYTES_MIN)
+    return min(1 << wanted.bit_length() - 1, table_bytes)
 
 
 def frees_space(mem: MemTable) -> bool:

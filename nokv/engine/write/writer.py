@@ -166,7 +166,8 @@ class Writer(WritePort):
         Before that segment would take the room that a purge needs, the earlier deletes free their space."""
         try:
             if self._wal.room_bytes() < self._wal.step_bytes + FIRST_SEGMENT_BYTES:
-                self._compactor.free_space(store)
+                with self._access.flush:  # a flush that cannot succeed would still take the room of the purge
+                    self._compactor.free_space(store)
         except OSError as error:
             raise self._access.failed(store, "compaction", error) from error
 

@@ -51,6 +51,7 @@ ENGINE: Table = {
     "engine.compaction.cleanup.WASTE_BYTES_MIN": (1, 2000),
     "engine.compaction.picker.DEEP_REWRITE_MAX": (0, 1000),
     "engine.compaction.purge.KEYS_AT_ONCE": (1, 3),
+    "engine.compaction.purge.RESERVED_FROM_BYTES": (1,),
     "engine.compaction.run.SAVE_TABLES": (1, 2),
     "engine.compaction.survey.BLOCKS_MAX": (1, 2),
     "engine.compaction.survey.READ_TIMES_MAX": (0, 1000),

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.engine.access import is_held
 from nokv.engine.shared.folder import Word
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
@@ -290,9 +291,10 @@ def test_deletes_that_need_a_new_log_segment_leave_the_reserve_to_their_flush(tm
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("size", [1000, 100_000], ids=["in tables", "in value files"])
 @pytest.mark.parametrize("how", ["delete", "delete_range", "ttl"])
-def test_deleting_a_part_of_every_table_leads_out_of_a_full_disk(tmp_path, how, size):
+@pytest.mark.parametrize("disk_mb", [17, 24])
+def test_deleting_a_part_of_every_table_leads_out_of_a_full_disk(tmp_path, how, size, disk_mb):
     """No table is wholly deleted, and no merge has room. The reserve also outlasts a reopening."""
-    clock, keys, disk = FakeClock(), [], SmallDisk(tmp_path, 24 * MB)
+    clock, keys, disk = FakeClock(), [], SmallDisk(tmp_path, disk_mb * MB)
     options = {"write_buffer_bytes": 2 * MB, "wal_segment_bytes": MB, "durability": "process", "clock": clock}
     with knobs({"engine.wal.log.RESERVE_BYTES": MB // 4}):
         with nokv.open(tmp_path, files=disk, **options) as db, pytest.raises(nokv.ReadOnly, match="No space"):
@@ -311,6 +313,35 @@ def test_deleting_a_part_of_every_table_leads_out_of_a_full_disk(tmp_path, how, 
             db.compact()
             assert list(db) == left and db.table_bytes() < 6 * MB and not db.verify().damaged
             db._versions.check()
+
+
+def test_no_flush_or_merge_can_take_the_room_while_a_delete_or_a_flush_frees_space(tmp_path):
+    """Even a step that fails for lack of space fills the disk for a moment."""
+    options = {"write_buffer_bytes": MB, "wal_segment_bytes": MB, "durability": "process", "l0_files_trigger": 30}
+    disk, locks = SmallDisk(tmp_path, 100 * MB), set()
+    with nokv.open(tmp_path, files=disk, executor=StepExecutor(inline=True), **options) as db:
+
+        def create(path):
+            if ".sst" in path:
+                locks.add((is_held(db._access.flush), is_held(db._access.compaction)))
+            return SmallDisk.create(disk, path)
+
+        db.put_many((b"%04d" % number, os.urandom(1000)) for number in range(5000))
+        db.flush()
+        db.delete_range(b"0100", None)
+        db.wal.release_reserve()
+        disk.capacity -= disk.free_bytes() - MB // 2
+        disk.create = create
+        db._writable().writer.prepare_for_deletes(db)
+        assert locks == {(True, True)}
+
+        locks.clear()
+        db.put(b"value", os.urandom(2000))
+        disk.capacity -= disk.free_bytes()
+        with pytest.raises(nokv.ReadOnly, match="No space"):
+            db.flush()
+        assert (True, True) in locks
+        disk.capacity += 100 * MB
 
 
 @pytest.mark.parametrize("seed", range(8))
