@@ -706,7 +706,7 @@ cdef class TableBuilder:
             self.add(ranges.smallest, None, ranges.list.sequences[0])
 
     cdef dict _finish_records(self):
-        """Write the dictionary and the hash index, and return the properties that only formats 3 and 4 have."""
+        """Add the dictionary and the hash index, and return the properties that only formats 3 and 4 have."""
         cdef GroupWriter group = self.records.group
         cdef bytes slots = self.records.hash_index(<const uint64_t*>self.hashes.data)
         cdef bytes dictionary = b""
@@ -716,7 +716,7 @@ cdef class TableBuilder:
             dictionary = self.dictionary.encode()
         for payload in (dictionary, slots):
             if payload:
-                self.file.write_block(payload)
+                self.file.gather_block(payload)
         self.raw_bytes += group.value_bytes
         return {
             "hash_block_bytes": len(slots),
@@ -749,7 +749,7 @@ cdef class TableBuilder:
         largest = as_bytes(&self.last_key)[:self.last_key.size - TRAILER_SIZE]
         if self.ranges is not None:
             range_block = self.ranges.encode()
-            self.file.write_block(range_block)
+            self.file.gather_block(range_block)
             smallest = min(smallest, self.ranges.smallest)
             largest = max(largest, self.ranges.largest)
             self.min_sequence = min(self.min_sequence, self.ranges.list.smallest_sequence)
@@ -779,14 +779,15 @@ cdef class TableBuilder:
         version = self.version if of_records else FORMAT_VERSION_PLAIN if plain else FORMAT_VERSION_BLOCKS
         footer = []
         for payload in (None, encode_properties(properties), as_bytes(&self.index)):
-            offset = self.file.written
+            offset = self.file.written + self.file.gathered.size
             if payload is None:
                 payload = self._filter(offset)
-            self.file.write_block(payload)
+            self.file.gather_block(payload)
             footer += [offset, len(payload)]
         head = struct.pack("<6QI", *footer, version)
         checksum = crc32c(0, <const uint8_t*><const char*>(<bytes>head), len(head))
-        self.file.write(head + struct.pack("<I", checksum) + MAGIC)
+        self.file.gather(head + struct.pack("<I", checksum) + MAGIC)
+        self.file.write_out()
         properties["codec"] = self.compression
         properties["external"] = bool(self.external)
         properties["expiries"] = expiries

@@ -16,7 +16,7 @@ cdef class TableFile:
     cdef bint needs_gil(self) noexcept nogil            # the gathered blocks must go through `write_out`
     cdef int write_gathered(self) noexcept nogil        # needs `fd`; sets `failed` if it returns CURSOR_IO
     cdef write_out(self)                                # the same for any file, with the GIL; raises
-    cdef write(self, bytes data)
+    cdef gather(self, bytes data)
     cdef write_all(self, data)                          # without the checksum
-    cdef write_block(self, bytes payload)
+    cdef gather_block(self, bytes payload)
     cdef check(self)                                    # raises the error of `write_gathered`, if any

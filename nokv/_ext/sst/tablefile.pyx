@@ -9,6 +9,7 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free
 
 from nokv._ext.sst.block cimport CODEC_NONE
+from nokv._ext.base.buffer cimport append
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport CURSOR_IO, CURSOR_OK
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
@@ -86,12 +87,10 @@ cdef class TableFile:
         self.write_all(PyMemoryView_FromMemory(<char*>self.gathered.data, <Py_ssize_t>self.gathered.size, PyBUF_READ))
         self.gathered.size = 0
 
-    cdef write(self, bytes data):
-        cdef const uint8_t* p = <const uint8_t*><const char*>data
-        cdef size_t size = len(data)
-        with nogil:
-            self.crc = crc32c(self.crc, p, size)
-        self.write_all(data)
+    cdef gather(self, bytes data):
+        """Add bytes for the next `write_out`. Beside a busy thread, each write would wait 5 ms to get the GIL back."""
+        if not append(&self.gathered, <const uint8_t*><const char*>data, len(data)):
+            raise MemoryError
 
     cdef write_all(self, data):
         cdef Py_ssize_t size = len(data)
@@ -103,11 +102,11 @@ cdef class TableFile:
             view = view[done:]
         self.written += size
 
-    cdef write_block(self, bytes payload):
-        """Write an uncompressed block and its trailer."""
+    cdef gather_block(self, bytes payload):
+        """Add an uncompressed block and its trailer."""
         tail = struct.pack("<BI", CODEC_NONE, len(payload))
         covered = payload + tail
-        self.write(covered + struct.pack("<I", crc32c(0, <const uint8_t*><const char*>covered, len(covered))))
+        self.gather(covered + struct.pack("<I", crc32c(0, <const uint8_t*><const char*>covered, len(covered))))
 
     cdef check(self):
         if self.failed:

@@ -666,6 +666,24 @@ def test_a_newer_format_is_not_called_damaged() -> None:
         opened(bytes(data))
 
 
+@pytest.mark.parametrize("version", [2, 3, 4])
+def test_the_blocks_after_the_data_take_one_write(version: int) -> None:
+    """Each write releases the GIL, and beside a busy thread a flush waits 5 ms to get it back."""
+    writes = []
+
+    class Recorder:
+        def write(self, data: Buffer, /) -> int:
+            writes.append(bytes(data))
+            return len(data)
+
+    builder = TableBuilder(Recorder(), compression="none", version=version)
+    for number in range(100):
+        builder.add(b"\0key %03d" % number, b"value", number + 1)
+    builder.finish()
+    assert len(writes) == 2
+    assert len(forward(opened(b"".join(writes)).cursor())) == 100
+
+
 def test_a_failing_file_stops_the_build() -> None:
     class Full(MemoryFile):
         def write(self, data: Buffer, /) -> int:
