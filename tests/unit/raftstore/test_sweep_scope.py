@@ -1,0 +1,83 @@
+"""How much of a store a compaction rewrites, and what the garbage collector keeps."""
+
+import asyncio
+
+import pytest
+
+import nokv
+from nokv.raftstore.kv.compaction import compact
+from nokv.raftstore.kv.garbage import MARK_NS, PROMISE_NS
+from nokv.testing.executor import StepExecutor
+from nokv.testing.files import CrashFiles
+from tests.sim.control.host import VirtualLoop
+from tests.unit.raftstore.test_sweep_schedule import Store
+
+
+@pytest.fixture
+def store():
+    with nokv.open("db", files=(files := CrashFiles()), executor=StepExecutor(inline=True)) as db:
+        yield Store(db, files)
+
+
+def tables(store):
+    return {name for name in store.files.listdir("db") if name.endswith(".sst")}
+
+
+@pytest.mark.parametrize(("bounds", "is_whole"), [((b"", b""), True), ((b"", b"b"), False), ((b"x", b""), False)])
+def test_only_a_compaction_without_bounds_rewrites_the_tables_outside_the_regions(store, bounds, is_whole):
+    for value in (b"old", b"new"):
+        store.db.family("left behind", create=True).put(b"key", value)
+        store.db.flush()
+    before = tables(store)
+
+    async def main():
+        task = asyncio.create_task(compact(store, *bounds))
+        while not task.done():
+            await asyncio.sleep(0)
+            store.work()
+        await task
+
+    VirtualLoop().run(main(), 1)
+    assert before.isdisjoint(tables(store)) == is_whole
+
+
+def test_the_writes_above_the_safe_point_are_counted_as_kept(store):
+    ts = store.left.write(b"a", b"b")
+    store.tick()
+    store.left.write(b"c", b"d", b"e")
+    store.right.applied.max_ts = 99
+    store.right.write(b"z")
+    assert store.garbage.writes_kept() == 6
+    store.tick(MARK_NS, safe=ts)
+    assert store.garbage.writes_kept() == 4
+
+
+def test_a_sweep_on_request_keeps_the_versions_that_were_promised(store):
+    store.left.applied.max_ts = 1 << 28
+    store.garbage.promise(store.left.write(b"a"))
+    store.timestamps.safe_point = store.left.write(b"a")
+    for after_ns, versions in ((PROMISE_NS - 1, 2), (1, 1)):
+        store.clock.advance_ns(after_ns)
+        store.garbage.sweep_now(store.left, lambda: None)
+        store.work()
+        assert len(store.versions()) == versions
+
+
+@pytest.mark.parametrize("asked", [False, True])
+def test_a_promise_above_the_safe_point_does_not_let_a_sweep_pass_the_safe_point(store, asked):
+    ts = store.left.write(b"a")
+    store.tick()
+    store.left.write(b"a")
+    store.garbage.promise(1 << 30)
+    store.timestamps.safe_point = ts
+    if asked:
+        store.garbage.sweep_now(store.left, lambda: None)
+    store.tick()
+    assert (store.garbage.sweeps, len(store.versions())) == (1, 2)
+
+
+def test_the_collected_timestamp_never_falls(store):
+    store.left.write(b"a")
+    store.left.applier.collected_ts = 50
+    assert store.tick(safe=store.left.write(b"a")) == 1
+    assert (store.versions(), store.left.applier.collected_ts) == ([b"a"], 50)
