@@ -339,3 +339,11 @@ def test_the_rows_of_an_index_that_has_ended_are_deleted_when_the_engine_has_roo
     assert len(stored_indexes(store.db)) == 2
     store.tick()
     assert stored_indexes(store.db) == [successor.index.number] and successor.rows() == [(2, b"b")]
+
+
+def test_an_index_after_a_restart_sees_none_of_the_rows_of_the_earlier_process(store):
+    for replica in store.replicas:
+        replica.watch(b"", b"", 0)
+        replica.commit(1, b"a")
+    store.start()
+    assert [replica.rows() for replica in store.replicas] == [[], []]

@@ -108,6 +108,22 @@ def test_requests_that_wait_for_an_entry_ask_for_no_flush_before_it_is_applied(l
     assert outcomes(*waiting) == [Outcome.DONE, DONE, DONE] and leader.wakes == 0
 
 
+def test_a_step_that_writes_nothing_does_not_hold_up_the_next_one_on_its_key(leader):
+    steps = leader.step(StepKind.HEARTBEAT, NOW - 1, b"a"), leader.step(AT_ONCE, NOW, b"a")
+    leader.queue.flush()
+    leader.confirm()
+    leader.commit()
+    assert outcomes(*steps) == [Outcome.ROLLED_BACK, Outcome.DONE]
+
+
+def test_a_step_that_queues_behind_a_lock_does_not_hold_up_the_commit_of_that_lock(leader):
+    settled(leader, leader.step(PREWRITE, NOW, b"a"))
+    steps = leader.step(AT_ONCE, NOW + 1, b"a", flag=True), leader.step(COMMIT, NOW, b"a", ts=NOW + 5)
+    leader.queue.flush()
+    leader.commit()
+    assert outcomes(*steps) == [None, Outcome.DONE]
+
+
 def test_the_commit_of_a_lock_overtakes_the_plain_write_that_would_wait_for_it(leader):
     settled(leader, leader.step(PREWRITE, NOW, b"a"))
     put, commit = leader.put(b"a"), leader.step(COMMIT, NOW, b"a", ts=NOW + 5)
@@ -323,6 +339,12 @@ def test_a_replica_that_leads_again_has_forgotten_what_held_its_writes_back(lead
     leader.queue.fail("moved", stays=True)
     leader.proposals.clear()
     assert settled(leader, leader.put(b"a")) == DONE and outcomes(lost) == [Indeterminate]
+
+
+def test_a_write_commits_above_the_data_of_a_snapshot_that_its_replica_has_installed(leader):
+    leader.applier.state.max_ts = NOW + 50
+    leader.queue.snapshot_installed()
+    assert settled(leader, put := leader.put(b"a")) == DONE and put.reply.commit_ts == NOW + 51
 
 
 def test_a_write_keeps_its_earlier_deadline_while_it_waits_for_the_next_leader(leader):

@@ -5,6 +5,10 @@ import asyncio
 import pytest
 
 import nokv
+from nokv._ext.base.batch import WriteBatch
+from nokv._ext.cluster.mvcc import encode_write, versioned_key
+from nokv.mvcc.locks import KIND_PUT
+from nokv.raftstore.kv.collected import read_collected
 from nokv.raftstore.kv.compaction import compact
 from nokv.raftstore.kv.garbage import MARK_NS, PROMISE_NS
 from nokv.testing.executor import StepExecutor
@@ -81,3 +85,23 @@ def test_the_collected_timestamp_never_falls(store):
     store.left.applier.collected_ts = 50
     assert store.tick(safe=store.left.write(b"a")) == 1
     assert (store.versions(), store.left.applier.collected_ts) == ([b"a"], 50)
+
+
+def test_a_sweep_removes_a_promoted_value_that_was_overwritten(store):
+    store.db.put_many({b"a": b"overwritten", b"b": b"current"})
+    assert store.tick(safe=store.left.write(b"a")) == 1
+    assert (list(store.db.keys()), store.versions()) == ([b"b"], [b"a"])
+
+
+def test_a_crash_that_loses_a_version_also_undoes_the_sweep_of_the_one_before_it(store):
+    """Applied entries are not in the engine's log, so the deletes that rely on them must not be either."""
+    store.left.write(b"a")
+    store.db.flush()
+    ts = store.left.applied.max_ts = store.left.applied.max_ts + 1
+    batch = WriteBatch()
+    batch.put(versioned_key(b"a", ts), encode_write(KIND_PUT, ts, b""), store.write_family)
+    store.db.write(batch, log=False)
+    assert store.tick(safe=ts) == 1 and store.garbage.deletes == 1
+    store.db.put(b"later", b"", sync=True)
+    with nokv.open("db", files=store.files.crash_clone(), executor=StepExecutor(inline=True)) as db:
+        assert list(db.family("write").keys()) == [versioned_key(b"a", ts - 1)] and read_collected(db, 1) == 0

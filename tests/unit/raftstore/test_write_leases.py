@@ -58,15 +58,14 @@ def test_a_new_gate_has_no_lease_and_asks_only_when_a_write_needs_it():
     play(program)
 
 
-@pytest.mark.parametrize(("trip_ms", "renew_ms"), [(0, 60), (10, 60), (30, 30)])
+@pytest.mark.parametrize(("trip_ms", "renew_ms"), [(0, 60), (10, 60), (25, 45)])
 def test_a_lease_is_renewed_once_when_half_of_it_or_three_round_trips_are_left(trip_ms, renew_ms):
     async def program(oracle):
         began_ns = 7 * MS_NS
         await oracle.write_at(began_ns)
         await oracle.answer(120, after_ms=trip_ms)
         renew_ns, end_ns = began_ns + renew_ms * MS_NS, began_ns + 120 * MS_NS
-        if renew_ms > trip_ms:
-            assert not await oracle.write_at(renew_ns - 1) and len(oracle.asked) == 1
+        assert not await oracle.write_at(renew_ns - 1) and len(oracle.asked) == 1
         assert not await oracle.write_at(renew_ns) and len(oracle.asked) == 2
         assert not await oracle.write_at(end_ns - 1)
         await oracle.answer(0)
