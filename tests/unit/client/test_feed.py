@@ -270,7 +270,7 @@ async def test_a_listener_pauses_only_after_an_answer_without_news():
 
 
 @virtual
-async def test_rounds_over_several_regions_take_at_most_half_of_the_time():
+async def test_rounds_over_several_regions_take_half_of_the_time_at_most():
     """Each answer shows a newer commit, as under steady writes. A round of one request needs no pause."""
 
     def answer(page):
@@ -309,7 +309,7 @@ async def test_the_regions_share_the_memory_for_pages():
 
 
 @virtual
-async def test_a_full_feed_fetches_again_only_when_it_has_been_emptied():
+async def test_a_full_feed_fetches_again_only_after_it_has_been_emptied():
     stores = Stores()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("nokv.client.txn.feed.READY_BYTES_MAX", 2 * (CHANGE_BYTES + 2 + 9))
@@ -402,7 +402,7 @@ async def test_the_position_of_the_reader_is_kept_for_as_long_as_it_takes_change
 
 # -- ending -----------------------------------------------------------------------------------------------------------
 @virtual
-async def test_a_dropped_family_ends_its_watcher_after_the_last_change():
+async def test_a_dropped_family_ends_its_watcher_after_its_last_change():
     stores = Stores()
     users = stores.families.add("users")
     low, high = users.bounds(b"", b"")
@@ -427,7 +427,7 @@ async def test_a_dropped_family_ends_its_watcher_after_the_last_change():
 
 
 @virtual
-async def test_the_first_failure_is_raised_after_the_changes_before_it():
+async def test_the_first_failure_is_raised_after_the_changes_that_came_before_it():
     stores = Stores()
     async with watching(stores) as feed:
         stores.commit((b"k1", b""))

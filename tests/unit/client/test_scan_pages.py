@@ -127,7 +127,7 @@ async def test_a_scan_records_only_what_its_caller_has_seen():
 
 
 @virtual
-async def test_an_empty_scan_sends_no_request():
+async def test_a_scan_that_must_be_empty_sends_no_request():
     stores = Stores([b"a"])
     for source in (snapshot_of(stores), AsyncReads(stores, False, PLAIN, None)):
         assert await keys_of(source.scan(limit=0)) == await keys_of(source.scan(b"a", b"a")) == []

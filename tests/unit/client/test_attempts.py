@@ -1,0 +1,100 @@
+"""Which attempts of `run` take a timestamp, and how a blocking caller waits between them. No test really waits."""
+
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+
+from nokv.client.backend import conflict_on
+from nokv.client.txn import attempts
+from nokv.client.txn.attempts import Attempts
+from nokv.client.txn.contention import STALL_S, KeyQueues
+from nokv.errors import Conflict
+from tests.unit.client.test_txn_parts import virtual
+from tests.unit.client.test_txn_requests import Backend
+
+
+class Caller:
+    """A blocking call of `run` whose commits lose on `keys`. Each wait in a queue runs the next of `meanwhile`."""
+
+    def __init__(self, monkeypatch, *keys):
+        self.queues, self.keys, self.waits, self.meanwhile = KeyQueues(), list(keys), [], []
+        monkeypatch.setattr(attempts, "time", SimpleNamespace(sleep=self.waits.append))
+        monkeypatch.setattr(attempts, "threading", SimpleNamespace(Event=lambda: Signal(self)))
+
+    def run(self, function=lambda txn: "result"):
+        backend = Backend()
+        backend.commits_by_value = True
+        return Attempts(backend, self.queues, 20, None, None).run(function, self._blocking)
+
+    def _blocking(self, txn):
+        def commit():
+            if self.keys:
+                txn.lost_on = self.keys.pop(0)
+                raise conflict_on(txn.lost_on, "{} was written")
+
+        return contextlib.nullcontext(SimpleNamespace(closed=False, commit=commit, rollback=txn.forget, inner=txn))
+
+
+class Signal:
+    def __init__(self, caller):
+        self.caller, self.is_set = caller, False
+
+    def set(self):
+        self.is_set = True
+
+    def wait(self, timeout_s):
+        self.caller.waits.append(("queue", timeout_s))
+        if self.caller.meanwhile:
+            self.caller.meanwhile.pop(0)()
+        return self.is_set
+
+
+def test_the_first_in_a_queue_pauses_ever_longer_up_to_a_limit(monkeypatch):
+    caller = Caller(monkeypatch, *[b"k"] * 9)
+    assert caller.run() == "result" and not caller.queues.queues
+    assert caller.waits == [0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.1, 0.1]
+
+
+def test_a_blocking_call_waits_in_a_queue_for_as_long_as_it_moves(monkeypatch):
+    caller = Caller(monkeypatch, b"k", b"k")
+    for signal in (Signal(caller), Signal(caller)):
+        caller.queues.join(b"k", signal)
+        caller.meanwhile.append(lambda signal=signal: caller.queues.leave(b"k", signal))
+    assert caller.run() == "result" and not caller.queues.queues
+    assert caller.waits == [("queue", STALL_S), ("queue", STALL_S), 0.001]
+
+
+def test_a_blocking_call_that_has_left_a_stalled_queue_joins_no_other(monkeypatch):
+    caller = Caller(monkeypatch, b"k", b"k")
+    caller.queues.join(b"k", stuck := Signal(caller))
+    assert caller.run() == "result" and list(caller.queues.queues[b"k"]) == [stuck]
+    assert caller.waits == [("queue", STALL_S), 0.001]
+
+
+def test_a_blocking_call_repeats_an_outdated_attempt_but_not_a_conflict_of_its_function(monkeypatch):
+    def function(txn):
+        seen.append(txn)
+        if len(seen) > 1:
+            raise conflict_on(b"k", "the function's own conflict on {}")
+        txn.inner.outdated = conflict_on(b"k", "{} has changed")
+        return "a result that does not count"
+
+    seen = []
+    with pytest.raises(Conflict, match="own conflict"):
+        Caller(monkeypatch).run(function)
+    assert len(seen) == 2
+
+
+@virtual
+async def test_an_attempt_reads_without_a_timestamp_only_if_it_can_be_checked_by_value_and_repeated():
+    for by_value, isolation, attempts_max, calls in (
+        (True, None, 2, ["id", "newest"]),
+        (True, None, 1, ["begin", "read"]),
+        (True, "snapshot", 2, ["begin", "read"]),
+        (False, None, 2, ["begin", "read"]),
+    ):
+        backend = Backend()
+        backend.commits_by_value = by_value
+        await Attempts(backend, KeyQueues(), attempts_max, None, isolation).run_async(lambda txn: txn.get(b"a"))
+        assert backend.calls == calls
