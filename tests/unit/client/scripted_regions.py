@@ -62,6 +62,7 @@ class ScriptedRegions:
 
     async def attempt(self, route, commands, *, write, read_ts, deadline):
         assert write
+        self.deadlines.left(deadline)  # raises if it has passed
         self.sent.append(step := decode_step(commands, route.region.start_key, route.region.end_key))
         await asyncio.sleep(self.delay_s)
         if script := self._script[type(step), step.mutations[0][0] if step.mutations else None]:
@@ -75,16 +76,16 @@ class ScriptedRegions:
         return None, encode_answer(await answer() if callable(answer) else answer)
 
     # -- the waves ----------------------------------------------------------------------------------------------------
-    async def _result(self, key, packed):
+    async def _result(self, key, packed, deadline):
         try:
-            return (await self.attempt(self.find(key), packed, write=True, read_ts=0, deadline=0))[1]
+            return (await self.attempt(self.find(key), packed, write=True, read_ts=0, deadline=deadline))[1]
         except Indeterminate:
             return UNSURE
 
     async def send(self, call):
         if call.key_regions:
-            return [await self._result(*command) for command in call.command]
-        return await self._result(*call.command)
+            return [await self._result(*command, call.deadline) for command in call.command]
+        return await self._result(*call.command, call.deadline)
 
     def submit(self, call, unlocks=False):
         return asyncio.ensure_future(self.send(call))

@@ -13,8 +13,17 @@ from nokv.client.routing.attempt import Again, Doubt
 from nokv.client.txn.holds import Hold
 from nokv.client.txn.steps import BEAR_S, CONTENDED_S
 from nokv.errors import Conflict, KeyLocked, ReadOnly, Unavailable
-from nokv.mvcc.locks import decode_lock
-from nokv.mvcc.requests import CheckStatus, CommitAtOnce, Prewrite, Resolve, decode_step, digest_of
+from nokv.mvcc.locks import decode_lock, encode_pending
+from nokv.mvcc.requests import (
+    CheckKeys,
+    CheckStatus,
+    CommitAtOnce,
+    CommitLocks,
+    Prewrite,
+    Resolve,
+    decode_step,
+    digest_of,
+)
 from nokv.mvcc.steps import Answer, Outcome
 from tests.unit.client.scripted_regions import ScriptedRegions
 from tests.unit.client.test_committer import lock_record, locked
@@ -158,6 +167,23 @@ async def test_a_lock_expires_after_its_last_millisecond_and_is_resolved_as_its_
         (check,), (resolve,) = regions.of(CheckStatus), regions.of(Resolve)
         assert (check.lock_expired, resolve.commit_ts) == (bool(late_ms), commit_ts)
         assert [one for one, _ in resolve.mutations] == ([key] if len(key) <= WRITE_KEY_MAX else [])
+
+
+@virtual
+async def test_a_reader_decides_a_parallel_commit_by_its_locks_and_records_the_outcome():
+    for found, earliest, commit_ts in (
+        (Answer(Outcome.ALIVE), 102, None),  # after the timestamp of the reader's check
+        (Answer(Outcome.DONE, 70), 0, 70),
+        (Answer(Outcome.COMMITTED, 40), 0, 40),
+        (Answer(Outcome.ROLLED_BACK), 0, 0),
+    ):
+        regions = ScriptedRegions(b"t")
+        regions.answer(CheckStatus, b"p", Answer(Outcome.ALIVE, 30, lock=encode_pending(20, [b"z"])))
+        regions.answer(CheckKeys, b"z", found)
+        assert await regions.steps.finish(b"z", decode_lock(lock_record(20)), now() + 5, 0) == earliest
+        recorded = [(step.mutations, step.commit_ts, step.records_outcome) for step in regions.of(CommitLocks)]
+        assert recorded == ([([(b"p", None)], commit_ts, True)] if commit_ts else [])
+        assert [step.commit_ts for step in regions.of(Resolve)] == ([] if earliest else [commit_ts])
 
 
 @virtual

@@ -21,6 +21,7 @@ from nokv.mvcc.requests import (
     Prewrite,
     Resolve,
     RollBack,
+    digest_of,
 )
 from nokv.mvcc.steps import Answer, Outcome
 from tests.unit.client.scripted_regions import LOCKED_AT, ScriptedRegions
@@ -60,7 +61,8 @@ async def commit(regions, keys=(b"a", b"z"), *, has_read=True, checks=False, ran
     locks = RangeLocks(regions, regions.steps, ranges) if ranges else None
     reader = SimpleNamespace(read_keys=read_keys)
     committer = Committer(regions, regions, reader, finishing, regions.steps, request, locks)
-    (result,) = await results(committer.commit(now() + timeout_s))
+    (result,) = await results(task := asyncio.create_task(committer.commit(now() + timeout_s)))
+    regions.error = None if isinstance(result, int) else task.exception()
     await finishing.wait()
     await asyncio.sleep(0.01)
     committer.check()
@@ -151,6 +153,7 @@ async def test_a_step_that_is_too_old_is_a_conflict_unless_an_earlier_one_may_ha
             regions.answer(CheckKeys, b"z", Answer(Outcome.ROLLED_BACK))
             regions.answer(RollBack, b"a", too_old)
             assert await commit(regions, keys, **options) is expected, (kind, answers)
+            assert ("too long ago" if expected is Conflict else "no longer knows") in str(regions.error)
 
 
 @virtual
@@ -168,6 +171,48 @@ async def test_a_refused_range_lock_is_a_conflict_that_removes_all_locks():
     regions.answer(LockRanges, b"b", Answer(Outcome.TOO_OLD))
     assert await commit(regions, [b"a"], has_read=False, ranges=[(b"b", b"c")]) is Conflict
     assert rolled_back(regions) == {b"a"} and not commits(regions)
+
+
+@virtual
+async def test_a_refused_prewrite_is_a_conflict_even_if_an_earlier_one_was_lost():
+    for checks in (False, True):
+        regions, refused = ScriptedRegions(b"m"), Answer(Outcome.ROLLED_BACK)
+        regions.answer(Prewrite, b"z", LOST, refused)
+        regions.answer(CheckKeys, b"z", refused)
+        assert await commit(regions, checks=checks) is Conflict and "rolled back" in str(regions.error)
+        assert rolled_back(regions) == {b"a", b"z"} and not commits(regions)
+
+
+@virtual
+async def test_the_answer_to_a_repeated_commit_ends_the_doubt():
+    regions = ScriptedRegions(b"m")
+    regions.answer(CommitLocks, b"a", LOST, Answer(Outcome.TOO_EARLY, 500), ReadOnly("not now"))
+    assert await commit(regions, ranges=[(b"b", b"c")]) is ReadOnly
+
+
+@virtual
+async def test_a_commit_by_value_that_conflicts_is_rolled_back_only_if_an_attempt_is_unanswered():
+    conflict = Answer(Outcome.CONFLICT, key=b"a")
+    for values, answers, status, expected in (
+        ({b"a": b""}, [conflict], None, Conflict),
+        (None, [LOST, conflict], None, Conflict),
+        ({b"a": b""}, [LOST, conflict], Answer(Outcome.ROLLED_BACK), Conflict),
+        ({b"a": b""}, [LOST, conflict], Answer(Outcome.COMMITTED, 70), 70),
+    ):
+        regions = ScriptedRegions()
+        regions.answer(CommitAtOnce, b"a", *answers)
+        regions.answer(RollBack, b"a", status)
+        assert await commit(regions, [b"a"], values=values) == expected
+        assert len(regions.of(RollBack)) == (status is not None)
+
+
+@virtual
+async def test_a_commit_by_value_names_what_it_has_read_and_the_newest_timestamp_that_its_client_has_seen():
+    for splits, checks in (([], [{b"a": digest_of(b"old")}]), ([b"m"], [{b"a": digest_of(b"old")}, {}])):
+        regions = ScriptedRegions(*splits, one_store=True)
+        regions.seen_ts = 40
+        assert await commit(regions, values={b"a": b"old"}) == LOCKED_AT
+        assert [(step.checks, step.after_ts) for step in regions.sent] == [(one, 40) for one in checks]
 
 
 # -- the locks of other transactions ----------------------------------------------------------------------------------
@@ -188,6 +233,7 @@ async def test_a_commit_gives_way_to_an_earlier_transaction():
         regions.answer(kind, key, *answers)
         regions.answer(CheckKeys, b"z", Answer(Outcome.ROLLED_BACK))
         assert await commit(regions, **options) is Conflict and rolled_back(regions) == {b"a", b"z"}
+        assert regions.error.first == key
 
 
 @virtual
@@ -270,6 +316,13 @@ async def test_the_outcome_is_forgotten_only_after_every_key_has_been_committed(
             first, *others = regions.of(CommitLocks)
             assert first.records_outcome and len(first.mutations) == 2
             assert not any(step.records_outcome for step in others) and len(others) == 1 + (LOST in answers)
+
+
+@virtual
+async def test_the_outcome_is_kept_if_one_of_several_regions_refuses_to_commit_its_keys():
+    regions = ScriptedRegions(b"f", b"m")
+    regions.answer(CommitLocks, b"g", Answer(Outcome.TOO_OLD))
+    assert await commit(regions, [b"a", b"g", b"z"]) == LOCKED_AT and not regions.of(Forget)
 
 
 @virtual

@@ -14,7 +14,7 @@ from tests.unit.client.test_committer import lock_record
 from tests.unit.client.test_txn_parts import now, results, virtual
 
 KEYS = [b"a", b"b", b"c", b"g", b"h", b"n", b"x"]
-REVERSE, FAMILIES = 1, 16  # flags of a scan
+REVERSE, KEYS_ONLY, FAMILIES = 1, 2, 16  # flags of a scan
 
 
 class Regions(ScriptedRegions):
@@ -44,7 +44,12 @@ class Regions(ScriptedRegions):
             visible = [key for key in self.keys if flags & FAMILIES or not in_area(key)]
             keys = [key for key in visible if low <= key and (not high or key < high)]
             shown = keys[:: -1 if flags & REVERSE else 1][: min(limit or self.rows_max, self.rows_max)]
-            found = [(PackedPairs([(key, b"") for key in shown]), len(shown) < len(keys))]
+            found = [
+                (
+                    PackedPairs([(key, b"value") for key in shown], keys_only=bool(flags & KEYS_ONLY)),
+                    len(shown) < len(keys),
+                )
+            ]
         return SimpleNamespace(read_ts=(read_ts or 77) * (len(found) < len(reads))), pack_results(found)
 
     async def scan(self, *arguments, **options):
@@ -62,6 +67,14 @@ async def test_a_scan_returns_each_key_once_however_the_answers_are_cut():
                 expected = [key for key in KEYS if low <= key and (not high or key < high)]
                 assert await regions.scan(low, high, reverse, limit) == sorted(expected, reverse=reverse)[:limit]
                 assert all(not last or first < last for _, first, last in regions.asked)
+
+
+@virtual
+async def test_a_scan_of_keys_does_not_fetch_their_values():
+    regions = Regions()
+    for values, value in ((True, b"value"), (False, b"")):
+        pages = regions.reader.pages(Scan(b"a", b"b", values=values), Hold(7), None)
+        assert [pair[1] or b"" async for page in pages for pair in page] == [value]
 
 
 @virtual

@@ -185,6 +185,17 @@ async def test_a_commit_begins_again_only_after_a_conflict_on_a_key_that_was_not
 
 
 @virtual
+async def test_a_commit_checks_only_the_reads_that_its_writes_do_not_cover():
+    for reads, checked in (([b"a", b"b"], None), ([b"a", b"c"], {b"c": None})):
+        backend = Backend()
+        async with await begun(backend) as txn:
+            await txn.get_many(reads)
+            txn.put_many({b"a": b"", b"b": b""})
+        (commit,) = backend.commits
+        assert (commit.reads is None) if checked is None else (commit.reads.values == checked)
+
+
+@virtual
 async def test_a_scan_counts_as_a_read_under_snapshot_isolation():
     backend = Backend({b"a": b""})
     async with await begun(backend, "snapshot") as txn:
