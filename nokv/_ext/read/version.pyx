@@ -10,6 +10,7 @@ from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memcpy
 
+from nokv._ext.runtime.ownership cimport disown
 from nokv._ext.sst.block cimport DIGEST_BYTES, TableData
 from nokv._ext.sst.blockcache cimport CachedBlock
 from nokv._ext.base.cursor cimport (
@@ -286,6 +287,8 @@ cdef class Version:
                 self.filled_levels[self.filled_count] = &self.data[i]
                 self.filled_count += 1
         self._gather_ranges()
+        for part in (self, self.levels, self.values, *self.levels):
+            disown(part)
 
     cdef int _gather_ranges(self) except -1:
         cdef int i, j, lists = 0

@@ -11,6 +11,7 @@ from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcpy
 
 from nokv._ext.base.batch cimport KEY_BYTES_MAX, as_bytes
+from nokv._ext.runtime.ownership cimport disown
 from nokv._ext.sst.blockcache cimport CachedBlock, hold_block, release_block
 from nokv._ext.base.cursor cimport (
     CURSOR_OK,
@@ -75,6 +76,7 @@ cdef class View:
         self.immutables = immutables
         self.version = version
         share_runs(self)
+        disown(self)
 
     def __dealloc__(self):
         if self.idle != NULL:

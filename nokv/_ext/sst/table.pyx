@@ -10,6 +10,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memcpy
 
+from nokv._ext.runtime.ownership cimport disown, disown_buffer
 from nokv._ext.sst.block cimport (
     BLOCK_TRAILER_SIZE,
     CODEC_LZ4,
@@ -120,6 +121,8 @@ cdef class Table:
         if self.view == NULL:
             raise MemoryError
         PyObject_GetBuffer(buffer, self.view, PyBUF_SIMPLE)
+        disown(self)
+        disown_buffer(buffer)
         self.path = path
         self.cache = cache
         self.meta = meta

@@ -45,6 +45,7 @@ from nokv._ext.base.cursor cimport (
 from nokv._ext.base.guard cimport check_read, is_lost
 from nokv._ext.base.lz77 cimport lz77_compress, lz77_decompress
 from nokv._ext.base.merge cimport OwnedCursor
+from nokv._ext.runtime.ownership cimport disown, disown_buffer, disown_slice
 from nokv._ext.sst.block cimport LZ77_SIZE_MIN
 from nokv._ext.sst.residency cimport are_known, forget_faults, mark_known, may_wait, new_runs, notice_evictions, read_clock
 from nokv._ext.sst.zstd cimport load_zstd, zstd_decompress, zstd_raw_size
@@ -277,6 +278,9 @@ cdef class ValueFile:
         if total < FILE_HEADER:
             raise self._damaged(0, "the file is shorter than its header")
         self.data = buffer
+        disown(self)
+        disown_slice(self.data)
+        disown_buffer(buffer)
         self.base = &self.data[0]
         self.size = total
         if type(getattr(buffer, "obj", None)) is FileMap:

@@ -108,8 +108,9 @@ class VersionSet:
         self._manifest_name = ""
         self.on_durable: Callable[[bytes], None] | None = None  # see nokv.engine.wal.log.Companion
         self._sure = False  # the manifest that was found is known to be durable
-        # Dropped files that may still have readers, and files to remove. Both are by path, and hold the mapping.
-        self._obsolete: dict[str, tuple[weakref.ref[Table | ValueFile], object]] = {}
+        # By path: dropped files that may still have readers, their mappings, and the mappings of the files to remove.
+        self._obsolete: dict[str, weakref.ref[Table | ValueFile]] = {}
+        self._mappings: dict[str, object] = {}  # so that no reader has to unmap a file
         self._unwanted: dict[str, object] = {}
         self._removing = 0  # the files that `remove_inputs` has taken from `_unwanted`
         self._leftovers: list[str] = []  # files that an earlier process has left
@@ -367,7 +368,8 @@ class VersionSet:
             if file is None:
                 self._unwanted[path] = None
             else:
-                self._obsolete[path] = weakref.ref(file), file.mapping
+                self._mappings[path] = file.mapping
+                self._obsolete[path] = weakref.ref(file)
 
     def _may_append(self) -> bool:
         """Return False if the manifest is too long, or has a second hard link, which means that a backup shares it."""
@@ -422,8 +424,9 @@ class VersionSet:
 
     def _take_unwanted(self) -> dict[str, object]:
         with self.lock:
-            for path in [path for path, (file, _) in self._obsolete.items() if file() is None]:
-                self._unwanted[path] = self._obsolete.pop(path)[1]
+            for path in [path for path, file in self._obsolete.items() if file() is None]:
+                del self._obsolete[path]
+                self._unwanted[path] = self._mappings.pop(path)
             paths, self._unwanted = self._unwanted, {}
             return paths
 
@@ -764,5 +767,5 @@ class VersionSet:
                 self._manifest = None
             self.failure = self.failure or "closed"
             self.current = Version([[] for _ in range(self.options.levels_max)])
-            self.values.opened, self._obsolete = {}, {}
+            self.values.opened, self._obsolete, self._mappings = {}, {}, {}
             self._unwanted = dict.fromkeys(self._unwanted)  # without their mappings

@@ -9,12 +9,14 @@ import sysconfig
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 import nokv
 from tests.counts import count
 from tests.sanitizer import without_leaks
+from tests.support.waiting import until
 
 FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
 ROUNDS = count(3000, 30_000, 1_000_000) // (1 if FREE_THREADED else 3)
@@ -74,6 +76,27 @@ def test_no_write_is_lost(tmp_path, shared):
         assert db.stats()["write"]["puts"] == 4 * ROUNDS
     with nokv.open(tmp_path) as db:
         assert dict(db.scan()) == {b"%d:%d" % (me, n): b"%d" % n for me in range(4) for n in range(ROUNDS)}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists the mapped files in /proc/self/maps")
+def test_files_are_freed_although_the_thread_that_opened_them_is_idle(tmp_path):
+    """Without the GIL, an object is normally freed only when the thread that has made it runs again."""
+
+    def mapped():
+        lines = Path("/proc/self/maps").read_text().splitlines()
+        return {line.split(maxsplit=5)[5] for line in lines if str(tmp_path) in line and ".wal" not in line}
+
+    def replace_values():
+        db.put_many({b"large": os.urandom(1 << 20), b"small": b"1"})
+        db.compact()
+
+    with nokv.open(tmp_path) as db, ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+        first.submit(replace_values).result()
+        old = mapped()
+        assert {Path(name).suffix for name in old} == {".sst", ".val"}
+        second.submit(replace_values).result()
+        until(lambda: not any(name.removesuffix(" (deleted)") in old for name in mapped()), limit_s=10)
+        until(lambda: not any(map(os.path.exists, old)), limit_s=10)
 
 
 def value_of(key, version=0):
