@@ -31,6 +31,7 @@ from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.manifest.log import CURRENT, manifest_number
 from nokv.engine.shared.folder import Folder, retire, try_lock
+from nokv.engine.shared.log import check_end
 from nokv.engine.sst.table import table_number
 from nokv.engine.tools.destroy import remove_database
 from nokv.engine.tools.repair import LostRange, RepairReport
@@ -56,11 +57,12 @@ def replace_generation(location: str, number: int, namespace: str, label: Label)
         # If nothing says that this is a cache, look at it before any process is disturbed.
         if not label.limits and not _is_disposable(old, copy, _repair_copy(old, copy, files), namespace, label):
             return None
-        with _retired(old, files):
+        with _retired(old, files) as lost_last_writes:
             report = _repair_copy(old, copy, files)
             if not _is_disposable(old, copy, report, namespace, label):
                 return None
-            if not (kept := report is not None and _delete_doubtful(old, copy, report)):
+            kept = report is not None and not lost_last_writes and _delete_doubtful(old, copy, report)
+            if not kept:
                 _make_folder(copy, location, files)
                 nokv.open(copy, durability="sync").close()
             label.save()
@@ -103,8 +105,11 @@ def _make_folder(path: str, location: str, files: OsFiles, *, fresh: bool = True
 
 
 @contextlib.contextmanager
-def _retired(path: str, files: OsFiles) -> Iterator[None]:
-    """Stop all processes that have the database open, and keep new ones from using it during the block."""
+def _retired(path: str, files: OsFiles) -> Iterator[bool]:
+    """Stop all processes that have the database open, and keep new ones from using it during the block.
+
+    Yield True if the newest segment of the log is missing, which only the control page shows."""
+    lost_last_writes = False
     with contextlib.ExitStack() as stack:
         try:
             held = files.hold(path)
@@ -115,7 +120,11 @@ def _retired(path: str, files: OsFiles) -> Iterator[None]:
         else:
             stack.callback(folder.leave, bool)
             retire(folder.page)
-        yield
+            try:
+                check_end(held, path, folder.page)
+            except (Corruption, OSError):
+                lost_last_writes = True
+        yield lost_last_writes
 
 
 def _repair_copy(old: str, copy: str, files: OsFiles) -> RepairReport | None:

@@ -108,6 +108,24 @@ def test_an_older_value_does_not_replace_a_damaged_one(path):
         assert cache.get(0) is None and hits(cache) == 199
 
 
+@pytest.mark.parametrize("call", ["large write", "sync", "new holder"])
+def test_an_older_value_does_not_come_back_when_the_newest_log_file_is_removed(tmp_path, call):
+    with nokv.Cache(tmp_path, size_limit=64 << 20) as cache:
+        cache["key"] = "old"
+        cache["filler"] = bytes(300_000)  # this needs a second segment
+        cache["key"] = "new"
+        *older, newest = sorted(tmp_path.glob("wal/*.wal"))
+        assert older
+        newest.unlink()
+        if call == "large write":
+            cache["more"] = bytes(3 << 20)
+        else:
+            cache._store.run(lambda db: db.sync() if call == "sync" else db.flush())
+        assert cache.get("key") in (None, "new")
+    with nokv.Cache(tmp_path) as cache:
+        assert cache.get("key") in (None, "new")
+
+
 def test_a_lost_value_file_costs_only_its_entries(path):
     next(file for file in path.glob("*.val") if value(0) in file.read_bytes()).unlink()
     with nokv.Cache(path) as cache:

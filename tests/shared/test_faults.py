@@ -167,6 +167,21 @@ def test_a_stopped_holder_is_missed_only_when_the_segment_is_full(start, join):
     db.put(b"large", bytes(1 << 20))
 
 
+@pytest.mark.parametrize("call", ["put", "flush"])
+def test_a_removed_newest_segment_is_reported_and_no_write_is_undone(path, call):
+    db = nokv.open(path, shared=True, durability="process")
+    db.put(b"key", b"old")
+    db.put(b"filler", bytes(300_000))  # this needs a second segment
+    db.put(b"key", b"new")
+    assert db[b"key"] == b"new"
+    max(path.glob("wal/*.wal")).unlink()
+    with pytest.raises(nokv.Corruption, match="segment 2 has been removed"):
+        db.put(b"more", bytes(3 << 20)) if call == "put" else db.flush()
+    assert db[b"key"] == b"new"
+    with contextlib.suppress(nokv.ReadOnly):
+        db.close()
+
+
 def test_a_member_that_stops_with_the_lock_is_named(start, join):
     db, other = join(), start()
     db.put(b"a", b"1")

@@ -26,7 +26,7 @@ from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.shared.arguments import HolderKind, Setup
 from nokv.engine.shared.folder import WATCHING_BYTE, Folder, Word
 from nokv.engine.shared.garbage import remove_garbage
-from nokv.engine.shared.log import LentWal
+from nokv.engine.shared.log import LentWal, check_end
 from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.shared.requests import Server
 from nokv.env.executor import ThreadExecutor
@@ -78,6 +78,7 @@ class Holder:
             check_open(setup.path, STANDALONE, read_mode(setup.path, setup.files))
             if not setup.files.exists(f"{setup.path}/CURRENT"):
                 check_new(setup.files, setup.path, not page[Word.SEGMENT], False)
+            check_end(setup.files, setup.path, page)
             page.timeout_s = LEAVING_S
             page[Word.HOLDER], page[Word.HELPER] = os.getpid(), kind
             with page:

@@ -17,15 +17,32 @@ from nokv._ext.db.apply import skip_batches
 from nokv._ext.shared.controlpage import ControlPage
 from nokv._ext.threads.process import QuietLock
 from nokv._ext.wal.segment import DATA_START, SegmentReader
+from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.shared.folder import Word
 from nokv.engine.wal import Wal
 from nokv.engine.wal.log import FIRST_SEGMENT_BYTES, GROWTH, PAGE
-from nokv.engine.wal.recovery import Walk
-from nokv.errors import Busy, ReadOnly
+from nokv.engine.wal.recovery import Walk, segment_number
+from nokv.env.ports import Files
+from nokv.errors import Busy, Corruption, ReadOnly
 
-__all__ = ["LentWal"]
+__all__ = ["LentWal", "check_end"]
 
 SEGMENT_S = 1.0  # a segment should last this long, so that members can go on while a helper is replaced
+
+
+def check_end(files: Files, path: str, page: ControlPage) -> None:
+    """Raise Corruption if the log of the database at `path` ends before the segment to which the members append.
+
+    The remaining segments look like a whole log, so a recovery would silently return to an earlier state."""
+    directory, active = f"{path}/{WAL_DIRECTORY}", page[Word.SEGMENT]
+    if not active or not files.exists(directory):  # the recovery reports a missing folder
+        return
+    if all((segment_number(name) or 0) < active for name in files.listdir(directory)):
+        raise Corruption(
+            f"WAL segment {active} has been removed while the directory was open",
+            path=directory,
+            hint="close the directory in all processes; it then opens without the writes of that segment",
+        )
 
 
 class _EndLock:

@@ -18,7 +18,7 @@ from nokv.engine.directory.recovery import recover
 from nokv.engine.options import DURABILITY_SYNC
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.folder import Word
-from nokv.engine.shared.log import LentWal
+from nokv.engine.shared.log import LentWal, check_end
 from nokv.engine.tree.versions import VersionSet
 from nokv.errors import ReadOnly
 
@@ -35,6 +35,7 @@ def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool
 
     `page` has claimed the holder's role. With `room`, members continue in a new segment that takes a record of that
     size. Raises the errors of an open."""
+    check_end(setup.files, setup.path, page)
     if room is not None:
         with page:  # as at a takeover, so members wait for a holder if this process dies
             page[Word.OPEN] = 0
