@@ -243,7 +243,7 @@ class Run:
         digest = hashlib.sha256("".join(ast.dump(one, False, True) for one in self._trees.values()).encode())
         cache = ROOT / "build" / f"mutate-{digest.hexdigest()[:16]}.json"
         known = json.loads(cache.read_text()) if cache.exists() else {}
-        new = [item for name, item in self._items.items() if name not in known]
+        new = [item for name, item in self._items.items() if name not in known or known[name][1] is None]
 
         def work() -> Iterator[Any]:
             places: set[str] = set()

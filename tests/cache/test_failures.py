@@ -75,6 +75,7 @@ def test_a_failed_eviction_does_not_make_a_write_look_undone(cache, monkeypatch,
 
 
 async def test_a_memoized_function_runs_while_its_cluster_is_unreachable(tmp_path, caplog):
+    pytest.importorskip("grpc")
     with nokv.Cache(free_addresses(1)[0], timeout_s=0.05) as cache:
 
         @cache.memoize()

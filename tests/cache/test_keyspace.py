@@ -3,6 +3,7 @@
 import random
 import string
 import threading
+from importlib.util import find_spec
 
 import pytest
 
@@ -183,6 +184,7 @@ def test_a_hit_on_a_cluster_leaves_the_notes_to_a_thread(nokv_cluster, monkeypat
         assert threads and threading.current_thread() not in threads
 
 
+@pytest.mark.skipif(find_spec("hpack") is None, reason="needs the extra `server`")
 def test_a_cache_on_a_server_without_families(nokv_etcd):
     with nokv.Cache(f"etcd://{nokv_etcd.address}", timeout_s=60) as cache:
         cache["a"] = 1

@@ -109,7 +109,7 @@ def test_an_empty_path_is_not_the_root_of_the_file_system(tmp_path: Path) -> Non
 
 
 def test_an_export_leaves_an_earlier_one_alone(path: Path, tmp_path: Path) -> None:
-    with nokv.open(path, families=["f"]) as db:
+    with nokv.open(path, families=["f"], durability="process") as db:  # a background sync would mark the log
         db.family("f").put(b"in f", b"1")
         made = db.export_sst(tmp_path / "out")
         refuses(tmp_path, lambda: db.export_sst(tmp_path / "out"), nokv.PreconditionFailed, "holds tables already")

@@ -10,6 +10,7 @@ import platform
 import resource
 import subprocess
 import sys
+import sysconfig
 import time
 from collections import Counter
 from collections.abc import Iterable
@@ -274,6 +275,7 @@ with nokv.open(sys.argv[1], read_only=True) as db:
 
 
 @linux
+@pytest.mark.skipif(bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="other threads run at any time")
 @pytest.mark.parametrize("source", ["page cache"], indirect=True)
 @pytest.mark.parametrize(
     "read", ["db[key]", "all(db.get_many([key]))", "next(db.scan(key))", "next(db.scan(end=key + b'x', reverse=True))"]

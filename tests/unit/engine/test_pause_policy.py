@@ -20,6 +20,7 @@ from nokv.engine.write.pause_policy import (
     PAUSE_S_SHORT,
     RARE_PAUSE_S,
     SLICES,
+    SLICES_AT_ONCE,
     due_s,
     level0_pause_s,
     overshoot_bytes,
@@ -52,7 +53,7 @@ seconds = st.floats(0, 100)
 
 @given(st.integers(0, 2 * CAPACITY), seconds, st.floats(-100, 100), st.integers(0, CAPACITY))
 def test_a_pause_is_bounded(used: int, took_s: float, left: float, written: int) -> None:
-    longest = PAUSE_S_MAX * min(max(written / SLICE, 1), 8)
+    longest = PAUSE_S_MAX * min(max(written / SLICE, 1), SLICES_AT_ONCE)
     assert 0 <= pause(used, took_s, left, written) <= longest * 1.000001
 
 
