@@ -452,7 +452,8 @@ def test_a_clear_frees_the_full_disk_of_a_shared_directory(tmp_path, monkeypatch
         with pytest.raises(nokv.ReadOnly):
             db.flush()
         db.clear()
-        db.compact()
+        # A table stays while any thread looks at it, such as the timer of the clean-up. The error then says to retry.
+        until(lambda: db.compact() or True, limit_s=10, retry_on=(nokv.ReadOnly,))
         assert not list(db) and not db.table_bytes()
 
 
