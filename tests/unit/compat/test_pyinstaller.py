@@ -20,7 +20,7 @@ for shared in (False, True):
         db.put_many([(b"%d" % n, b"value" * 100) for n in range(1000)])
         db.compact()
         with db.transaction() as txn:
-            txn[b"a"] = txn[b"1"]
+            txn.put(b"a", txn.get(b"1"))
         assert len(list(db.scan())) == 1001
         assert not shared or db.stats()["shared"]["holder_pid"] not in (0, os.getpid())
 with nokv.Cache("cache") as cache:
