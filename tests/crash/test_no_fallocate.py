@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests.sanitizer import without_leaks
+
 LIBRARY = "#include <errno.h>\n" + "".join(
     f"int {name}(int fd, long at, long size) {{ return EOPNOTSUPP; }}\n"
     for name in ("posix_fallocate", "posix_fallocate64")
@@ -24,8 +26,7 @@ with nokv.open("data") as db:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs LD_PRELOAD")
 def test_the_log_is_filled_with_zeros(tmp_path):
-    subprocess.run(
-        ["cc", "-shared", "-fPIC", "-o", tmp_path / "musl.so", "-xc", "-"], input=LIBRARY.encode(), check=True
-    )
+    compiler = ["cc", "-shared", "-fPIC", "-o", tmp_path / "musl.so", "-xc", "-"]
+    subprocess.run(compiler, input=LIBRARY.encode(), env=without_leaks(), check=True)
     preload = f"{os.environ.get('LD_PRELOAD', '')} {tmp_path}/musl.so"
     subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, env=os.environ | {"LD_PRELOAD": preload}, check=True)
