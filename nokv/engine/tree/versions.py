@@ -109,6 +109,7 @@ class VersionSet:
         self.on_durable: Callable[[bytes], None] | None = None  # see nokv.engine.wal.log.Companion
         self._sure = False  # the manifest that was found is known to be durable
         # By path: dropped files that may still have readers, their mappings, and the mappings of the files to remove.
+        # The first two are not one dict of tuples: without the GIL, only the thread that made a tuple could free it.
         self._obsolete: dict[str, weakref.ref[Table | ValueFile]] = {}
         self._mappings: dict[str, object] = {}  # so that no reader has to unmap a file
         self._unwanted: dict[str, object] = {}
