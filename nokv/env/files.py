@@ -37,6 +37,7 @@ from nokv._ext.base.disk import (
     list_directory,
     read_file,
     remove_file,
+    space_of,
     sync_data,
     sync_directory,
     sync_range,
@@ -328,14 +329,9 @@ class OsFiles:
     def disk_space(self, directory: str) -> tuple[int, int]:
         """Return (free bytes, size in bytes) of the disk of `directory`, or (0, 0) if they are unknown."""
         try:
-            fd = self._open(directory, os.O_RDONLY)
-            try:
-                found = os.fstatvfs(fd)
-            finally:
-                os.close(fd)
+            return space_of(directory, *self._place(directory))
         except OSError:
             return 0, 0
-        return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
 
     def _place(self, path: str) -> tuple[Directory, str]:
         """Return the directory in which to resolve `path`, and the path relative to it."""

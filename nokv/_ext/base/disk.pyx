@@ -51,6 +51,7 @@ cdef extern from *:
     #include <string.h>
     #include <sys/mman.h>
     #include <sys/stat.h>
+    #include <sys/statvfs.h>
     #include <unistd.h>
     #include "sandbox.h"
 
@@ -97,6 +98,20 @@ cdef extern from *:
         }
         *size = (long long)about.st_size;
         return fd;
+    }
+
+    /* Find the free and the total bytes of the file system that holds `path`. Return 0, or an errno. */
+    static int nokv_space(int at, const char* path, unsigned long long* free_bytes, unsigned long long* size) {
+        struct statvfs about;
+        int failed, fd;
+        do fd = nokv_openat(at, path, O_RDONLY | O_CLOEXEC); while (fd < 0 && errno == EINTR);
+        if (fd < 0) return errno;
+        do failed = fstatvfs(fd, &about) == 0 ? 0 : errno; while (failed == EINTR);
+        close(fd);
+        if (failed) return failed;
+        *free_bytes = (unsigned long long)about.f_bavail * about.f_frsize;
+        *size = (unsigned long long)about.f_blocks * about.f_frsize;
+        return 0;
     }
 
     /* 0, or an errno. An empty file has no map. */
@@ -365,6 +380,7 @@ cdef extern from *:
     int nokv_store_error(int fd, long long offset) noexcept nogil
     int nokv_about(int at, const char* path, int follow, long long* found) noexcept nogil
     int nokv_open_file(int at, const char* path, long long* size) noexcept nogil
+    int nokv_space(int at, const char* path, unsigned long long* free_bytes, unsigned long long* size) noexcept nogil
     int nokv_map_file(int at, const char* path, void** base, size_t* size, bint* owned) noexcept nogil
     void nokv_unmap_file(void* base, size_t size) noexcept nogil
     long long nokv_read(int fd, char* into, size_t size) noexcept nogil
@@ -791,6 +807,19 @@ def identity(str path not None, Directory at=None, str name=None):
     if failed:
         raise _error(failed, path)
     return <uint64_t>found[0], <uint64_t>found[1], found[2], found[3], found[4]
+
+
+def space_of(str path not None, Directory at=None, str name=None):
+    """Return the free bytes and the size of the file system that holds a path. This releases the GIL only once."""
+    cdef bytes encoded = c_path(path if at is None else name)
+    cdef const char* raw = encoded
+    cdef int place = _place(at), failed
+    cdef unsigned long long free_bytes = 0, size = 0
+    with nogil:
+        failed = nokv_space(place, raw, &free_bytes, &size)
+    if failed:
+        raise _error(failed, path)
+    return free_bytes, size
 
 
 def read_file(str path not None, Directory at=None, str name=None):

@@ -384,13 +384,14 @@ cdef class TableBuilder:
 
     cdef int hand_over(self) noexcept with gil:
         try:
-            self._write_pending()
+            self._gather_pending()
+            self.file.write_out()
             return CURSOR_OK
         except BaseException as error:  # raised again by the caller as soon as its C loop has stopped
             self.error = error
             return CURSOR_IO
 
-    cdef _write_pending(self):
+    cdef _gather_pending(self):
         cdef size_t n = self.pending.size // sizeof(PendingBlock)
         cdef size_t i
         cdef Slice* frames
@@ -423,7 +424,6 @@ cdef class TableBuilder:
             raise MemoryError
         if status != CURSOR_OK:
             raise UsageError("an entry is too large for a table")
-        self.file.write_out()
 
     cdef int assemble(self, Slice* frames) noexcept nogil:
         """Move the waiting blocks to the file's buffer, compressed and with trailers.
@@ -743,7 +743,7 @@ cdef class TableBuilder:
             status = self.put_separator(NULL, 0)
         if status != CURSOR_OK:
             self._raise(status)
-        self._write_pending()
+        self._gather_pending()
         of_records = {} if self.records is None else self._finish_records()
         smallest = as_bytes(&self.smallest)
         largest = as_bytes(&self.last_key)[:self.last_key.size - TRAILER_SIZE]

@@ -42,10 +42,7 @@ cdef class TableFile:
         self.fd = getattr(file, "descriptor", -1)
 
     def __dealloc__(self):
-        with nogil:                     # a megabyte or two
-            gil_away()
-            free(self.gathered.data)
-            gil_back()
+        free(self.gathered.data)        # This takes much less time than getting the GIL back from a busy thread.
 
     cdef bint needs_gil(self) noexcept nogil:
         return self.fd < 0 or 0 < self.sync_bytes <= self.written - self.synced

@@ -667,7 +667,7 @@ def test_a_newer_format_is_not_called_damaged() -> None:
 
 
 @pytest.mark.parametrize("version", [2, 3, 4])
-def test_the_blocks_after_the_data_take_one_write(version: int) -> None:
+def test_the_last_data_and_the_blocks_after_it_take_one_write(version: int) -> None:
     """Each write releases the GIL, and beside a busy thread a flush waits 5 ms to get it back."""
     writes = []
 
@@ -680,7 +680,7 @@ def test_the_blocks_after_the_data_take_one_write(version: int) -> None:
     for number in range(100):
         builder.add(b"\0key %03d" % number, b"value", number + 1)
     builder.finish()
-    assert len(writes) == 2
+    assert len(writes) == 1
     assert len(forward(opened(b"".join(writes)).cursor())) == 100
 
 
