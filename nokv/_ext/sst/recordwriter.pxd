@@ -39,4 +39,7 @@ cdef class RecordWriter:
     cdef bint close_block(self, uint64_t* payload_size) noexcept nogil
     cdef bint add_separator(self, Slice key, size_t shared, bint is_new_key) noexcept nogil
     cdef bint add_heads(self) noexcept nogil
-    cdef bytes hash_index(self, const uint64_t* hashes)
+
+    # Call these when all blocks are closed. A table without a hash index has 0 slots. `hashes` has the hash of each distinct key.
+    cdef uint64_t hash_slots(self) noexcept nogil
+    cdef void fill_hash_index(self, uint8_t* slots, const uint64_t* hashes) noexcept nogil

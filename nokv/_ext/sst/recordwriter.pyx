@@ -1,7 +1,6 @@
 """Writes the data blocks and the hash index of table formats 3 and 4. records.pxd shows the layout."""
 
 cimport cython
-from cpython.bytes cimport PyBytes_FromStringAndSize
 from libc.stdint cimport uint8_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport free
 from libc.string cimport memcpy, memset
@@ -14,7 +13,6 @@ from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, CODEC_RECORDS, HASHED_DATA_
 from nokv._ext.sst.blockcache cimport nokv_ask_for
 from nokv._ext.sst.groups cimport GROUP_HEADER_MAX, GROUP_ZSTD, flag_bits
 from nokv._ext.sst.records cimport SLOT_WINDOW, common_prefix, group_head, home_slot, offset_bits_for, slot_tag
-from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef enum:
@@ -141,29 +139,28 @@ cdef class RecordWriter:
         self.block_groups = self.group_keys.size = self.separator.size = 0
         return True
 
-    cdef bytes hash_index(self, const uint64_t* hashes):
-        """Return the payload of the hash block, which may be empty, given the hash of each distinct key. All blocks are closed."""
+    cdef uint64_t hash_slots(self) noexcept nogil:
+        cdef uint64_t keys = self.places.size // sizeof(uint32_t)
+        cdef uint64_t count = keys + keys // 4 + SLOT_WINDOW
+        if self.block_offset >= HASHED_DATA_MAX or self.compressor is not None:
+            return 0
+        if self.group.writes_deltas and 4 * count * DELTAS_PER_HASH_BYTE > self.block_offset:
+            return 0
+        return count
+
+    cdef void fill_hash_index(self, uint8_t* slots, const uint64_t* hashes) noexcept nogil:
         cdef const uint32_t* places = <const uint32_t*>self.places.data
         cdef size_t i, keys = self.places.size // sizeof(uint32_t)
-        cdef uint64_t home, slot, count = keys + keys // 4 + SLOT_WINDOW
+        cdef uint64_t home, slot, count = self.hash_slots()
         cdef int bits = offset_bits_for(self.block_offset)
-        if self.block_offset >= HASHED_DATA_MAX or self.compressor is not None \
-                or (self.group.writes_deltas and 4 * count * DELTAS_PER_HASH_BYTE > self.block_offset):
-            return b""
-        payload = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>(4 * count))
-        cdef uint8_t* slots = <uint8_t*><char*>payload
-        with nogil:
-            gil_away()
-            memset(slots, 0, 4 * count)
-            for i in range(keys):
-                if i % PASS_KEYS == 0:
-                    nokv_pass()
-                if i + SLOTS_AHEAD < keys:
-                    nokv_ask_for(slots + 4 * home_slot(hashes[i + SLOTS_AHEAD], count))
-                home = home_slot(hashes[i], count)
-                for slot in range(home, home + SLOT_WINDOW):
-                    if get_fixed32(slots + 4 * slot) == 0:
-                        put_fixed32(slots + 4 * slot, slot_tag(hashes[i], bits) | (places[i] + 1))
-                        break
-            gil_back()
-        return payload
+        memset(slots, 0, 4 * count)
+        for i in range(keys):
+            if i % PASS_KEYS == 0:
+                nokv_pass()
+            if i + SLOTS_AHEAD < keys:
+                nokv_ask_for(slots + 4 * home_slot(hashes[i + SLOTS_AHEAD], count))
+            home = home_slot(hashes[i], count)
+            for slot in range(home, home + SLOT_WINDOW):
+                if get_fixed32(slots + 4 * slot) == 0:
+                    put_fixed32(slots + 4 * slot, slot_tag(hashes[i], bits) | (places[i] + 1))
+                    break

@@ -512,27 +512,32 @@ cdef class TableBuilder:
             frames[place] = memoryview(frame)
         return frames
 
-    cdef bytes _filter(self, uint64_t offset):
-        cdef size_t n = self.hashes.size // sizeof(uint64_t)
+    cdef tuple _hash_index_and_filter(self):
+        """Return the slots of the hash index and the lines of the filter. Either may be empty.
+
+        Both are made in one go, because beside a busy thread it takes 5 ms to get the GIL back."""
+        cdef size_t left = self.hashes.size // sizeof(uint64_t)
         cdef const uint64_t* hashes = <const uint64_t*>self.hashes.data
-        cdef size_t padding = (LINE - offset % LINE) % LINE
-        cdef uint64_t lines = filter_lines(n, self.bloom_bits)
+        cdef uint64_t slot_count = 0 if self.records is None else self.records.hash_slots()
+        cdef uint64_t line_count = filter_lines(left, self.bloom_bits) if left and self.bloom_bits else 0
         cdef size_t part
-        if n == 0 or self.bloom_bits == 0:
-            return b""
-        out = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>(padding + lines * LINE))
-        cdef uint8_t* data = <uint8_t*><char*>out
+        slots = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>(4 * slot_count))
+        lines = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>(LINE * line_count))
+        cdef uint8_t* slot_data = <uint8_t*><char*>slots
+        cdef uint8_t* line_data = <uint8_t*><char*>lines
         with nogil:
             gil_away()
-            memset(data, 0, padding + lines * LINE)
-            while n:
+            if slot_count:
+                self.records.fill_hash_index(slot_data, hashes)
+            memset(line_data, 0, LINE * line_count)
+            while line_count and left:
                 nokv_pass()
-                part = n if n < PASS_HASHES else PASS_HASHES
-                filter_enter(data + padding, lines, hashes, part)
+                part = min(left, <size_t>PASS_HASHES)
+                filter_enter(line_data, line_count, hashes, part)
                 hashes += part
-                n -= part
+                left -= part
             gil_back()
-        return out
+        return slots, lines
 
     cdef tuple _expiries(self):
         """Return the times by which at least each eighth of the expiring values has expired."""
@@ -705,10 +710,9 @@ cdef class TableBuilder:
         if self.entries == 0:
             self.add(ranges.smallest, None, ranges.list.sequences[0])
 
-    cdef dict _finish_records(self):
+    cdef dict _finish_records(self, bytes slots):
         """Add the dictionary and the hash index, and return the properties that only formats 3 and 4 have."""
         cdef GroupWriter group = self.records.group
-        cdef bytes slots = self.records.hash_index(<const uint64_t*>self.hashes.data)
         cdef bytes dictionary = b""
         if self.records.compressor is not None:
             dictionary = self.zstd_dictionary
@@ -744,7 +748,8 @@ cdef class TableBuilder:
         if status != CURSOR_OK:
             self._raise(status)
         self._gather_pending()
-        of_records = {} if self.records is None else self._finish_records()
+        slots, filter_payload = self._hash_index_and_filter()
+        of_records = {} if self.records is None else self._finish_records(slots)
         smallest = as_bytes(&self.smallest)
         largest = as_bytes(&self.last_key)[:self.last_key.size - TRAILER_SIZE]
         if self.ranges is not None:
@@ -778,10 +783,11 @@ cdef class TableBuilder:
         plain = self.last_kind <= KIND_PUT and self.ranges is None and not self.lz4
         version = self.version if of_records else FORMAT_VERSION_PLAIN if plain else FORMAT_VERSION_BLOCKS
         footer = []
-        for payload in (None, encode_properties(properties), as_bytes(&self.index)):
+        if filter_payload:                  # its lines are aligned with cache lines
             offset = self.file.written + self.file.gathered.size
-            if payload is None:
-                payload = self._filter(offset)
+            filter_payload = bytes((LINE - offset % LINE) % LINE) + filter_payload
+        for payload in (filter_payload, encode_properties(properties), as_bytes(&self.index)):
+            offset = self.file.written + self.file.gathered.size
             self.file.gather_block(payload)
             footer += [offset, len(payload)]
         head = struct.pack("<6QI", *footer, version)
