@@ -3,6 +3,7 @@
 When the garbage of the whole directory is due, a *round* begins. It removes the garbage that existed at its beginning,
 until half of the tolerated amount is left: first by merges, and then by collecting the value files together. Newer
 garbage waits for the next round, so a round ends however fast the writes are, and rewrites a table once for each level.
+If garbage was due only because it had stopped growing, its merges also end when heavy writing resumes.
 """
 
 from collections import Counter, deque
@@ -28,6 +29,7 @@ class _Round(NamedTuple):
     sequence: int  # the newest write whose garbage it removes
     expired_ms: int
     first_new: int  # the first file number after its beginning
+    logged_per_s_max: float  # at a higher rate of writes, its garbage would not have been due
     value_files: list[int] | None = None  # the files that it collects, once its merges are done
 
 
@@ -157,10 +159,12 @@ class Cleaner:
         oldest = min(store._snapshot_sequences(), default=None)
         dead = dead_entries(version, unflushed(store, self._versions), oldest, expired_ms)
         self._dead = self._aged(self._entries, dead)
-        if self._round is not None:
-            return
         # Any write may make garbage, and leads to a compaction that removes some, or moves it to another file.
         logged_per_s = 0 if self.hurried else (self._logged_bytes - logged) / (self._measured_s - previous_s)
+        if self._round is not None:
+            if self._round.value_files is None and logged_per_s > self._round.logged_per_s_max:
+                self._round = None  # The history stays, so that the rest of the garbage still grows old.
+            return
         if self._survey_can_wait(version, logged_per_s):
             self._settled = None
             return
@@ -171,8 +175,10 @@ class Cleaner:
             garbage = garbage.plus(waste)
         if not self.hurried:
             garbage = garbage._replace(growth=max(garbage.growth, logged_per_s), old=self._garbage.least_total())
-        if is_due(garbage, version.stored_bytes(), self._versions.options.table_garbage_percent):
-            self._round = _Round(sequence, expired_ms, self._versions.next_file_number)
+        total, percent = version.stored_bytes(), self._versions.options.table_garbage_percent
+        if is_due(garbage, total, percent):
+            growth_max = cleanup.growth_max(garbage, total, percent)
+            self._round = _Round(sequence, expired_ms, self._versions.next_file_number, growth_max)
         grown = garbage.growth or any(waste.growth for waste in self._dead.values())
         self._settled = None if grown or previous_s < self._paused_until_s else state
 

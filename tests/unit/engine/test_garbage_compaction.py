@@ -266,6 +266,27 @@ def test_garbage_is_surveyed_less_often_under_heavy_writing_and_at_once_after_it
         assert surveys.call_count == 3
 
 
+def test_a_round_gives_way_to_heavy_writing_until_its_garbage_is_old() -> None:
+    store = Store(upper_compression="none")
+    fill(store.db)
+    store.settle()
+    store.db.delete_range(key(0), key(COUNT // 3))
+    store.db.flush()
+    cleaner = store.db._writable().cleaner
+
+    def has_step_after_a_second(writes: int) -> bool:
+        for _ in range(writes):
+            store.db.put(b"hot", bytes(1000))
+        cleaner.advance(store.db, 1)
+        return cleaner.pick(store.db) is not None
+
+    assert [has_step_after_a_second(1) for _ in range(5)][-1]
+    assert not has_step_after_a_second(100)
+    steps = [has_step_after_a_second(100) for _ in range(35)]
+    assert not any(steps[:10])
+    assert all(steps[-5:])
+
+
 def test_a_few_deletes_cause_no_compaction() -> None:
     store = Store()
     fill(store.db)
