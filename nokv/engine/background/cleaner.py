@@ -29,8 +29,14 @@ class _Round(NamedTuple):
     sequence: int  # the newest write whose garbage it removes
     expired_ms: int
     first_new: int  # the first file number after its beginning
-    logged_per_s_max: float  # at a higher rate of writes, its garbage would not have been due
+    garbage: Waste  # at its beginning
+    stored_bytes: int  # at its beginning
     value_files: list[int] | None = None  # the files that it collects, once its merges are done
+
+    def gives_way(self, logged_per_s: float, percent: int) -> bool:
+        """Return True if the round is still merging, and would not have begun at this rate of writes."""
+        garbage = self.garbage._replace(growth=logged_per_s)
+        return self.value_files is None and not is_due(garbage, self.stored_bytes, percent)
 
 
 class _History:
@@ -161,8 +167,9 @@ class Cleaner:
         self._dead = self._aged(self._entries, dead)
         # Any write may make garbage, and leads to a compaction that removes some, or moves it to another file.
         logged_per_s = 0 if self.hurried else (self._logged_bytes - logged) / (self._measured_s - previous_s)
+        percent = self._versions.options.table_garbage_percent
         if self._round is not None:
-            if self._round.value_files is None and logged_per_s > self._round.logged_per_s_max:
+            if self._round.gives_way(logged_per_s, percent):
                 self._round = None  # The history stays, so that the rest of the garbage still grows old.
             return
         if self._survey_can_wait(version, logged_per_s):
@@ -175,10 +182,9 @@ class Cleaner:
             garbage = garbage.plus(waste)
         if not self.hurried:
             garbage = garbage._replace(growth=max(garbage.growth, logged_per_s), old=self._garbage.least_total())
-        total, percent = version.stored_bytes(), self._versions.options.table_garbage_percent
-        if is_due(garbage, total, percent):
-            growth_max = cleanup.growth_max(garbage, total, percent)
-            self._round = _Round(sequence, expired_ms, self._versions.next_file_number, growth_max)
+        stored = version.stored_bytes()
+        if is_due(garbage, stored, percent):
+            self._round = _Round(sequence, expired_ms, self._versions.next_file_number, garbage, stored)
         grown = garbage.growth or any(waste.growth for waste in self._dead.values())
         self._settled = None if grown or previous_s < self._paused_until_s else state
 

@@ -10,7 +10,6 @@ The tables of level 0 slow down every seek. They too are merged early when they 
 """
 
 import enum
-import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -26,7 +25,6 @@ __all__ = [
     "WASTE_BYTES_MIN",
     "Flush",
     "Waste",
-    "growth_max",
     "has_settled",
     "is_due",
     "pick_for_dead_entries",
@@ -81,11 +79,6 @@ def is_due(waste: Waste, total: float, percent: int) -> bool:
     if percent == 100 or waste.size < WASTE_BYTES_MIN or waste.size <= tolerated(total, percent):
         return False
     return has_settled(waste) or waste.old > tolerated(total, percent) or waste.lasting * 100 > total * percent
-
-
-def growth_max(waste: Waste, total: float, percent: int) -> float:
-    """Return the highest growth at which `waste`, which is due, would still be due."""
-    return math.inf if is_due(waste._replace(growth=math.inf), total, percent) else waste.size / PATIENCE_S
 
 
 def read_weight(files: Iterable[FileMeta]) -> int:
