@@ -13,7 +13,7 @@ bytes past their buffers. That is safe in the file, because the footer follows a
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy, memmove
 
-from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, read_varint, reader, take
+from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, put_fixed64, read_varint, reader, take
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport CURSOR_CORRUPT, CURSOR_OK, EXPIRY_SIZE, KIND_EXPIRING_PUT, KIND_PUT, Slice
 from nokv._ext.base.lz77 cimport lz77_decompress
@@ -58,9 +58,9 @@ cdef struct Group:
     uint32_t bit                        # where the fields of the next delta begin in `bits`
     uint32_t width                      # of all fields of a delta
     const uint8_t* bits
-    uint8_t[FIELDS] least
-    uint8_t[FIELDS] shifts
-    uint8_t[FIELDS] masks
+    uint8_t[FIELDS + 1] least           # each of these three is written as one word
+    uint8_t[FIELDS + 1] shifts
+    uint8_t[FIELDS + 1] widths
 
 cdef inline int flag_bits(bint has_format_4) noexcept nogil:
     return 3 if has_format_4 else 1
@@ -112,8 +112,7 @@ cdef inline int decompress_group(TableData* t, Group* g, uint8_t* out, size_t si
 cdef inline bint read_first(Group* g) noexcept nogil:
     """Parse the first record, and the header of the deltas. Return False if they are malformed."""
     cdef const uint8_t* header
-    cdef uint32_t widths, width, total = 0
-    cdef int i
+    cdef uint64_t widths
     g.deltas_left = 0
     if not read_record(&g.rest, &g.first) or g.first.shared:
         return False
@@ -122,19 +121,20 @@ cdef inline bint read_first(Group* g) noexcept nogil:
     header = take(&g.rest, DELTAS_HEADER)
     if header == NULL or header[0] == 0 or g.first.suffix.size > SMALL_MAX:
         return False
-    widths = get_fixed32(header + 1 + FIELDS)
-    for i in range(<int>FIELDS):
-        width = widths >> (4 * i) & 15
-        if width > 8:
-            return False
-        g.least[i] = header[1 + i]
-        g.shifts[i] = <uint8_t>total
-        g.masks[i] = <uint8_t>((1 << width) - 1)
-        total += width
+    # Move each width into a byte of its own. A multiplication then gives the sum of the widths before each field.
+    widths = get_fixed32(header + 1 + FIELDS) & 0x0FFFFFFF
+    widths = (widths | widths << 16) & 0x0000FFFF0000FFFFULL
+    widths = (widths | widths << 8) & 0x00FF00FF00FF00FFULL
+    widths = (widths | widths << 4) & 0x0F0F0F0F0F0F0F0FULL
+    if (widths + 0x0707070707070707ULL) & 0x1010101010101010ULL:      # a width is above 8
+        return False
+    put_fixed64(g.widths, widths)
+    put_fixed64(g.shifts, widths * 0x0101010101010100ULL)
+    memcpy(g.least, header + 1, FIELDS + 1)
     g.deltas_left = header[0]
-    g.width = total
+    g.width = g.shifts[<int>FIELDS]
     g.bit = 0
-    g.bits = take(&g.rest, (total * g.deltas_left + 7) // 8)
+    g.bits = take(&g.rest, (g.width * g.deltas_left + 7) // 8)
     return g.bits != NULL
 
 # -- records ----------------------------------------------------------------------------------------------------------
@@ -166,7 +166,8 @@ cdef inline uint64_t fields_at(const Group* g, uint32_t bit) noexcept nogil:
     return get_fixed64(g.bits + (bit >> 3)) >> (bit & 7)
 
 cdef inline uint32_t field(const Group* g, uint64_t fields, int which) noexcept nogil:
-    return g.least[which] + <uint32_t>(fields >> g.shifts[which] & g.masks[which])
+    cdef const uint8_t* masks = b"\x00\x01\x03\x07\x0f\x1f\x3f\x7f\xff"
+    return g.least[which] + <uint32_t>((fields >> g.shifts[which] if which else fields) & masks[g.widths[which]])
 
 cdef inline bint has_more(const Group* g) noexcept nogil:
     return g.deltas_left or left(&g.rest)
@@ -178,6 +179,10 @@ cdef inline bint read_next(Group* g, Record* record) noexcept nogil:
     cdef uint64_t fields = fields_at(g, g.bit)
     g.bit += g.width
     g.deltas_left -= 1
+    return read_delta(g, fields, &g.rest, record)
+
+cdef inline bint read_delta(const Group* g, uint64_t fields, Reader* data, Record* record) noexcept nogil:
+    """Parse the delta that has these fields and whose bytes come next in `data`. Return False if it is malformed."""
     record.is_delta = True
     record.shared = field(g, fields, FIELD_SHARED)
     record.tag = field(g, fields, FIELD_TAG)
@@ -185,7 +190,7 @@ cdef inline bint read_next(Group* g, Record* record) noexcept nogil:
     record.value_head = field(g, fields, FIELD_VALUE_HEAD)
     record.value_tail = field(g, fields, FIELD_VALUE_TAIL)
     return record.key_tail <= g.first.suffix.size \
-        and read_data(&g.rest, record, field(g, fields, FIELD_UNSHARED), field(g, fields, FIELD_STORED))
+        and read_data(data, record, field(g, fields, FIELD_UNSHARED), field(g, fields, FIELD_STORED))
 
 cdef inline Slice key_tail(const Group* g, const Record* record) noexcept nogil:
     return Slice(g.first.suffix.data + g.first.suffix.size - record.key_tail, record.key_tail)

@@ -10,11 +10,11 @@ In formats 1 and 2, a read searches the index and then a block from the block ca
 In a free-threaded Python, several threads run this code at once (runtime/lock.pxd).
 """
 
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport malloc
 from libc.string cimport memcmp, memcpy, memset
 
-from nokv._ext.base.codec cimport get_fixed32, left
+from nokv._ext.base.codec cimport Reader, get_fixed32, take
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, KIND_DELETE, TRAILER_SIZE, Slice, put_trailer, read_trailer
 from nokv._ext.base.filter cimport filter_may_hold
 from nokv._ext.base.guard cimport is_lost
@@ -24,11 +24,13 @@ from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, IndexEntry, TableData, bloc
 from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, release_block
 from nokv._ext.sst.groups cimport (
     DELTA_VALUE_ROOM,
+    FIELD_KEY_TAIL,
     FIELD_SHARED,
     FIELD_STORED,
     FIELD_TAG,
     FIELD_UNSHARED,
     GROUP_CONTINUED,
+    GROUP_DELTAS,
     GROUP_HEADER_MAX,
     GROUP_SLACK,
     GROUP_ZSTD,
@@ -43,11 +45,10 @@ from nokv._ext.sst.groups cimport (
     delta_value,
     field,
     fields_at,
-    has_more,
-    key_tail,
+    read_delta,
     read_first,
     read_header,
-    read_next,
+    read_record,
     record_version,
     small_value,
     unpack_value,
@@ -56,9 +57,12 @@ from nokv._ext.sst.groups cimport (
 from nokv._ext.sst.records cimport (
     SLOT_WINDOW,
     Walk,
-    common_prefix,
+    closeness,
+    closeness_of,
     find_group,
     home_slot,
+    likely,
+    match,
     prefetch_lines,
     slot_tag,
     walk_key,
@@ -207,7 +211,7 @@ cdef inline uint64_t next_candidate(const TableData* t, uint64_t hash, uint32_t*
 
 
 cdef inline uint32_t group_lines(const TableData* t) noexcept nogil:
-    return <uint32_t>max(<uint64_t>GROUP_LINES_MIN, min(t.group_bytes // 64 + 1, <uint64_t>GROUP_LINES_MAX))
+    return <uint32_t>max(<uint64_t>GROUP_LINES_MIN, min(t.group_bytes // 64 + 2, <uint64_t>GROUP_LINES_MAX))
 
 
 cdef inline uint64_t slots_offset(const TableData* t, uint64_t hash) noexcept nogil:
@@ -295,43 +299,51 @@ cdef inline int get_from_group(TableData* t, Get* get, uint64_t offset) noexcept
 cdef inline bint find_in_group(Group* g, const Get* get, Record* record) noexcept nogil:
     """Return True if the group holds the key's newest version that the reader sees. No key is assembled."""
     cdef Slice key = get.key
-    cdef size_t whole, matched = 0      # the length of the prefix that `key` has in common with the current record's key
+    cdef size_t matched = 0             # the length of the prefix that `key` has in common with the current record's key
     record[0] = g.first
     while record.shared >= matched:     # otherwise the key has been passed
-        if record.shared == matched:
-            whole = matched + record.suffix.size
-            matched += common_prefix(record.suffix, key.data + matched, key.size - matched)
-            if matched == whole and record.key_tail:
-                matched += common_prefix(key_tail(g, record), key.data + matched, key.size - matched)
-            if matched == key.size and matched == whole + record.key_tail:
-                if g.flags & GROUP_CONTINUED and record.suffix.data == g.first.suffix.data:
-                    return False        # newer versions of the group's first key are in the group before it
-                if record_version(record) >> 8 <= get.sequence:
-                    return True
-        if not skip_deltas(g, matched) or not has_more(g) or not read_next(g, record):
+        if record.shared == matched and match(record.suffix, key, &matched) and matched == key.size:
+            if g.flags & GROUP_CONTINUED and record.suffix.data == g.first.suffix.data:
+                return False            # newer versions of the group's first key are in the group before it
+            if record_version(record) >> 8 <= get.sequence:
+                return True
+        if g.flags & GROUP_DELTAS:
+            return find_in_deltas(g, get, matched, record)
+        if not read_record(&g.rest, record):
             return False
     return False
 
 
-cdef inline bint skip_deltas(Group* g, size_t matched) noexcept nogil:
-    """Pass the deltas that share more than `matched` bytes with the key before them. Return False if they exceed the group."""
-    cdef uint32_t bit, size = 0, count = g.deltas_left
+cdef inline bint find_in_deltas(const Group* g, const Get* get, size_t matched, Record* record) noexcept nogil:
+    """Continue `find_in_group` after the first record. Only a delta of the key itself is parsed completely."""
+    cdef Slice key = get.key, first = g.first.suffix
+    cdef int64_t wanted = closeness_of(key, matched)
+    cdef Reader rest = g.rest, data
+    cdef size_t shared, unshared, tail
     cdef uint64_t fields
-    if count == 0:
-        return True
-    bit = g.bit
-    while count:
-        fields = fields_at(g, bit)
-        if field(g, fields, FIELD_SHARED) <= matched:
-            break
-        size += field(g, fields, FIELD_UNSHARED) + field(g, fields, FIELD_STORED) + (field(g, fields, FIELD_TAG) >> TAG_SEQUENCE_SHIFT)
-        bit += g.width
-        count -= 1
-    if size > left(&g.rest):
-        return False
-    g.rest.pos += size
-    g.bit, g.deltas_left = bit, count
-    return True
+    cdef uint32_t i
+    cdef bint is_prefix
+    for i in range(g.deltas_left):
+        fields = fields_at(g, i * g.width)
+        shared, unshared = field(g, fields, FIELD_SHARED), field(g, fields, FIELD_UNSHARED)
+        data = rest
+        if take(&rest, unshared + field(g, fields, FIELD_STORED) + (field(g, fields, FIELD_TAG) >> TAG_SEQUENCE_SHIFT)) == NULL:
+            return False
+        if likely(closeness(shared, data.pos[0] if unshared else 255) > wanted):
+            continue
+        tail = field(g, fields, FIELD_KEY_TAIL)
+        if shared < matched or tail > first.size:
+            return False
+        is_prefix = match(Slice(data.pos, unshared), key, &matched)
+        if tail and is_prefix:
+            is_prefix = match(Slice(first.data + first.size - tail, tail), key, &matched)
+        if matched == key.size and is_prefix:
+            if not read_delta(g, fields, &data, record):
+                return False
+            if record_version(record) >> 8 <= get.sequence:
+                return True
+        wanted = closeness_of(key, matched)
+    return False
 
 
 cdef inline int get_packed(TableData* t, Get* get, const Group* g, const Record* record) noexcept nogil:
@@ -348,8 +360,8 @@ cdef inline int get_packed(TableData* t, Get* get, const Group* g, const Record*
 cdef inline int get_delta(TableData* t, Get* get, const Group* g, const Record* record, size_t decompressed) noexcept nogil:
     """Put the value together in the scratch buffer, after the group if that has been decompressed there."""
     cdef uint8_t[SMALL_MAX + GROUP_SLACK] room
-    cdef Slice first
-    cdef int status = small_value(t, g, &g.first, room, &first)
+    cdef Slice first = g.first.stored
+    cdef int status = small_value(t, g, &g.first, room, &first) if record.value_head or record.value_tail else CURSOR_OK
     if status != CURSOR_OK:
         return status
     if not decompressed:

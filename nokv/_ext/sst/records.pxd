@@ -15,7 +15,7 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from nokv._ext.base.buffer cimport Buffer, reserve
 from nokv._ext.base.codec cimport Reader, get_fixed64, left, read_varint, reader, take
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, Slice
-from nokv._ext.sst.block cimport TableData
+from nokv._ext.sst.block cimport INTERNAL_KEY_SIZE_MAX, TableData
 from nokv._ext.sst.groups cimport (
     DELTA_VALUE_ROOM,
     GROUP_SLACK,
@@ -37,6 +37,8 @@ cdef extern from *:
     }
     """
     void prefetch_lines "nokv_prefetch_lines"(const uint8_t* start, size_t count) noexcept nogil
+    unsigned trailing_zeros "__builtin_ctzll"(uint64_t word) noexcept nogil
+    bint likely(bint condition) noexcept nogil
 
 cdef enum:
     GROUPS_MAX = 32                     # in one block
@@ -112,35 +114,62 @@ cdef inline int walk_value(Walk* w, Slice* value) noexcept nogil:
 # -- directories ------------------------------------------------------------------------------------------------------
 cdef inline size_t common_prefix(Slice a, const uint8_t* b, size_t b_size) noexcept nogil:
     cdef size_t n = 0, most = min(a.size, b_size)
-    while n + 8 <= most and get_fixed64(a.data + n) == get_fixed64(b + n):
-        n += 8
-    while n < most and a.data[n] == b[n]:
-        n += 1
-    return n
+    cdef uint64_t difference
+    if most < 8:
+        while n < most and a.data[n] == b[n]:
+            n += 1
+        return n
+    while True:
+        difference = get_fixed64(a.data + n) ^ get_fixed64(b + n)
+        if difference:
+            return n + trailing_zeros(difference) // 8
+        if n + 8 == most:
+            return most
+        n = min(n + 8, most - 8)        # the last word overlaps the one before it
+
+cdef inline bint match(Slice part, Slice key, size_t* matched) noexcept nogil:
+    """Advance `matched`, a position in `key`, over the bytes that equal the start of `part`. Return True if all of them do."""
+    cdef size_t more = common_prefix(part, key.data + matched[0], key.size - matched[0])
+    matched[0] += more
+    return more == part.size
+
+cdef inline int64_t closeness(size_t shared, uint8_t next_byte) noexcept nogil:
+    """Return how closely a key follows an earlier one, given the length of their common prefix and its byte after that.
+
+    Of two keys that follow the same key, the closer one sorts first. A search thus passes most keys with one comparison.
+    This is known as offset-value coding."""
+    return <int64_t>(shared << 8) - next_byte
+
+cdef inline int64_t closeness_of(Slice key, size_t shared) noexcept nogil:
+    return closeness(shared, key.data[shared] if shared < key.size else 0)
 
 cdef inline uint32_t find_group(Slice separators, uint32_t groups, Slice key) noexcept nogil:
-    """Return the last group of a block of format 4 whose separator is not above `key`. Any bytes are safe."""
+    """Return the last group of a block of format 4 whose separator is not above `key`.
+
+    Any bytes are safe, if two more follow them."""
     cdef Reader r = reader(separators.data, separators.size)
     cdef uint64_t shared, unshared
-    cdef size_t more, matched = 0       # the length of the prefix that `key` has in common with the last separator
+    cdef size_t matched = 0             # the length of the prefix that `key` has in common with the last separator
+    cdef int64_t wanted = closeness_of(key, 0)
     cdef const uint8_t* suffix
-    cdef uint32_t group = 0
-    while group + 1 < groups:
+    cdef uint32_t group
+    for group in range(groups - 1):
         shared, unshared = r.pos[0], r.pos[1]
-        if left(&r) >= 2 and (shared | unshared) < 128:
-            r.pos += 2
-        elif not (read_varint(&r, &shared) and read_varint(&r, &unshared)):
-            break
-        suffix = take(&r, unshared)
-        if suffix == NULL or shared < matched:
-            break
-        if shared == matched:
-            more = common_prefix(Slice(suffix, unshared), key.data + matched, key.size - matched)
-            matched += more
-            if more < unshared and (matched == key.size or suffix[more] > key.data[matched]):
-                break
-        group += 1
-    return group
+        if likely((shared | unshared) < 128 and 2 + unshared <= left(&r)):
+            suffix = r.pos + 2
+            r.pos = suffix + unshared
+        else:
+            suffix = take(&r, unshared) if read_varint(&r, &shared) and read_varint(&r, &unshared) else NULL
+            if suffix == NULL or shared > INTERNAL_KEY_SIZE_MAX:
+                return group
+        if likely(closeness(shared, suffix[0]) > wanted):
+            continue
+        if closeness(shared, suffix[0]) < wanted and unshared:
+            return group
+        if not match(Slice(suffix, unshared), key, &matched) and (matched == key.size or suffix[matched - shared] > key.data[matched]):
+            return group
+        wanted = closeness_of(key, matched)
+    return groups - 1
 
 cdef inline uint32_t group_head(const uint8_t* key, size_t size) noexcept nogil:
     """Return the first four bytes of a key, padded with zeros, as a number that sorts like them."""

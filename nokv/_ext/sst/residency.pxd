@@ -41,17 +41,18 @@ cdef inline bint is_missing_pages(const TableData* t) noexcept nogil:
 
 cdef inline bint are_known(PageRun* runs, const uint8_t* base, uint64_t offset, uint64_t size) noexcept nogil:
     """Return True if these bytes of a file, which are at least one, are believed to be in memory."""
-    cdef uint64_t page = offset >> PAGE_BITS
+    cdef uint64_t page = offset >> PAGE_BITS, last = (offset + size - 1) >> PAGE_BITS, missing
     if runs == NULL:
         return True
     while True:
         if runs[page >> 6].epoch != epoch:
             check_run(runs, base, page >> 6)
-        if not runs[page >> 6].known >> (page & 63) & 1:
+        missing = ~runs[page >> 6].known >> (page & 63)
+        if last <= page | 63:
+            return missing << (63 - (last - page)) == 0
+        if missing:
             return False
-        page += 1
-        if page << PAGE_BITS >= offset + size:
-            return True
+        page = (page | 63) + 1
 
 cdef inline bint is_known(const TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
     return are_known(t.runs, t.base, offset, size)
