@@ -8,7 +8,7 @@ it.
 This module counts the tasks that need the GIL. A task needs it from `begin` to `end`, including short system calls, but not between
 `gil_away` and `gil_back`, which enclose long work without the GIL. Those two functions do nothing outside a task. CPython still
 decides which thread gets the GIL. If a writer yields and the task does not finish in time, for example because it waits for a lock,
-the writer continues, and writers do not yield again for a while.
+the writer continues, and writers do not yield again for a while. The same holds if a busy reader takes the GIL instead of the task.
 
 No task runs in the child of a fork.
 """
@@ -69,6 +69,9 @@ cdef void gil_give_way() noexcept:
     with nogil:
         nokv_handoff_wait(&handoff, now, GIVE_NS, REST_NS)
         nokv_handoff_end(&handoff)
+    cdef long long returned = nokv_monotonic_ns()
+    if returned - now >= REST_NS:   # Another thread has had a whole switch interval, so the writer gets one too.
+        nokv_handoff_rest_until(&handoff, returned + REST_NS)
 
 
 def expect():

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
+import statistics
 import subprocess
 import sys
 import threading
@@ -119,6 +121,33 @@ def test_a_writer_that_was_kept_waiting_goes_on_resting(tmp_path: Path, executor
             db.put(b"%d" % n, b"value")
             spent += time.thread_time_ns() - began
     assert spent < 150_000_000  # It would be 400 ms if each put waited for the step.
+
+
+def test_a_writer_that_lost_the_gil_to_a_busy_thread_does_not_yield_again_at_once(tmp_path, no_switching, executor):
+    """Otherwise a writer beside a busy reader would make one put per switch interval while a task needs the GIL."""
+    go, done, turns = threading.Semaphore(0), threading.Event(), []
+
+    def keep_the_gil():
+        while go.acquire() and not done.is_set():
+            until = time.monotonic() + 0.006
+            while time.monotonic() < until:
+                pass
+            turns.append(puts)
+
+    puts = 0
+    with nokv.open(tmp_path, durability="process") as db, waiting_step(executor):
+        (thread := threading.Thread(target=keep_the_gil)).start()
+        try:
+            for turn in range(21):
+                go.release()
+                while len(turns) == turn:
+                    db.put(b"key", b"value")
+                    puts += 1
+        finally:
+            done.set()
+            go.release()
+            thread.join()
+    assert statistics.median(after - before for before, after in itertools.pairwise(turns)) > 1
 
 
 def test_a_step_that_raises_has_ended(executor: ThreadExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
