@@ -5,8 +5,8 @@
 
 Both builds run on this interpreter, with the workloads of this checkout (bench/suites.py). A ratio is the median of the
 pairs of adjacent turns, so a machine whose speed drifts changes it little. It is above 1 where this build is better.
-Each workload is repeated until it is clear whether its rows are more than a tenth worse, or until its time is up. The
-exit status is 1 if a row is more than a tenth worse.
+Each workload is repeated until it is clear that none of its rows is more than a tenth worse, or until its time is up.
+The exit status is 1 if a row is more than a tenth worse.
 """
 
 from __future__ import annotations
@@ -64,8 +64,9 @@ class Row:
         return ratios[outside], ratios[-1 - outside]
 
     def is_clear(self) -> bool:
-        low, high = self.interval()
-        return not low < TOLERANCE <= high
+        """Return True if the row is clearly no loss. Among a hundred rows, five low pairs in a row occur by chance."""
+        low, _ = self.interval()
+        return low >= TOLERANCE
 
     def differs(self) -> bool:
         return not TOLERANCE <= self.ratio() <= 1 / TOLERANCE

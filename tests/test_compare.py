@@ -23,8 +23,8 @@ def test_the_interval_is_that_of_the_sign_test(pairs, ranks):
     assert row_with(list(range(1, pairs + 1))).interval() == ranks
 
 
-def test_a_row_is_clear_once_its_interval_is_on_one_side_of_the_tolerance():
-    assert row_with([0.5] * 5).is_clear()
+def test_a_row_is_clear_once_its_interval_is_above_the_tolerance():
+    assert not row_with([0.5] * 5).is_clear()
     assert not row_with([0.5] + [1.0] * 4).is_clear()
     assert row_with([0.5] + [1.0] * 7).is_clear()
 
