@@ -25,7 +25,7 @@ from nokv._ext.base.cursor cimport (
 )
 from nokv._ext.base.filter cimport filter_ask_for, filter_hash, filter_may_hold
 from nokv._ext.base.merge cimport OwnedCursor, merge_cursors
-from nokv._ext.sst.pointread cimport find_place, table_get
+from nokv._ext.sst.pointread cimport find_place, has_hash_index, table_get
 from nokv._ext.base.ranges cimport RangeList, RangeSource, Ranges, ranges_retain
 from nokv._ext.sst.records cimport prefetch_lines
 from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY
@@ -338,8 +338,10 @@ cdef class Version:
         if self.level_count == 0:
             return 0
         find_tables(self, prefix, prefix_size, hash, &hint)
-        if hint.count:                      # most keys are in the deepest level
-            find_place(hint.tables[hint.count - 1], Slice(prefix, prefix_size), hash, &hint.lead)
+        # Most keys are in the oldest table. That is less certain in level 0, so only a hash index is cheap enough to ask there.
+        cdef int count = self.data[0].count + hint.count
+        if hint.count or (count and has_hash_index(candidate(self, &hint, count - 1))):
+            find_place(candidate(self, &hint, count - 1), Slice(prefix, prefix_size), hash, &hint.lead)
             prefetch_lines(hint.lead.next, hint.lead.lines)
         return search(self, prefix, prefix_size, hash, sequence, value, kind, pin, &hint)
 

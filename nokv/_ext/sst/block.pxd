@@ -59,6 +59,7 @@ cdef struct TableData:                  # the fields that every get reads come f
     bint has_readers                    # a get or a scan has read it, so a merge leaves the pages mapped
     PageRun* runs                       # NULL if it is not `mapped`
     const uint8_t* slots                # the hash index in the file, or NULL
+    uint8_t* memory_slots               # or else the one in memory (memoryindex.pxd), or NULL
     uint64_t slot_count
     int offset_bits                     # of a slot
     bint has_global_sequence
@@ -83,6 +84,7 @@ cdef struct TableData:                  # the fields that every get reads come f
     uint64_t* pieces                    # the misses of the page cache in each piece of the file (residency.pyx)
     uint64_t entries
     uint64_t group_bytes                # the average size of a group
+    uint64_t directory_gets             # counts the gets without a hash index, until one is due
     uint8_t[DIGEST_BYTES] digest        # of its dictionary; zeros if it has none
     void* shared_symbols                # the address of Dictionary.symbols, or NULL
     int bad_parts                       # the parts that were found damaged; guarded by `checking`

@@ -1,4 +1,5 @@
 """The block cache: expanded blocks of table formats 1 and 2, bounded in bytes. Later formats are read from the page cache.
+The hash indexes that they have in memory (memoryindex.pxd) count towards the same bound.
 
 The GIL is the cache's lock, so every caller holds it. A cursor that runs without the GIL keeps a block of its own instead.
 """

@@ -166,8 +166,10 @@ cdef inline uint64_t fields_at(const Group* g, uint32_t bit) noexcept nogil:
     return get_fixed64(g.bits + (bit >> 3)) >> (bit & 7)
 
 cdef inline uint32_t field(const Group* g, uint64_t fields, int which) noexcept nogil:
-    cdef const uint8_t* masks = b"\x00\x01\x03\x07\x0f\x1f\x3f\x7f\xff"
-    return g.least[which] + <uint32_t>((fields >> g.shifts[which] if which else fields) & masks[g.widths[which]])
+    cdef const uint8_t* masks = b"\x00\x01\x03\x07\x0f\x1f\x3f\x7f\xff"       # by width
+    if which:                           # the first field begins at bit 0
+        fields >>= g.shifts[which]
+    return g.least[which] + <uint32_t>(fields & masks[g.widths[which]])
 
 cdef inline bint has_more(const Group* g) noexcept nogil:
     return g.deltas_left or left(&g.rest)

@@ -22,6 +22,9 @@ cdef struct Lead:                       # where prefetching expects a key in a t
 cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence,
                    Slice* value, int* kind, CachedBlock** pin, const Lead* lead, bint passed_filter) noexcept nogil
 
+cdef inline bint has_hash_index(const TableData* t) noexcept nogil:
+    return t.slots != NULL or t.memory_slots != NULL
+
 # Set `lead.next` to what table_get will read: first the slot of the hash index or else the directory of a block, and then the group.
 cdef void find_place(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil
 cdef void find_records(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil

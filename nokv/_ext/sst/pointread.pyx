@@ -3,7 +3,7 @@
 In formats 3 and 4, the hash index leads from a key straight to its group. Without one, the index and the directory of a block
 do. Both ways are only hints: a hit counts if the group's checksum matches and the group holds the key. In every other case the
 read falls back to a seek, which gives the final answer or reports the damage. So neither the hash index nor the directory needs
-a check before it is used.
+a check before it is used. A table without a hash index gets one in memory if it is read often (memoryindex.pxd).
 
 In formats 1 and 2, a read searches the index and then a block from the block cache.
 
@@ -14,7 +14,7 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport malloc
 from libc.string cimport memcmp, memcpy, memset
 
-from nokv._ext.base.codec cimport Reader, get_fixed32, take
+from nokv._ext.base.codec cimport Reader, get_fixed32, left
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, KIND_DELETE, TRAILER_SIZE, Slice, put_trailer, read_trailer
 from nokv._ext.base.filter cimport filter_may_hold
 from nokv._ext.base.guard cimport is_lost
@@ -54,6 +54,7 @@ from nokv._ext.sst.groups cimport (
     unpack_value,
     unpacked_size,
 )
+from nokv._ext.sst.memoryindex cimport can_index, index_group
 from nokv._ext.sst.records cimport (
     SLOT_WINDOW,
     Walk,
@@ -82,6 +83,11 @@ cdef enum:
     DIRECTORY_LINES = 4
     SMALL_GROUP_BYTES = 512             # with groups up to this size, the disk delivers a block about as fast as a group
     UNDECIDED = 2
+
+# A table's index in memory begins after this many gets for each of its groups. Adding a group costs about as much as two gets,
+# so the whole index costs no more than the gets before it, and a program that reads little pays nothing.
+cdef uint64_t GETS_BEFORE_INDEX = 2
+_KNOBS = {"GETS_BEFORE_INDEX": <size_t>&GETS_BEFORE_INDEX}
 
 cdef struct Get:
     Slice key
@@ -142,6 +148,7 @@ cdef inline int get_record(TableData* t, Get* get, uint64_t hash, const Lead* le
         status = fetch(t, slots_offset(t, hash), 4 * SLOT_WINDOW)
         if status != CURSOR_OK:
             return status
+    if hashed or t.memory_slots != NULL:
         place = next_candidate(t, hash, &probes)
         while place:
             status = get_from_group(t, get, place - 1)
@@ -152,23 +159,32 @@ cdef inline int get_record(TableData* t, Get* get, uint64_t hash, const Lead* le
     if status != CURSOR_OK:
         return status
     if t.has_format_4 and not hashed:
-        status = get_by_directory(t, get, lead[0] if lead != NULL and lead.table == t else Lead(t, first_block(t, get.key), 0, NULL, 0))
+        status = get_by_directory(t, get, hash, lead)
         if status != UNDECIDED:
             return status
     return get_by_seek(t, get, block_for(t, get.key, get.sequence, trailer), trailer)
 
 
-cdef inline int get_by_directory(TableData* t, Get* get, Lead lead) noexcept nogil:
+cdef inline int get_by_directory(TableData* t, Get* get, uint64_t hash, const Lead* given) noexcept nogil:
+    cdef Lead lead = given[0] if given != NULL and given.table == t else Lead(t, first_block(t, get.key), 0, NULL, 0)
     if lead.block == t.blocks:
         return 0
     cdef int status = fetch_block(t, lead.block, 0)
     if status != CURSOR_OK:
         return status
-    if lead.place:
-        return get_from_group(t, get, lead.place - 1)
-    lead_to_directory(t, &lead)
-    prefetch_lines(lead.next, lead.lines)
-    return get_from_group(t, get, guess_group(t, &t.index[lead.block], get.key))
+    if lead.place == 0:
+        lead_to_directory(t, &lead)
+        prefetch_lines(lead.next, lead.lines)
+        lead.place = 1 + guess_group(t, &t.index[lead.block], get.key)
+    status = get_from_group(t, get, lead.place - 1)
+    if status == 1 and can_index(t, hash, lead.place - 1):
+        if t.directory_gets * t.group_bytes < GETS_BEFORE_INDEX * t.data_end:
+            t.directory_gets += 1       # readers that run side by side may lose a count, which only delays the index
+        elif is_reading():
+            return CURSOR_NOT_IN_MEMORY                 # the caller repeats the get with the engine lock
+        else:
+            index_group(t, lead.place - 1)
+    return status
 
 
 cdef inline CachedBlock* scratch_for(CacheData* cache, size_t size) noexcept nogil:
@@ -193,13 +209,15 @@ cdef inline void return_scratch(CacheData* cache, CachedBlock* held) noexcept no
     place[0] = held
 
 
+cdef inline const uint8_t* window_of(const TableData* t, uint64_t hash) noexcept nogil:
+    """Return the first of the slots that may hold a key. The table has a hash index in its file or in memory."""
+    return (t.slots if t.slots != NULL else <const uint8_t*>t.memory_slots) + 4 * home_slot(hash, t.slot_count)
+
+
 cdef inline uint64_t next_candidate(const TableData* t, uint64_t hash, uint32_t* probes) noexcept nogil:
     """Return 1 + the offset of the next group that may hold the key, or 0. `probes` starts at 0 and counts the slots."""
-    cdef const uint8_t* slots
+    cdef const uint8_t* slots = window_of(t, hash)
     cdef uint32_t slot, tag = slot_tag(hash, t.offset_bits)
-    if t.slots == NULL:
-        return 0
-    slots = t.slots + 4 * home_slot(hash, t.slot_count)
     while probes[0] < SLOT_WINDOW:
         slot = get_fixed32(slots + 4 * probes[0])
         probes[0] += 1
@@ -318,26 +336,32 @@ cdef inline bint find_in_deltas(const Group* g, const Get* get, size_t matched, 
     """Continue `find_in_group` after the first record. Only a delta of the key itself is parsed completely."""
     cdef Slice key = get.key, first = g.first.suffix
     cdef int64_t wanted = closeness_of(key, matched)
-    cdef Reader rest = g.rest, data
-    cdef size_t shared, unshared, tail
+    cdef const uint8_t* suffix
+    cdef size_t shared, unshared, tail, size = 0, room = left(&g.rest)
     cdef uint64_t fields
-    cdef uint32_t i
+    cdef uint32_t bit = 0, count = g.deltas_left
     cdef bint is_prefix
-    for i in range(g.deltas_left):
-        fields = fields_at(g, i * g.width)
+    cdef Reader data
+    while count:
+        fields = fields_at(g, bit)
+        bit += g.width
+        count -= 1
         shared, unshared = field(g, fields, FIELD_SHARED), field(g, fields, FIELD_UNSHARED)
-        data = rest
-        if take(&rest, unshared + field(g, fields, FIELD_STORED) + (field(g, fields, FIELD_TAG) >> TAG_SEQUENCE_SHIFT)) == NULL:
+        suffix = g.rest.pos + size
+        size += unshared + field(g, fields, FIELD_STORED) + (field(g, fields, FIELD_TAG) >> TAG_SEQUENCE_SHIFT)
+        if size > room:
             return False
-        if likely(closeness(shared, data.pos[0] if unshared else 255) > wanted):
+        # Without a suffix, the next byte is not at hand. 255 ensures that such a delta is not passed too early.
+        if likely(closeness(shared, suffix[0] if unshared else 255) > wanted):
             continue
         tail = field(g, fields, FIELD_KEY_TAIL)
         if shared < matched or tail > first.size:
             return False
-        is_prefix = match(Slice(data.pos, unshared), key, &matched)
+        is_prefix = match(Slice(suffix, unshared), key, &matched)
         if tail and is_prefix:
             is_prefix = match(Slice(first.data + first.size - tail, tail), key, &matched)
         if matched == key.size and is_prefix:
+            data = Reader(suffix, g.rest.end)
             if not read_delta(g, fields, &data, record):
                 return False
             if record_version(record) >> 8 <= get.sequence:
@@ -361,7 +385,9 @@ cdef inline int get_delta(TableData* t, Get* get, const Group* g, const Record* 
     """Put the value together in the scratch buffer, after the group if that has been decompressed there."""
     cdef uint8_t[SMALL_MAX + GROUP_SLACK] room
     cdef Slice first = g.first.stored
-    cdef int status = small_value(t, g, &g.first, room, &first) if record.value_head or record.value_tail else CURSOR_OK
+    cdef int status = CURSOR_OK
+    if record.value_head or record.value_tail:          # otherwise the first value need not be unpacked
+        status = small_value(t, g, &g.first, room, &first)
     if status != CURSOR_OK:
         return status
     if not decompressed:
@@ -421,8 +447,8 @@ cdef int get_from_block(TableData* t, Get* get) noexcept nogil:
 
 # -- hints ------------------------------------------------------------------------------------------------------------
 cdef void find_place(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil:
-    if t.slots != NULL:
-        lead.next, lead.lines = t.slots + 4 * home_slot(hash, t.slot_count), 1
+    if has_hash_index(t):
+        lead.next, lead.lines = window_of(t, hash), 1
     elif t.has_format_4 and nokv_parts(&t.parts) & PART_INDEX:
         lead[0] = Lead(t, first_block(t, key), 0, NULL, 0)
         if lead.block < t.blocks:
@@ -434,7 +460,9 @@ cdef void find_records(const TableData* t, Slice key, uint64_t hash, Lead* lead)
     cdef uint64_t place = 0
     cdef const IndexEntry* block
     lead.lines = 0
-    if t.slots != NULL:
+    if t.memory_slots != NULL:
+        place = next_candidate(t, hash, &probes)
+    elif t.slots != NULL:
         if is_known(t, slots_offset(t, hash), 4 * SLOT_WINDOW):
             place = next_candidate(t, hash, &probes)
     elif lead.table == t and lead.block < t.blocks:

@@ -13,7 +13,7 @@ keys, so a step back costs no more than a step forward.
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
 from nokv._ext.base.buffer cimport Buffer, reserve
-from nokv._ext.base.codec cimport Reader, get_fixed64, left, read_varint, reader, take
+from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, put_fixed32, read_varint, reader, take
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, Slice
 from nokv._ext.sst.block cimport INTERNAL_KEY_SIZE_MAX, TableData
 from nokv._ext.sst.groups cimport (
@@ -164,7 +164,7 @@ cdef inline uint32_t find_group(Slice separators, uint32_t groups, Slice key) no
                 return group
         if likely(closeness(shared, suffix[0]) > wanted):
             continue
-        if closeness(shared, suffix[0]) < wanted and unshared:
+        if closeness(shared, suffix[0]) < wanted and unshared:      # the versions of one key can repeat a separator
             return group
         if not match(Slice(suffix, unshared), key, &matched) and (matched == key.size or suffix[matched - shared] > key.data[matched]):
             return group
@@ -192,3 +192,27 @@ cdef inline uint64_t home_slot(uint64_t hash, uint64_t slot_count) noexcept nogi
 
 cdef inline uint32_t slot_tag(uint64_t hash, int offset_bits) noexcept nogil:
     return <uint32_t>(hash >> 32 << offset_bits)
+
+cdef inline uint32_t slot_for(uint64_t hash, int offset_bits, uint64_t offset) noexcept nogil:
+    """Return the contents of the slot of a key that is in the group at `offset`."""
+    return slot_tag(hash, offset_bits) | <uint32_t>(offset + 1)
+
+cdef inline uint64_t slot_count_for(uint64_t keys) noexcept nogil:
+    return keys + keys // 4 + SLOT_WINDOW
+
+cdef inline uint8_t* vacant_slot(uint8_t* slots, uint64_t slot_count, uint64_t hash, uint32_t contents) noexcept nogil:
+    """Return the slot that a key takes. Return NULL if its window is full, or has a slot with these contents already."""
+    cdef uint8_t* window = slots + 4 * home_slot(hash, slot_count)
+    cdef uint32_t i, found
+    for i in range(<uint32_t>SLOT_WINDOW):
+        found = get_fixed32(window + 4 * i)
+        if found == 0:
+            return window + 4 * i
+        if found == contents:
+            break
+    return NULL
+
+cdef inline void add_slot(uint8_t* slots, uint64_t slot_count, uint64_t hash, uint32_t contents) noexcept nogil:
+    cdef uint8_t* vacant = vacant_slot(slots, slot_count, hash, contents)
+    if vacant != NULL:
+        put_fixed32(vacant, contents)

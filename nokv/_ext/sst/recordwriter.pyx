@@ -6,13 +6,13 @@ from libc.stdlib cimport free
 from libc.string cimport memcpy, memset
 
 from nokv._ext.base.buffer cimport Buffer, append, append_varint, reserve
-from nokv._ext.base.codec cimport get_fixed32, put_fixed32, put_varint
+from nokv._ext.base.codec cimport put_fixed32, put_varint
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, Slice
 from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, CODEC_RECORDS, HASHED_DATA_MAX, PACKED_SIZE_MAX
 from nokv._ext.sst.blockcache cimport nokv_ask_for
 from nokv._ext.sst.groups cimport GROUP_HEADER_MAX, GROUP_ZSTD, flag_bits
-from nokv._ext.sst.records cimport SLOT_WINDOW, common_prefix, group_head, home_slot, offset_bits_for, slot_tag
+from nokv._ext.sst.records cimport add_slot, common_prefix, group_head, home_slot, offset_bits_for, slot_count_for, slot_for
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef enum:
@@ -141,7 +141,7 @@ cdef class RecordWriter:
 
     cdef uint64_t hash_slots(self) noexcept nogil:
         cdef uint64_t keys = self.places.size // sizeof(uint32_t)
-        cdef uint64_t count = keys + keys // 4 + SLOT_WINDOW
+        cdef uint64_t count = slot_count_for(keys)
         if self.block_offset >= HASHED_DATA_MAX or self.compressor is not None:
             return 0
         if self.group.writes_deltas and 4 * count * DELTAS_PER_HASH_BYTE > self.block_offset:
@@ -151,7 +151,7 @@ cdef class RecordWriter:
     cdef void fill_hash_index(self, uint8_t* slots, const uint64_t* hashes) noexcept nogil:
         cdef const uint32_t* places = <const uint32_t*>self.places.data
         cdef size_t i, keys = self.places.size // sizeof(uint32_t)
-        cdef uint64_t home, slot, count = self.hash_slots()
+        cdef uint64_t count = self.hash_slots()
         cdef int bits = offset_bits_for(self.block_offset)
         memset(slots, 0, 4 * count)
         for i in range(keys):
@@ -159,8 +159,4 @@ cdef class RecordWriter:
                 nokv_pass()
             if i + SLOTS_AHEAD < keys:
                 nokv_ask_for(slots + 4 * home_slot(hashes[i + SLOTS_AHEAD], count))
-            home = home_slot(hashes[i], count)
-            for slot in range(home, home + SLOT_WINDOW):
-                if get_fixed32(slots + 4 * slot) == 0:
-                    put_fixed32(slots + 4 * slot, slot_tag(hashes[i], bits) | (places[i] + 1))
-                    break
+            add_slot(slots, count, hashes[i], slot_for(hashes[i], bits, places[i]))

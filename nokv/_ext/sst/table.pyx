@@ -43,6 +43,7 @@ from nokv._ext.base.filter cimport LINE, filter_hash, filter_may_hold
 from nokv._ext.base.guard cimport check_read
 from nokv._ext.base.merge cimport OwnedCursor
 from nokv._ext.sst.dictionary cimport Dictionary
+from nokv._ext.sst.memoryindex cimport free_memory_index
 from nokv._ext.sst.pointread cimport table_get
 from nokv._ext.sst.records cimport SLOT_WINDOW, offset_bits_for
 from nokv._ext.sst.residency cimport track_pages
@@ -146,6 +147,7 @@ cdef class Table:
         ranges_release(self.t.ranges)
         if self.t.homes != NULL:
             cache_forget(self.t.cache, self.t.homes, self.t.blocks)
+        free_memory_index(&self.t)
         parts_free(&self.t)
         free(self.t.pieces)
         free(self.t.runs)
