@@ -67,7 +67,7 @@ def rows_on(db: Any, address: str) -> dict[str, Row]:
         ),
         "[spanning read](#reads) | `get_many` over two regions": (
             lambda: db.get_many(KEYS),
-            lambda: patch.object(backend, "_read_call", lambda *_: None),
+            lambda: patch("nokv.client.cluster.read_call", lambda *_: None),
         ),
         "`nokv/client/direct.py` | get": (
             lambda: db.get(KEYS[0]),
