@@ -84,6 +84,18 @@ def test_one_get_indexes_its_whole_group_and_no_other():
         made.get(COUNTERS[250][0])
 
 
+def test_the_largest_group_is_indexed_whole():
+    entries = [(b"\0a long common prefix of all the keys in the table/%c" % number, 0, 1, b"") for number in range(256)]
+    data = without_hash_block(entries, restart_interval=1000)
+    made = Table(data, "t.sst", BlockCache())
+    with knobs({GETS_BEFORE_INDEX: 0}):
+        check_gets(made, entries[:1])
+    data[data_end(data) - 8 : data_end(data)] = bytes(8)
+    check_gets(made, entries[:255])
+    with pytest.raises(Corruption):
+        made.get(entries[255][0])  # It is in the next group.
+
+
 def test_damage_in_an_indexed_group_is_reported():
     data = without_hash_block(COUNTERS)
     made = Table(data, "t.sst", BlockCache())
