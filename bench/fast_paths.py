@@ -67,6 +67,7 @@ def rows_on(db: Any, address: str) -> dict[str, Row]:
         ),
         "[spanning read](#reads) | `get_many` over two regions": (
             lambda: db.get_many(KEYS),
+            # The cluster is real. Without a spanning call, the client reads each region in the ordinary way.
             lambda: patch("nokv.client.cluster.read_call", lambda *_: None),
         ),
         "`nokv/client/direct.py` | get": (
