@@ -1,8 +1,9 @@
 """Only the compiled extensions: everything else about the package is in pyproject.toml.
 
 Every `nokv/_ext/*/*.pyx` becomes one extension module of the same name, built on all processors. `NOKV_DEBUG_EXT=1`
-keeps Cython's bounds checks, C assertions, warnings and symbols; `NOKV_SANITIZE=1` adds ASan and UBSan. An optimization
-level in CFLAGS is respected. There is no `-march=native`, because CRC32C picks its instructions at run time.
+keeps Cython's bounds checks, C assertions, warnings and symbols; `NOKV_SANITIZE=1` adds ASan and UBSan;
+`NOKV_PORTABLE=1` compiles the branches for other systems (nokv/_ext/base/platform.h). An optimization level in CFLAGS
+is respected. There is no `-march=native`, because CRC32C picks its instructions at run time.
 """
 
 import gc
@@ -20,6 +21,7 @@ from setuptools.command.build_ext import build_ext
 
 DEBUG = os.environ.get("NOKV_DEBUG_EXT") == "1"
 SANITIZE = os.environ.get("NOKV_SANITIZE") == "1"
+PORTABLE = os.environ.get("NOKV_PORTABLE") == "1"
 PROCESSORS = os.cpu_count() or 1
 FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED")) and sys.version_info >= (3, 14)
 
@@ -47,7 +49,7 @@ LEVELS = {
 }
 
 # Cython marks the functions that initialize a module as small code. Clang has neither option.
-GCC_FLAGS = ['-DCYTHON_SMALL_CODE=__attribute__((cold,optimize("Og")))', "-ftrack-macro-expansion=0"]
+GCC_FLAGS = ['-DCYTHON_SMALL_CODE=__attribute__((cold,optimize("O0")))', "-ftrack-macro-expansion=0"]
 # With GCC's default limit, many `cdef inline` functions remain calls, which slows scans by a tenth.
 GCC_O2_FLAGS = ["--param=max-inline-insns-single=300"]
 
@@ -72,6 +74,8 @@ if sys.platform == "linux":
     compile_args.append("-fno-plt")  # one jump less in each call of the interpreter and of memcpy
 if "-flto" in (sysconfig.get_config_var("CFLAGS") or ""):  # as in conda's Python; each module is a single file
     compile_args.append("-fno-lto")
+if PORTABLE:
+    compile_args.append("-DNOKV_PORTABLE")
 if SANITIZE:
     compile_args += ["-fsanitize=address,undefined", "-fno-omit-frame-pointer", "-fno-sanitize-recover=undefined"]
     link_args += ["-fsanitize=address,undefined"]

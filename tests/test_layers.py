@@ -18,7 +18,18 @@ ROOT = Path(__file__).resolve().parents[1]
 # Bottom row first. Folders of one row are siblings and never import each other. The groups of `_ext` are folders too.
 ROWS: tuple[frozenset[str], ...] = (
     frozenset(
-        {"_source", "_version", "errors", "eviction", "region", "_ext.runtime", "literal", "timestamps", "varint"}
+        {
+            "_platform",
+            "_source",
+            "_version",
+            "errors",
+            "eviction",
+            "region",
+            "_ext.runtime",
+            "literal",
+            "timestamps",
+            "varint",
+        }
     ),
     frozenset({"_ext.threads", "pb", "control", "api"}),
     frozenset({"_ext.base"}),

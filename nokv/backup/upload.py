@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Self
 
+from nokv._platform import LINUX
 from nokv.backup.background import has_ended, in_background, result_of
 from nokv.backup.catalog import ABANDONED, COMMITTED, PRUNED, STARTED, Catalog, next_id_ms, read_catalog, source_tag
 from nokv.backup.changes import Run, Source, is_mostly_stale, read_runs, runs_to_keep, store_run
@@ -46,8 +47,9 @@ class Created:
 
 def process_space() -> str:
     """Return a name that two processes share only if a process id means the same to both."""
-    with contextlib.suppress(OSError), open("/proc/sys/kernel/random/boot_id") as boot:
-        return f"{boot.read().strip()} {os.readlink('/proc/self/ns/pid')}"
+    if LINUX:
+        with contextlib.suppress(OSError), open("/proc/sys/kernel/random/boot_id") as boot:
+            return f"{boot.read().strip()} {os.readlink('/proc/self/ns/pid')}"
     return socket.gethostname()
 
 

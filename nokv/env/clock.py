@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import time
 
+from nokv._platform import LINUX
+
 __all__ = ["SystemClock", "elapsed_ns"]
 
-_EVEN_ASLEEP = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # on macOS the latter includes sleep
+_EVEN_ASLEEP = time.CLOCK_BOOTTIME if LINUX else time.CLOCK_MONOTONIC  # on macOS the latter includes sleep
 
 
 def elapsed_ns() -> int:

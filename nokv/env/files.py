@@ -19,7 +19,6 @@ import errno
 import fcntl
 import os
 import stat
-import sys
 from collections.abc import Iterator
 from typing import BinaryIO, Self
 
@@ -44,6 +43,7 @@ from nokv._ext.base.disk import (
     write_all,
     zero,
 )
+from nokv._platform import LINUX
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.ports import Buffer, Files, WritableFile
 
@@ -70,7 +70,6 @@ __all__ = [
 # dirties a whole folio, and every later sync would write up to a megabyte instead of a page.
 ZEROED_BYTES_MAX = 1 << 20
 EXTENTS_MAX = 100  # maximum number of extents that are examined to find a file's last one
-_DARWIN = sys.platform == "darwin"
 _HERE = Directory()  # always refers to the process's current directory
 
 
@@ -117,7 +116,7 @@ def write_uncached(file: WritableFile, data: memoryview) -> int:
     """Try to write `data` past the page cache, and return the number of bytes written. They still need a sync.
 
     Return 0 if the system cannot do that. It needs the address, the size and the file's length in whole blocks."""
-    if sys.platform != "linux" or type(file) is not OsWritableFile:
+    if not LINUX or type(file) is not OsWritableFile:
         return 0
     flags = fcntl.fcntl(file.descriptor, fcntl.F_GETFL)
     try:
@@ -214,7 +213,7 @@ class MappedLogFile:
         if end is not None and CAN_SYNC_RANGES:
             sync_range(self.map.fd, self.map, start, end)
             return
-        if _DARWIN:
+        if not LINUX:  # POSIX does not promise that the sync of a file covers its mapped pages.
             self.map.flush()
         sync_data(self.map.fd)
 

@@ -12,7 +12,6 @@ import shutil
 import socket
 import ssl
 import statistics
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -24,6 +23,7 @@ from typing import Any, NamedTuple
 import nokv
 from nokv._ext.base.disk import sync_data
 from nokv._ext.threads.scheduling import is_unfiltered
+from nokv._platform import LINUX
 from nokv.rpc.tls import RENEW_DAYS, Tls, client_context, split_address
 from nokv.timestamps import physical_ms
 
@@ -100,7 +100,7 @@ def clock() -> Iterator[Finding]:
     now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     # A zeroed `struct timex` only queries. The result is -1 if that is forbidden, and 5 if the clock is not
     # synchronised.
-    may_ask = sys.platform == "linux" and is_unfiltered()
+    may_ask = LINUX and is_unfiltered()
     state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512)) if may_ask else -1
     if state == 5:
         yield Finding(WARNING, f"{now}, not synchronised; values expire by this clock", "run an NTP client")
@@ -154,7 +154,7 @@ def _sync_times_ms(folder: Path) -> list[float]:
 def _file_system(path: Path) -> str:
     """Return the type of the file system that holds `path`, or an empty string if it is unknown."""
     table = Path("/proc/self/mounts")
-    mounts = [line.split() for line in os.fsdecode(table.read_bytes()).splitlines()] if table.exists() else []
+    mounts = [line.split() for line in os.fsdecode(table.read_bytes()).splitlines()] if LINUX and table.exists() else []
     kinds = {Path(mount[1].replace("\\040", " ")): mount[2] for mount in mounts}
     return next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")
 

@@ -11,10 +11,11 @@ import errno
 import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
+
+from nokv._platform import LINUX
 
 __all__ = ["identify", "is_alive", "send_signal", "sigterm_is_interrupt", "uninterrupted", "wait_gone"]
 
@@ -25,7 +26,7 @@ def identify(pid: int) -> str:
     """Return a string that identifies the process uniquely together with `pid`, or "" if it is gone or a zombie."""
     if pid <= 0:
         return ""
-    if sys.platform == "linux":
+    if LINUX:
         try:
             with open(f"/proc/{pid}/stat", "rb") as file:
                 fields = file.read().rpartition(b")")[2].split()
@@ -50,7 +51,7 @@ def send_signal(pid: int, identity: str, number: int) -> bool:
     if pid <= 0 or not identity:
         return False
     handle = -1
-    if hasattr(os, "pidfd_open"):
+    if LINUX and hasattr(os, "pidfd_open"):
         try:
             handle = os.pidfd_open(pid)
         except ProcessLookupError:

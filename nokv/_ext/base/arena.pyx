@@ -19,6 +19,7 @@ cdef extern from *:
     #include <stdlib.h>
     #include <string.h>
     #include "pages.h"
+    #include "platform.h"
     #if defined(__SANITIZE_ADDRESS__)
     #include <sanitizer/asan_interface.h>
     #else
@@ -31,7 +32,7 @@ cdef extern from *:
     #define nokv_swap_chunk(place, chunk) __atomic_exchange_n(place, chunk, __ATOMIC_ACQ_REL)
     #define nokv_has_chunk(place) (__atomic_load_n(place, __ATOMIC_RELAXED) != NULL)
     #define NOKV_HUGE ((size_t)2 << 20)
-    #if defined(__linux__)
+    #if NOKV_LINUX
     /* Zeros. Not from malloc: what is freed there may stay with the process, and what comes from there may not be zero. */
     #define NOKV_ROUND(size) (((size) + 65535) & ~(size_t)65535)     /* to a multiple of every page size there is */
     static void* nokv_block_new(size_t size, int huge) {

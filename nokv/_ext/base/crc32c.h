@@ -12,6 +12,7 @@
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
+#include "platform.h"
 
 static uint32_t nokv_crc32c_tables[8][256];
 
@@ -81,8 +82,8 @@ NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_joined(uint64_t a, const u
     word = (uint64_t)_mm_cvtsi128_si64(_mm_xor_si128(nokv_crc32c_advance(a, 2 * words), nokv_crc32c_advance(b, words)));
     return _mm_crc32_u64(0, word) ^ c;
 }
-#elif defined(__aarch64__) && defined(__GNUC__) && (defined(__ARM_FEATURE_CRC32) || defined(__APPLE__) || defined(__linux__))
-#if defined(__linux__)
+#elif defined(__aarch64__) && defined(__GNUC__) && (defined(__ARM_FEATURE_CRC32) || NOKV_DARWIN || NOKV_LINUX)
+#if NOKV_LINUX
 #include <sys/auxv.h>
 #endif
 #if defined(__clang__)
@@ -103,7 +104,7 @@ NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_1(uint64_t crc, uint8_t by
     return c;
 }
 static int nokv_crc32c_cpu_has_it(void) {
-#if defined(__linux__)
+#if NOKV_LINUX
     return (getauxval(AT_HWCAP) & (1UL << 7)) != 0; /* HWCAP_CRC32 */
 #else
     return 1; /* every 64-bit Apple CPU */

@@ -15,7 +15,6 @@ from libc.string cimport memset
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 import os
-import sys
 
 from nokv._ext.base.guard cimport Guarded, check_read, find_lost, guard, is_lost, unguard
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
@@ -24,12 +23,15 @@ cdef extern from "Python.h":
     bytes PyUnicode_EncodeFSDefault(object)         # os.fsencode
     str PyUnicode_DecodeFSDefault(const char*)
 
+cdef extern from "platform.h":
+    const bint NOKV_LINUX
+
 cdef extern from "pages.h":
     void nokv_start_writing(int fd, int64_t offset, int64_t size) noexcept nogil
 
 cdef extern from *:
     """
-    #if defined(__linux__)
+    #if NOKV_LINUX
     #include <errno.h>
     #include <sys/mman.h>
     static int nokv_sync_range(void* p, size_t size) { return msync(p, size, MS_SYNC) == 0 ? 0 : errno; }
@@ -76,7 +78,7 @@ cdef extern from *:
         found[0] = (long long)about.st_dev;
         found[1] = (long long)about.st_ino;
         found[2] = (long long)about.st_nlink;
-    #if defined(__APPLE__)
+    #if NOKV_DARWIN
         found[3] = (long long)about.st_ctimespec.tv_sec * 1000000000LL + about.st_ctimespec.tv_nsec;
     #else
         found[3] = (long long)about.st_ctim.tv_sec * 1000000000LL + about.st_ctim.tv_nsec;
@@ -142,7 +144,7 @@ cdef extern from *:
 
     /* These return 0, or an errno; EINTR is the caller's. */
     static int nokv_sync_data(int fd) {
-    #if defined(__APPLE__)
+    #if NOKV_DARWIN
         if (fcntl(fd, F_FULLFSYNC) == 0) return 0;          /* fdatasync does not reach the platter there */
         if (errno != ENOTSUP && errno != EOPNOTSUPP && errno != EINVAL && errno != ENOTTY) return errno;
         return fsync(fd) == 0 ? 0 : errno;                  /* a network or foreign volume, which has no such call */
@@ -176,7 +178,7 @@ cdef extern from *:
     /* A file system that is interrupted gives back what it has allocated: with a timer of the application it would start over forever.
        So signals wait for the end. */
     static int nokv_allocate(int fd, long long size) {
-    #if defined(__APPLE__)
+    #if !NOKV_LINUX
         return ftruncate(fd, (off_t)size) == 0 ? 0 : errno;
     #else
         sigset_t later, before;
@@ -199,7 +201,7 @@ cdef extern from *:
        has read a precise new time at its next change, and writing that makes every sync of a log a third longer. */
     static int nokv_has_name(int fd) {
         struct stat about;
-    #if defined(__linux__) && defined(STATX_NLINK)
+    #if NOKV_LINUX && defined(STATX_NLINK)
         struct statx found;
         if (statx(fd, "", AT_EMPTY_PATH, STATX_NLINK, &found) == 0) return found.stx_nlink == 0 ? ENOENT : 0;
     #endif
@@ -399,7 +401,7 @@ cdef object _error(int failed, str path=None):
     return OSError(failed, os.strerror(failed)) if path is None else OSError(failed, os.strerror(failed), path)
 
 
-CAN_SYNC_RANGES = sys.platform.startswith("linux")
+CAN_SYNC_RANGES = NOKV_LINUX
 """Whether `sync_range` is there: Linux's msync is an fdatasync of a range."""
 
 

@@ -6,8 +6,9 @@
 #include <stdint.h>
 #include <sys/mman.h>
 #include <sys/uio.h>
+#include "platform.h"
 #include "sandbox.h"
-#if defined(__linux__)
+#if NOKV_LINUX
 #include <sys/syscall.h>
 #include <unistd.h>
 #ifndef MADV_POPULATE_WRITE
@@ -26,7 +27,7 @@ static inline void nokv_unmap_pages(void* p, size_t size) { (void)p; (void)size;
 /* Give advice for several ranges. A Linux that supports PIDFD_SELF takes them in one call, and passes them to the disk
  * together. */
 static inline void nokv_advise(const struct iovec* ranges, int count, int advice) {
-#if defined(__linux__) && defined(SYS_process_madvise)
+#if NOKV_LINUX && defined(SYS_process_madvise)
     const int pidfd_self = -10000;
     if (count > 1 && nokv_unfiltered() && syscall(SYS_process_madvise, pidfd_self, ranges, (size_t)count, advice, 0u) >= 0) return;
 #endif
@@ -38,7 +39,7 @@ static inline void nokv_will_need(const struct iovec* ranges, int count) { nokv_
 /* Start writeback with SYNC_FILE_RANGE_WRITE, which is only a hint. The system call is made by number, because its
  * declaration depends on feature macros that Python's headers set. */
 static inline void nokv_start_writing(int fd, int64_t offset, int64_t size) {
-#if defined(__linux__) && defined(SYS_sync_file_range) && defined(__LP64__)
+#if NOKV_LINUX && defined(SYS_sync_file_range) && defined(__LP64__)
     (void)syscall(SYS_sync_file_range, fd, (long)offset, (long)size, 2u);
 #else
     (void)fd; (void)offset; (void)size;

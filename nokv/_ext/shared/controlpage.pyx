@@ -38,7 +38,8 @@ cdef extern from *:
     #include <fcntl.h>
     #include <pthread.h>
     #include <sys/file.h>
-    #if !defined(F_OFD_SETLK) && defined(__APPLE__)
+    #include "platform.h"
+    #if !defined(F_OFD_SETLK) && NOKV_DARWIN
     #define F_OFD_SETLK 90
     #define F_OFD_SETLKW 91
     #define F_OFD_GETLK 92
@@ -84,7 +85,7 @@ cdef extern from *:
         uint32_t seen = __atomic_load_n((uint32_t*)p, __ATOMIC_RELAXED);
         return seen & 1 && __atomic_compare_exchange_n((uint32_t*)p, &seen, seen + 1, 0, __ATOMIC_SEQ_CST, __ATOMIC_RELAXED);
     }
-    #ifdef __linux__
+    #if NOKV_LINUX
     #include <sys/syscall.h>
     enum { NOKV_FUTEX_WAIT = 0, NOKV_FUTEX_WAKE = 1 };      /* a musl system may lack the headers of the kernel */
     static void nokv_wake_all(void* p) { syscall(SYS_futex, p, NOKV_FUTEX_WAKE, INT_MAX, NULL, NULL, 0); }

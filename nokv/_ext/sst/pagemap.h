@@ -9,6 +9,7 @@
 #include <sys/mman.h>
 #include <sys/stat.h>
 #include <unistd.h>
+#include "platform.h"
 #include "sandbox.h"
 
 static int nokv_pagemap = -1;
@@ -24,6 +25,7 @@ static int nokv_pagemap_is_ours(void) {
 static void nokv_pagemap_open(uint64_t page_bytes) {
     uint64_t entry = 0;
     int fd;
+    if (!NOKV_LINUX) return;
     if (nokv_pagemap >= 0 && nokv_pagemap_is_ours()) close(nokv_pagemap);
     fd = open("/proc/self/pagemap", O_RDONLY | O_CLOEXEC);
     if (fd >= 0 && fd <= STDERR_FILENO) {       /* keep out of the place of a standard stream that is closed */
@@ -54,7 +56,7 @@ static int nokv_pagemap_read(const uint8_t* start, uint64_t page_bytes, uint64_t
 /* Set a bit in `present` for each of up to 64 units of 4 KiB that is in the page cache. Return 0 if that is not known.
  * The process must own the file, because Linux may report all pages of another user's file as cached. */
 static int nokv_page_cache_read(const uint8_t* start, uint32_t units, uint64_t page_bytes, uint64_t* present) {
-#if defined(__linux__)
+#if NOKV_LINUX
     const int shift = __builtin_ctzll(page_bytes) - 12;
     unsigned char flags[64];
     if (!nokv_unfiltered() || mincore((void*)start, (size_t)units << 12, flags) != 0) return 0;

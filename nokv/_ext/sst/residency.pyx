@@ -58,6 +58,7 @@ cdef extern from *:
     #include <stdint.h>
     #include <sys/resource.h>
     #include <time.h>
+    #include "platform.h"
 
     typedef struct nokv_usage { uint64_t faults, waits; } nokv_usage;
     static __thread struct { uint64_t tick, faults; } nokv_seen;
@@ -67,7 +68,7 @@ cdef extern from *:
     static inline uint64_t nokv_new_tick(void) {
         struct timespec now;
         uint64_t before = nokv_seen.tick;
-    #if defined(CLOCK_MONOTONIC_COARSE)
+    #if NOKV_LINUX
         clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
     #else
         clock_gettime(CLOCK_MONOTONIC, &now);
@@ -80,7 +81,7 @@ cdef extern from *:
     static inline nokv_usage nokv_look(void) {
         struct rusage usage;
         nokv_usage found = {0, 0};
-    #if defined(RUSAGE_THREAD)
+    #if NOKV_LINUX
         if (getrusage(RUSAGE_THREAD, &usage) != 0) return found;
     #else
         if (getrusage(RUSAGE_SELF, &usage) != 0) return found;

@@ -5,7 +5,8 @@
  * NOKV_ALL_SYSCALLS=1. A program may install its filter at any time, so the answer is not cached. */
 #ifndef NOKV_SANDBOX_H
 #define NOKV_SANDBOX_H
-#if defined(__linux__)
+#include "platform.h"
+#if NOKV_LINUX
 #include <stdlib.h>
 #include <string.h>
 #include <sys/prctl.h>

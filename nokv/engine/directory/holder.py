@@ -7,6 +7,7 @@ import fcntl
 import os
 from time import sleep
 
+from nokv._platform import LINUX
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import Locked
@@ -91,6 +92,8 @@ def wait_for_helper(path: str, members_s: float = 0.0) -> None:
 
 def holder_of(lock_file: str) -> int:
     """Return the id of the process that has locked this file, or 0 if it is unknown."""
+    if not LINUX:
+        return 0
     with contextlib.suppress(OSError, ValueError, IndexError):
         found = os.stat(lock_file)
         device = f"{os.major(found.st_dev):02x}:{os.minor(found.st_dev):02x}:{found.st_ino}"

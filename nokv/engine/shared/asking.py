@@ -7,10 +7,10 @@ import os
 import signal
 import socket
 import struct
-import sys
 from typing import Any
 
 from nokv._ext.shared.controlpage import ControlPage
+from nokv._platform import LINUX
 from nokv.engine.shared.folder import STOPPED_S, Folder, Word
 from nokv.engine.shared.requests import BEAT_S, connect, read_message
 from nokv.env.descriptors import fill_standard_descriptors
@@ -74,7 +74,7 @@ def _exchange(
 
 def _continue_peer(connection: socket.socket) -> None:
     """Send SIGCONT to the helper. The kernel names it as our PID namespace does, or as 0."""
-    if sys.platform == "linux":
+    if LINUX:
         with contextlib.suppress(OSError):  # it has ended, or belongs to another user
             pid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
             if pid > 0:

@@ -5,8 +5,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 import time
+
+from nokv._platform import LINUX
 
 __all__ = ["name_helper", "reap_helpers"]
 
@@ -28,7 +29,7 @@ def reap_helpers(ending: int = 0) -> None:
                 break
             time.sleep(PAUSE_S)
     with contextlib.suppress(OSError):  # there are no children
-        while sys.platform == "linux" and (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)):
+        while LINUX and (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)):
             if not _is_helper(ended.si_pid):
                 break
             os.waitpid(ended.si_pid, os.WNOHANG)

@@ -6,13 +6,11 @@ Keys are never read or written this way. docs/formats/shared.md lists the messag
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import socket
 import stat
 import struct
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -21,6 +19,7 @@ from typing import Any
 from nokv import errors
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.threads import gilhandoff
+from nokv._platform import LINUX, path_of_descriptor
 from nokv.engine.shared.folder import SOCKET, TIMEOUT_S, Folder
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import Corruption, InvariantError, NoKVError, UsageError
@@ -81,11 +80,11 @@ def encode_error(error: Exception) -> bytes:
 def _address(folder: Folder) -> Iterator[str]:
     """Yield a path of the socket that fits into a socket address, even if the directory's path is long or has
     changed."""
-    if sys.platform == "darwin":
+    if not LINUX:
         import tempfile
 
         with tempfile.TemporaryDirectory(dir="/tmp") as near:
-            os.symlink(fcntl.fcntl(folder.inside.fd, fcntl.F_GETPATH, bytes(1024)).split(b"\0")[0], f"{near}/to")
+            os.symlink(path_of_descriptor(folder.inside.fd), f"{near}/to")
             yield f"{near}/to/{SOCKET}"
     else:
         yield f"/proc/self/fd/{folder.inside.fd}/{SOCKET}"

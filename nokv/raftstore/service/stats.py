@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import mmap
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from nokv._platform import resident_bytes
 from nokv.pb import admin_pb2
 
 if TYPE_CHECKING:
@@ -39,8 +39,8 @@ def _resources(directory: str) -> dict[str, Any]:
     with suppress(OSError):  # a simulated store has no real directory
         disk = shutil.disk_usage(directory)
         found |= {"disk_free_bytes": disk.free, "disk_size_bytes": disk.total}
-    with suppress(OSError), open("/proc/self/statm", "rb") as statm:  # Linux only
-        found["memory_bytes"] = int(statm.read().split()[1]) * mmap.PAGESIZE
+    if memory_bytes := resident_bytes():
+        found["memory_bytes"] = memory_bytes
     return found
 
 

@@ -10,6 +10,7 @@ import time
 from typing import Any
 
 import nokv
+from nokv import _platform
 from nokv.redis.core.settings import REDIS_VERSION
 from nokv.redis.core.subscriptions import CHANNEL, PATTERN, SHARD
 from nokv.redis.server.gateway import Gateway
@@ -22,8 +23,8 @@ def sections(server: Gateway, quota: Quota) -> dict[str, dict[str, Any]]:
     state, settings, totals = server.state, server.settings, server.totals
     clients, commands = list(server.clients.values()), server.command_stats()
     usage, uptime_s = resource.getrusage(resource.RUSAGE_SELF), int(time.monotonic() - server.began_s)
-    peak_bytes = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
-    resident_bytes = _resident_bytes() or peak_bytes
+    peak_bytes = usage.ru_maxrss * _platform.MAXRSS_UNIT_BYTES
+    resident_bytes = _platform.resident_bytes() or peak_bytes
     used_bytes, bytes_max, policy = resident_bytes, quota.bytes_max, quota.policy
     if server.space is not None:
         used_bytes, bytes_max, policy = server.space.used_bytes(), settings.disk_bytes_max, settings.eviction_policy
@@ -116,11 +117,3 @@ def _sizes(**sizes: int) -> dict[str, Any]:
         for name, size in sizes.items()
         for label, value in ((name, size), (f"{name}_human", f"{size / (1 << 20):.2f}M"))
     }
-
-
-def _resident_bytes() -> int:
-    try:
-        with open("/proc/self/statm") as file:
-            return int(file.read().split()[1]) * resource.getpagesize()
-    except OSError:  # not Linux
-        return 0

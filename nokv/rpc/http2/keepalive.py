@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import socket
 import struct
-import sys
 from typing import Any
+
+from nokv._platform import LINUX
 
 __all__ = ["CHECK_S", "has_unacknowledged_data", "is_unreachable", "watch"]
 
@@ -55,7 +56,7 @@ def has_unacknowledged_data(connection: Any) -> bool:
 def _tcp_info(connection: Any) -> tuple[int, ...]:
     """Return the `_TCP_INFO` fields. They are all zero except for an open TCP socket on Linux."""
     raw = b""
-    if sys.platform == "linux" and connection is not None and connection.fileno() >= 0:
+    if LINUX and connection is not None and connection.fileno() >= 0:
         try:
             raw = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         except OSError:
