@@ -37,7 +37,9 @@ class LoopThread:
     def __init__(self, name: str) -> None:
         self.pid = os.getpid()
         fill_standard_descriptors()
-        self._loop = asyncio.new_event_loop()
+        # Callers compute their deadlines with `time.monotonic`, so the loop must use that clock too. The loop of the
+        # program's policy might not: on macOS, uvloop's clock is ahead by the time that the machine has slept.
+        self._loop = asyncio.SelectorEventLoop()
         self._thread = threading.Thread(target=self._main, name=name, daemon=True)
         self._thread.start()
         self.ident = self._thread.ident

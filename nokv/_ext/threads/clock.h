@@ -1,12 +1,19 @@
-/* The monotonic clock. */
+/* The clock of Python's `time.monotonic_ns`, so that compiled code and Python can compare their deadlines.
+ *
+ * CLOCK_MONOTONIC would not do: on macOS it counts the time that the machine has slept, and Python's clock does not.
+ * The caller need not hold the GIL. */
 #ifndef NOKV_CLOCK_H
 #define NOKV_CLOCK_H
+#include <Python.h>
 #include <stdint.h>
-#include <time.h>
 
 static inline int64_t nokv_monotonic_ns(void) {
-    struct timespec t;
-    clock_gettime(CLOCK_MONOTONIC, &t);
-    return (int64_t)t.tv_sec * 1000000000 + t.tv_nsec;
+#if PY_VERSION_HEX >= 0x030D0000
+    PyTime_t now;
+    (void)PyTime_MonotonicRaw(&now);
+    return now;
+#else
+    return _PyTime_GetMonotonicClock();
+#endif
 }
 #endif

@@ -30,9 +30,10 @@ cdef extern from *:
     #include <pthread.h>
     #include <time.h>
     #include "clock.h"
+    #include "platform.h"
 
     static int nokv_cond_new(pthread_cond_t* condition) {
-    #if defined(__APPLE__)
+    #if NOKV_DARWIN
         return pthread_cond_init(condition, NULL);
     #else
         pthread_condattr_t kind;
@@ -47,14 +48,15 @@ cdef extern from *:
 
     /* Wait until `when` at the latest. This may return early. */
     static void nokv_cond_wait_until(pthread_cond_t* condition, pthread_mutex_t* mutex, long long when) {
-        struct timespec t;
-    #if defined(__APPLE__)
-        when -= nokv_monotonic_ns();
-        if (when <= 0) return;
+        struct timespec t = {0, 0};
+        long long left = when - nokv_monotonic_ns();
+        if (left <= 0) return;
+    #if !NOKV_DARWIN
+        clock_gettime(CLOCK_MONOTONIC, &t);         /* POSIX takes a deadline on the clock of the condition */
     #endif
-        t.tv_sec = (time_t)(when / 1000000000);
-        t.tv_nsec = (long)(when % 1000000000);
-    #if defined(__APPLE__)
+        t.tv_sec += (time_t)((t.tv_nsec + left) / 1000000000);
+        t.tv_nsec = (long)((t.tv_nsec + left) % 1000000000);
+    #if NOKV_DARWIN
         pthread_cond_timedwait_relative_np(condition, mutex, &t);
     #else
         pthread_cond_timedwait(condition, mutex, &t);
