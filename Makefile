@@ -61,6 +61,7 @@ $(VENV)/.created:
 PIP := $(PY) -m pip --disable-pip-version-check --no-input --quiet
 
 $(VENV)/.runtime: $(VENV)/.created requirements/build.txt requirements/runtime.txt
+	@echo "Installing the dependencies into $(VENV)."
 	$(PIP) install -r requirements/build.txt -r requirements/runtime.txt
 	touch $@
 
@@ -90,7 +91,8 @@ $(VENV)/.bench: $(VENV)/.test requirements/bench.txt
 # The extensions are built in parallel, next to their sources. The editable install then finds them up to date, and
 # puts `nokv` and `nokv-shell` into .venv/bin.
 $(VENV)/.built: $(VENV)/.runtime $(EXT_SOURCES)
-	$(PY) setup.py --quiet build_ext --inplace --parallel $(JOBS)
+	@echo "Compiling the extensions in two passes, with Cython and then with the C compiler. This takes a few minutes."
+	$(PY) -u setup.py --quiet build_ext --inplace --parallel $(JOBS)
 	touch $@
 
 # Type checkers and editors cannot follow the import hook of an editable install, so a .pth file names the source too.

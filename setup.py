@@ -7,6 +7,7 @@ is respected. There is no `-march=native`, because CRC32C picks its instructions
 """
 
 import gc
+import itertools
 import multiprocessing
 import os
 import re
@@ -18,6 +19,13 @@ from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
+
+if sys.platform in ("win32", "cygwin", "msys"):
+    raise SystemExit(
+        "NoKV does not run on Windows itself. Install it in WSL, the Windows Subsystem for Linux (`wsl --install`)."
+    )
+
+gc.set_threshold(200_000)  # Cython would spend a quarter of its time in the garbage collector
 
 DEBUG = os.environ.get("NOKV_DEBUG_EXT") == "1"
 SANITIZE = os.environ.get("NOKV_SANITIZE") == "1"
@@ -148,17 +156,17 @@ class BuildExtensions(build_ext):
     def finalize_options(self) -> None:
         super().finalize_options()
         self.parallel = self.parallel or PROCESSORS
+        self._numbers = itertools.count(1)
 
     def build_extensions(self) -> None:
         """Run Cython first. It runs only here, because an installer also runs this file twice to read the metadata."""
-        gc.set_threshold(200_000)  # Cython would spend a quarter of its time in the garbage collector
         from Cython.Build import cythonize
 
-        if forks := sys.platform == "linux":  # the other ways to start a worker would run this file again
-            multiprocessing.set_start_method("fork", force=True)
+        can_fork = sys.platform == "linux" and not PORTABLE  # The system libraries of macOS do not survive a fork.
+        multiprocessing.set_start_method("fork" if can_fork else "spawn", force=True)
         translated = cythonize(
             self.extensions,
-            nthreads=PROCESSORS if forks else 0,
+            nthreads=PROCESSORS,
             shared_utility_qualified_name=RUNTIME,
             compiler_directives=DIRECTIVES,
         )
@@ -185,13 +193,16 @@ class BuildExtensions(build_ext):
             shutil.copystat(source, locked)  # so that an unchanged module is not compiled again
             ext.sources = [str(locked)]
             ext.include_dirs += [str(source.parent), "nokv/_ext/runtime"]
+        sys.stdout.write(f"[{next(self._numbers):2}/{len(self.extensions)}] Compiling {ext.name}\n")
+        sys.stdout.flush()
         super().build_extension(ext)
 
 
-setup(
-    cmdclass={"build_ext": BuildExtensions},
-    ext_modules=[
-        extension(RUNTIME, RUNTIME.replace(".", "/") + ".c"),
-        *(extension(".".join(path.with_suffix("").parts), str(path)) for path in SOURCES),
-    ],
-)
+if __name__ == "__main__":  # A spawned worker of Cython imports this file too.
+    setup(
+        cmdclass={"build_ext": BuildExtensions},
+        ext_modules=[
+            extension(RUNTIME, RUNTIME.replace(".", "/") + ".c"),
+            *(extension(".".join(path.with_suffix("").parts), str(path)) for path in SOURCES),
+        ],
+    )

@@ -13,7 +13,7 @@ def main() -> None:
     declared = set(project["dependencies"]).union(*(project["optional-dependencies"][extra] for extra in EXTRAS))
     for requirement in sorted(declared):
         if not requirement.startswith("nokv["):
-            print(requirement.replace(">=", "=="))
+            print(requirement.partition(",<")[0].replace(">=", "=="))
 
 
 if __name__ == "__main__":
