@@ -1,7 +1,7 @@
 """One grammar for typing and printing bytes in the shell, the command line and reports. This module is pure.
 
     user:1        bare: UTF-8 text without blanks, quotes or a leading special character
-    "a b\\n"       quoted: UTF-8 text with \\n \\t \\r \\\\ \\" and \\xNN (NN below 80, so that it stays UTF-8)
+    "a b\\n"       quoted: UTF-8 text with \\n \\t \\r \\\\ \\" and \\xNN for one byte
     b"\\x00\\xff"   bytes: printable ASCII and \\xNN for every other byte
     0xDEAD        hexadecimal, an even number of digits
 
@@ -17,7 +17,16 @@ import re
 
 from nokv.errors import UsageError
 
-__all__ = ["format_literal", "has_form", "json_bytes", "parse_literal", "printable", "printable_json"]
+__all__ = [
+    "format_literal",
+    "has_form",
+    "json_bytes",
+    "parse_literal",
+    "printable",
+    "printable_json",
+    "quote_bytes",
+    "quote_text",
+]
 
 _BARE = re.compile(r"[^\s\"'\\|>;$@\-][^\s\"'\\|>;]*")
 _SIMPLE_ESCAPES = {"n": 0x0A, "t": 0x09, "r": 0x0D, "\\": 0x5C, '"': 0x22, "0": 0x00}
@@ -87,13 +96,23 @@ def format_literal(value: bytes, *, limit: int = 0) -> str:
         # The cut may have split a character. Its bytes are dropped, so that the rest is still shown as text.
         text = shown.decode("utf-8") if not mark else _decode_prefix(shown)
     except UnicodeDecodeError:
-        return 'b"' + "".join(_escape_byte(byte) for byte in shown) + '"' + mark
+        return quote_bytes(shown) + mark
     if _is_bare(text):
         return text + mark
     if all(char.isprintable() or ord(char) < 0x80 for char in text):
-        quoted = "".join(c if c.isprintable() and c not in '\\"' else _escape_byte(ord(c)) for c in text)
-        return f'"{quoted}"{mark}'
-    return 'b"' + "".join(_escape_byte(byte) for byte in shown) + '"' + mark
+        return quote_text(text) + mark
+    return quote_bytes(shown) + mark
+
+
+def quote_text(text: str) -> str:
+    """Return the literal "..." for `text`. A character that cannot be printed is written as its bytes in UTF-8."""
+    escaped = (c if c.isprintable() and c not in '\\"' else "".join(map(_escape_byte, c.encode())) for c in text)
+    return '"' + "".join(escaped) + '"'
+
+
+def quote_bytes(data: bytes) -> str:
+    """Return the literal b"..." for `data`."""
+    return 'b"' + "".join(map(_escape_byte, data)) + '"'
 
 
 def _is_bare(text: str) -> bool:

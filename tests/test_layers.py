@@ -34,7 +34,7 @@ ROWS: tuple[frozenset[str], ...] = (
     frozenset({"_ext.threads", "pb", "control", "api"}),
     frozenset({"_ext.base"}),
     frozenset({"_ext.memtable", "_ext.wal", "_ext.sst", "keyspace"}),
-    frozenset({"_ext.read"}),
+    frozenset({"_ext.read", "keytext"}),
     frozenset({"_ext.db"}),
     frozenset({"_ext.shared"}),
     frozenset({"env", "_ext.rpc", "_ext.redis"}),  # the real files are compiled classes

@@ -12,7 +12,7 @@ from datetime import UTC, date, datetime, timedelta
 from operator import index
 from typing import Any
 
-__all__ = ["Parts", "exact_int", "is_part"]
+__all__ = ["Parts", "exact_int", "is_part", "leading_parts"]
 
 INT_BYTES_MAX = 127
 _DOUBLE = struct.Struct(">d")
@@ -181,6 +181,25 @@ def _uuid_part(kind: type) -> tuple[bytes, Encoder, Decoder]:
 def is_part(kind: object) -> bool:
     """Return True if `kind` is a type that a part of a key can have."""
     return isinstance(kind, type) and (kind in _PARTS or (kind.__module__, kind.__name__) == ("uuid", "UUID"))
+
+
+_DECODERS = {tag: decode for tags, _, decode in _PARTS.values() for tag in tags}
+
+
+def leading_parts(data: bytes) -> list[tuple[Any, int]]:
+    """Decode a key of unknown types by its tags, as far as it is valid. Return each part with the offset after it."""
+    from uuid import UUID
+
+    found: list[tuple[Any, int]] = []
+    at = 0
+    while at < len(data):
+        try:
+            decode = _uuid_part(UUID)[2] if data[at] == ord("u") else _DECODERS[data[at]]
+            item, at = decode(data, at + 1)
+        except (KeyError, ValueError, OverflowError):
+            break
+        found.append((item, at))
+    return found
 
 
 class Parts:

@@ -17,7 +17,7 @@ from typing import Any, TextIO, TypeVar
 import click
 
 from nokv.cli.host import current_host
-from nokv.literal import format_literal, json_bytes, printable, printable_json
+from nokv.literal import json_bytes, printable, printable_json
 
 __all__ = [
     "SCHEMA_VERSION",
@@ -32,6 +32,7 @@ __all__ = [
     "note",
     "output_option",
     "quoted",
+    "raw_key_text",
     "size_text",
     "table",
     "to_json",
@@ -159,7 +160,16 @@ def fitted(text: str, stream: TextIO) -> str:
 
 def bound(key: bytes) -> str:
     """Format a region's start or end key for a table. An unbounded side is shown as "-"."""
-    return format_literal(key, limit=30) if key else "-"
+    return raw_key_text(key, limit=30) if key else "-"
+
+
+def raw_key_text(raw: bytes, *, limit: int = 0) -> str:
+    """Format a raw key of the running command's cluster as a typed value, after the name of its family."""
+    from nokv.cli.family_names import current_family_names
+    from nokv.keyspace import in_area
+    from nokv.keytext import format_raw_key
+
+    return format_raw_key(raw, current_family_names() if in_area(raw) else {}, limit=limit)
 
 
 def counted(number: int, noun: str) -> str:

@@ -37,6 +37,7 @@ __all__ = [
     "at_option",
     "cluster_options",
     "coordinators_of",
+    "current_coordinators",
     "current_tls",
     "current_tls_dir",
     "db_option",
@@ -54,6 +55,7 @@ __all__ = [
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _TLS_DIR = "nokv.cli.tls_dir"
+_COORDINATORS = "nokv.cli.coordinators"
 
 
 class _Positive(click.IntRange):
@@ -113,6 +115,17 @@ def current_tls() -> Tls | None:
     return load_tls(current_tls_dir())
 
 
+def current_coordinators() -> list[str]:
+    """Return the coordinators of the running command's cluster, or an empty list if it has not named one."""
+    ctx = click.get_current_context(silent=True)
+    return [] if ctx is None else list(ctx.meta.get(_COORDINATORS, ()))
+
+
+def _remember_coordinators(coordinators: list[str]) -> None:
+    if (ctx := click.get_current_context(silent=True)) is not None:
+        ctx.meta[_COORDINATORS] = coordinators
+
+
 def load_cluster(directory: str) -> LocalCluster:
     """Load a local cluster's description. If it uses TLS, the running command adopts its client certificate."""
     from nokv.local.cluster import LocalCluster
@@ -121,6 +134,7 @@ def load_cluster(directory: str) -> LocalCluster:
     ctx = click.get_current_context(silent=True)
     if ctx is not None and cluster.client_tls_dir is not None:
         ctx.meta.setdefault(_TLS_DIR, cluster.client_tls_dir)
+    _remember_coordinators(cluster.coordinator_addresses)
     return cluster
 
 
@@ -262,7 +276,9 @@ def coordinators_of(coordinators: tuple[str, ...], directory: str | None = None)
     if directory is not None:
         return load_cluster(directory).coordinator_addresses
     texts = coordinators or tuple(filter(None, [os.environ.get("NOKV_COORDINATOR", "")]))
-    return [part.strip() for text in texts for part in text.split(",") if part.strip()]
+    found = [part.strip() for text in texts for part in text.split(",") if part.strip()]
+    _remember_coordinators(found)
+    return found
 
 
 def open_target(

@@ -19,7 +19,7 @@ from nokv.rpc.cluster import CLUSTER_KEY
 from nokv.rpc.http2.blocking_stream import BlockingStream, StreamBroken
 from nokv.rpc.tls import Tls, split_address
 
-__all__ = ["get_once"]
+__all__ = ["get_once", "get_raw_once"]
 
 ATTEMPT_TIMEOUT_S = 0.5
 ANSWER_BYTES_MAX = 4 << 20
@@ -30,6 +30,11 @@ def get_once(coordinator: str, key: bytes, tls: Tls | None, timeout_s: float) ->
     key = PLAIN.wrap(key)
     if key.startswith(b"\xff\xff"):  # it may need escaping (nokv/keyspace.py), which the full client does
         return False, None
+    return get_raw_once(coordinator, key, tls, timeout_s)
+
+
+def get_raw_once(coordinator: str, key: bytes, tls: Tls | None, timeout_s: float) -> tuple[bool, bytes | None]:
+    """Like `get_once`, for a raw key (nokv/keyspace.py)."""
     deadline = time.monotonic() + min(timeout_s / 2, ATTEMPT_TIMEOUT_S)
 
     def call(address: str, path: str, request: bytes, cluster_id: str = "") -> bytes:

@@ -15,9 +15,11 @@ from functools import partial
 from typing import Any, TypeVar
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
+from nokv.client.once import get_raw_once
 from nokv.dashboard.responses import Process, Responses, Route
 from nokv.errors import NoKVError, Unavailable
-from nokv.literal import format_literal
+from nokv.keyspace import CATALOG_KEY, decode_catalog, in_area
+from nokv.keytext import format_raw_key
 from nokv.operator.connections import TIMEOUT_S, connected
 from nokv.operator.facts import lease_witness
 from nokv.operator.messages import message_values
@@ -32,6 +34,8 @@ SILENT_S = 1.0
 """A process that takes longer to answer is shown as silent."""
 PROBE_S = 2.0
 """The pause between two attempts to take a timestamp and to read, while they succeed."""
+NAMES_S = 10.0
+"""The pause between two reads of the names of the families."""
 PAGE = 500
 PAUSE_FACTOR = 10
 """After reading many regions, pause this many times as long as the read took, to bound the coordinator's load."""
@@ -50,6 +54,8 @@ class Watcher:
         self._now_ms = now_ms
         self._tls = tls
         self._revision = 0
+        self._family_names: dict[int, str] = {}
+        self._needs_names = False  # a region begins within a family
 
     def expect(self, role: str, number: int, address: str, name: str = "") -> None:
         """Start polling a process, or update its address if it is known."""
@@ -63,6 +69,7 @@ class Watcher:
             group.create_task(self._repeat(self._read_view, 3 * SILENT_S))
             group.create_task(self._repeat(self._read_log, SILENT_S))
             group.create_task(self._probe())
+            group.create_task(self._read_family_names())
             while True:
                 for key in [key for key in tasks if tasks[key][0] is not self._responses.processes.get(key)]:
                     tasks.pop(key)[1].cancel()
@@ -166,13 +173,27 @@ class Watcher:
         while True:
             read_page = partial(CoordinatorAdmin.routes, start_key=start, limit=PAGE)
             page = (await connection.call(CoordinatorAdmin, source.address, read_page)).routes
-            routes.update((route.region.region_id, _route(route)) for route in page)
+            routes.update((route.region.region_id, _route(route, self._family_names)) for route in page)
+            self._needs_names |= any(in_area(route.region.start_key) for route in page)
             if not page or page[-1].region.end_key <= start:
                 break
             start = page[-1].region.end_key
         if (found := list(routes.values())) != responses.routes:
             responses.routes = found
         responses.routes_ms = self._now_ms()
+
+    async def _read_family_names(self) -> None:
+        """Keep the names up to date. During an outage, the last known ones are shown."""
+        while True:
+            source, answered = self._source(), False
+            if self._needs_names and source is not None:
+                read = partial(get_raw_once, source.address, CATALOG_KEY, self._tls, SILENT_S)
+                try:
+                    answered, catalog = await asyncio.to_thread(read)
+                    self._family_names.update((number, name) for name, number in decode_catalog(catalog).ids.items())
+                except NoKVError as error:  # the page shows the ids instead
+                    logger.debug("%s", error)
+            await asyncio.sleep(NAMES_S if answered else POLL_S)
 
     async def _read_log(self, connection: _Connection) -> None:
         leader = self._responses.root_leader()
@@ -216,10 +237,10 @@ class _Connection:
             client.close()
 
 
-def _route(route: coordinator_pb2.Route) -> Route:
+def _route(route: coordinator_pb2.Route, names: dict[int, str]) -> Route:
     region = route.region
     start, end = (
-        format_literal(key, limit=KEY_CHARACTERS) if key else "" for key in (region.start_key, region.end_key)
+        format_raw_key(key, names, limit=KEY_CHARACTERS) if key else "" for key in (region.start_key, region.end_key)
     )
     voters = tuple(peer.store_id for peer in region.peers if peer.role == meta_pb2.PEER_ROLE_VOTER)
     learners = tuple(peer.store_id for peer in region.peers if peer.role == meta_pb2.PEER_ROLE_LEARNER)

@@ -7,7 +7,7 @@ import time
 from nokv.admin.blocking import AdminClient
 from nokv.env.files import OsFiles
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
-from nokv.literal import format_literal
+from nokv.keytext import format_raw_key
 from nokv.metaroot.directory import read_stopped
 from nokv.metaroot.recovery import StoreReport, survey
 from nokv.operator.reports import RootRecovery
@@ -101,5 +101,5 @@ def plan_from_stores(
 
 
 def _range(start: bytes, end: bytes) -> str:
-    low, high = (format_literal(key, limit=30) if key else "-" for key in (start, end))
+    low, high = (format_raw_key(key, {}, limit=30) if key else "-" for key in (start, end))
     return f"[{low}, {high})"
