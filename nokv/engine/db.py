@@ -594,17 +594,18 @@ class DB(Core, DirectoryMapping):
         self._access.undisturbed(partial(self._ingest, groups))
 
     def _ingest(self, groups: list[list[str | CheckedTable]]) -> None:
-        from nokv.engine.tree.ingest import first_sequence, ingest_tables
+        from nokv.engine.tree.ingest import check_groups, first_sequence, ingest_tables
 
+        checked = check_groups(self._writable().versions, groups)  # before the flush, which changes the directory
         with self._access.alone(self):
             background = self._writable()
             step = "flush"
             try:
                 background.writer.flush(self)
-                first = first_sequence(groups, self.sequence)
+                first = first_sequence(checked, self.sequence)
                 sequences = list(range(first, first + len(groups)))
                 step = "ingest"
-                ingest_tables(background.versions, groups, sequences)
+                ingest_tables(background.versions, checked, sequences)
                 self._expiring = self._expiring or background.versions.expiring
                 self._family_count = max(self._family_count, max(background.versions.families.values()) + 1)
                 background.compactor.show(self)

@@ -8,7 +8,14 @@ from collections.abc import Callable, Iterable
 from typing import Unpack
 
 from nokv.engine.db import DB
-from nokv.engine.directory.checks import LOCK_FILE, check_new, directory_name, held_files, typed_os_errors
+from nokv.engine.directory.checks import (
+    LOCK_FILE,
+    check_new,
+    check_writable,
+    directory_name,
+    held_files,
+    typed_os_errors,
+)
 from nokv.engine.directory.holder import DYING_S, refusal, wait_for_helper
 from nokv.engine.directory.mode import MODES, STANDALONE, check_open, read_mode
 from nokv.engine.options import DURABILITIES, Durability, EngineOptions, Options, make_options
@@ -153,6 +160,8 @@ def _open(
             raise refusal(path) from None
     try:
         check_open(path, mode, read_mode(path, files))
+        if not read_only:
+            check_writable(files, path)
         db = DB(
             path,
             files=files,

@@ -419,6 +419,11 @@ class OsFiles:
         except (FileNotFoundError, NotADirectoryError):
             return 0
 
+    def seems_writable(self, path: str) -> bool:
+        """Return True if the system says that this process may change `path`. A sandbox may wrongly deny that."""
+        at, name = self._place(path)
+        return os.access(name, os.W_OK, dir_fd=at.fd, effective_ids=True)
+
     def size(self, path: str) -> int:
         return self._stat(path).st_size
 

@@ -7,14 +7,24 @@ import errno
 import os
 from collections.abc import Iterator
 
-from nokv.engine.directory.contents import refuse_foreign_files, refuse_other_store
+from nokv.engine.directory.contents import WAL_DIRECTORY, refuse_foreign_files, refuse_other_store
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import OsFiles, hold
+from nokv.env.ownership import PARTIAL
 from nokv.env.paths import local_path
 from nokv.env.ports import Files
 from nokv.errors import NotFound, PreconditionFailed, ReadOnly, Unavailable, UsageError
 
-__all__ = ["LOCK_FILE", "STAGE", "STAGE_MARK", "check_new", "directory_name", "held_files", "typed_os_errors"]
+__all__ = [
+    "LOCK_FILE",
+    "STAGE",
+    "STAGE_MARK",
+    "check_new",
+    "check_writable",
+    "directory_name",
+    "held_files",
+    "typed_os_errors",
+]
 
 LOCK_FILE = "LOCK"
 STAGE, STAGE_MARK = "PARTIAL", "UNFINISHED"  # the folder in which a restore builds the database, and a file in it
@@ -80,6 +90,24 @@ def typed_os_errors(name: str, verb: str = "opened") -> Iterator[None]:
         if error.errno == errno.ENOENT:
             raise Unavailable(f"{name} cannot be {verb}: {what}", hint="check the path") from error
         raise Unavailable(f"{name} cannot be {verb}: {what}", hint="free some space, or check the disk") from error
+
+
+def check_writable(files: Files, path: str) -> None:
+    """Raise OSError if no file can be created in the locked directory or in the folder of its log.
+
+    An open creates no file, so the database would otherwise accept writes until its first flush."""
+    if not isinstance(files, OsFiles):
+        return
+    for folder in (path, f"{path}/{WAL_DIRECTORY}"):
+        if files.seems_writable(folder) or not files.exists(folder):
+            continue
+        probe = f"{folder}/{PARTIAL}probe"
+        try:
+            files.create(probe).close()
+            files.remove(probe)
+        except OSError as error:
+            if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):  # a full disk must still open
+                raise OSError(error.errno, error.strerror, folder) from None
 
 
 def check_new(files: Files, path: str, create: bool, read_only: bool) -> None:

@@ -18,7 +18,7 @@ from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import may_link
 from nokv.errors import InvariantError, NotFound, PreconditionFailed, UsageError
 
-__all__ = ["export_tables", "first_sequence", "has_entries", "ingest_tables", "link_tables"]
+__all__ = ["check_groups", "export_tables", "first_sequence", "has_entries", "ingest_tables", "link_tables"]
 
 SINKING_SHARE = 16
 """A table that comes with linked ones skips the merges of the upper levels if it has this share of `table_bytes`."""
@@ -89,6 +89,15 @@ def _touches(version: Version, first: bytes, last: bytes | None) -> bool:
     if cursor.valid and (last is None or cursor.entry[0] < last):
         return True
     return any(ranges.cut(first, last) for ranges in version.ranges())
+
+
+def check_groups(versions: VersionSet, groups: Sequence[Sequence[str | CheckedTable]]) -> list[list[CheckedTable]]:
+    """Open and verify the tables of an ingest, and raise if this directory cannot take them. Nothing is changed."""
+    checked = [external.check_group(versions.files, group) for group in groups]
+    for group in checked:
+        for one in group:
+            _new_families(versions, one.table.path, external.decode_families(one.table))
+    return checked
 
 
 def first_sequence(groups: Sequence[Sequence[str | CheckedTable]], newest: int) -> int:

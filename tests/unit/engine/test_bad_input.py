@@ -154,6 +154,11 @@ def test_what_is_no_table_is_not_ingested(path: Path, tmp_path: Path) -> None:
             refuses(tmp_path, partial(db.ingest_sst, tables), nokv.UsageError, "takes a list of paths")
 
 
+def test_a_refused_ingest_does_not_flush(path: Path, tmp_path: Path) -> None:
+    with nokv.open(path) as db:
+        refuses(path, partial(db.ingest_sst, [tmp_path / "absent"]), nokv.UsageError, "no such file")
+
+
 @pytest.mark.skipif(os.getuid() == 0, reason="root reads everything")
 def test_a_table_that_may_not_be_read(path: Path, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"x" * 100)
