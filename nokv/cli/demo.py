@@ -7,6 +7,7 @@ summary.txt to artifacts/migration. The exit code is 0 only if every check passe
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import sys
 from pathlib import Path
@@ -73,7 +74,7 @@ def _command() -> str:
     if shutil.which("nokv"):
         return "nokv"
     beside = Path(sys.executable).with_name("nokv")
-    return str(beside) if beside.exists() else f"{sys.executable} -m nokv.cli"
+    return shlex.join([str(beside)] if beside.exists() else [sys.executable, "-m", "nokv.cli"])
 
 
 if __name__ == "__main__":

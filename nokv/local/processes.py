@@ -13,7 +13,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from nokv._platform import LINUX
 
@@ -37,13 +37,25 @@ def identify(pid: int) -> str:
         # The main thread of a killed process becomes a zombie while its other threads still hold its files.
         ended = fields[0] in (b"Z", b"X") and int(fields[17]) <= 1
         return "" if ended else f"{boot}:{int(fields[19])}"
-    answer = subprocess.run(["ps", "-o", "state=,lstart=", "-p", str(pid)], capture_output=True, text=True, check=False)
+    return _start_time(pid, os.environ | {"TZ": "UTC0", "LC_ALL": "C"})
+
+
+def _start_time(pid: int, environment: Mapping[str, str]) -> str:
+    """Return the start time as `ps` prints it in the time zone and language of `environment`, or "" if it has ended."""
+    command = ["ps", "-o", "stat=", "-o", "lstart=", "-p", str(pid)]
+    answer = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     state, _, started = answer.stdout.strip().partition(" ")
-    return "" if answer.returncode or state.startswith("Z") else " ".join(started.split())
+    # "Zl" is a process whose main thread has ended, while its other threads still hold its files.
+    ended = state.startswith("Z") and "l" not in state
+    return "" if answer.returncode or ended else " ".join(started.split())
 
 
 def is_alive(pid: int, identity: str) -> bool:
-    return bool(identity) and identify(pid) == identity
+    found = identify(pid)
+    if not identity or not found:
+        return False
+    # Releases up to 0.5.0 recorded the start in the user's own time zone and language.
+    return found == identity or (not LINUX and _start_time(pid, os.environ) == identity)
 
 
 def send_signal(pid: int, identity: str, number: int) -> bool:

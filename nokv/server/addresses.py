@@ -11,13 +11,17 @@ from collections.abc import Iterable
 from nokv.errors import UsageError
 from nokv.rpc.tls import split_address
 
-__all__ = ["advertised_address", "check_listen", "is_loopback", "is_wildcard"]
+__all__ = ["advertised_address", "check_listen", "is_loopback", "is_loopback_host", "is_wildcard"]
 
 logger = logging.getLogger("nokv.server")
 
 
 def is_loopback(address: str, option: str = "--addr") -> bool:
     host, _ = split_address(address, option)
+    return is_loopback_host(host)
+
+
+def is_loopback_host(host: str) -> bool:
     with contextlib.suppress(ValueError):
         return ipaddress.ip_address(host).is_loopback
     return host == "localhost"

@@ -15,7 +15,8 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
 from typing import Any
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -94,9 +95,13 @@ class _StatsCollector(Collector):
         yield from self._more()
 
 
-class _Listener(ThreadingHTTPServer):
-    """An HTTP server that closes its oldest connection at the limit, so that idle clients cannot lock out a probe."""
+class _Listener(ThreadingTCPServer):
+    """An HTTP server that closes its oldest connection at the limit, so that idle clients cannot lock out a probe.
 
+    It is not an `http.server.HTTPServer`, which looks up the name of its own address. That can take half a minute."""
+
+    allow_reuse_address = True
+    daemon_threads = True
     request_queue_size = 128
 
     def __init__(self, address: tuple[str, int], handler: type[BaseHTTPRequestHandler]) -> None:

@@ -62,14 +62,20 @@ def stats(
 
 def _fetch(address: str) -> dict[str, Any]:
     import urllib.error
+    import urllib.parse
     import urllib.request
+
+    from nokv.server.addresses import is_loopback_host
 
     url = address if "://" in address else f"http://{address}"
     url = url if url.endswith("/debug/vars") else url.rstrip("/") + "/debug/vars"
     if not url.startswith(("http://", "https://")):
         raise UsageError(f"{address!r} is not an http address")
     try:
-        with urllib.request.urlopen(url, timeout=5.0) as answer:
+        # A proxy cannot reach the loopback addresses of this machine.
+        is_local = is_loopback_host(urllib.parse.urlsplit(url).hostname or "")
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({} if is_local else None))
+        with opener.open(url, timeout=5.0) as answer:
             found = json.loads(answer.read())
     except (urllib.error.URLError, TimeoutError, ValueError) as error:
         hint = "was the process started with --metrics-addr?"
