@@ -13,7 +13,8 @@ VENV := .venv
 PY := $(VENV)/bin/python
 JOBS ?= $(shell getconf _NPROCESSORS_ONLN 2>/dev/null || echo 2)
 # Many tests wait for processes, timers and disks, so two extra workers are needed to keep the processors busy.
-TEST_JOBS ?= $(shell expr $(JOBS) + 2)
+# Each worker takes about 400 MB, so there are at most eight.
+TEST_JOBS ?= $(shell echo $$(( $(JOBS) < 6 ? $(JOBS) + 2 : 8 )))
 ARTIFACTS ?= artifacts
 
 # Use the first interpreter on PATH that is new enough. Pass PYTHON=... to choose another.
@@ -65,8 +66,14 @@ $(VENV)/.runtime: $(VENV)/.created requirements/build.txt requirements/runtime.t
 	$(PIP) install -r requirements/build.txt -r requirements/runtime.txt
 	touch $@
 
-$(VENV)/.test: $(VENV)/.runtime requirements/test.txt
+# The peers are optional. If one has no wheel for this machine, the others are installed one by one.
+$(VENV)/.test: $(VENV)/.runtime requirements/test.txt requirements/peers.txt
 	$(PIP) install -r requirements/test.txt
+	@$(PIP) install --only-binary :all: -r requirements/peers.txt 2>/dev/null || \
+	  grep -v '^#' requirements/peers.txt | while read -r peer; do \
+	    $(PIP) install --only-binary :all: -c requirements/peers.txt "$$peer" 2>/dev/null || \
+	      echo "$${peer%%=*} could not be installed from a wheel, so its tests will skip."; \
+	  done
 	touch $@
 
 $(VENV)/.lint: $(VENV)/.test requirements/lint.txt
@@ -129,7 +136,7 @@ test-lowest: DIST := $(LOWEST)-wheel
 test-lowest: wheel
 	$(PY) -m venv --clear $(LOWEST)
 	$(LOWEST)/bin/pip --disable-pip-version-check --quiet install $$($(PY) scripts/dev/lowest.py) build/wheel/*.whl \
-	  $$(grep -E '^(pytest|hypothesis|pexpect|pyte|plyvel|rocksdict|redis)' requirements/test.txt | cut -d';' -f1)
+	  $$(grep -hE '^(pytest|hypothesis|pexpect|pyte|plyvel|rocksdict|redis)' requirements/{test,peers}.txt | cut -d';' -f1)
 	$(LOWEST)/bin/python -m pytest -n $(TEST_JOBS) --dist loadfile -m "not long" $(LOWEST_TESTS) $(PYTEST_ARGS)
 
 demo: build

@@ -17,6 +17,7 @@ import itertools
 import json
 import math
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -81,6 +82,8 @@ def find_build(name: str) -> Path:
     """Return the checkout in the folder `name`, or else build the revision `name` and return its folder."""
     if Path(name, "nokv").is_dir():
         return Path(name).resolve()
+    if not shutil.which("git"):
+        raise SystemExit(f"{name} is neither a checkout of NoKV nor a revision that can be found without git")
     command = ["git", "rev-parse", "--verify", "--end-of-options", f"{name}^{{commit}}"]
     commit = subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.strip()
     if not commit:

@@ -36,6 +36,9 @@ TMPFS_FREE_BYTES_MIN = 8 << 30  # A minute of writing at full speed leaves about
 settings.register_profile("nokv", deadline=None, print_blob=True, derandomize=SIZE == "few")
 settings.load_profile("nokv")
 
+# Other people's clients, such as grpcio, urllib and curl, would send even requests for this machine to a proxy.
+os.environ["no_proxy"] = ",".join(filter(None, ["127.0.0.1,localhost,::1", os.environ.get("no_proxy")]))
+
 # A non-interactive shell starts background jobs with SIGINT ignored, and their children inherit that. Restore the
 # default handler, because some tests interrupt themselves.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

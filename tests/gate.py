@@ -1,6 +1,7 @@
 """A pytest plugin with the rules of the CI gate. `.ci/run` and `make test-quick` turn them on.
 
 `--strict-skips` fails a skipped test unless `ALLOWED_SKIPS` lists it.
+`--skips-file FILE` lists the skipped tests, so that `pytest @FILE` can run them in another environment.
 `--no-processes` skips a test as soon as it tries to start a process.
 `--gate` leaves out the long tests, except those whose closest mark with a `ci` argument says `long(ci=True)`.
 """
@@ -11,6 +12,7 @@ import os
 import sys
 from collections.abc import Generator
 from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -31,6 +33,7 @@ _PROCESS_EVENTS = frozenset({"subprocess.Popen", "os.fork", "os.forkpty", "os.po
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("gate")
     group.addoption("--strict-skips", action="store_true", help="Fail a skipped test unless it is in ALLOWED_SKIPS.")
+    group.addoption("--skips-file", type=Path, help="Write the ids of the skipped tests to a file.")
     group.addoption("--no-processes", action="store_true", help="Skip the tests that start processes.")
     group.addoption("--gate", action="store_true", help="Leave out the long tests that run only at night.")
 
@@ -49,6 +52,13 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.getoption("gate"):
         items[:] = filter(_is_in_gate, items)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if (path := config.getoption("skips_file")) and not hasattr(config, "workerinput"):
+        # The parameters are left out, because they may depend on the environment.
+        tests = {report.nodeid.partition("[")[0] for report in terminalreporter.stats.get("skipped", [])}
+        path.write_text("".join(f"{test}\n" for test in sorted(tests)))
 
 
 def _is_in_gate(item: pytest.Item) -> bool:

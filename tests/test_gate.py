@@ -78,3 +78,18 @@ def test_the_quick_run_starts_no_process(pytester):
     source = "def test_pure():\n    pass\ndef test_process():\n    subprocess.run(['touch', 'started'])"
     run(pytester, source, "--no-processes").assert_outcomes(passed=1, skipped=1)
     assert not (pytester.path / "started").exists()
+
+
+def test_the_skipped_tests_can_be_run_later(pytester):
+    source = "def test_runs(): pass\n@pytest.mark.parametrize('n', 'ab')\ndef test_skips(n): pytest.skip('no root')"
+    run(pytester, source, "--skips-file=skips").assert_outcomes(passed=1, skipped=2)
+    run(pytester, source, "@skips").assert_outcomes(skipped=2)
+
+
+def test_a_failure_on_a_thread_fails_its_test(pytester, pytestconfig):
+    source = (
+        "import threading\ndef check(): assert False\n"
+        "def test_it():\n    thread = threading.Thread(target=check)\n    thread.start()\n    thread.join()"
+    )
+    filters = [f"-W{line}" for line in pytestconfig.getini("filterwarnings")]
+    run(pytester, source, *filters).assert_outcomes(failed=1)

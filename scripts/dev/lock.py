@@ -65,6 +65,7 @@ def locks() -> dict[str, str]:
         + extras["redis"]
         + extras["dashboard"],
         "test": groups["test"] + extras["parquet"],
+        "peers": groups["peers"],
         "lint": groups["lint"] + groups["proto"],
         "bench": groups["bench"],
         "docs": groups["docs"],

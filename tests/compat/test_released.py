@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import tarfile
 import tomllib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -25,6 +24,7 @@ from nokv.control import FORMATS
 from nokv.migrate.rollback import rollback
 from tests.compat.surface import broken, surface
 from tests.e2e.commands import ROOT, ok
+from tests.support.archives import extract
 
 RELEASES = sorted((Path(__file__).parents[1] / "data" / "released").iterdir())
 CASES = [
@@ -50,8 +50,7 @@ def digest(pairs: Iterable[tuple[bytes, bytes]]) -> dict[str, Any]:
 
 
 def unpack(release: Path, name: str, into: Path) -> Path:
-    with tarfile.open(release / f"{name}.tar.xz") as archive:
-        archive.extractall(into, filter="data")
+    extract(release / f"{name}.tar.xz", into)
     return into / name
 
 

@@ -11,13 +11,13 @@ import random
 import re
 import shutil
 import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
 import nokv
+from nokv._platform import LINUX
 from tests.counts import count
 from tests.crash.stress import Plan, command, draw_options
 from tests.crash.test_engine_sigkill import SEED, Expected, acknowledgements, environment
@@ -44,7 +44,7 @@ FAULTS = ("signal=SIGKILL", "signal=SIGKILL", "error=EIO", "error=ENOSPC")
 @pytest.fixture(scope="module")
 def strace(tmp_path_factory: pytest.TempPathFactory) -> str:
     tool = shutil.which("strace")
-    if sys.platform != "linux" or tool is None:
+    if not LINUX or tool is None:
         pytest.skip("needs Linux and strace")
     log = tmp_path_factory.mktemp("strace") / "log"
     done = subprocess.run(

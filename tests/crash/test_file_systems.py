@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv._platform import LINUX
 
 MIB = 1 << 20
 Mount = Callable[[str, int], Path]
@@ -214,7 +215,7 @@ with nokv.open({str(shared_path / "db")!r}, read_only=True) as db:
 def test_a_log_is_made_while_signals_keep_arriving(tmp_path: Path) -> None:
     """Some file systems undo a partial allocation when a signal arrives, so the call must start again."""
     compiler = shutil.which("gcc") or shutil.which("cc")
-    if sys.platform != "linux" or compiler is None or "libasan" in os.environ.get("LD_PRELOAD", ""):
+    if not LINUX or compiler is None or "libasan" in os.environ.get("LD_PRELOAD", ""):
         pytest.skip("needs Linux and a C compiler")
     shim = tmp_path / "interrupted.so"
     system(compiler, "-shared", "-fPIC", "-o", shim, Path(__file__).with_name("interrupted_allocation.c"))

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from nokv._platform import LINUX
 from tests.counts import count, sampled
 from tests.crash.memory_failures import OPERATIONS
 from tests.sanitizer import without_leaks
@@ -21,7 +22,7 @@ HERE = Path(__file__).parent
 @pytest.fixture(scope="session")
 def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
     compiler = shutil.which(os.environ.get("CC", "cc").split()[-1]) or shutil.which("gcc")
-    if sys.platform != "linux" or compiler is None or "libasan" in os.environ.get("LD_PRELOAD", ""):
+    if not LINUX or compiler is None or "libasan" in os.environ.get("LD_PRELOAD", ""):
         pytest.skip("needs Linux, a C compiler, and no other allocator in the way")
     out = tmp_path_factory.mktemp("shim") / "failing_malloc.so"
     source = HERE / "failing_malloc.c"

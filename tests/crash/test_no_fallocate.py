@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from nokv._platform import LINUX
 from tests.sanitizer import without_leaks
 
 LIBRARY = "#include <errno.h>\n" + "".join(
@@ -24,7 +25,7 @@ with nokv.open("data") as db:
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs LD_PRELOAD")
+@pytest.mark.skipif(not LINUX, reason="needs LD_PRELOAD")
 def test_the_log_is_filled_with_zeros(tmp_path):
     compiler = ["cc", "-shared", "-fPIC", "-o", tmp_path / "musl.so", "-xc", "-"]
     subprocess.run(compiler, input=LIBRARY.encode(), env=without_leaks(), check=True)

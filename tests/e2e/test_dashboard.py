@@ -17,7 +17,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, expect
 
 import nokv
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
@@ -25,7 +24,17 @@ from nokv.errors import Unavailable
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.operator.leader import Waiter
-from tests.e2e.browser import NARROW, SCREENSHOTS, WIDE, check_accessible, needs_chromium, open_page, screenshot
+from tests.e2e.browser import (
+    NARROW,
+    SCREENSHOTS,
+    WIDE,
+    Page,
+    check_accessible,
+    expect,
+    needs_chromium,
+    open_page,
+    screenshot,
+)
 from tests.e2e.commands import ok
 
 pytestmark = [pytest.mark.e2e, needs_chromium, pytest.mark.timeout(400)]

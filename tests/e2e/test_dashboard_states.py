@@ -9,10 +9,9 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, expect
 
 from nokv.rpc.roles import Role
-from tests.e2e.browser import check_accessible, needs_chromium, open_page
+from tests.e2e.browser import Page, check_accessible, expect, needs_chromium, open_page
 from tests.unit.dashboard.scenes import TOKENS, healthy, serving
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, needs_chromium, pytest.mark.timeout(300)]

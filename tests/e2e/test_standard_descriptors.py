@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv._platform import LINUX
 from nokv.compat import diskcache
 from nokv.engine.db import _open_databases
 from nokv.local.etcd import EtcdThread
@@ -54,7 +55,7 @@ def use_shared(path):
         db.put(b"key", b"value")
         yield
         db.flush()  # This starts the helper.
-        if sys.platform == "linux":
+        if LINUX:
             helper = db.stats()["shared"]["holder_pid"]
             assert helper not in (0, os.getpid())
             assert {os.readlink(f"/proc/{helper}/fd/{number}") for number in range(3)} == {os.devnull}

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from nokv._ext.base.crc32c import crc32c
+from nokv._platform import LINUX
 
 SAVED = Path(__file__).resolve().parents[1] / "data" / "fuzz"
 Seal = Callable[[bytearray], None]
@@ -56,7 +57,7 @@ def resident() -> int:
 
     On Linux, `ru_maxrss` starts at the size of the parent, which is a large test run, and would hide small growth.
     """
-    if sys.platform == "linux":
+    if LINUX:
         with open("/proc/self/status", encoding="ascii") as status:
             return next(int(line.split()[1]) << 10 for line in status if line.startswith("VmHWM:"))
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)

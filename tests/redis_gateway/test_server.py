@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import re
 import shutil
-import sys
 import urllib.request
 from pathlib import Path
 from random import Random
@@ -17,6 +16,7 @@ from redis.retry import Retry
 
 import nokv
 from bench.redis_servers import Gateway
+from nokv._platform import LINUX
 from nokv.cli.main import run
 from nokv.redis.core.table import COMMANDS, UNSUPPORTED
 from nokv.redis.storage import layout
@@ -24,7 +24,7 @@ from tests.redis_gateway.wire import Wire, request
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
-needs_proc = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+needs_proc = pytest.mark.skipif(not LINUX, reason="reads /proc")
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,6 @@ import json
 import shutil
 import subprocess
 import sys
-import tarfile
 from dataclasses import asdict
 from pathlib import Path
 
@@ -19,13 +18,13 @@ from nokv.backup.restore import restore, verify
 from nokv.env.whole import json_checksum
 from nokv.migrate.init import init
 from tests.e2e.commands import ok
+from tests.support.archives import extract
 
 RELEASED = Path(__file__).parents[2] / "data" / "released"
 
 
 def unpacked(release, into):
-    with tarfile.open(RELEASED / release / "backup.tar.xz") as archive:
-        archive.extractall(into, filter="data")
+    extract(RELEASED / release / "backup.tar.xz", into)
     return into / "backup"
 
 

@@ -177,7 +177,7 @@ def test_version_json(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_a_closed_pipe_is_silent() -> None:
-    command = f"{sys.executable} -m nokv.cli version --output json | true"
+    command = f"{shlex.quote(sys.executable)} -m nokv.cli version --output json | true"
     done = subprocess.run(["bash", "-c", f"set -o pipefail; {command}"], capture_output=True, text=True, check=False)
     assert done.stderr == ""
 
@@ -188,8 +188,10 @@ def test_a_reader_that_goes_away_early_is_no_failure(arguments: str, tmp_path: P
     with nokv.open(tmp_path / "db") as db:
         db.put(b"large", b"v" * 500_000)
         db.put_many([(b"%06d" % n, b"v" * 100) for n in range(5000)])
-    command = f"{sys.executable} -m nokv.cli {arguments} --workdir {tmp_path / 'db'} | head -c 10"
-    done = subprocess.run(["bash", "-c", f"set -o pipefail; {command}"], capture_output=True, text=True, check=False)
+    command = f"{shlex.quote(sys.executable)} -m nokv.cli {arguments} --workdir db | head -c 10"
+    done = subprocess.run(
+        ["bash", "-c", f"set -o pipefail; {command}"], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
     assert (done.returncode, done.stderr, len(done.stdout)) == (0, "", 10)
 
 

@@ -18,6 +18,7 @@ import pytest
 
 import nokv
 from nokv._ext.base.crc32c import crc32c
+from nokv._platform import LINUX
 from nokv.cli.main import run
 from nokv.env.files import OsFiles
 from nokv.testing.executor import StepExecutor
@@ -126,7 +127,7 @@ def test_an_invalid_destination_for_tables(path: Path, tmp_path: Path) -> None:
         for call in (db.export_sst, db.link_tables, db.checkpoint):
             for name in ("file", "file/below", "n" * 300):
                 refuses(tmp_path, partial(call, tmp_path / name), nokv.UsageError, str(tmp_path / name))
-            if os.path.exists("/proc/self"):
+            if LINUX:
                 refuses(tmp_path, partial(call, "/proc/none"), nokv.Unavailable, "/proc/none")
         for ranges in ([("plain",)], [b"a"], [("plain", None, None, None)]):
             refuses(tmp_path, partial(db.export_sst, tmp_path / "new", ranges), nokv.UsageError, "a range to export is")

@@ -23,6 +23,7 @@ import pytest
 
 import nokv
 from nokv._ext.sst.residency import NotInMemory, without_waiting
+from nokv._platform import LINUX
 from tests.support.knobs import knobs
 from tests.support.slow_file import slow_file
 
@@ -105,7 +106,7 @@ def test_a_read_that_must_not_wait_gives_the_right_answer_or_none(tmp_path, seed
     assert outcomes[True] > 20 and outcomes[False] > 20
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="finds the maps of the tables in /proc, which only Linux has")
+@pytest.mark.skipif(not LINUX, reason="finds the maps of the tables in /proc, which only Linux has")
 def test_a_compaction_does_not_wait_for_each_page_where_the_kernel_reads_nothing_ahead(db, tmp_path):
     for line in Path("/proc/self/maps").read_text().splitlines():
         if str(tmp_path) in line and line.endswith(".sst"):
@@ -120,7 +121,7 @@ def test_a_compaction_does_not_wait_for_each_page_where_the_kernel_reads_nothing
     assert resource.getrusage(resource.RUSAGE_SELF).ru_majflt - before < 300  # of 1,000 pages
 
 
-linux = pytest.mark.skipif(sys.platform != "linux", reason="counts the bytes that Linux reads from the disk")
+linux = pytest.mark.skipif(not LINUX, reason="counts the bytes that Linux reads from the disk")
 PIECE_BYTES = 512 << 10
 
 

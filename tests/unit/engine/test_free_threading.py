@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv._platform import LINUX
 from tests.counts import count
 from tests.sanitizer import without_leaks
 from tests.support.waiting import until
@@ -78,7 +79,7 @@ def test_no_write_is_lost(tmp_path, shared):
         assert dict(db.scan()) == {b"%d:%d" % (me, n): b"%d" % n for me in range(4) for n in range(ROUNDS)}
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists the mapped files in /proc/self/maps")
+@pytest.mark.skipif(not LINUX, reason="only Linux lists the mapped files in /proc/self/maps")
 def test_files_are_freed_although_the_thread_that_opened_them_is_idle(tmp_path):
     """Without the GIL, an object is normally freed only when the thread that has made it runs again."""
 

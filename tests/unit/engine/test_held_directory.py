@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv._platform import LINUX
 from nokv.env.files import OsFiles, hold
 from nokv.testing.faults import FaultFiles
 from tests.unit.engine.test_processes import run
@@ -173,7 +174,7 @@ def test_a_flush_into_a_removed_directory_is_refused(tmp_path: Path) -> None:
     assert contents(path) == {}
 
 
-@pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="counts descriptors in /proc")
+@pytest.mark.skipif(not LINUX, reason="counts descriptors in /proc")
 def test_no_descriptor_is_left(tmp_path: Path) -> None:
     """This runs in its own process, because descriptors that other tests left here may be closed at any time."""
     program = """

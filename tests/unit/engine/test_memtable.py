@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import sys
 import threading
 
 import pytest
@@ -12,6 +11,7 @@ from hypothesis import strategies as st
 
 from nokv._ext.base.arena import ARENA_CHUNK_BYTES, ArenaPool
 from nokv._ext.memtable.memtable import MemTable
+from nokv._platform import LINUX
 from tests.sanitizer import own_allocator
 
 DELETE, PUT = 0, 1
@@ -256,7 +256,7 @@ def test_a_used_hash_index_begins_empty() -> None:
 
 
 @own_allocator
-@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
+@pytest.mark.skipif(not LINUX, reason="reads /proc")
 def test_what_a_memtable_counts_is_what_it_has_of_the_system() -> None:
     """The write buffer's limit applies to real memory."""
     pool = ArenaPool(64 * ARENA_CHUNK_BYTES)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,10 +12,11 @@ from typing import Any
 import pytest
 
 import nokv
+from nokv._platform import LINUX
 from tests.counts import count
 from tests.sanitizer import own_allocator
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+pytestmark = pytest.mark.skipif(not LINUX, reason="reads /proc")
 
 
 def footprint(path: Path) -> tuple[int, int, int]:

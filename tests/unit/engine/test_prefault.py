@@ -7,7 +7,6 @@ import mmap
 import os
 import random
 import resource
-import sys
 import threading
 from pathlib import Path
 
@@ -16,13 +15,14 @@ import pytest
 import nokv
 from nokv._ext.base.arena import ArenaPool
 from nokv._ext.base.prefault import Prefaulter
+from nokv._platform import LINUX
 from nokv.engine.wal import Wal
 from nokv.env.files import OsFiles
 from nokv.testing.files import CrashFiles
 from tests.sanitizer import own_allocator
 from tests.support.waiting import until
 
-linux_only = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="there is no such thread elsewhere")
+linux_only = pytest.mark.skipif(not LINUX, reason="there is no such thread elsewhere")
 SEGMENT = 16 << 20
 
 

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from nokv._ext.threads.scheduling import let_pass
+from nokv._platform import LINUX
 
-linux_only = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="these are system calls of Linux")
+linux_only = pytest.mark.skipif(not LINUX, reason="these are system calls of Linux")
 
 
 def cpu_seconds(pid: int) -> float:

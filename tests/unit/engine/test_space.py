@@ -4,12 +4,12 @@ import contextlib
 import errno
 import os
 import random
-import sys
 from pathlib import Path
 
 import pytest
 
 import nokv
+from nokv._platform import LINUX
 from nokv.engine.access import is_held
 from nokv.engine.shared.folder import Word
 from nokv.env.clock import SystemClock
@@ -373,7 +373,7 @@ def test_a_purge_changes_nothing_for_readers_or_after_a_power_loss(seed):
             assert dict(crashed) == model
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists the mapped files in /proc/self/maps")
+@pytest.mark.skipif(not LINUX, reason="only Linux lists the mapped files in /proc/self/maps")
 def test_a_handle_whose_last_flush_has_failed_maps_no_file_after_the_close(tmp_path):
     disk = SmallDisk(tmp_path, 10 * MB)
     with nokv.open(tmp_path, files=disk, durability="process") as db:
@@ -457,7 +457,7 @@ def test_a_clear_frees_the_full_disk_of_a_shared_directory(tmp_path, monkeypatch
         assert not list(db) and not db.table_bytes()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists the mapped files in /proc/self/maps")
+@pytest.mark.skipif(not LINUX, reason="only Linux lists the mapped files in /proc/self/maps")
 def test_the_last_reader_leaves_the_freeing_of_dropped_files_to_the_engine(tmp_path):
     """That reader may be an event loop, and a file system can take 60 ms to free one file."""
 

@@ -21,6 +21,7 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import MAGIC, Table
 from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv._ext.sst.versionfilter import VersionFilter
+from nokv._platform import LINUX
 from nokv.env.files import OsFiles
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption, InvariantError, NotSupported, UsageError
@@ -784,7 +785,7 @@ def _resident_bytes(path: Path) -> int:
 
 
 @pytest.mark.long(ci=True)
-@pytest.mark.skipif(not os.path.exists("/proc/self/smaps"), reason="reads /proc")
+@pytest.mark.skipif(not LINUX, reason="reads /proc")
 @pytest.mark.parametrize("codec", ["none", "lz4"])
 def test_who_reads_all_of_a_table_leaves_little_of_it_in_memory(tmp_path: Path, codec: str) -> None:
     rng = random.Random(5)

@@ -25,6 +25,7 @@ import nokv
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.wal.segment import DATA_START, HEADER_SIZE, TYPE_BATCH, SegmentWriter
+from nokv._platform import LINUX
 from nokv.engine.wal import Wal
 from nokv.engine.wal.recovery import recover, segment_name
 from nokv.env.files import OsFiles
@@ -497,7 +498,7 @@ def test_zeros_are_not_waited_for(tmp_path: Path) -> None:
     assert ends[2] == 4 << 20 and ends[0] == ends[3] == ends[1]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the page faults of one thread")
+@pytest.mark.skipif(not LINUX, reason="only Linux counts the page faults of one thread")
 def test_no_page_of_the_next_record_is_write_protected_after_a_sync(tmp_path: Path) -> None:
     """A store to such a page would wait for the file system, and every other thread would wait for that store."""
     wal = Wal(OsFiles(), str(tmp_path / "wal"), 16 << 20)

@@ -10,6 +10,8 @@ import sys
 
 import pytest
 
+from nokv._platform import LINUX
+
 pytestmark = pytest.mark.skipif(not ctypes.util.find_library("zstd"), reason="the system has no libzstd")
 
 PROGRAM = """
@@ -82,7 +84,7 @@ def written(tmp_path_factory):
 def test_every_process_reads_all_data(written, host):
     setup, uses_package = HOSTS[host]
     if "libsystem.so" in setup:
-        if sys.platform != "linux":
+        if not LINUX:
             pytest.skip("only Linux lets one library take over the calls of another")
         ctypes.CDLL("libzstd.so.1")
         with open("/proc/self/maps") as maps:

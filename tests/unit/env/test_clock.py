@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import sys
 import time
 
 import pytest
 
+from nokv._platform import LINUX
 from nokv.env.clock import elapsed_ns
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="other systems have no clock of this name")
+@pytest.mark.skipif(not LINUX, reason="other systems have no clock of this name")
 def test_it_counts_the_time_that_the_machine_slept() -> None:
     before = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
     assert before <= elapsed_ns() <= time.clock_gettime_ns(time.CLOCK_BOOTTIME)

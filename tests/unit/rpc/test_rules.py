@@ -18,6 +18,7 @@ import hpack
 import pytest
 import uvloop
 
+from nokv._platform import LINUX
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.http2 import channel as channels
 from nokv.rpc.http2 import connection as connection_module
@@ -172,6 +173,7 @@ async def test_nothing_is_sent_before_the_server_has_greeted() -> None:
     assert error.code() is StatusCode.DEADLINE_EXCEEDED and error.unprocessed and HEADERS not in kinds
 
 
+@pytest.mark.skipif(not LINUX, reason="only Linux has several loopback addresses")
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_every_address_of_a_name_is_tried(new_loop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first address accepts and stays silent, the second refuses, and the third serves."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from pathlib import Path
 from typing import Any
 
@@ -111,7 +112,7 @@ async def test_bytes_that_somebody_has_changed_end_the_connection(identities: Pa
     pair.carry(1 << 20)
     assert pair.server.pipe.closed and not pair.server.app.received
     pair.server.secured.connection_lost(None)
-    assert "MAC" in str(pair.server.app.lost[0]) or "mac" in str(pair.server.app.lost[0])
+    assert isinstance(pair.server.app.lost[0], ssl.SSLError)  # Its text depends on the version of OpenSSL.
 
 
 async def test_a_connection_that_ends_in_the_handshake(identities: Path) -> None:
@@ -121,6 +122,6 @@ async def test_a_connection_that_ends_in_the_handshake(identities: Path) -> None
         await pair.client.secured.ready
     pair.server.secured.data_received(b"GET / HTTP/1.1\r\n\r\n")
     pair.server.secured.connection_lost(None)
-    with pytest.raises(OSError, match=r"(?i)http request|wrong version"):
+    with pytest.raises(ssl.SSLError):
         await pair.server.secured.ready
     assert not pair.client.app.lost and not pair.server.app.lost

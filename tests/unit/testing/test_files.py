@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from nokv._platform import LINUX
 from nokv.env.ports import Files
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint
@@ -156,7 +157,7 @@ def test_all_of_a_file_is_read(disk: tuple[Files, str], size: int) -> None:
 
 def test_what_has_no_size_is_read_to_its_end() -> None:
     real = pytest.importorskip("nokv.env.files").OsFiles()
-    if not Path("/proc/self/status").exists():
+    if not LINUX:
         pytest.skip("no /proc")
     assert real.read_file("/proc/self/maps").endswith(b"\n")
     for call in (real.read_file, real.map_file):

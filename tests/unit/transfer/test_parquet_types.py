@@ -32,8 +32,7 @@ def folder(tmp_path, monkeypatch):
 
 @pytest.fixture
 def duck():
-    import duckdb
-
+    duckdb = pytest.importorskip("duckdb")
     with duckdb.connect(config={"autoinstall_known_extensions": False, "threads": 1}) as connection:
         yield connection
 
