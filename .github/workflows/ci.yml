@@ -14,3 +14,13 @@ concurrency:
 jobs:
   gate:
     uses: ./.github/workflows/stages.yml
+
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      - run: make demo test

@@ -9,7 +9,7 @@ on:
         default: ""
       timeout-minutes:
         type: number
-        default: 60
+        default: 90
 
 permissions:
   contents: read
