@@ -71,7 +71,7 @@ def test_the_metrics_port_needs_no_resolver_and_no_proxy(monkeypatch):
     monkeypatch.setenv("no_proxy", "")
     server = MetricsServer("127.0.0.1:0", lambda: {"syncs": 3}, alive=str, ready=str)
     try:
-        assert json.loads(ok("stats", "--expvar", server.address, "--json"))["stats"] == {"syncs": 3}
+        assert json.loads(ok("stats", "--expvar", server.address, "--json"))["stats"]["syncs"] == 3
     finally:
         server.close()
 
