@@ -1,0 +1,84 @@
+"""The earlier releases, for tests that run beside them.
+
+Each one is built once from git history, into `build/releases`. `python -m tests.support.releases` does that for the
+previous release. If NOKV_RELEASES names a folder with one virtual environment for each version, nothing is built.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+RELEASES = {"0.1.0": "803c394", "0.2.0": "48beb85", "0.3.0": "a534cec", "0.4.0": "df4a954", "0.5.0": "f9b6f63a"}
+PREVIOUS = list(RELEASES)[-1]
+
+
+def environment_of(version: str) -> Path:
+    """Return a virtual environment in which a release is installed.
+
+    Start its programs outside the checkout and without PYTHONPATH, or they import the checkout's package."""
+    if given := os.environ.get("NOKV_RELEASES"):
+        return ROOT / given / version
+    folder = ROOT / "build" / "releases" / f"{RELEASES[version]}-{sysconfig.get_config_var('SOABI')}"
+    folder.mkdir(parents=True, exist_ok=True)
+    with open(folder / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Another stage or worker may be building the same release.
+        stamp = folder / "built-for"
+        if not stamp.exists() or stamp.read_text() != sys.prefix:
+            stamp.unlink(missing_ok=True)
+            _build(version, folder)
+            stamp.write_text(sys.prefix)
+    return folder / "venv"
+
+
+def extract(version: str, folder: Path) -> None:
+    """Write the files of a release into a folder. Skip the test if git does not have them."""
+    commit = RELEASES[version]
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=False)
+    if archive.returncode:
+        pytest.skip(f"needs commit {commit} in git history")
+    folder.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "xf", "-"], input=archive.stdout, cwd=folder, check=True)
+
+
+def _build(version: str, folder: Path) -> None:
+    source = folder / "source"
+    extract(version, source)
+    _replace_text(source / "setup.py", '"-O2"', '"-O0"')  # The first releases override the level in CFLAGS.
+    if version == "0.1.0":
+        # That release gives grpcio new TLS credentials at each handshake. grpcio then frees the previous ones while a
+        # concurrent handshake may use them, and the server crashes. No test renews a certificate, so they can stay.
+        _replace_text(source / "nokv/rpc/transport.py", "(), configuration, require", "(), lambda: None, require")
+    _install(source, folder / "venv")
+    shutil.rmtree(source)
+
+
+def _install(source: Path, venv: Path) -> None:
+    """Install a release into a new environment, which takes all other packages from the running one.
+
+    Nothing is downloaded, and a difference between two releases cannot come from their dependencies."""
+    subprocess.run([sys.executable, "-m", "venv", "--clear", "--without-pip", venv], check=True)
+    (packages,) = venv.glob("lib/*/site-packages")
+    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
+    command = [venv / "bin/python", "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check", source]
+    command += ["--no-index", "--no-deps", "--no-build-isolation", "--ignore-installed"]
+    # The optimizer would take longer than the tests.
+    subprocess.run(command, env={**os.environ, "CFLAGS": "-O0 -fwrapv"}, check=True)
+
+
+def _replace_text(path: Path, before: str, after: str) -> None:
+    text = path.read_text()
+    assert before in text
+    path.write_text(text.replace(before, after))
+
+
+if __name__ == "__main__":
+    print(environment_of(PREVIOUS))
