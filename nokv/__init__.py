@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from nokv._ext.read.iterator import Iterator
     from nokv.api.typed import Typed
     from nokv.cache import Cache
-    from nokv.client import connect
+    from nokv.client import connect, connect_async
     from nokv.engine.db import DB
     from nokv.engine.handles import Family, Snapshot
     from nokv.engine.opening import open_db as open
@@ -110,6 +110,7 @@ __all__ = [
     "api",
     "check",
     "connect",
+    "connect_async",
     "destroy",
     "open",
     "repair",
@@ -129,6 +130,7 @@ _HOMES = {
     "api": ("nokv.api", ""),
     "check": ("nokv.engine.tools.repair", "check"),
     "connect": ("nokv.client", "connect"),
+    "connect_async": ("nokv.client", "connect_async"),
     "destroy": ("nokv.engine.tools.repair", "destroy"),
     "open": ("nokv.engine.opening", "open_db"),
     "repair": ("nokv.engine.tools.repair", "repair"),

@@ -51,7 +51,7 @@ API = {
             "nokv.aio:open",
             *(f"nokv.aio:{name}" for name in nokv.aio.__all__ if name != "open"),
             "nokv.aio.watch:AsyncWatcher",
-            "nokv.client:connect_async",
+            "nokv:connect_async",
             "nokv.client:AsyncClusterClient",
         ],
     ),
