@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, TextIO, TypeVar
 
 from nokv.transfer.bad_rows import BadRow, shown
+from nokv.transfer.long_lines import RowSize
 
 __all__ = ["JsonArray"]
 
@@ -89,6 +90,7 @@ class JsonArray:
                 if error.pos < len(self._text) - TOKEN_CHARACTERS_MAX and not error.msg.startswith("Unterminated"):
                     self._began = error.pos
                     raise BadRow(f"{error.msg}: {shown(self._text[error.pos :])}", "correct the JSON") from None
+                RowSize().add(self._text[self._at :])
                 if not self._read_more():
                     raise BadRow(f"{error.msg}, at the end of the file", "is the file complete?") from None
 

@@ -16,7 +16,7 @@ from nokv.transfer.bad_rows import shown
 __all__ = ["OddRows"]
 
 COMPARED_ROWS = 20
-_NUMBER = re.compile(r"\W{0,2}\d[\d\s.,'/:-]*(?:[eE][+-]?\d+)?\W{0,2}")  # also a date, or an amount with its sign
+_NUMBER = re.compile(r"\W{0,2}\d[\d\s.,'/:TZ+-]*(?:[eE][+-]?\d+)?\W{0,2}")  # also a date, or an amount with its sign
 _TOTAL = re.compile(r"(?:grand |sub)?(?:totals?|totale|totaal|sum|summe|suma|gesamt|итого|合计|合計)\W*", re.IGNORECASE)
 
 
@@ -32,6 +32,13 @@ class OddRows:
             self._first += batch[: COMPARED_ROWS - len(self._first)]
             self._last.extend(batch[-COMPARED_ROWS:])
             yield batch
+
+    def header_notes(self) -> Iterator[str]:
+        """Say which line was taken as the header, as a warning if it holds a number. Nothing proves that it is one."""
+        if self._first:
+            names = list(json.loads(self._first[0][1]))
+            level = "warning  " if any(map(_NUMBER.fullmatch, names)) else ""
+            yield f"{level}the header is {shown(', '.join(names))}; if that is a row, import again with --columns NAMES"
 
     def warnings(self) -> Iterator[str]:
         if len(self._first) < 3:

@@ -12,7 +12,8 @@ import re
 import shutil
 import tempfile
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any, BinaryIO
 
@@ -20,8 +21,8 @@ from nokv.api.types import Row
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.transfer.bad_rows import BadRow, shown
 from nokv.transfer.key_columns import KeyColumns
-from nokv.transfer.partitions import find_parts
-from nokv.transfer.rows import COLUMNS, KEY_COLUMN_HINT, LEFT_OUT_MAX, check_sizes, expiry_of
+from nokv.transfer.partitions import Folder, partition_values
+from nokv.transfer.rows import COLUMNS, KEY_COLUMN_HINT, LEFT_OUT_MAX, SKIPPED, check_sizes, columns_option, expiry_of
 
 try:
     import pyarrow
@@ -30,8 +31,9 @@ except ModuleNotFoundError:
     raise UsageError("Parquet needs pyarrow", hint="pip install 'nokv[parquet]'") from None
 
 from nokv.transfer.arrow_json import NULL, json_cells, json_object, quote
+from nokv.transfer.parquet_sizes import rows_per_read, small_slices
 
-__all__ = ["read_parquet", "read_parquet_folder", "text_columns", "write_parquet"]
+__all__ = ["ReadOptions", "read_parquet", "read_parquet_folder", "text_columns", "write_parquet"]
 
 READ_ROWS_MAX = 2000
 READ_BYTES = 1 << 20
@@ -41,35 +43,72 @@ _AS_THEY_ARE = ("NONE", "STRING", "ENUM", "JSON", "BSON")
 _SECONDS_END = len("2026-01-02T03:04:05")
 _VARIANT = re.compile(r"group field_id=\S+ (.*) \(Variant")
 _COLUMN_HINT = "the column is damaged, or pyarrow cannot read its type"
-_FOLDER_HINT = (
-    "a directory must hold only complete Parquet files; import other files singly, each into its own --family"
-)
+_FOLDER_HINT = "is it complete? Move a table in another format out of the directory, and import it singly"
+_PANDAS_TYPES = {  # the beginnings of pandas' names for each of `partitions.TYPES`
+    "str": ("unicode", "str", "large_string", "decimal"),
+    "int": ("int", "uint"),
+    "float": ("float", "double"),
+    "bool": ("bool",),
+    "datetime": ("datetime", "timestamp"),
+}
 
 
-def read_parquet(raw: BinaryIO, name: str, keys: KeyColumns | None) -> Iterator[list[Row]]:
+@dataclass(frozen=True, slots=True)
+class ReadOptions:
+    keys: KeyColumns | None  # None if the rows are keys and values already
+    columns: tuple[str, ...] | None  # replaces the names of the columns that each file stores
+    partition_types: dict[str, str]
+    warn: Callable[[str], None]
+
+
+def read_parquet(raw: BinaryIO, name: str, options: ReadOptions) -> Iterator[list[Row]]:
     """Yield batches of rows. A UsageError names the file and the row. A pipe is first copied to a temporary file."""
     with contextlib.ExitStack() as stack:
         if not raw.seekable():  # the index of the file is at its end
             piped, raw = raw, stack.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(piped, raw)
         with _as_usage_error(name):
-            file = _File(raw, name)
-            _check_columns(file.names, name, keys)
-            yield from file.rows(file.names, {}, keys)
+            file = _File(raw, name, options.columns)
+            names = _wanted_columns(file.names, file.index_names, name, options)
+            yield from file.rows(names, {}, options.keys)
 
 
-def read_parquet_folder(folder: str, keys: KeyColumns | None) -> Iterator[list[Row]]:
+def read_parquet_folder(folder: Folder, options: ReadOptions) -> Iterator[list[Row]]:
     """Yield the rows of all files as those of one table. A column that a file lacks is null in its rows."""
-    parts = find_parts(folder)
-    names: dict[str, None] = {}
-    for part in parts:
+    found: dict[str, None] = {}
+    index_names: set[str] = set()
+    recorded: dict[str, str] = {}
+    partitions: dict[str, set[str]] = {}  # the texts of each column that only the paths hold
+    first_names = None
+    for part in folder.parts:
         with open(part.path, "rb") as raw, _as_usage_error(part.path, _FOLDER_HINT):
-            names |= dict.fromkeys([*_File(raw, part.path).names, *part.cells])
-    _check_columns(list(names), folder, keys)
-    for part in parts:
+            file = _File(raw, part.path, options.columns)
+        first_names = first_names or file.stored_names
+        if options.columns and file.stored_names != first_names:
+            raise UsageError(f"{part.path}: its columns differ from the first file's", hint="leave out --columns")
+        found |= dict.fromkeys([*file.names, *part.cells])
+        index_names |= file.index_names
+        recorded |= file.pandas_types()
+        for name, text in part.cells.items():
+            if name not in file.names:
+                partitions.setdefault(name, set()).update([] if text is None else [text])
+    names = _wanted_columns(list(found), index_names, folder.path, options)
+    if unknown := options.partition_types.keys() - partitions.keys():
+        hint = "--partition-type is for a column that only subdirectories such as year=2023 hold"
+        raise UsageError(f"{folder.path}: there is no partition column {shown(min(unknown))}", hint=hint)
+    values = {
+        name: partition_values(name, texts, options.partition_types.get(name), recorded.get(name), options.warn)
+        for name, texts in partitions.items()
+    }
+    for part in folder.parts:
         with open(part.path, "rb") as raw, _as_usage_error(part.path):
-            cells = {name: json.dumps(cell, ensure_ascii=False) for name, cell in part.cells.items()}
-            yield from _File(raw, part.path).rows(list(names), cells, keys)
+            file = _File(raw, part.path, options.columns)
+            cells = {
+                name: json.dumps(values[name][text], ensure_ascii=False)
+                for name, text in part.cells.items()
+                if text is not None and name not in file.names
+            }
+            yield from file.rows(names, cells, options.keys)
 
 
 @contextlib.contextmanager
@@ -86,21 +125,46 @@ def _as_usage_error(name: str, hint: str = "is it complete?") -> Iterator[None]:
 
 
 class _File:
-    """One Parquet file. `names` are its columns."""
+    """One Parquet file. `names` are its columns, and `index_names` are those that hold an index of pandas."""
 
-    def __init__(self, raw: BinaryIO, name: str) -> None:
+    def __init__(self, raw: BinaryIO, name: str, columns: tuple[str, ...] | None) -> None:
         self._raw, self._name = raw, name
         self._file = self._open("us")
-        self._fields = list(self._file.schema_arrow)
+        schema = self._file.schema_arrow
+        self.stored_names: list[str] = schema.names
+        if columns is not None and len(columns) != len(schema):
+            what = f"{name}: there are {len(schema)} columns, and --columns names {len(columns)}"
+            raise UsageError(what, hint=f"name each, or write - to leave it out: {columns_option(schema.names)}")
+        self._fields: dict[str, tuple[int, Any]] = {}  # the position and the Arrow field of each column
+        self._leaves: dict[str, list[Any]] = {}
         leaves = iter(self._file.schema)
-        self._leaves = {field.name: list(islice(leaves, _count_leaves(field.type))) for field in self._fields}
-        if len(self._leaves) != len(self._fields):
-            raise UsageError(f"{name}: two columns have the same name", hint="rename one of them")
-        if variant := _VARIANT.search(str(self._file.schema)):
+        skipped = set()
+        for at, (column, field) in enumerate(zip(columns or schema.names, schema, strict=True)):
+            own_leaves = list(islice(leaves, _count_leaves(field.type)))
+            if column in self._fields:
+                hint = f"to rename them: {columns_option(schema.names)}"
+                raise UsageError(f"{name}: two columns have the same name", hint=hint)
+            if columns and column == SKIPPED:
+                skipped.add(field.name)
+            else:
+                self._fields[column] = at, field
+                self._leaves[column] = own_leaves
+        if variants := set(_VARIANT.findall(str(self._file.schema))) - skipped:
             hint = "convert it to JSON with the program that wrote the file"
-            raise UsageError(f"{name}: column {shown(variant[1])}: the type VARIANT cannot be read", hint=hint)
+            raise UsageError(f"{name}: column {shown(min(variants))}: the type VARIANT cannot be read", hint=hint)
         self._indexes = self._named_ranges()
         self.names = [*self._leaves, *self._indexes]
+        self.index_names = {*self._indexes, *self._pandas_entries("index_columns", str)}
+
+    def pandas_types(self) -> dict[str, str]:
+        """Return the types that pandas has recorded, which include those of the partition columns."""
+        found = {}
+        for column in self._pandas_entries("columns", dict):
+            described = column.get("numpy_type" if column.get("pandas_type") == "object" else "pandas_type")
+            for kind, beginnings in _PANDAS_TYPES.items():
+                if str(described).lower().startswith(beginnings):
+                    found[str(column.get("name"))] = kind
+        return found
 
     def rows(self, names: list[str], constants: dict[str, str], keys: KeyColumns | None) -> Iterator[list[Row]]:
         """Yield rows with the columns `names`. Those that the file lacks have the JSON text in `constants`, or null."""
@@ -109,11 +173,13 @@ class _File:
             count = batch.num_rows
             texts = {name: [constants.get(name, NULL)] * count for name in names}
             texts |= {name: list(map(str, index[number : number + count])) for name, index in self._indexes.items()}
-            for at, field in enumerate(self._fields):
-                texts[field.name] = self._cells(batch.column(at), field, number)
-                if fine is not None and self._has_int96(field.name):
-                    finer = self._cells(fine.column(at), field, number)
-                    texts[field.name] = list(map(_with_nanoseconds, texts[field.name], finer))
+            for name, (at, _) in self._fields.items():
+                if name not in texts:
+                    continue
+                texts[name] = self._cells(batch.column(at), name, number)
+                if fine is not None and self._has_int96(name):
+                    finer = self._cells(fine.column(at), name, number)
+                    texts[name] = list(map(_with_nanoseconds, texts[name], finer))
             wanted = [name for name in COLUMNS if name in texts] if keys is None else keys.names
             plain = {
                 name: self._plain(batch, name, texts[name], parse=keys is not None or name != "value")
@@ -148,51 +214,61 @@ class _File:
         Arrow reads these in microseconds or in nanoseconds, which wrap around outside the years 1677 to 2262."""
         fine = self._open("ns") if any(map(self._has_int96, self._leaves)) else None
         for group in range(self._file.num_row_groups):
-            size = self._file.metadata.row_group(group)
-            count = min(max(READ_BYTES * size.num_rows // max(size.total_byte_size, 1), 1), READ_ROWS_MAX)
+            count = rows_per_read(self._raw, self._file.metadata, group, READ_ROWS_MAX)
             finer = iter(()) if fine is None else fine.iter_batches(count, [group], use_threads=False)
             try:
                 for batch in self._file.iter_batches(count, [group], use_threads=False):
-                    yield batch, next(finer, None)
+                    fine_batch = next(finer, None)
+                    for rows in small_slices(batch, 0, batch.num_rows):
+                        yield batch[rows], None if fine_batch is None else fine_batch[rows]
             except (pyarrow.ArrowException, OSError):
-                for name in self._leaves:  # find the column
+                for name in self.stored_names:  # find the column
                     with _as_usage_error(f"{self._name}: column {shown(name)}", _COLUMN_HINT):
                         deque(self._file.iter_batches(count, [group], [name], use_threads=False), 0)
                 raise
 
-    def _cells(self, column: Any, field: Any, above: int) -> list[str]:
+    def _cells(self, column: Any, name: str, above: int) -> list[str]:
         """Return the JSON text of each cell. `above` is the number of earlier rows, for an error."""
+        _, field = self._fields[name]
         try:
-            return json_cells(column, field, iter(self._leaves[field.name]))
+            return json_cells(column, field, iter(self._leaves[name]))
         except BadRow as error:
             if len(column) > 1:  # find the row
                 for at in range(len(column)):
-                    self._cells(column[at : at + 1], field, above + at)
-            where = f"{self._name}: row {above + 1}, column {shown(field.name)}"
+                    self._cells(column[at : at + 1], name, above + at)
+            where = f"{self._name}: row {above + 1}, column {shown(name)}"
             raise UsageError(f"{where}: {error}", hint=error.hint) from None
 
     def _plain(self, batch: Any, name: str, texts: list[str], *, parse: bool) -> list[Any]:
         """Return the cells of a column that becomes a key, a value or an expiry. Text and bytes stay as they are.
         Other types are parsed from their JSON text, or without `parse` are that text."""
         if name in self._leaves:
-            column = batch.column(name)
+            at, _ = self._fields[name]
+            column = batch.column(at)
             leaf = self._leaves[name][0]
             is_scalar = not pyarrow.types.is_nested(column.type)
             if is_scalar and leaf.physical_type.endswith("BYTE_ARRAY") and leaf.logical_type.type in _AS_THEY_ARE:
                 return list(column.to_pylist())
         return [json.loads(text) if parse or text == NULL or name not in self._leaves else text for text in texts]
 
+    def _pandas_entries(self, section: str, kind: type) -> list[Any]:
+        """Return the entries of one type from a list in the metadata of pandas."""
+        try:
+            return [entry for entry in self._file.schema_arrow.pandas_metadata[section] if isinstance(entry, kind)]
+        except (TypeError, LookupError, ValueError):  # pandas has not written the file
+            return []
+
     def _named_ranges(self) -> dict[str, range]:
         """Return an index of consecutive numbers that has a name, which pandas stores only in the file's metadata."""
         try:
             return {
                 index["name"]: numbers
-                for index in self._file.schema_arrow.pandas_metadata["index_columns"]
-                if isinstance(index, dict) and isinstance(index["name"], str) and index["name"] not in self._leaves
+                for index in self._pandas_entries("index_columns", dict)
+                if isinstance(index["name"], str) and index["name"] not in self._leaves
                 for numbers in [range(index["start"], index["stop"], index["step"])]
                 if len(numbers) == self._file.metadata.num_rows
             }
-        except (TypeError, LookupError, ValueError):  # pandas has not written the file
+        except (TypeError, LookupError, ValueError):  # the metadata does not describe a range
             return {}
 
 
@@ -207,13 +283,22 @@ def _with_nanoseconds(coarse: str, fine: str) -> str:
     return '"'.join(finer if finer[:_SECONDS_END] == piece[:_SECONDS_END] else piece for piece, finer in pieces)
 
 
-def _check_columns(found: list[str], name: str, keys: KeyColumns | None) -> None:
+def _wanted_columns(found: list[str], index_names: set[str], name: str, options: ReadOptions) -> list[str]:
+    """Check the columns of a table, and return those to read. Keys and values leave no room for an index of pandas."""
     listed = ", ".join(map(shown, found[:LEFT_OUT_MAX]))
-    if keys is None and not {"key", "value"} <= set(found) <= set(COLUMNS):
-        raise UsageError(f"{name}: the columns are {listed}, not key and value", hint=KEY_COLUMN_HINT)
-    for column in keys.names if keys else ():
-        if column not in found:
-            raise UsageError(f"{name}: there is no column {shown(column)}", hint=f"--key-column takes one of: {listed}")
+    if options.keys is not None:
+        for column in options.keys.names:
+            if column not in found:
+                hint = f"--key-column takes one of: {listed}"
+                raise UsageError(f"{name}: there is no column {shown(column)}", hint=hint)
+        return found
+    others = set(found) - set(COLUMNS)
+    if "key" not in found or "value" not in found or others - index_names:
+        hint = f"--columns renames them or leaves some out; {KEY_COLUMN_HINT}"
+        raise UsageError(f"{name}: the columns are {listed}, not key and value", hint=hint)
+    for column in sorted(others):
+        options.warn(f"the index {shown(column)} of pandas is not stored; --key-column stores whole rows")
+    return [column for column in found if column in COLUMNS]
 
 
 def _keyed(cells: dict[str, Any], row: str, keys: KeyColumns) -> Row:

@@ -5,35 +5,79 @@ Spark, pandas, Polars and DuckDB write such folders: sales/year=2023/part-0.parq
 
 from __future__ import annotations
 
+import contextlib
+import glob
+import math
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
 from urllib.parse import unquote
 
 from nokv.errors import UsageError
+from nokv.transfer.bad_rows import shown
 
-__all__ = ["Part", "find_parts", "partition_of"]
+__all__ = [
+    "PARQUET_MAGIC",
+    "TYPES",
+    "Folder",
+    "Part",
+    "enclosing_table",
+    "is_parquet",
+    "list_folder",
+    "partition_of",
+    "partition_values",
+]
 
+PARQUET_MAGIC = b"PAR1"
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 _WHOLE_NUMBER = re.compile(r"0|-?[1-9][0-9]{0,17}")
-_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
+_LOGS = {"_delta_log": "a Delta Lake table", ".hoodie": "a Hudi table"}
+_NAMED_LIKE_ROWS = re.compile(r"\.(?:parquet|parq|pq|csv|tsv|jsonl|ndjson|orc)(?:\.gz|\.gzip)?\Z", re.IGNORECASE)
 
 
 @dataclass(slots=True)
 class Part:
     path: str
-    cells: dict[str, str | int | None]  # the same for all its rows
+    cells: dict[str, str | None]  # the same for all its rows
 
 
-def find_parts(folder: str) -> list[Part]:
-    """Return the files in the order of their names. A column is of numbers if all its values are whole numbers."""
-    parts = [Part(path, {**partition_of(os.path.relpath(os.path.dirname(path), folder))}) for path in _files(folder)]
-    cells = [item for part in parts for item in part.cells.items()]
-    textual = {name for name, cell in cells if cell is not None and not _WHOLE_NUMBER.fullmatch(str(cell))}
-    for part in parts:
-        part.cells |= {name: int(cell) for name, cell in part.cells.items() if cell is not None and name not in textual}
-    return parts
+@dataclass(slots=True)
+class Folder:
+    path: str
+    parts: list[Part]  # in the order of their names
+    skipped: list[str]  # the paths of empty files, and of others that are no part of the table, such as a README
+
+
+def list_folder(path: str, *, ignore_log: bool = False) -> Folder:
+    """Find the files of a table. Unless `ignore_log` is set, raise UsageError if a log says which of them are live."""
+    if not ignore_log and (table := enclosing_table(path)):
+        raise _logged_table_error(f"{path} is a part of {table}")
+    folder = Folder(path, [], [])
+    for file in _files(path, ignore_log=ignore_log):
+        # A damaged file, or rows in another format, must stop the import, so they count as parts.
+        if is_parquet(file) or (_NAMED_LIKE_ROWS.search(file) and os.path.getsize(file)):
+            folder.parts.append(Part(file, partition_of(os.path.relpath(os.path.dirname(file), path))))
+        else:
+            folder.skipped.append(file)
+    return folder
+
+
+def is_parquet(path: str) -> bool:
+    if not os.path.isfile(path):
+        return False
+    with open(path, "rb") as file:
+        return file.read(len(PARQUET_MAGIC)) == PARQUET_MAGIC
+
+
+def enclosing_table(path: str) -> str | None:
+    """Describe the Delta Lake, Hudi or Iceberg table in a folder above `path`. Return None if there is none."""
+    for parent in Path(os.path.realpath(path)).parents:
+        if kind := _table_kind(str(parent)):
+            return f"{kind} ({parent})"
+    return None
 
 
 def partition_of(folder: str) -> dict[str, str | None]:
@@ -42,19 +86,79 @@ def partition_of(folder: str) -> dict[str, str | None]:
     return {unquote(name): None if text == _NULL else unquote(text) for name, equals, text in pairs if name and equals}
 
 
-def _files(folder: str) -> Iterator[str]:
+def _table_kind(folder: str) -> str | None:
+    if glob.glob("metadata/*.metadata.json*", root_dir=folder):
+        return "an Iceberg table"
+    return next((kind for log, kind in _LOGS.items() if os.path.exists(os.path.join(folder, log))), None)
+
+
+def _logged_table_error(what: str) -> UsageError:
+    return UsageError(
+        f"{what}, whose files may hold rows that were deleted",
+        hint="write its rows to plain Parquet, and import that; if no file was ever replaced: --ignore-table-log",
+    )
+
+
+def _files(folder: str, *, ignore_log: bool) -> Iterator[str]:
+    if not ignore_log and (kind := _table_kind(folder)):
+        raise _logged_table_error(f"{folder} is {kind}")
     for name in sorted(os.listdir(folder), key=_natural):
         path = os.path.join(folder, name)
-        if name in _LOGS:
-            raise UsageError(
-                f"{folder} is a {_LOGS[name]} table, whose files may hold rows that were deleted",
-                hint="write its rows to a plain Parquet folder, and import that",
-            )
         if name.startswith(".") or (name.startswith("_") and "=" not in name):  # such as _SUCCESS
             continue
-        yield from _files(path) if os.path.isdir(path) else [path]
+        yield from _files(path, ignore_log=ignore_log) if os.path.isdir(path) else [path]
 
 
 def _natural(name: str) -> list[str]:
     """Sort part-2 before part-10."""
     return [piece.zfill(20) if at % 2 else piece for at, piece in enumerate(re.split(r"([0-9]+)", name))]
+
+
+# -- the types of partition columns -----------------------------------------------------------------------------------
+def _flag(text: str) -> bool:
+    if text.lower() not in ("true", "false"):
+        raise ValueError(f"{text!r} is neither true nor false")
+    return text.lower() == "true"
+
+
+def _float(text: str) -> float | str:
+    number = float(text)
+    return number if math.isfinite(number) else str(number)
+
+
+def _datetime(text: str) -> str:
+    parsed = datetime.fromisoformat(text)
+    if nanoseconds := re.search(r"\.[0-9]{6}(?!000)[0-9]{3}", text):
+        return re.sub(r"\.[0-9]{6}", nanoseconds[0], parsed.isoformat(timespec="microseconds"))
+    return parsed.isoformat()
+
+
+TYPES: dict[str, Callable[[str], object]] = {
+    "str": str,
+    "int": int,
+    "float": _float,
+    "bool": _flag,
+    "datetime": _datetime,
+}
+"""For each type, the function that turns the text in a path into a JSON value."""
+
+
+def partition_values(
+    column: str, texts: set[str], chosen: str | None, recorded: str | None, warn: Callable[[str], None]
+) -> dict[str, object]:
+    """Return the JSON value of each text of a column, by the type that the user has chosen or the files record.
+
+    Without either, the column is of numbers if all its values are whole numbers, and of text otherwise."""
+    readings: dict[str, dict[str, object]] = {}
+    for kind, convert in TYPES.items():
+        with contextlib.suppress(ValueError):  # the column is not of this type
+            readings[kind] = {text: convert(text) for text in texts}
+    if chosen is not None and chosen not in readings:
+        hint = "--partition-type can give it one of: " + ", ".join(readings)
+        raise UsageError(f"the column {shown(column)} is not of the type {chosen}", hint=hint)
+    if (known := chosen or recorded) in readings:
+        return readings[known]
+    kind = "int" if all(map(_WHOLE_NUMBER.fullmatch, texts)) else "str"
+    if texts and ("float" in readings or "bool" in readings):
+        warn(f"the column {shown(column)} has no recorded type, and is stored as {kind}; --partition-type sets another")
+    return readings[kind]

@@ -1,4 +1,4 @@
-"""Reads and writes rows of keys and values as JSON Lines, a JSON array, CSV or TSV. Pure: it works on text streams.
+"""Reads and writes rows of keys and values as JSON Lines, a JSON array, CSV or TSV. It works on text streams.
 
 In JSON a row is `{"key": K, "value": V}`, where each is either text or `{"b64": "..."}`. The output of `nokv scan
 --output jsonl` can be read too. Any other JSON value is stored as its JSON text.
@@ -7,6 +7,7 @@ A CSV file has a header that names the columns `key` and `value` in any order, f
 not UTF-8 are written as `b64:...`. Text that could be misread (`_MARKED`) gets the prefix `text:`, because a
 spreadsheet, for example, evaluates a cell that begins with `=`. The reader removes `text:` only from such text, so
 every value that is written reads back unchanged. Text with a formula after a separator is written as `b64:...`.
+A verbatim `CellEncoder` writes all text as it is, for programs other than spreadsheets.
 
 A value with a time to live has a third field, `expires_at_ms`, the Unix time in milliseconds at which it expires. If a
 file is ambiguous, the reader stops with an error that names the line, the text, and the option that resolves it.
@@ -20,6 +21,7 @@ import csv
 import io
 import json
 import re
+import shlex
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -29,9 +31,10 @@ from typing import Any, Protocol, TextIO
 from nokv.api.types import Row
 from nokv.errors import UsageError
 from nokv.literal import printable_json
-from nokv.transfer.bad_rows import BadRow, shown
+from nokv.transfer.bad_rows import MEMORY_HINT, BadRow, shown
 from nokv.transfer.json_array import JsonArray
 from nokv.transfer.key_columns import KeyColumns
+from nokv.transfer.long_lines import finish_line
 
 __all__ = [
     "COLUMNS",
@@ -40,10 +43,13 @@ __all__ = [
     "KEY_COLUMN_HINT",
     "KINDS",
     "LEFT_OUT_MAX",
+    "SKIPPED",
+    "CellEncoder",
     "Layout",
     "NotRows",
     "Row",
     "check_sizes",
+    "columns_option",
     "expiry_of",
     "kind_of",
     "read_batches",
@@ -54,6 +60,7 @@ __all__ = [
 FORMATS = ("jsonl", "csv")
 KINDS = (*FORMATS, "tsv", "json")
 COLUMNS = ("key", "value", "expires_at_ms")
+SKIPPED = "-"  # in `Layout.columns`, a column that is left out
 SEPARATORS = ",;\t|"
 EXPIRY_MS_LIMIT = 1 << 53  # a copy of the engine's limit, because the engine is not loaded for a cluster
 EXPIRY_MS_LEAST = 100_000_000_000  # March 1973; a smaller number was meant as seconds or days
@@ -67,6 +74,7 @@ PLAIN_CHARACTERS_MAX = KEY_BYTES_MAX // 4  # a line of this length cannot hold a
 LONG_LINE_CHARACTERS = 1 << 20
 """A longer line is read to its end only if it begins like a row. A header cannot be longer."""
 TITLE_LINES_MAX = 20
+HEADER_LINES_MAX = 200
 LEFT_OUT_MAX = 20  # maximum number of ignored JSON fields whose names are reported
 KEY_COLUMN_HINT = "to store each row as JSON under some of its columns: --key-column NAME; or else: --number-rows"
 _NAMED = {"\t": "tab", ",": "comma", ";": "semicolon", "|": "pipe"}
@@ -75,6 +83,7 @@ _QUOTES_HINT = "--verbatim takes quotes as text, as awk and cut write them; --qu
 # A spreadsheet shows and saves a number of 12 or more digits in this form, which loses the other digits.
 _SHORTENED = r"\d(?:[.,]\d{1,5})?E\+(?:1[1-9]|[2-9]\d)\Z"
 _MARKED = re.compile(r"b64:|text:|[=+\-@\t\r\n＝＋－＠\ufeff]|" + _SHORTENED)
+_SIGNED_NUMBER = re.compile(r"[+-]\.?[0-9][0-9.,]*(?:[eE][+-]?[0-9]+)?")
 _ODD_VALUE = re.compile(r"b64:|text:|" + _SHORTENED)
 _ODD_KEY = re.compile(r"b64:|text:|\ufeff|\Z|" + _SHORTENED)
 # A spreadsheet may be set to split at other separators than the file's. Quotes do not prevent that, because they count
@@ -90,6 +99,8 @@ _JSON_NAME = re.compile(r'\s*[{,]\s*("(?:[^"\\]|\\.)*+")\s*:\s*')
 _STRING_OR_SPACE = re.compile(r'("(?:[^"\\]|\\.)*+")|[ \t\r\n]+')
 _INVALID = re.compile("[\udc80-\udcff]")
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # a spreadsheet's own first line
+_QUOTED_CELL = re.compile(rf'(?<![^{SEPARATORS}\r\n]) ?(?:"[^"]*"?)+')  # with any separator; it may be unclosed
+_LINE_END = re.compile(r"\r\n?|\n")
 _KINDS = {
     ".csv": "csv",
     ".tsv": "tsv",
@@ -175,15 +186,15 @@ def _next_lines(stream: TextIO, check_long: Callable[[str, int], None]) -> list[
     text = stream.read(BATCH_CHARACTERS)
     tail = "" if text.endswith("\n") else stream.readline(LONG_LINE_CHARACTERS)
     lines = io.StringIO(text + tail, newline="").readlines()
-    if len(tail) == LONG_LINE_CHARACTERS and not tail.endswith("\n"):
+    if _is_cut(tail):
         check_long(lines[-1], len(lines) - 1)
-        lines[-1:] = _rejoined(lines[-1], stream.readline())
+        lines[-1:] = finish_line(lines[-1], stream)
     return lines
 
 
-def _rejoined(beginning: str, rest: str) -> list[str]:
-    """Join the two parts of a long line. They stay separate lines if `beginning` ends in a lone carriage return."""
-    return [beginning, rest] if beginning.endswith("\r") and rest not in ("", "\n") else [beginning + rest]
+def _is_cut(text: str) -> bool:
+    """Return True if `readline(LONG_LINE_CHARACTERS)` may have returned only a part of its line."""
+    return len(text) == LONG_LINE_CHARACTERS and not text.endswith("\n")
 
 
 def _refuse(name: str, line: int, kind: str, error: BaseException, text: str = "") -> UsageError:
@@ -191,6 +202,8 @@ def _refuse(name: str, line: int, kind: str, error: BaseException, text: str = "
     what = str(error)
     if isinstance(error, RecursionError):
         what = "too many brackets"
+    elif isinstance(error, MemoryError):
+        what, hint = "this row is too long for the available memory", MEMORY_HINT
     elif isinstance(error, UnicodeEncodeError):
         # Invalid bytes were decoded to the surrogates in `_INVALID`. Other surrogates come from a JSON escape or from
         # UTF-16.
@@ -212,6 +225,18 @@ def check_sizes(key: bytes, value: bytes) -> None:
         raise BadRow(
             f"a value of {len(value)} bytes is too long (at most {VALUE_BYTES_MAX})", "cut it into several keys"
         )
+
+
+def columns_option(names: list[str]) -> str:
+    """Return the option --columns for a hint, with a number added to each name that is empty or repeated."""
+    distinct: dict[str, None] = {}
+    for number, name in enumerate(names, 1):
+        name = " ".join(name.replace(",", " ").split())
+        while name in ("", SKIPPED) or name in distinct:
+            name += f"_{number}"
+        distinct[name] = None
+    listed = ",".join(distinct)
+    return f"--columns {shlex.quote(listed) if listed.isprintable() and len(names) <= LEFT_OUT_MAX else 'NAMES'}"
 
 
 def expiry_of(value: Any) -> int | None:
@@ -347,12 +372,15 @@ def _from_base64(text: str) -> bytes:
 def _json_batches(stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str]) -> Iterator[list[Row]]:
     above = 0  # lines before this part
     good = False  # True once a valid row has shown that this is a file of rows
+    long_line = 0  # the number of the last very long line
 
     def check_long(beginning: str, index: int) -> None:
+        nonlocal long_line
+        long_line = above + index + 1
         if not _begins_like_a_row(beginning.removeprefix("\ufeff"), keys):
             field = keys.names[0] if keys and keys.names else "key"
             raise (UsageError if good or index else NotRows)(
-                f"{name}:{above + index + 1}: this long line does not begin like a row: {shown(beginning)}",
+                f"{name}:{long_line}: this long line does not begin like a row: {shown(beginning)}",
                 hint=_json_hint(beginning) or f"write one object on each line, with its field {shown(field)} first",
             )
 
@@ -364,8 +392,8 @@ def _json_batches(stream: TextIO, name: str, keys: KeyColumns | None, left_out: 
             good = good or bool(batch)
             above += len(lines)
             yield batch
-    except UnicodeDecodeError as error:
-        raise _refuse(name, above + 1, "jsonl", error) from None
+    except (UnicodeDecodeError, BadRow, MemoryError) as error:
+        raise _refuse(name, max(above + 1, long_line), "jsonl", error) from None
 
 
 def _array_batches(stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str]) -> Iterator[list[Row]]:
@@ -389,7 +417,7 @@ def _array_batches(stream: TextIO, name: str, keys: KeyColumns | None, left_out:
             first = False
     except UsageError:
         raise
-    except (ValueError, RecursionError) as error:
+    except (ValueError, RecursionError, MemoryError) as error:
         raise _refuse(name, array.line, "json", error) from None
     yield batch
 
@@ -507,55 +535,97 @@ def _begin(lines: Iterator[str], kind: str, name: str, layout: Layout) -> _Table
         above, first = above + 1, next(lines, "")
     if layout.columns is not None:
         separator = separators if len(separators) == 1 else "\t" if kind == "tsv" else ","
-        return _Table([first] if first else [], above, separator, list(layout.columns))
+        if (keys := layout.keys()) is not None:
+            _find_key_columns(keys, [column for column in layout.columns if column != SKIPPED], "--columns")
+        return _Table([first] if first else [], above, separator, list(layout.columns), keys=keys)
     while first and not first.strip(' \r\n"' + SEPARATORS):
         above, first = above + 1, next(lines, "")
     if not first:
         return _Table([], above, separators[0], [])
     if (keys := layout.keys()) is not None:
-        return _keyed_table(first, above + 1, separators, name, keys)
+        header = _whole_header(first, lines, f"{name}:{above + 1}")
+        return _keyed_table("".join(header), above + len(header), separators, name, keys)
     found = _header(first, separators)
     if found is None:
         raise _no_header(first, lines, above, separators, name)
     separator, names = found
+    wanted = [column if column in COLUMNS and names.index(column) == at else SKIPPED for at, column in enumerate(names)]
+    options = f"--skip-lines {above + 1} --columns {','.join(wanted)}{_separator_option(separator)}"
     for column in names:
         if column not in COLUMNS:
-            wanted = ",".join(known if known in COLUMNS else "-" for known in names)
             raise UsageError(
                 f"{name}:{above + 1}: the column {shown(column)} is none of {', '.join(COLUMNS)}",
-                hint=f"to leave it out: --skip-lines {above + 1} --columns {wanted}",
+                hint=f"to leave it out: {options}",
             )
         if names.count(column) > 1:
-            raise UsageError(f"{name}:{above + 1}: the column {shown(column)} appears twice", hint="keep one of them")
+            raise UsageError(
+                f"{name}:{above + 1}: the column {shown(column)} appears twice",
+                hint=f"to keep the first: {options}",
+            )
     spaced = first.count(separator) == first.count(f"{separator} ")
     return _Table([], above + 1, separator, names, spaced, '"' in first)
 
 
-def _keyed_table(header: str, line: int, separators: str, name: str, keys: KeyColumns) -> _Table:
-    """Read the header of a table whose rows become JSON objects. The names keep their case.
+def _separator_option(separator: str) -> str:
+    """Return the option that a hint must add to --columns, with which no header shows the separator."""
+    return "" if separator == "," else f" --separator {_NAMED.get(separator, shown(separator))}"
 
-    A key column may be named in another case, if that is unambiguous."""
+
+def _whole_header(first: str, lines: Iterator[str], where: str) -> list[str]:
+    """Return the lines of a header. There are several if a quoted name has line breaks."""
+    header = [first]
+    while any(cell.count('"') % 2 for cell in _QUOTED_CELL.findall("".join(header))):
+        header.append(next(lines, ""))
+        if not header[-1] or len(header) > HEADER_LINES_MAX:
+            hint = "close it, or replace the header: --skip-lines N --columns NAMES"
+            raise UsageError(f"{where}: a quote that opens in the header is not closed", hint=hint)
+    return header
+
+
+def _keyed_table(header: str, line: int, separators: str, name: str, keys: KeyColumns) -> _Table:
+    """Read the header, which ends on `line`, of a table whose rows become JSON objects. The names keep their case."""
     wanted = set(keys.names)
     separator = max(separators, key=lambda one: (wanted <= set(found := _names(header, one, fold=False)), len(found)))
     names = _names(header, separator, fold=False)
+    otherwise = "; if the header is further down: --skip-lines N; if there is none: --columns NAMES"
+    _find_key_columns(keys, names, f"{name}:{line}", otherwise)
+    if len(set(names)) != len(names):
+        hint = f"to rename them: --skip-lines {line} {columns_option(names)}{_separator_option(separator)}{otherwise}"
+        raise UsageError(f"{name}:{line}: two columns have the same name", hint=hint)
+    spaced = 0 < header.count(separator) == header.count(f"{separator} ")
+    return _Table([], line, separator, names, spaced, '"' in header, keys)
+
+
+def _find_key_columns(keys: KeyColumns, names: list[str], where: str, otherwise: str = "") -> None:
+    """Check that the key columns are among `names`. Correct the case of their names, if that is unambiguous."""
     for at, column in enumerate(keys.names):
         alike = [found for found in names if found.casefold() == column.casefold()]
         if len(alike) == 1:
             column = keys.names[at] = alike[0]
         if column not in names:
             hint = "--key-column takes one of: " + ", ".join(map(shown, names[:LEFT_OUT_MAX]))
-            hint += "; if the header is further down: --skip-lines N"
-            raise UsageError(f"{name}:{line}: there is no column {shown(column)}", hint=hint)
-    if len(set(names)) != len(names):
-        hint = "rename one of them; if the header is further down: --skip-lines N"
-        raise UsageError(f"{name}:{line}: two columns have the same name", hint=hint)
-    spaced = header.count(separator) == header.count(f"{separator} ")
-    return _Table([], line, separator, names, spaced, '"' in header, keys)
+            raise UsageError(f"{where}: there is no column {shown(column)}", hint=hint + otherwise)
+
+
+def _outlines(lines: list[str]) -> dict[int, str]:
+    """Return the first rows that are not empty, by the index of their first line, without the text of quoted cells."""
+
+    def placeholder(cell: re.Match[str]) -> str:
+        return "x" + "\0" * len(_LINE_END.findall(cell[0])) if cell[0].strip(' "') else ""
+
+    text = _QUOTED_CELL.sub(placeholder, "".join(line[:BATCH_CHARACTERS] for line in lines))
+    rows = {}
+    at = 0
+    for row in _LINE_END.split(text, TITLE_LINES_MAX)[:TITLE_LINES_MAX]:
+        if row.strip(" " + SEPARATORS):
+            rows[at] = row
+        at += 1 + row.count("\0")  # each stands for a line break inside a cell
+    return rows
 
 
 def _refuse_title(table: _Table, below: list[str], name: str) -> None:
-    """Raise UsageError if the header of a table may be a title, because it lacks the separator of the lines below."""
-    filled = {at: text for at, text in enumerate(below) if text.strip(' \r\n"' + SEPARATORS)}
+    """Raise UsageError if the header of a table may be a title, because it lacks the separator of the rows below."""
+    filled = _outlines(below)
     widths = max(
         ({at: len(_names(text, separator)) for at, text in filled.items()} for separator in SEPARATORS),
         key=lambda found: sum(width > 1 for width in found.values()),
@@ -565,8 +635,8 @@ def _refuse_title(table: _Table, below: list[str], name: str) -> None:
         return
     usual = max(several, key=several.count)
     at = next(at for at, width in widths.items() if width == usual)
-    if len(table.columns) == 1 or len(_names(below[at], table.separator)) == 1:
-        own = table.separator if len(table.columns) > 1 else "," if "\t" in below[at] else "\t"
+    if len(table.columns) == 1 or table.separator not in filled[at]:
+        own = table.separator if len(table.columns) > 1 else "," if "\t" in filled[at] else "\t"
         raise UsageError(
             f"{name}:{table.above}: {shown(table.columns[0])} may be a title, because line {table.above + at + 1} has "
             f"{usual} columns",
@@ -574,13 +644,15 @@ def _refuse_title(table: _Table, below: list[str], name: str) -> None:
         )
 
 
-def _header_lines(stream: TextIO, name: str) -> Iterator[str]:
-    """Yield the lines at the top of a file, and refuse one that is too long for a header before reading all of it."""
+def _top_lines(stream: TextIO, name: str, layout: Layout) -> Iterator[str]:
+    """Yield the lines at the top of a file, and refuse one that is too long for a header before reading all of it.
+
+    If there is no header, only the beginning of a very long first row is yielded."""
     for number, text in enumerate(iter(lambda: stream.readline(LONG_LINE_CHARACTERS), ""), 1):
-        if len(text) == LONG_LINE_CHARACTERS:
+        if len(text) == LONG_LINE_CHARACTERS and layout.columns is None:
             hint = _json_hint(text) if text.lstrip()[:1] == "[" else "the first line must name the columns"
             raise NotRows(f"{name}:{number}: this line is too long for a header: {shown(text)}", hint=hint)
-        yield text
+        yield from finish_line(text, stream) if _is_cut(text) and number <= layout.skip else [text]
 
 
 def _no_header(first: str, lines: Iterator[str], above: int, separators: str, name: str) -> UsageError:
@@ -597,8 +669,9 @@ def _no_header(first: str, lines: Iterator[str], above: int, separators: str, na
             f"{name}:{number}: this looks like JSON, not CSV",
             hint=f"is it? --format {'json' if '[' in first.lstrip()[0] else 'jsonl'}",
         )
-    width = max(len(_names(first, separator)) for separator in separators)
-    columns = ",".join(["key", "value", *["-"] * (width - 2)])
+    separator = max(separators, key=lambda one: len(_names(first, one)))
+    others = [SKIPPED] * (len(_names(first, separator)) - 2)
+    columns = ",".join(["key", "value", *others]) + _separator_option(separator)
     return NotRows(
         f"{name}:{number}: the first line must name the columns key,value or key,value,expires_at_ms, not "
         + shown(first.strip()),
@@ -610,24 +683,27 @@ def _no_header(first: str, lines: Iterator[str], above: int, separators: str, na
 def _csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterator[list[Row]]:
     csv.field_size_limit(FIELD_CHARACTERS_MAX)
     above = 0
+    long_line = 0  # the number of the last very long line
     try:
-        table = _begin(iter(stream) if layout.columns else _header_lines(stream, name), kind, name, layout)
+        table = _begin(_top_lines(stream, name, layout), kind, name, layout)
         above = table.above
         if not table.columns:
             return
         lines = table.lines
+        if lines and _is_cut(lines[0]):
+            lines = finish_line(lines[0], stream)
 
         def check_long(beginning: str, index: int) -> None:
+            nonlocal long_line
+            long_line = above + index + 1
             cells = beginning.rstrip(f"{table.separator} \r").count(table.separator) + 1
             if cells > PLAIN_CHARACTERS_MAX + len(table.columns) and not index and '"' not in beginning:
-                error = BadRow(
-                    f"at least {cells} columns instead of {len(table.columns)}", "write one row on each line"
-                )
-                raise _refuse(name, above + 1, kind, error)
+                raise BadRow(f"at least {cells} columns instead of {len(table.columns)}", "write one row on each line")
 
-        if table.keys is not None and layout.separator is None:
+        # A line that has the name of a key column is the header, and needs no check.
+        if table.keys is not None and not (table.keys.names or layout.separator or layout.columns):
             lines = _next_lines(stream, check_long)
-            _refuse_title(table, lines[:TITLE_LINES_MAX], name)
+            _refuse_title(table, lines, name)
         while lines := lines or _next_lines(stream, check_long):
             batch = _plain_csv(lines, table, layout)
             if batch is None:
@@ -637,8 +713,8 @@ def _csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterat
             above += taken
             lines = []
             yield batch
-    except UnicodeDecodeError as error:
-        raise _refuse(name, above + 1, kind, error) from None
+    except (UnicodeDecodeError, BadRow, MemoryError) as error:
+        raise _refuse(name, max(above + 1, long_line), kind, error) from None
 
 
 def _plain_csv(lines: list[str], table: _Table, layout: Layout) -> list[Row] | None:
@@ -670,7 +746,8 @@ def _careful_csv(
 
     def row_lines() -> Iterator[str]:
         nonlocal held
-        for number, text in enumerate(chain(lines, rest)):
+        further = iter(lambda: rest.readline(layout.cell_characters_max + 1), "")
+        for number, text in enumerate(chain(lines, further)):
             if number == ended:
                 source.clear()
             source.append(text)
@@ -711,7 +788,10 @@ def _careful_csv(
                 _fit(cells, columns, table.separator, pad=layout.pad_rows)
             key_text, value_text = cells[key_at], cells[value_at]
             if keyed:
-                value_text = json.dumps(dict(zip(columns, cells, strict=True)), ensure_ascii=False)
+                fields = dict(zip(columns, cells, strict=True))
+                if layout.columns:
+                    fields.pop(SKIPPED, None)
+                value_text = json.dumps(fields, ensure_ascii=False)
             if keys is not None and not keys.is_text:
                 parts = [cells[at] for at in key_columns]
                 if not layout.verbatim:
@@ -761,10 +841,12 @@ def _fit(cells: list[str], columns: list[str], separator: str, *, pad: bool) -> 
     if pad or (len(cells) == width - 1 and columns[-1] == "expires_at_ms"):
         cells += [""] * (width - len(cells))
     if len(cells) < width:
+        other = next((one for one in SEPARATORS if one != separator and one in cells[0]), None)
+        question = f"is the separator another one? --separator {_NAMED[other]}; " if other else ""
         raise BadRow(
             f"{len(cells)} columns instead of {width}: the row is shorter than the header, and ends before "
             + shown(columns[len(cells)]),
-            "is the file complete? --pad-rows takes the missing cells as empty",
+            question + "is the file complete? --pad-rows takes the missing cells as empty",
         )
     if len(cells) != width:
         named = _NAMED.get(separator, repr(separator))
@@ -789,24 +871,57 @@ def _to_json(value: bytes) -> Any:
         return {"b64": base64.b64encode(value).decode("ascii")}
 
 
-def _to_cell(value: bytes, kind: str, terminal: bool) -> str:
-    try:
-        text = value.decode("utf-8")
-    except UnicodeDecodeError:
-        text = "\0"
-    if (terminal and not text.replace("\n", "").replace("\t", "").isprintable()) or (
-        kind == "tsv" and "\t" in text and "\n" in text  # its lines could pass for rows
-    ):
-        text = "\0"
-    if _INNER_FORMULA[kind].search(text):
-        text = "\0"
-    if "\0" in text or "\r" in text or (len(text) > CELL_CHARACTERS_MAX and "\n" in text):
-        return "b64:" + base64.b64encode(value).decode("ascii")  # a CSV reader may change or refuse these
-    return f"text:{text}" if _MARKED.match(text) else text
+class CellEncoder:
+    """Turns keys and values into CSV or TSV cells, and counts the cells that differ from what is stored."""
+
+    def __init__(self, *, verbatim: bool = False) -> None:
+        self.verbatim = verbatim
+        self.escaped = 0  # cells of text, which a verbatim encoder would have left as they are
+        self.binary = 0  # cells that every encoder writes in base64
+
+    def cell(self, value: bytes, kind: str, terminal: bool) -> str:
+        try:
+            text = value.decode("utf-8")
+        except UnicodeDecodeError:
+            text = "\0"
+        if "\0" in text or (terminal and not text.replace("\n", "").replace("\t", "").isprintable()):
+            self.binary += 1
+            return _base64_cell(value)
+        if self.verbatim:
+            return text
+        if (
+            _INNER_FORMULA[kind].search(text)
+            or "\r" in text  # a CSV reader may change it
+            or ("\n" in text and len(text) > CELL_CHARACTERS_MAX)
+            or (kind == "tsv" and "\t" in text and "\n" in text)  # its lines could pass for rows
+        ):
+            self.escaped += 1
+            return _base64_cell(value)
+        if _MARKED.match(text) and not _SIGNED_NUMBER.fullmatch(text):
+            self.escaped += 1
+            return f"text:{text}"
+        return text
+
+    def empty_key(self) -> str:
+        """Return the cell of the empty key. The reader takes an empty cell for a mistake."""
+        if self.verbatim:
+            return ""
+        self.escaped += 1
+        return _base64_cell(b"")
+
+
+def _base64_cell(value: bytes) -> str:
+    return "b64:" + base64.b64encode(value).decode("ascii")
 
 
 def write_rows(
-    rows: Iterable[Row], stream: Writable, kind: str, *, expiring: bool = False, terminal: bool = False
+    rows: Iterable[Row],
+    stream: Writable,
+    kind: str,
+    *,
+    expiring: bool = False,
+    terminal: bool = False,
+    encoder: CellEncoder | None = None,
 ) -> Iterator[Row]:
     """Write each row to `stream`, and then yield it. `expiring` says that some rows may have an expiry.
 
@@ -826,12 +941,20 @@ def write_rows(
         if kind == "json":
             stream.write("\n]\n" if before == between else "[]\n")
         return
-    writer = csv.writer(stream, lineterminator="\n", delimiter="\t" if kind == "tsv" else ",")
-    writer.writerow(COLUMNS if expiring else COLUMNS[:2])
+    encoder = encoder or CellEncoder()
+    separator = "\t" if kind == "tsv" else ","
+    writer = csv.writer(stream, lineterminator="\n", delimiter=separator)
+    quoting_writer = csv.writer(stream, lineterminator="\n", delimiter=separator, quoting=csv.QUOTE_ALL)
+    # Without quotes in the header, a verbatim import would take the quotes around tab-separated cells for text.
+    header_writer = quoting_writer if encoder.verbatim and kind == "tsv" else writer
+    header_writer.writerow(COLUMNS if expiring else COLUMNS[:2])
     for row in rows:
         key, value, expiry = row
-        cells = [_to_cell(key, kind, terminal) or "b64:", _to_cell(value, kind, terminal)]
+        cells = [encoder.cell(key, kind, terminal) or encoder.empty_key(), encoder.cell(value, kind, terminal)]
         if expiring:
             cells.append("" if expiry is None else str(expiry))
-        writer.writerow(cells)
+        if "\r" in cells[0] or "\r" in cells[1]:  # not every version of Python quotes a carriage return
+            quoting_writer.writerow(cells)
+        else:
+            writer.writerow(cells)
         yield row

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import io
+import re
 import tracemalloc
 
 import pytest
@@ -194,7 +195,7 @@ def test_a_spreadsheet_calculates_no_cell(written: list[Row]) -> None:
     list(write_rows(written, stream, "tsv"))
     for cell in stream.getvalue().replace("\n", "\t").replace('"', "").split("\t"):
         # A cell that contains a separator or a line break is split into pieces here. Only its first piece matters.
-        if cell.startswith(("=", "+", "-", "@")):
+        if cell.startswith(("=", "+", "-", "@")) and not re.fullmatch(r"[+-][0-9.,]+([eE][+-]?[0-9]+)?", cell):
             assert any(
                 cell.encode() in part and not part.startswith(cell.encode()) for row in written for part in row[:2]
             )

@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
+from dataclasses import dataclass
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
@@ -24,18 +25,28 @@ from nokv.cli.target import Target, open_data, open_target, parse_bytes, target_
 from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, UsageError
 from nokv.literal import format_literal
-from nokv.transfer.bad_rows import shown
+from nokv.transfer.bad_rows import MEMORY_HINT, shown
 from nokv.transfer.destination import check_format, promised_format, writing
 from nokv.transfer.directory import is_private
 from nokv.transfer.foreign import KINDS as FOREIGN
 from nokv.transfer.foreign import foreign_kind, open_foreign
 from nokv.transfer.odd_rows import OddRows
-from nokv.transfer.partitions import find_parts, partition_of
+from nokv.transfer.partitions import (
+    PARQUET_MAGIC,
+    TYPES,
+    Folder,
+    enclosing_table,
+    is_parquet,
+    list_folder,
+    partition_of,
+)
 from nokv.transfer.repeats import RepeatedKeys
 from nokv.transfer.rows import (
     CELL_CHARACTERS_MAX,
     COLUMNS,
     FORMATS,
+    SKIPPED,
+    CellEncoder,
     Layout,
     Row,
     kind_of,
@@ -54,7 +65,7 @@ BATCH_ROWS = 1000
 BATCH_BYTES = 1 << 20
 PROGRESS_INTERVAL_S = 0.2
 KIND_NAMES = {"jsonl": "JSON Lines", "csv": "CSV", "tsv": "TSV", "json": "JSON", "parquet": "Parquet"}
-PARQUET_MAGIC = b"PAR1"
+SKIPPED_FILES_SHOWN = 5
 SEPARATOR_NAMES = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "pipe": "|"}
 
 
@@ -103,17 +114,47 @@ def _separator(_ctx: click.Context, _param: click.Parameter, value: str | None) 
     return found
 
 
-def _columns(_ctx: click.Context, _param: click.Parameter, value: str | None) -> tuple[str, ...] | None:
+def _columns(value: str | None, *, keyed: bool) -> tuple[str, ...] | None:
+    """Parse --columns. Any names are allowed if the rows are `keyed`, that is, stored as JSON objects."""
     if value is None:
         return None
-    names = tuple(name.strip().lower() for name in value.split(","))
-    wrong = [name for name in names if name not in (*COLUMNS, "-") or (name != "-" and names.count(name) > 1)]
-    if wrong or not {"key", "value"} <= set(names):
+    names = tuple(name.strip() if keyed else name.strip().lower() for name in value.split(","))
+    kept = [name for name in names if name != SKIPPED]
+    hint = "for example key,value; - stands for a column to leave out: -,key,value"
+    if not kept or "" in kept or len(set(kept)) != len(kept):
+        raise UsageError(f"--columns {value}: each column needs a name of its own", hint=hint)
+    if not keyed and not {"key", "value"} <= set(kept) <= set(COLUMNS):
         raise UsageError(
             f"--columns {value}: it names key and value once each, and may name expires_at_ms",
-            hint="for example key,value; - stands for a column to leave out: -,key,value",
+            hint=f"{hint}; other names need --key-column or --number-rows",
         )
     return names
+
+
+def _partition_types(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
+    types = {}
+    for value in values:
+        name, _, kind = value.rpartition(":")
+        if not name or kind not in TYPES:
+            raise UsageError(f"--partition-type takes NAME:TYPE, not {value!r}", hint=" | ".join(TYPES))
+        types[name] = kind
+    return types
+
+
+@dataclass(frozen=True, slots=True)
+class _Source:
+    """A file or a directory of Parquet files, and the user's options for reading it."""
+
+    path: str
+    folder: Folder | None
+    kind: str | None
+    encoding: str | None
+    layout: Layout
+    partition_types: dict[str, str]
+
+
+def _warn(text: str) -> None:
+    note(f"warning  {text}")
 
 
 @contextmanager
@@ -127,25 +168,30 @@ def reading(path: str) -> Iterator[tuple[BinaryIO, int | None]]:
         yield raw, found.st_size if stat.S_ISREG(found.st_mode) else None
 
 
-def _check_source(file: str | None, foreign: dict[str, str]) -> None:
-    """Check that exactly one source was given and that it exists, before the target is opened."""
+def _check_source(file: str | None, foreign: dict[str, str], *, ignore_log: bool) -> Folder | None:
+    """Check that exactly one source was given and that it exists, before the target is opened.
+
+    Return its files if it is a directory of Parquet files."""
     if (file is not None) + len(foreign) != 1:
         raise UsageError("import takes one source", hint="a FILE (- for standard input), or --from-leveldb DIR")
-    if file is None or file == "-" or not stat.S_ISDIR(os.stat(file).st_mode):
-        return
+    if file is None or file == "-":
+        return None
+    if not stat.S_ISDIR(os.stat(file).st_mode):
+        if not ignore_log and (table := enclosing_table(file)) and is_parquet(file):
+            _warn(f"{file} is a part of {table}, and may hold rows that were deleted")
+        return None
     kind = foreign_kind(file)
     if kind is not None:
         raise UsageError(f"{file} is a {FOREIGN[kind]} database", hint=f"nokv import --from-{kind} {quoted(file)}")
-    if not any(map(_is_parquet, (part.path for part in find_parts(file)))):
+    folder = list_folder(file, ignore_log=ignore_log)
+    if not any(is_parquet(part.path) for part in folder.parts):
         hint = "import its files singly, each into its own --family if their keys or row numbers overlap"
         raise UsageError(f"{file} is a directory without Parquet files", hint=hint)
-
-
-def _is_parquet(path: str) -> bool:
-    if not os.path.isfile(path):
-        return False
-    with open(path, "rb") as file:
-        return file.read(len(PARQUET_MAGIC)) == PARQUET_MAGIC
+    if folder.skipped:
+        listed = ", ".join(folder.skipped[:SKIPPED_FILES_SHOWN])
+        more = ", ..." if len(folder.skipped) > SKIPPED_FILES_SHOWN else ""
+        _warn(f"skipping {counted(len(folder.skipped), 'file')} without Parquet data: {listed}{more}")
+    return folder
 
 
 class _DryRun:
@@ -239,9 +285,9 @@ def _noting_progress(store: _Loader) -> Iterator[None]:
 )
 @click.option(
     "--columns",
-    callback=_columns,
     metavar="NAMES",
-    help="Column names for a CSV file without a header, such as key,value. A - skips a column.",
+    help="Names for the columns of a CSV file without a header, or of a Parquet file, such as key,value. A - skips a "
+    "column. Add --skip-lines 1 to replace a CSV header.",
 )
 @click.option(
     "--skip-lines", type=click.IntRange(0), default=0, help="Number of lines to skip at the top of a CSV file."
@@ -275,6 +321,19 @@ def _noting_progress(store: _Loader) -> Iterator[None]:
     show_default=True,
     help="Maximum size of a multi-line CSV cell, in MiB.",
 )
+@click.option(
+    "--partition-type",
+    "partition_types",
+    metavar="NAME:TYPE",
+    multiple=True,
+    callback=_partition_types,
+    help="Type of a column that subdirectories such as year=2023 hold: str, int, float, bool or datetime.",
+)
+@click.option(
+    "--ignore-table-log",
+    is_flag=True,
+    help="Import all Parquet files of a Delta Lake, Iceberg or Hudi table, including deleted and replaced rows.",
+)
 @confirm_option
 @dry_run_option
 @timeout_option
@@ -288,7 +347,7 @@ def import_(
     kind: str | None,
     encoding: str | None,
     separator: str | None,
-    columns: tuple[str, ...] | None,
+    columns: str | None,
     skip_lines: int,
     verbatim: bool,
     quoted_cells: bool,
@@ -296,6 +355,8 @@ def import_(
     number_rows: bool,
     pad_rows: bool,
     cell_mib: int,
+    partition_types: dict[str, str],
+    ignore_table_log: bool,
     confirm: str,
     dry_run: bool,
     timeout_s: float,
@@ -318,13 +379,16 @@ def import_(
     many rows were replaced in this way.
     """
     foreign = {k: d for k, d in (("leveldb", from_leveldb), ("rocksdb", from_rocksdb)) if d is not None}
-    _check_source(file, foreign)
+    names = _columns(columns, keyed=bool(key_column) or number_rows)
+    folder = _check_source(file, foreign, ignore_log=ignore_table_log)
+    if partition_types and folder is None:
+        raise UsageError("--partition-type is for a directory of Parquet files", hint="leave it out")
     made = target.workdir is not None and not os.path.exists(target.workdir)
     layout = Layout(
-        separator, columns, skip_lines, verbatim, cell_mib << 20, key_column, quoted_cells, number_rows, pad_rows
+        separator, names, skip_lines, verbatim, cell_mib << 20, key_column, quoted_cells, number_rows, pad_rows
     )
-    if layout.keys() is not None and (columns is not None or foreign):
-        raise UsageError("--key-column and --number-rows are for a file that names its columns", hint="leave them out")
+    if layout.keys() is not None and foreign:
+        raise UsageError("--key-column and --number-rows are for a file", hint="leave them out")
     if foreign and (kind or encoding or layout != Layout()):
         raise UsageError("--format, --encoding, --columns and the like are for a file", hint="leave them out")
     if column_family is not None and from_rocksdb is None:
@@ -342,7 +406,7 @@ def import_(
                 rows = _import_pairs(db, pairs, repeats)
             else:
                 assert file is not None
-                rows, kind = _import_file(db, file, kind, encoding, layout, repeats)
+                rows, kind = _import_file(db, _Source(file, folder, kind, encoding, layout, partition_types), repeats)
         finally:
             db.sync()
     source = file if file is not None else directory
@@ -377,11 +441,10 @@ def _existing_folder(workdir: str) -> str:
     return folder
 
 
-def _import_file(
-    db: BulkRows | _DryRun, file: str, kind: str | None, encoding: str | None, layout: Layout, repeats: RepeatedKeys
-) -> tuple[int, str]:
+def _import_file(db: BulkRows | _DryRun, source: _Source, repeats: RepeatedKeys) -> tuple[int, str]:
     """Import a file or a directory of Parquet files, and return the number of rows and the detected format."""
-    is_folder = file != "-" and os.path.isdir(file)
+    file, layout = source.path, source.layout
+    is_folder = source.folder is not None
     with nullcontext((None, None)) if is_folder else reading(file) as (raw, size):
         progress = Progress("checked" if isinstance(db, _DryRun) else "imported", size)
 
@@ -393,39 +456,48 @@ def _import_file(
         odd = OddRows()
         try:
             with _noting_progress(store), packed_errors(file):
-                kind, batches = _file_batches(raw, file, kind, encoding, layout, left_out)
+                kind, batches = _file_batches(raw, source, left_out)
                 store.all(odd.watch(batches) if kind in ("csv", "tsv") and layout.keys() is not None else batches)
+        except MemoryError:
+            refusal = UsageError(f"{file}: there is not enough memory for the next rows", hint=MEMORY_HINT)
+            refusal.add_note(store.so_far())
+            raise refusal from None
         finally:
             progress.update(store.rows, position(), final=True)
+    if not layout.key_column and layout.columns is None:
+        for text in odd.header_notes():
+            note(text)
     for warning in odd.warnings():
-        note(f"warning  {warning}")
+        _warn(warning)
     outside = ", ".join(map(shown, partition_of(file if is_folder else os.path.dirname(file))))
     if outside and kind == "parquet" and layout.keys() is not None:
-        note(f"warning  the path names the column {outside}; only an import of the whole table stores that")
+        _warn(f"the path names the column {outside}; only an import of the whole table stores that")
     if left_out:
-        note(f"warning  these fields are not stored: {', '.join(sorted(left_out))}; --key-column stores whole objects")
+        _warn(f"these fields are not stored: {', '.join(sorted(left_out))}; --key-column stores whole objects")
     if store.expired:
-        note(f"warning  {counted(store.expired, 'row')} had expired already, so reads do not find them")
+        _warn(f"{counted(store.expired, 'row')} had expired already, so reads do not find them")
     return store.rows, kind
 
 
-def _file_batches(
-    raw: BinaryIO | None, file: str, kind: str | None, encoding: str | None, layout: Layout, left_out: set[str]
-) -> tuple[str, Iterator[list[Row]]]:
+def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> tuple[str, Iterator[list[Row]]]:
     """Detect the format of a file, and return it with the rows. `raw` is None for a directory."""
-    for_csv = layout != Layout(key_column=layout.key_column, number_rows=layout.number_rows)
+    file, kind, layout = source.path, source.kind, source.layout
+    for_csv = layout != Layout(columns=layout.columns, key_column=layout.key_column, number_rows=layout.number_rows)
     head = raw.peek(len(PARQUET_MAGIC)) if isinstance(raw, io.BufferedReader) else b""
     looks_like_parquet = head.startswith(PARQUET_MAGIC) or promised_format(file) == "Parquet"
     if raw is None or kind == "parquet" or (kind is None and looks_like_parquet):
-        from nokv.transfer.parquet import read_parquet, read_parquet_folder
+        from nokv.transfer.parquet import ReadOptions, read_parquet, read_parquet_folder
 
-        if for_csv or encoding or kind not in (None, "parquet"):
-            raise UsageError("this is Parquet: --encoding, --separator, --columns and the like are for text")
-        keys = layout.keys()
-        return "parquet", read_parquet_folder(file, keys) if raw is None else read_parquet(raw, file, keys)
-    stream = open_text(raw, file, encoding)
+        if for_csv or source.encoding or kind not in (None, "parquet"):
+            raise UsageError("this is Parquet: --encoding, --separator, --skip-lines and the like are for text")
+        options = ReadOptions(layout.keys(), layout.columns, source.partition_types, _warn)
+        if raw is not None:
+            return "parquet", read_parquet(raw, file, options)
+        assert source.folder is not None
+        return "parquet", read_parquet_folder(source.folder, options)
+    stream = open_text(raw, file, source.encoding)
     kind = kind or kind_of(file, beginning(stream))
-    if for_csv and kind in ("jsonl", "json"):
+    if (for_csv or layout.columns) and kind in ("jsonl", "json"):
         raise UsageError(f"this is {KIND_NAMES[kind]}: --separator, --columns and the like are for CSV")
     return kind, read_batches(stream, kind, file, layout, left_out)
 
@@ -469,6 +541,11 @@ def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]], 
     help="File format.  [default: detected from the extension, or else jsonl]",
 )
 @click.option("--bom", is_flag=True, help="Start with a byte-order mark, so that Excel recognizes UTF-8.")
+@click.option(
+    "--verbatim",
+    is_flag=True,
+    help="Write the text of every CSV cell as it is stored. A spreadsheet may then evaluate it as a formula.",
+)
 @timeout_option
 def export(
     file: str,
@@ -479,13 +556,15 @@ def export(
     force: bool,
     kind: str | None,
     bom: bool,
+    verbatim: bool,
     timeout_s: float,
 ) -> None:
     """Write keys and values in key order to FILE (- for standard output), as JSON, CSV or Parquet.
 
     A name that ends in .gz is compressed, and one that stands for another format, such as .xlsx or .zip, is refused.
     `nokv import` reads the file back byte for byte. A CSV cell that a spreadsheet would evaluate as a formula is
-    prefixed with text:.
+    prefixed with text: or written as b64:..., and a warning counts such cells. For programs other than spreadsheets,
+    use --verbatim, and import such a file with --verbatim too.
 
     A non-empty FILE is refused without --force, and is replaced only once all rows are on disk. A named pipe or a
     device is written to directly. One export covers one column family (see --family).
@@ -503,10 +582,11 @@ def export(
     texts = [each for each in KIND_NAMES.values() if each != "Parquet"]
     check_format(file, ["Parquet"] if kind == "parquet" else ["gzip", *texts], hint=hint)
     if promised_format(name) not in (None, KIND_NAMES[kind]):
-        note(f"warning  {file} gets {KIND_NAMES[kind]} despite its name; import it with --format {kind}")
+        _warn(f"{file} gets {KIND_NAMES[kind]} despite its name; import it with --format {kind}")
     if kind == "parquet":
         from nokv.transfer.parquet import text_columns, write_parquet
     progress = Progress("exported", None)
+    encoder = CellEncoder(verbatim=verbatim)
     rows = 0
     with open_target(target, write=False, timeout_s=timeout_s) as db:
         private = target.workdir is None or is_private(target.workdir)
@@ -519,9 +599,19 @@ def export(
             else:
                 stream.write("\ufeff" if bom else "")
                 expiring = kind in ("csv", "tsv") and db.expiring(**bounds)  # is there a third column?
-                written = write_rows(db.rows(**bounds), stream, kind, expiring=expiring, terminal=stream.isatty())
+                written = write_rows(
+                    db.rows(**bounds), stream, kind, expiring=expiring, terminal=stream.isatty(), encoder=encoder
+                )
             for rows, _ in enumerate(written, 1):
                 progress.update(rows, None)
         progress.update(rows, None, final=True)
         left_out = db.left_out()
     note("\n".join([f"{rows} rows exported", *left_out]))
+    if encoder.escaped:
+        _warn(
+            f"wrote {counted(encoder.escaped, 'cell')} as text:... or b64:..., which a spreadsheet or an import could "
+            "otherwise misread; --verbatim writes text as it is"
+        )
+    if encoder.binary:
+        caveat = ", which a verbatim import does not decode" if verbatim else ""
+        _warn(f"wrote {counted(encoder.binary, 'cell')} of binary data as b64:...{caveat}")
