@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from typing import Any
 
-from nokv.etcd.calls import Caller, Stream, Unary, caller_of
+from nokv.etcd.calls import Caller, Reply, Stream, Unary, caller_of
 from nokv.etcd.services import Services
 from nokv.rpc.http2.calls import TaskCall, UnaryCall
 from nokv.rpc.http2.metadata import Metadata
@@ -35,7 +35,8 @@ def bind_services(server: Server, services: Services) -> dict[str, Traffic]:
     """Register all methods of `services` with `server`, and return their counters by path."""
     traffic = {path: Traffic() for path in (*services.unary, *services.streams)}
     for path, unary in services.unary.items():
-        server.add_unary(path, partial(_serve_unary, unary, traffic[path]))
+        serve_unary = _serve_login if path.endswith("/Authenticate") else _serve_unary
+        server.add_unary(path, partial(serve_unary, unary, traffic[path]))
     for path, stream in services.streams.items():
         serve = partial(_serve_stream, stream, traffic[path])
         server.add_method(path, serve, request_streaming=True, response_streaming=True)
@@ -78,6 +79,15 @@ def _serve_unary(unary: Unary, traffic: Traffic, request: bytes, call: UnaryCall
     traffic.started += 1
     traffic.received_bytes += len(request)
     unary(request, identify(call.invocation_metadata(), call.peer_certificate()), _Reply(traffic, call))
+
+
+def _serve_login(unary: Unary, traffic: Traffic, request: bytes, call: UnaryCall) -> None:
+    """Serve a call with the client's address. Other calls do without it, so that they can share a cached Caller."""
+
+    def with_peer(data: bytes, caller: Caller, reply: Reply) -> None:
+        unary(data, replace(caller, peer=call.peer()), reply)
+
+    _serve_unary(with_peer, traffic, request, call)
 
 
 async def _serve_stream(stream: Stream, traffic: Traffic, requests: AsyncIterator[bytes], call: TaskCall) -> None:

@@ -17,7 +17,7 @@ class Caller:
 
     `common_name` and `role` come from its certificate, and a role of None allows nothing. With `needs_leader`, the call
     fails on a member that knows no leader. `push` sends a stream's response directly, which avoids waking a task for
-    each. It returns False if the response would have to wait.
+    each. It returns False if the response would have to wait. `peer` is its address, which only a login needs.
     """
 
     token: str = ""
@@ -25,6 +25,7 @@ class Caller:
     needs_leader: bool = False
     role: Role | None = Role.NODE
     push: Callable[[bytes], bool] | None = None
+    peer: str = ""
 
 
 Reply = Callable[[bytes | RpcError], None]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from urllib.parse import parse_qs
 
 from prometheus_client import Metric, generate_latest
@@ -115,7 +116,8 @@ class Pages:
         if "origin" in request.headers:  # Otherwise any web page could write to a store on loopback.
             return Response(403, b"requests of web pages are not served\n")
         metadata = tuple((name.removeprefix("grpc-metadata-"), value) for name, value in request.headers.items())
-        return await answer(self._services, ROUTES[path], request.body, identify(metadata, request.certificate))
+        caller = replace(identify(metadata, request.certificate), peer=request.peer)
+        return await answer(self._services, ROUTES[path], request.body, caller)
 
     async def _health_problem(self, excluded: list[str], *, alone: bool) -> str:
         """Return why the member is unhealthy, in etcd's wording, or "". With `alone`, no quorum is required."""

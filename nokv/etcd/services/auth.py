@@ -23,6 +23,7 @@ from nokv.etcd.services.gate import Gate, token_digest
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.roles import Role
+from nokv.server.logins import RefusedLogins
 
 __all__ = ["AuthService"]
 
@@ -49,6 +50,7 @@ class AuthService:
         self._node = gate.node
         self._threads = asyncio.Semaphore(2)
         self._hashing = 0
+        self._refused_logins = RefusedLogins()
 
     def register(self) -> None:
         add = self._gate.add
@@ -84,6 +86,7 @@ class AuthService:
         # An unknown user takes as long as a wrong password.
         salt = stored.encode() if _HASH.fullmatch(stored) else bcrypt.gensalt(self._node.config.bcrypt_cost)
         if not secrets.compare_digest((await self._bcrypt(request.password, salt)).encode(), stored.encode()):
+            self._refused_logins.wrong_password(caller.peer, request.name if request.name in accounts.users else None)
             raise errors.AUTH_FAILED()
         if (web_tokens := self._node.config.web_tokens) is not None:
             return pb.AuthenticateResponse(token=web_tokens.issue(request.name, revision))

@@ -60,8 +60,12 @@ def auth(client: Client, *words: bytes) -> Reply:
     user, digest = all_users(client).get(words[0] if len(words) == 2 else DEFAULT_USER), password_hash(words[-1])
     matches = user is not None and any(hmac.compare_digest(digest, each) for each in user.passwords)
     if user is None or not user.enabled or (user.needs_password and not matches):
+        name = None if user is None else user.name.decode(errors="replace")
+        client.server.refused_logins.wrong_password(client.address("peername"), name)
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
-    client.parser.logged_in, client.user, client.denied = True, user.name, denied_commands(user)
+    client.parser.logged_in = True
+    client.user = user.name
+    client.denied = denied_commands(user) | client.denied_by_role
     return OK
 
 

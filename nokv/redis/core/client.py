@@ -14,6 +14,7 @@ from nokv.redis.core.settings import Settings
 from nokv.redis.core.state import GatewayState
 from nokv.redis.core.tracking import Tracker, Tracking
 from nokv.redis.core.users import User
+from nokv.server.logins import RefusedLogins
 
 DbKey = tuple[int, bytes]
 
@@ -56,6 +57,7 @@ class Server(Protocol):
     saved_s: int
     tracker: Tracker
     users: dict[bytes, User]
+    refused_logins: RefusedLogins
     is_discovered: bool
     """A client has found this gateway through the commands of Sentinel."""
 
@@ -101,7 +103,9 @@ class Client(Protocol):
     watch_failed: bool
     user: bytes
     denied: dict[str, str]
-    """The error for each command that its user may not run."""
+    """The error for each command that its user or its certificate may not run."""
+    denied_by_role: dict[str, str]
+    """The part of `denied` that comes from its certificate. No login lifts it."""
     tracking: Tracking | None
 
     @property

@@ -32,12 +32,24 @@ class SlowLog:
         ]
         if len(words) > SLOW_WORDS_MAX:
             shown[-1] = b"... (%d more arguments)" % (len(words) - SLOW_WORDS_MAX + 1)
-        if {b"auth", b"requirepass"} & {word.lower() for word in shown}:
-            shown[1:] = [b"(redacted)"] * (len(shown) - 1)
+        public = _public_words(shown)
+        shown[public:] = [b"(redacted)"] * (len(shown) - public)
         self.entries.appendleft((self._count, time_s, us, shown, address.encode(), name.encode()))
         self._count += 1
         while len(self.entries) > length_max:
             self.entries.pop()
+
+
+def _public_words(words: Sequence[bytes]) -> int:
+    """Return how many words at the start of a request cannot be a password."""
+    lowered = [word.lower() for word in words]
+    if b"auth" in lowered or b"requirepass" in lowered:
+        return 1
+    if lowered[:2] == [b"acl", b"setuser"]:
+        return 2
+    if lowered[:2] == [b"config", b"set"] and any(name.endswith((b"auth", b"pass")) for name in lowered[2::2]):
+        return 2  # A command is logged even if it has failed, as it does for `masterauth`.
+    return len(words)
 
 
 class RecentCursors:

@@ -33,6 +33,15 @@ CATEGORIES: dict[str, Callable[[Command], bool]] = {
     "scripting": lambda command: command.group == "scripting",
     "transaction": lambda command: command.group == "transactions",
 }
+_ADMIN_ROLE_COMMANDS = """
+    acl|deluser acl|getuser acl|list acl|setuser client|kill config|resetstat config|set shutdown slowlog|reset
+"""
+DENIED_TO_WRITERS = {
+    name: f"NOPERM the '{name}' command needs a certificate with the role admin"
+    for name in _ADMIN_ROLE_COMMANDS.split()
+}
+"""The commands that change the server or show password hashes. The rest of the category `admin` stays open to a
+`writer` certificate, because job queues and backups use commands such as CLIENT LIST, CONFIG GET and SYNC."""
 
 
 class User(msgspec.Struct, array_like=True, frozen=True):

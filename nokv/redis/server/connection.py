@@ -51,6 +51,7 @@ class Connection(Session, asyncio.Protocol):
         self.id = server.last_client_id = server.last_client_id + 1
         self.parser.logged_in = not server.settings.password
         self.user = DEFAULT_USER
+        self.denied_by_role: dict[str, str] = {}
         self.labels: dict[str, str] = {}
         self.replication: dict[bytes, bytes] = {}
         self.began_s = self.heard_s = time.monotonic()
@@ -477,7 +478,7 @@ class Connection(Session, asyncio.Protocol):
         self.announce(topics)
         self.server.tracker.forget(self)
         self.topics, self.labels, self.db, self.output.protocol = {}, {}, 0, 2
-        self.user, self.denied = DEFAULT_USER, {}
+        self.user, self.denied = DEFAULT_USER, self.denied_by_role
         self.parser.logged_in = not self.server.settings.password
 
 

@@ -20,7 +20,7 @@ from nokv.redis.core.client import PEER_REQUESTS, Client
 from nokv.redis.core.settings import Settings
 from nokv.redis.core.table import every_command
 from nokv.redis.core.tracking import Tracker
-from nokv.redis.core.users import DEFAULT_USER, SUBSCRIBING, User, denied_commands, stored_users
+from nokv.redis.core.users import DEFAULT_USER, DENIED_TO_WRITERS, SUBSCRIBING, User, denied_commands, stored_users
 from nokv.redis.rdb.dumping import has_expiring_fields, stored_keys
 from nokv.redis.rdb.writer import write_rdb
 from nokv.redis.server.cluster import ClusterDatabase
@@ -30,6 +30,7 @@ from nokv.redis.server.quota import ClusterQuota
 from nokv.redis.server.space import DiskSpace
 from nokv.redis.server.waiting import Waiting
 from nokv.rpc.roles import Role, role_of_units
+from nokv.server.logins import RefusedLogins
 
 if TYPE_CHECKING:
     from nokv.server.stats import ServerStats
@@ -70,6 +71,7 @@ class Gateway:
             self.space = DiskSpace(database, self._resume_throttled)
         self.tracker = Tracker(self._report_changes)
         self.users: dict[bytes, User] = {}
+        self.refused_logins = RefusedLogins()
         self.is_discovered = False
         self._held: dict[Client, None] = {}
         self._synced = 0
@@ -110,7 +112,7 @@ class Gateway:
         self.users = users
         for client in [each for each in self.clients.values() if each.user != DEFAULT_USER]:
             if (user := users.get(client.user)) is not None:
-                client.denied = denied_commands(user)
+                client.denied = denied_commands(user) | client.denied_by_role
                 client.queue_failed |= any(command.name in client.denied for command, _ in client.queued or ())
             if user is None or (client.topics and not SUBSCRIBING.isdisjoint(client.denied)):
                 client.drop()
@@ -122,12 +124,16 @@ class Gateway:
     # -- clients ------------------------------------------------------------------------------------------------------
     def admit(self, client: Client, transport: asyncio.BaseTransport) -> None:
         """Add a client, or raise the CommandError with which it is refused."""
-        full = len(self.clients) >= self.settings.clients_max
-        if full or not _may_write(transport.get_extra_info("peercert") or {}):
+        if len(self.clients) >= self.settings.clients_max:
             self.totals["connections_rejected"] += 1
-            raise CommandError(
-                "ERR max number of clients reached" if full else "NOPERM the certificate needs the role writer"
-            )
+            raise CommandError("ERR max number of clients reached")
+        role = _role_of(transport.get_extra_info("peercert") or {})
+        if role is None or not role.includes(Role.WRITER):
+            self.totals["connections_rejected"] += 1
+            self.refused_logins.log(client.address("peername"), "the certificate needs the role writer")
+            raise CommandError("NOPERM the certificate needs the role writer")
+        if not role.includes(Role.ADMIN):
+            client.denied = client.denied_by_role = DENIED_TO_WRITERS
         self.totals["connections_accepted"] += 1
         self.clients[client.id] = client
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -292,7 +298,6 @@ class Gateway:
         return {"redis": metrics | {"commands_per_operation": calls}}
 
 
-def _may_write(certificate: dict[str, Any]) -> bool:
+def _role_of(certificate: dict[str, Any]) -> Role | None:
     fields = (field for part in certificate.get("subject", ()) for field in part)
-    role = role_of_units(value for name, value in fields if name == "organizationalUnitName")
-    return role is not None and role.includes(Role.WRITER)
+    return role_of_units(value for name, value in fields if name == "organizationalUnitName")

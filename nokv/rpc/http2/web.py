@@ -38,6 +38,7 @@ class Request:
     """The names are in lower case."""
     body: bytes
     certificate: dict[str, Any]
+    peer: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +167,8 @@ class _Http1(asyncio.Protocol):
         while isinstance(event := await self._event(), h11.Data):
             body += event.data
             self._check_size(len(body))
-        return Request(head.method.decode(), head.target.decode(), headers, bytes(body), self._conn.peer_certificate)
+        method, target = head.method.decode(), head.target.decode()
+        return Request(method, target, headers, bytes(body), self._conn.peer_certificate, self._conn.peer)
 
     def _check_size(self, size: float) -> None:
         if size > self._site.body_bytes_max:
@@ -230,7 +232,7 @@ class _Http2:
         core, fields = self._conn.core, self._headers
         method, target = fields.get(":method", ""), fields.get(":path", "")
         try:
-            request = Request(method, target, fields, bytes(self._body), self._conn.peer_certificate)
+            request = Request(method, target, fields, bytes(self._body), self._conn.peer_certificate, self._conn.peer)
             response = await self._site.respond(request)
             core.send_headers(self._stream, encode_headers([(":status", str(response.status)), *response.headers()]))
             if method != "HEAD":

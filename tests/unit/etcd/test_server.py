@@ -119,7 +119,7 @@ async def test_founders_need_the_same_imported_data(tmp_path: Path) -> None:
                 await ask_as_member(channel)
 
 
-async def test_certificates_give_roles_and_user_names(tmp_path: Path) -> None:
+async def test_certificates_give_roles_and_user_names(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ca, now = tmp_path / "ca", datetime.datetime.now(datetime.UTC)
     init_ca(ca, now=now)
     issue(ca, "member", ["127.0.0.1"], now=now)
@@ -155,6 +155,8 @@ async def test_certificates_give_roles_and_user_names(tmp_path: Path) -> None:
             await writer.Put(PUT)
         with pytest.raises(RpcError, match="authentication failed"):
             await writer.Authenticate(pb.AuthenticateRequest(name="root"))
+        (line,) = (message for message in caplog.messages if "refused a login" in message)
+        assert "127.0.0.1" in line and "'root'" in line
 
 
 def test_the_example_of_the_manual(nokv_etcd: EtcdThread, tmp_path: Path) -> None:
