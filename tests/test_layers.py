@@ -164,6 +164,7 @@ NETWORK_FILES = frozenset(
         "nokv/redis/server/gateway.py",
         "nokv/redis/server/listener.py",
         "nokv/redis/server/peers.py",
+        "nokv/redis/server/position_saver.py",
         "nokv/redis/server/quota.py",
         "nokv/redis/server/space.py",
         "nokv/redis/server/sweeper.py",

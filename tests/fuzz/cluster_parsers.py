@@ -568,6 +568,7 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "resp": redis_parsers.requests,
     "redis_rdb": rdb,
     "redis_head": redis_parsers.heads,
+    "redis_positions": redis_parsers.positions,
     "http2_calls": http2_parsers.calls,
     "http2_answers": http2_parsers.answers,
     "http2_headers": http2_parsers.header_blocks,

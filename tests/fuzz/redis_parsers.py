@@ -8,6 +8,7 @@ from nokv._ext.redis.keyspace import Entry, Space, decode_head, encode_head
 from nokv._ext.redis.parser import Parser, ProtocolError
 from nokv._ext.redis.text import add_floats, matches, to_float, to_integer
 from nokv.redis.storage import layout
+from nokv.redis.storage.positions import Position, decode_positions
 from tests.fuzz.references import Refused
 from tests.fuzz.target import Target
 from tests.redis_gateway.wire import request
@@ -52,3 +53,8 @@ def heads() -> Target:
     entries[-1].field_expiry_ms = 5
     entries.append(Entry(b"k", layout.STRING, b""))
     return Target(list(map(encode_head, entries)), parse, (2, 100, 3200))
+
+
+def positions() -> Target:
+    row = layout.pack([Position(1 << 40, b"job:17", 2000), Position(1 << 33, b"", 0, 3)])
+    return Target([row], lambda data: decode_positions(bytes(data)), (0.5, 100, 3200))

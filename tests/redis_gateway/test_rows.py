@@ -199,8 +199,8 @@ async def test_counting_an_intersection_stops_at_its_limit(steps, line):
 @pytest.mark.parametrize("lines", [["DEL {}"], ["EXPIRE {} 9"], ["SET a 1", "RENAME a {}", "DEL {}"], ["FLUSHDB"]])
 async def test_no_row_stays_of_what_is_gone(steps, size, lines):
     database = await filled(steps, size)
-    database.state.has_other_gateways = True  # so the cursor is stored
-    await command(database, "SCAN 0 COUNT 1", *(line.format(key) for key in "tlhzxs" for line in lines))
+    steps.db.put(layout.CURSORS + layout.u64(steps.now_ms // CURSOR_PERIOD_MS << 32 | 1), b"a cursor of 0.5.0")
+    await command(database, *(line.format(key) for key in "tlhzxs" for line in lines))
     sweeper = Sweeper(database)
     for job in (sweeper.remove_expired, sweeper.empty_trash):
         steps.now_ms += CURSOR_PERIOD_MS

@@ -8,17 +8,13 @@ from random import Random
 import pytest
 
 import nokv
-from nokv._ext.redis.replies import CommandError
 from nokv.redis.core.settings import Settings
-from nokv.redis.core.state import RecentCursors
 from nokv.redis.server.cluster import ClusterDatabase
 from nokv.redis.server.eviction import EVICT_FROM, RECLAIM_FROM, Eviction, track_uses
 from nokv.redis.server.gateway import Gateway
 from nokv.redis.server.sweeper import Sweeper
-from nokv.redis.storage import layout
 from tests.redis_gateway.test_rounds import Client
 from tests.redis_gateway.test_rows import CountedSteps, command
-from tests.support.knobs import knobs
 
 LIMIT = 1_000_000
 POLICIES = [f"{keys}-{order}" for keys in ("allkeys", "volatile") for order in ("lru", "lfu", "random")]
@@ -167,63 +163,3 @@ async def test_a_large_key_among_equals_goes_only_if_the_others_are_too_small(me
         assert exists and 85 < keys < 95
         await run_all(database, [[b"SETEX", large.encode(), b"99", random.randbytes(3_000_000)]])
         assert (await evict(0.1))[0] == 0
-
-
-async def walk(database, scan, between=lambda: None):
-    cursor, found = b"0", []
-    while True:
-        cursor, page = await command(database, f"{scan} {cursor.decode()} COUNT 7")
-        found += page
-        if cursor == b"0":
-            return found
-        between()
-
-
-@pytest.fixture
-async def scanned(tmp_path):
-    with nokv.open(tmp_path) as db:
-        database, names = CountedSteps(db), [f"k{number}" for number in range(150)]
-        await command(database, *(f"SET {name} 1" for name in names), f"SADD set {' '.join(names)}")
-        yield database
-
-
-@pytest.mark.parametrize("scan", ["SCAN", "SSCAN set"])
-async def test_a_scan_stores_nothing_and_goes_on_after_a_restart(scanned, scan):
-    def restart():
-        scanned.state.cursors = RecentCursors()
-
-    sequence, found = scanned.db.sequence, await walk(scanned, scan)
-    assert len(found) == len(set(found)) >= 150
-    assert await walk(scanned, scan, restart) == found
-    with knobs({"redis.core.state.CURSOR_BYTES_MAX": 0}):
-        assert await walk(scanned, scan) == found
-    assert scanned.db.sequence == sequence and len(scanned.state.cursors._newer) == 1
-
-
-async def test_a_forgotten_cursor_of_a_deleted_key_begins_again(scanned):
-    _, first = await command(scanned, "SCAN 0 COUNT 3")
-    cursor, _ = await command(scanned, "SCAN 0 COUNT 2")
-    await command(scanned, f"DEL {first[2].decode()}")
-    assert (await command(scanned, f"SCAN {cursor.decode()} COUNT 2"))[1][0] > first[2]
-    scanned.state.cursors = RecentCursors()
-    assert (await command(scanned, f"SCAN {cursor.decode()} COUNT 2"))[1] == first[:2]
-    with pytest.raises(CommandError, match="invalid cursor"):
-        await command(scanned, "SCAN 12345")
-
-
-async def test_several_gateways_store_each_position_once(scanned):
-    scanned.state.has_other_gateways = True
-    found = await walk(scanned, "SCAN")
-    sequence = scanned.db.sequence
-    assert await walk(scanned, "SCAN") == found and scanned.db.sequence == sequence
-    assert scanned.db.count(prefix=layout.CURSORS) == len(found) // 7
-
-
-@pytest.mark.parametrize("has_other_gateways", [False, True])
-async def test_names_with_the_same_hash_get_different_cursors(scanned, monkeypatch, has_other_gateways):
-    def hashed(place):
-        return int(place) + 1 if place.isdigit() else 1 << 40
-
-    monkeypatch.setattr("nokv.redis.commands.cursors._hashed", hashed)
-    scanned.state.has_other_gateways = has_other_gateways
-    assert len(await walk(scanned, "SCAN")) == 151

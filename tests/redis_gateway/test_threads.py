@@ -57,7 +57,7 @@ NUMBERS = " ".join(map(str, range(300)))
 FILL = [f"{name} {NUMBERS}" for name in ("HSET h", "SADD t", "ZADD z", "RPUSH l")] + ["SET s 1", "XADD x 1 a b"]
 
 
-async def test_no_read_stores_a_row():
+async def test_no_read_but_a_scan_stores_a_row():
     """Each read is tried with every type of key, and with the shapes of arguments that reach stored data."""
 
     def compare():
@@ -72,7 +72,7 @@ async def test_no_read_stores_a_row():
                 assert (our_db.sequence, their_db.sequence) == before, command.name
 
     shapes = ["", "{}", "{} 0", "{} 0 -1", "1 {}", "0 COUNT 1"]
-    reads = [command for command in every_command() if command.reads]
+    reads = [command for command in every_command() if command.reads and not command.name.endswith("scan")]
     async with serving(Threaded) as (threaded, our_db), serving(DirectoryDatabase) as (direct, their_db):
         await asyncio.to_thread(compare)
 

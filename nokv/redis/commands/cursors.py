@@ -1,18 +1,18 @@
 """Cursors and random choices over ordered rows, for keys and for the members of collections. Pure.
 
 Clients expect a cursor to be a number, and a position among ordered rows does not fit into one. So a cursor is a hash
-of the name of the next row, and each gateway remembers the names of its recent cursors. If it does not know a cursor,
-as after a restart, it searches for the name with that hash. If that row is gone too, the scan begins again. Redis also
-allows a scan to return an element twice, and none is left out.
+of the name of the next row, and the position is kept in memory and in a bounded table (`storage/positions.py`). If
+both have lost it, the gateway searches for the name with that hash. If that row is gone too, the scan begins again.
+Redis also allows a scan to return an element twice, and none is left out.
 
-While a cluster has several gateways, a client may send each call to another one, which would have to search each time.
-The name is then stored in a row, and the cursor is the number of that row. Scans that stop at the same name share it.
+A scan in the order of names would never catch up with a faster writer of rising names. So its pages double each time
+that it has passed as many rows as there are. It then ends within about twice the usual number of calls.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from hashlib import blake2b
 
 from nokv._ext.redis.ranks import shared_length
@@ -21,12 +21,14 @@ from nokv._ext.redis.text import matches
 from nokv.redis.core.arguments import INT_MAX, integer, options, syntax_error
 from nokv.redis.core.call import Call
 from nokv.redis.storage.layout import CURSORS, Pair, span, u64
+from nokv.redis.storage.positions import DOUBLINGS_MAX, Advance, Position, store_advances, stored_position
 
 SMALL_COLLECTION = 128
 PAGE_ROWS_MAX = 10_000
 DRAWS_MAX = 1 << 20
 CURSOR_PERIOD_MS = 3_600_000
-"""The upper half of a row's number is the period in which it was stored. It is kept until the next one has ended."""
+"""Releases up to 0.5.0 store a row for each cursor. The upper half of its number is the period in which it was stored,
+and it is kept until the next one has ended."""
 PERIODS = 1 << 14
 """Clients get the period modulo this. A cursor then has at most 14 digits, which is all that Lua prints."""
 HASHED_CURSORS = range(1 << 32, PERIODS << 32)
@@ -58,29 +60,47 @@ class Page:
                 if self.count < 1:
                     raise syntax_error()
 
-    def read(self, call: Call, prefix: bytes, cursor: int) -> tuple[bytes, list[Pair]]:
-        """Return the next cursor, and the matching rows without their prefix."""
+    def read(self, call: Call, prefix: bytes, cursor: int, size: Callable[[], int]) -> tuple[bytes, list[Pair]]:
+        """Return the next cursor, and the matching rows without their prefix. `size` counts all rows of the prefix."""
         start, end = span(prefix + literal_prefix(self.pattern))
+        position, count = None, self.count
         if cursor:
-            start = max(start, prefix + _place_of(call, cursor, prefix, start, end))
-        rows = [(row[len(prefix) :], value) for row, value in call.step.scan(start, end, limit=self.count + 1)]
-        cursor = 0
-        if len(rows) > self.count:
-            place, _ = rows.pop()
-            cursor = _stored_cursor(call, place) if call.state.has_other_gateways else _remembered_cursor(call, place)
-        return b"%d" % cursor, [row for row in rows if matches(self.pattern, row[0])]
+            position = call.state.positions.get(cursor) or stored_position(call.step, call.space, cursor)
+            if position is None:
+                position = Position(cursor, _search(call, cursor, prefix, start, end), size())
+            start = max(start, prefix + position.name)
+            count <<= position.doublings
+        rows = [(row[len(prefix) :], value) for row, value in call.step.scan(start, end, limit=count + 1)]
+        reached = None
+        if len(rows) > count:
+            name, _ = rows.pop()
+            rows_left = (size() if position is None else position.rows_left) - count
+            doublings = 0 if position is None else position.doublings
+            if rows_left < 0:
+                rows_left = size()
+                doublings = min(doublings + 1, DOUBLINGS_MAX)
+            reached = Position(_cursor_for(call, name), name, rows_left, doublings)
+        if cursor or reached:
+            _record(call, Advance(call.space, cursor, reached))
+        return b"%d" % (reached.cursor if reached else 0), [row for row in rows if matches(self.pattern, row[0])]
 
 
-def _place_of(call: Call, cursor: int, prefix: bytes, start: bytes, end: bytes) -> bytes:
-    """Return the name at which a scan of this range continues. It is empty if the scan has to begin again."""
-    place = call.state.cursors.get(cursor)
-    if place is None:
-        place = call.step.get(_cursor_row(call, cursor))
-    if place is not None:
-        return place
+def _record(call: Call, advance: Advance) -> None:
+    if call.state.has_other_gateways:  # The client may send its next call to another gateway at once.
+        store_advances(call.step, [advance])
+    elif not call.lacks_rows():
+        call.state.positions.save_later(advance)
+    if advance.reached is not None:
+        call.state.positions.add(advance.reached)
+
+
+def _search(call: Call, cursor: int, prefix: bytes, start: bytes, end: bytes) -> bytes:
+    """Return the name of a cursor that has no position. It is empty if the scan has to begin again."""
+    if (stored := call.step.get(_cursor_row(call, cursor))) is not None:
+        return stored
     if cursor not in HASHED_CURSORS:
         raise CommandError("ERR invalid cursor")
-    if call.lacks_rows():  # this dry run is repeated when the cursor's row has been fetched
+    if call.lacks_rows():  # this dry run is repeated when the cursor's rows have been fetched
         return b""
     names = (row[len(prefix) :] for row, _ in call.step.walk(start, end))
     return next((name for name in names if _hashed(name) == cursor), b"")
@@ -91,30 +111,15 @@ def _hashed(place: bytes) -> int:
     return HASHED_CURSORS[digest % len(HASHED_CURSORS)]
 
 
-def _remembered_cursor(call: Call, place: bytes) -> int:
-    cursor = _hashed(place)
-    while call.state.cursors.get(cursor) not in (None, place):  # another name has the same hash
+def _cursor_for(call: Call, name: bytes) -> int:
+    cursor = _hashed(name)
+    while (taken := call.state.positions.get(cursor)) and taken.name != name:  # another name has the same hash
         cursor = _hashed(b"%d" % cursor)
-    call.state.cursors.add(cursor, place)
     return cursor
 
 
-def _stored_cursor(call: Call, place: bytes) -> int:
-    period = call.now_ms // CURSOR_PERIOD_MS % PERIODS
-    digest = _hashed(place)
-    while True:
-        cursor = period << 32 | digest & 0xFFFFFFFF | 1  # never 0, which ends a scan
-        row = _cursor_row(call, cursor)
-        stored = call.step.get(row)
-        if stored is None:
-            call.step.put(row, place)
-        if stored in (None, place):
-            return cursor
-        digest += 2  # another name has the same hash
-
-
 def _cursor_row(call: Call, cursor: int) -> bytes:
-    """Return the row in which a cursor would be stored. Its number has the whole period."""
+    """Return the row in which a release up to 0.5.0 may have stored a cursor. Its number has the whole period."""
     period = cursor >> 32
     if period < PERIODS:  # no larger one is given out, so it finds no row
         latest = call.now_ms // CURSOR_PERIOD_MS + 1
@@ -131,7 +136,7 @@ def scan_members(call: Call, key: bytes, kind: int, tag: bytes, words: Sequence[
     page = Page(words[1:])
     if entry.size <= SMALL_COLLECTION:
         page.count, cursor = SMALL_COLLECTION, 0
-    return page.read(call, entry.rows + tag, cursor)
+    return page.read(call, entry.rows + tag, cursor, lambda: entry.size)
 
 
 def random_row(call: Call, prefix: bytes) -> Pair | None:

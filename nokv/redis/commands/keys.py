@@ -148,7 +148,7 @@ def keys(call: Call, pattern: bytes) -> Reply:
 @family.reads("SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]")
 def scan(call: Call, cursor: bytes, *words: bytes) -> Reply:
     number, page = parse_cursor(cursor), Page(words, with_type=True)
-    cursor, rows = page.read(call, call.space.heads, number)
+    cursor, rows = page.read(call, call.space.heads, number, lambda: call.counts(call.space)[0])
     entries = (decode_head(call.space, key, head) for key, head in rows)
     alive = filter(call.is_alive, entries)
     return cursor, [entry.key for entry in alive if page.type in (None, TYPE_NAMES[entry.kind].encode())]

@@ -12,11 +12,11 @@ from nokv._ext.redis.lua import Scripts
 from nokv.redis.core.settings import Settings
 from nokv.redis.core.subscriptions import Subscriptions
 from nokv.redis.storage.layout import ID_BYTES, decode_catalog
+from nokv.redis.storage.positions import RecentPositions
 from nokv.redis.storage.sizes import Quota
 
 SLOW_WORDS_MAX = 32
 SLOW_WORD_BYTES_MAX = 128
-CURSOR_BYTES_MAX = 16 << 20
 
 
 class SlowLog:
@@ -52,30 +52,6 @@ def _public_words(words: Sequence[bytes]) -> int:
     return len(words)
 
 
-class RecentCursors:
-    """The names at which recent scans continue. When they fill CURSOR_BYTES_MAX, the older half is forgotten.
-
-    Any thread may call the methods. A race can only forget a cursor early, and the scan then searches for its name."""
-
-    def __init__(self) -> None:
-        self._newer: dict[int, bytes] = {}
-        self._older: dict[int, bytes] = {}
-        self._newer_bytes = 0
-
-    def get(self, cursor: int) -> bytes | None:
-        return self._newer.get(cursor, self._older.get(cursor))
-
-    def add(self, cursor: int, place: bytes) -> None:
-        if cursor in self._newer:
-            return
-        if self._newer_bytes >= CURSOR_BYTES_MAX // 2:
-            self._older = self._newer
-            self._newer = {}
-            self._newer_bytes = 0
-        self._newer[cursor] = place
-        self._newer_bytes += len(place) + 128  # Python needs about this much more for the item
-
-
 class GatewayState(SharedState):
     """`has_peers` is True on a cluster, where other gateways may work on the same data.
 
@@ -92,7 +68,7 @@ class GatewayState(SharedState):
         self.subscriptions = Subscriptions()
         self.slow_log = SlowLog()
         self.scripts = Scripts()
-        self.cursors = RecentCursors()
+        self.positions = RecentPositions()
         self.has_other_gateways = False  # as far as this one has noticed
         self.evicted_keys = 0
         self.last_time_us = 0  # what TIME has answered last

@@ -16,6 +16,7 @@ from nokv.redis.server.connection import Connection
 from nokv.redis.server.database import Database
 from nokv.redis.server.gateway import Gateway
 from nokv.redis.server.info import sections
+from nokv.redis.server.position_saver import PositionSaver
 from nokv.redis.server.sweeper import Sweeper, repeat
 from nokv.rpc.tls import Tls, server_context, split_address
 
@@ -36,6 +37,7 @@ class RedisServer(Gateway):
         super().__init__(database, settings)
         self.address = address
         self.state.describe = partial(sections, self)
+        self._position_saver = PositionSaver(database)
         self._tls = tls
         self._listener: asyncio.Server | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -103,6 +105,7 @@ class RedisServer(Gateway):
         finally:
             if self.space is not None:
                 self.space.close()
+            self._position_saver.close()
             await self.database.close()
             for client in list(self.clients.values()):
                 client.flush()

@@ -22,6 +22,8 @@ VERSION = 2
 """The newest format. Data stays at version 1 until it gets an oversized row or a hash field that expires."""
 DATABASES = 16
 ID_BYTES = 12
+SECTION_AT = 7
+"""The length of a space's prefix. The next byte of a row names its section, such as the heads."""
 
 ROOT = b"\xffR"
 CATALOG = ROOT + b"!"

@@ -242,7 +242,7 @@ REDIS: Table = {
     "redis.commands.bits.BITS_AT_ONCE": (1024,),
     "redis.commands.cursors.SMALL_COLLECTION": (1,),
     "redis.core.call.EXPIRED_FIELDS_MAX": (1,),
-    "redis.core.state.CURSOR_BYTES_MAX": (0,),
+    "redis.storage.positions.REMEMBERED_BYTES_MAX": (0,),
     "redis.lua.runtime.LOOP_US_MAX": (1,),
     "redis.rdb.dumping.PAGE_BYTES": (1000,),
     "redis.server.cluster.DROPPED_ONE_BY_ONE_MAX": (1, 3),

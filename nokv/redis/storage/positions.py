@@ -1,0 +1,108 @@
+"""The positions at which scans go on, in memory and in a bounded table of rows. Pure.
+
+Each database has ROWS rows with two positions each, and a cursor selects its row. A new position enters at the front
+and pushes the last one out. A position moves to the back once its scan has gone on from it. So the many cursors of a
+fast scan replace each other, and leave that of a paused scan alone.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from nokv._ext.redis.keyspace import SPACES, Space
+from nokv._ext.redis.step import Step
+from nokv.redis.storage.layout import SECTION_AT, pack, unpack
+
+ROWS = 8192
+STORED_NAME_BYTES_MAX = 4096
+"""A position at a longer name is only kept in memory."""
+REMEMBERED_BYTES_MAX = 16 << 20
+UNSAVED_MAX = 1024
+"""If more advances than this wait to be stored, the oldest ones are only kept in memory."""
+DOUBLINGS_MAX = 24
+_SECTION = b"p"
+
+
+class Position(msgspec.Struct, array_like=True, frozen=True):
+    cursor: int
+    name: bytes
+    """The key or member at which the scan goes on."""
+    rows_left: int
+    """How many more rows the scan may pass before the size of its pages doubles."""
+    doublings: Annotated[int, msgspec.Meta(ge=0, le=DOUBLINGS_MAX)] = 0
+
+
+class Advance(NamedTuple):
+    """One call of a scan. It was given the cursor `used`, and has stopped at `reached`, which is None at the end."""
+
+    space: Space
+    used: int
+    reached: Position | None
+
+
+_POSITIONS = msgspec.msgpack.Decoder(list[Position])
+
+
+def decode_positions(row: bytes | None) -> list[Position]:
+    return [] if row is None else unpack(_POSITIONS, row)
+
+
+def holds_positions(row: bytes) -> bool:
+    return row.startswith(SPACES) and row.startswith(_SECTION, SECTION_AT)
+
+
+def stored_position(step: Step, space: Space, cursor: int) -> Position | None:
+    positions = decode_positions(step.get(_row_of(space, cursor)))
+    return next((position for position in positions if position.cursor == cursor), None)
+
+
+def store_advances(step: Step, advances: Sequence[Advance]) -> None:
+    for space, used, reached in advances:
+        if used:
+            row = _row_of(space, used)
+            positions = decode_positions(step.get(row))
+            if len(positions) > 1 and positions[0].cursor == used:
+                step.put(row, pack(positions[::-1]))
+        if reached is not None and len(reached.name) <= STORED_NAME_BYTES_MAX:
+            row = _row_of(space, reached.cursor)
+            positions = decode_positions(step.get(row))
+            if positions[:1] != [reached]:
+                others = [position for position in positions if position.cursor != reached.cursor]
+                step.put(row, pack([reached, *others[:1]]))
+
+
+def _row_of(space: Space, cursor: int) -> bytes:
+    return space.prefix + _SECTION + (cursor % ROWS).to_bytes(2)
+
+
+class RecentPositions:
+    """The positions of a gateway's recent scans. When they fill REMEMBERED_BYTES_MAX, the older half is forgotten.
+
+    Any thread may call the methods. A race can only forget a position early."""
+
+    def __init__(self) -> None:
+        self._newer: dict[int, Position] = {}
+        self._older: dict[int, Position] = {}
+        self._newer_bytes = 0
+        self.unsaved: deque[Advance] = deque(maxlen=UNSAVED_MAX)
+        self.on_unsaved: Callable[[], None] = lambda: None
+
+    def get(self, cursor: int) -> Position | None:
+        return self._newer.get(cursor, self._older.get(cursor))
+
+    def add(self, position: Position) -> None:
+        if position.cursor not in self._newer:
+            if self._newer_bytes >= REMEMBERED_BYTES_MAX // 2:
+                self._older = self._newer
+                self._newer = {}
+                self._newer_bytes = 0
+            self._newer_bytes += len(position.name) + 200  # Python needs about this much more for the item.
+        self._newer[position.cursor] = position
+
+    def save_later(self, advance: Advance) -> None:
+        self.unsaved.append(advance)
+        self.on_unsaved()
