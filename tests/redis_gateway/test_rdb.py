@@ -6,6 +6,7 @@ import gzip
 import io
 import itertools
 import json
+import os
 import socket
 import struct
 import subprocess
@@ -14,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bench.redis_servers import Gateway
+from bench.redis_servers import Gateway, RealRedis
 from nokv._ext.redis.packed import read_listpack
 from nokv.cli.main import run
 from nokv.errors import NoKVError
@@ -23,9 +24,9 @@ from nokv.redis.rdb import loading
 from nokv.redis.rdb.keys import Key, Totals
 from nokv.redis.rdb.reader import RdbReader
 from nokv.redis.rdb.writer import write_rdb
-from nokv.redis.storage.layout import LIST, STREAM, STRING
+from nokv.redis.storage.layout import HASH, LIST, STREAM, STRING
 from tests.fuzz.rdb_parser import ENCODED, PACKED, parse, written
-from tests.redis_gateway.dumps import contents, fill, real_redis
+from tests.redis_gateway.dumps import LATER_MS, contents, fill, real_redis
 from tests.redis_gateway.wire import Wire
 
 DATA = "--workdir", "data"
@@ -128,7 +129,9 @@ def test_from_a_running_redis_with_a_password(nokv, tmp_path, monkeypatch, diskl
     assert stored(nokv) == {b"a": ([bytes(500_000)], 0)}
 
 
-@pytest.mark.parametrize("answer", [b"HTTP/1.1 400 Bad Request\r\n", b"$0\r\n\r\n+OK\r\n+OK\r\n\n$900\r\nREDIS0010"])
+@pytest.mark.parametrize(
+    "answer", [b"HTTP/1.1 400 Bad Request\r\n", b"$0\r\n\r\n+OK\r\n+OK\r\n+OK\r\n\n$900\r\nREDIS0010"]
+)
 def test_a_server_that_is_none_or_breaks_off(nokv, tmp_path, answer):
     def serve():
         with listener.accept()[0] as connection:
@@ -218,3 +221,44 @@ def test_an_interrupted_import_leaves_whole_keys(nokv, monkeypatch):
     assert found.pop(b"big") == ([b"old"], 1 << 50) and [expiry > 0 for _, expiry in found.values()] == [True]
     nokv("redis", "import", "in.rdb", "--confirm", "data", *DATA)
     assert stored(nokv)[b"big"] == (members, 0)
+
+
+def test_an_export_fails_only_if_the_receiver_evicts_its_keys(nokv, tmp_path):
+    save(*(Key(number // 30, b"%d" % number, STRING, 0, [bytes(100_000)], 100_000) for number in range(60)))
+    nokv("redis", "import", "in.rdb", *DATA)
+    with real_redis(tmp_path, "--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru") as (wire, url):
+        said = nokv("redis", "export", "--to", url, *DATA, code=4)
+        assert "has evicted" in said and "exported 60" not in said
+        wire.many("FLUSHALL", "CONFIG SET maxmemory 12mb maxmemory-policy volatile-lru")
+        wire.many(*(["SETEX", f"other{number}", 1000, bytes(100_000)] for number in range(60)))
+        said = nokv("redis", "export", "--to", url, "--force", *DATA)
+        assert "evicted other keys" in said and "exported 60" in said
+
+
+def import_an_expiring_field(nokv):
+    fields = [(b"code", b"1", LATER_MS), (b"user", b"ada")]
+    save(Key(0, b"a", STRING, 0, [b"1"], 1), Key(0, b"login", HASH, 0, fields, 2, LATER_MS))
+    nokv("redis", "import", "in.rdb", *DATA)
+
+
+def test_a_receiver_gets_expiring_fields_or_nothing(nokv, tmp_path):
+    import_an_expiring_field(nokv)
+    with real_redis(tmp_path) as (wire, url):
+        supports_them = "unknown command" not in wire("HEXPIRE")
+        nokv("redis", "export", "--to", url, *DATA, code=0 if supports_them else 4)
+        assert wire("DBSIZE") == (2 if supports_them else 0)
+
+
+@pytest.mark.long(ci=True)
+def test_expiring_fields_go_to_valkey_and_back(nokv, tmp_path):
+    if not (program := os.environ.get("VALKEY_9_SERVER")):
+        pytest.skip("VALKEY_9_SERVER does not name a valkey-server of release 9")
+    import_an_expiring_field(nokv)
+    before = stored(nokv)
+    with RealRedis(tmp_path, "--repl-diskless-sync-delay", "0", program=program) as valkey, Wire(valkey.port) as wire:
+        url = f"redis://127.0.0.1:{valkey.port}"
+        nokv("redis", "export", "--to", url, *DATA)
+        assert wire("HPEXPIRETIME login FIELDS 2 code user") == [LATER_MS, -1]
+        (tmp_path / "data").rename(tmp_path / "old")
+        nokv("redis", "import", "--from", url, *DATA)
+    assert stored(nokv) == before

@@ -6,12 +6,14 @@ import asyncio
 import contextlib
 import threading
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 import nokv
 from nokv._ext.redis.keyspace import Space
 from nokv.redis.core.table import resolve
+from nokv.redis.rdb.dumping import has_expiring_fields, stored_keys
 from nokv.redis.server.cluster import ClusterDatabase, _Snapshot
 from nokv.redis.server.sweeper import EXPIRED_COLLECTIONS_MAX, Sweeper
 from tests.redis_gateway.test_rows import command
@@ -104,3 +106,24 @@ async def test_reads_go_on_beside_a_long_read(database):
     finally:
         finish.set()
     assert len(await long) == 12_000
+
+
+@pytest.mark.parametrize(
+    "line", ["HSET {} f x", "SADD {} a", "ZADD {} 1 a", "RPUSH {} a", "XADD {} * f x", "HSETEX {} EX 9 FIELDS 1 f x"]
+)
+async def test_an_export_needs_no_round_trip_for_each_collection(database, line):
+    def export(call):
+        fetch = call.step.source.fetch = mock.Mock(wraps=call.step.source.fetch)
+        return sum(bool(list(key.items)) for key in stored_keys(call)), fetch.call_count
+
+    await database.start()
+    await pipeline(database, *map(line.format, range(100)))
+    exported, round_trips = await database.read_snapshot(export)
+    assert exported == 100 and round_trips < 30
+
+
+async def test_a_field_that_no_longer_expires_needs_no_newer_receiver(database):
+    await pipeline(database, "HSETEX h EX 9 FIELDS 1 f x")
+    assert await database.read_snapshot(has_expiring_fields)
+    await pipeline(database, "HPERSIST h FIELDS 1 f")
+    assert not await database.read_snapshot(has_expiring_fields)

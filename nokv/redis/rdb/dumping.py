@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 from nokv._ext.redis import strings
 from nokv._ext.redis.containers import FIELDS
-from nokv._ext.redis.keyspace import Entry, decode_head
+from nokv._ext.redis.keyspace import Entry, Space, decode_head
 from nokv._ext.redis.ranks import ITEMS, score_of
+from nokv._ext.redis.snapshot import Scan, SnapshotRows
 from nokv.errors import Corruption, NotFound
 from nokv.redis.core.call import Call
 from nokv.redis.rdb.keys import ConsumerGroup, Key, Totals
@@ -18,6 +20,8 @@ from nokv.redis.storage.layout import HASH, LIST, SET, STRING, ZSET, Pair, span
 from nokv.redis.storage.stream import ID_MAX, MESSAGE_FIELDS, Stream
 
 PAGE_BYTES = 1 << 20
+PAGE_KEYS = 64
+PREFETCHED_MEMBERS_MAX = 128
 
 
 def stored_keys(call: Call) -> Iterator[Key]:
@@ -25,11 +29,39 @@ def stored_keys(call: Call) -> Iterator[Key]:
     if (catalog := call.step.get(layout.CATALOG)) is None:
         raise NotFound("there is no Redis data here", hint="nokv export writes plain keys and values")
     for db, space in enumerate(layout.decode_catalog(catalog)):
-        for row, head in call.step.walk(*span(space.heads)):
-            entry = decode_head(space, row[len(space.heads) :], head)
-            if not 0 < entry.expires_ms < call.now_ms:
+        for entries in _pages(call, space):
+            _fetch_small_collections(call, entries)
+            for entry in entries:
                 call.step.moved_bytes = 0
                 yield stored_key(call, db, entry)
+
+
+def _pages(call: Call, space: Space) -> Iterator[list[Entry]]:
+    """Yield the entries that have not expired, in lists of a bounded size."""
+    heads = call.step.walk(*span(space.heads))
+    while page := list(islice(heads, PAGE_KEYS)):
+        entries = (decode_head(space, row[len(space.heads) :], head) for row, head in page)
+        yield [entry for entry in entries if not 0 < entry.expires_ms < call.now_ms]
+
+
+def _fetch_small_collections(call: Call, entries: list[Entry]) -> None:
+    """Ask a cluster for the rows of these keys in one round trip. Rows that this misses are fetched when they are read.
+
+    Collections that were created one after the other have consecutive ids, and share a scan."""
+    source = call.step.source
+    if not isinstance(source, SnapshotRows) or source.fetch is None:
+        return
+    small = [entry for entry in entries if entry.kind != STRING and entry.size <= PREFETCHED_MEMBERS_MAX]
+    scans: list[Scan] = []
+    for entry in sorted(small, key=lambda entry: entry.rows):
+        start, end = span(entry.rows)
+        limit = 3 * entry.size + 8  # A member has up to three rows, and a collection has a few of its own.
+        if scans and scans[-1].end == start:
+            scans[-1] = scans[-1]._replace(end=end, limit=scans[-1].limit + limit)
+        else:
+            scans.append(Scan(start, end, False, limit))
+    if scans:
+        source.fetch([], scans)
 
 
 def stored_key(call: Call, db: int, entry: Entry) -> Key:
@@ -39,8 +71,16 @@ def stored_key(call: Call, db: int, entry: Entry) -> Key:
 
 
 def has_expiring_fields(call: Call) -> bool:
-    spaces = layout.decode_catalog(call.step.get(layout.CATALOG))
-    return call.version() > 1 and any(call.step.scan(*span(space.field_expiries), limit=1) for space in spaces)
+    if call.version() == 1:
+        return False
+    for db, space in enumerate(layout.decode_catalog(call.step.get(layout.CATALOG))):
+        # The index also has hashes whose expiring fields were deleted or made persistent.
+        for row, _ in call.step.walk(*span(space.field_expiries)):
+            name = row[len(space.field_expiries) + 8 :]
+            head = call.step.get(space.heads + name)
+            if head is not None and stored_key(call, db, decode_head(space, name, head)).field_expiry_ms:
+                return True
+    return False
 
 
 def _fields(call: Call, entry: Entry) -> Iterator[tuple[Any, ...]]:

@@ -9,6 +9,7 @@ import contextlib
 import socket
 import ssl
 from collections.abc import Iterable, Iterator
+from itertools import groupby, islice
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
 from nokv._ext.redis.replies import Output
@@ -47,6 +48,7 @@ class Remote:
         self._password = unquote_to_bytes(parts.password) if parts.password else password
         self._timeout_s = timeout_s
         self._output = Output()
+        self._db = 0
 
     def __enter__(self) -> Remote:
         with contextlib.ExitStack() as stack, self._typed_errors():
@@ -97,7 +99,7 @@ class Remote:
     def _line(self, what: str) -> bytes:
         while (line := self._input.readline(LINE_BYTES_MAX)) == b"\n":  # Redis sends these while it makes the copy
             pass
-        if not line.endswith(b"\r\n") or line[:1] not in b"+-$":
+        if not line.endswith(b"\r\n") or line[:1] not in b"+-$:":
             raise ConnectionError("it does not answer as Redis does" if line else "it has closed the connection")
         if line[:1] != b"-":
             return line[1:-2]
@@ -129,7 +131,8 @@ class Remote:
     def full_copy(self) -> Iterator[bytes]:
         """Yield the pieces of an RDB file with the server's current data. The connection is unusable afterwards."""
         with self._typed_errors():
-            for wish in ((b"capa", b"eof"), (b"rdb-only", b"1")):
+            # Valkey sends hash fields that expire only to a replica that names a version which can read them.
+            for wish in ((b"capa", b"eof"), (b"rdb-only", b"1"), (b"version", b"9.0.0")):
                 with contextlib.suppress(PreconditionFailed):  # an older Redis does not know these options
                     self._call(b"REPLCONF", *wish)
             size = self._call(b"SYNC")
@@ -142,20 +145,39 @@ class Remote:
                 held = held[-len(mark) :]
             yield held[:end]
 
-    def restore(self, keys: Iterable[Key]) -> None:
+    def restore(self, keys: Iterable[Key], *, for_valkey: bool = False) -> None:
         """Send the keys with RESTORE. Each one replaces an existing key of the same name."""
-        db, sent = 0, list[bytes]()
+        sent: list[bytes] = []
         for key in keys:
-            if key.db != db or len(sent) >= PIPELINE_MAX or len(self._output) >= PIECE_BYTES:
+            if key.db != self._db or len(sent) >= PIPELINE_MAX or len(self._output) >= PIECE_BYTES:
                 self._finish(sent)
-            if key.db != db:
-                with self._typed_errors():  # not pipelined, or a refusal would send keys to the wrong database
-                    self._call(b"SELECT", b"%d" % (db := key.db))
-            self._output.add(
-                [b"RESTORE", key.name, b"%d" % key.expires_ms, restore_payload(key), b"REPLACE", b"ABSTTL"]
-            )
+                self._select(key.db)
+            payload = restore_payload(key, for_valkey=for_valkey)
+            self._output.add([b"RESTORE", key.name, b"%d" % key.expires_ms, payload, b"REPLACE", b"ABSTTL"])
             sent.append(key.name)
         self._finish(sent)
+
+    def absent(self, keys: Iterable[Key]) -> Iterator[Key]:
+        """Yield those of these keys that the server does not have."""
+        for db, of_db in groupby(keys, lambda key: key.db):
+            self._select(db)
+            yield from self._absent_from_selected(of_db)
+
+    def _absent_from_selected(self, keys: Iterator[Key]) -> Iterator[Key]:
+        while batch := list(islice(keys, PIPELINE_MAX)):
+            for key in batch:
+                self._output.add([b"EXISTS", key.name])
+            with self._typed_errors():
+                self._socket.sendall(self._output.take())
+                absent = [key for key in batch if self._line("EXISTS") == b"0"]
+            yield from absent
+
+    def _select(self, db: int) -> None:
+        """Wait for the reply, because after a refusal the following keys would go to the wrong database."""
+        if db != self._db:
+            with self._typed_errors():
+                self._call(b"SELECT", b"%d" % db)
+            self._db = db
 
     def _finish(self, names: list[bytes]) -> None:
         with self._typed_errors():

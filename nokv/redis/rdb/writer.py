@@ -19,6 +19,8 @@ from nokv.redis.storage.stream import SEQUENCE_MAX, UNKNOWN, Message
 VERSION = 10
 EXPIRING_FIELDS_VERSION = 12
 """The RDB version of Redis 7.4. It is used only for data with hash fields that expire."""
+VALKEY_VERSION = 80
+"""The RDB version of Valkey 9, which encodes such hashes in its own way."""
 NODE_MESSAGES = 100
 BUFFER_BYTES = 1 << 20
 DISPUTED_BYTES = frozenset({16_378, 2_097_146})
@@ -38,14 +40,24 @@ def write_rdb(keys: Iterable[Key], write: Callable[[bytes], object], *, expiring
     write(_sealed(bytes(buffer), checksum))
 
 
-def restore_payload(key: Key) -> bytes:
+def restore_payload(key: Key, *, for_valkey: bool = False) -> bytes:
     """Return the reply of DUMP. Raise NotSupported if it is larger than a request to Redis may be."""
-    buffer = bytearray([_code(key)])
-    for piece in _value(key):
+    code, pieces = _code(key), _value(key)
+    version = EXPIRING_FIELDS_VERSION if key.field_expiry_ms else VERSION
+    if key.field_expiry_ms and for_valkey:
+        code, pieces, version = Code.HASH_EXPIRING_VALKEY, _expiring_fields_of_valkey(key), VALKEY_VERSION
+    buffer = bytearray([code])
+    for piece in pieces:
         buffer += piece
         if len(buffer) + 10 > STRING_BYTES_LIMIT:
             raise NotSupported(f"the key {key.name[:64]!r} is too large for RESTORE", hint="export to a file")
-    return _sealed(bytes(buffer + struct.pack("<H", EXPIRING_FIELDS_VERSION if key.field_expiry_ms else VERSION)), 0)
+    return _sealed(bytes(buffer + struct.pack("<H", version)), 0)
+
+
+def _expiring_fields_of_valkey(key: Key) -> Iterator[bytes]:
+    yield _length(key.size)
+    for field, value, *at_ms in key.items:
+        yield _string(field) + _string(value) + _time(at_ms[0] if at_ms else -1)
 
 
 def _code(key: Key) -> int:

@@ -245,6 +245,7 @@ REDIS: Table = {
     "redis.storage.positions.REMEMBERED_BYTES_MAX": (0,),
     "redis.lua.runtime.LOOP_US_MAX": (1,),
     "redis.rdb.dumping.PAGE_BYTES": (1000,),
+    "redis.rdb.dumping.PREFETCHED_MEMBERS_MAX": (1,),
     "redis.server.cluster.DROPPED_ONE_BY_ONE_MAX": (1, 3),
     "redis.server.cluster.DRY_RUNS_MAX": (0, 1),
     "redis.server.cluster.PREFETCHED_KEY_BYTES_MAX": (0,),

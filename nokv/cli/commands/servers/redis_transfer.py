@@ -40,6 +40,8 @@ __all__ = ["export", "import_"]
 
 SILENCE_S = 60.0
 """Timeout for each reply of a running Redis."""
+NEARLY_FULL = 0.9
+"""A move warns if it fills its target beyond this share of `maxmemory`."""
 ETCD_STEP_BYTES = 16 << 10
 """A transaction of etcd has at most 128 operations."""
 
@@ -119,13 +121,12 @@ def export(target: Target, file: str | None, url: str | None, force: bool, outpu
         with writing(file or "", force=force, private=private) as text:
             if text.stream.isatty():  # type: ignore[attr-defined]
                 raise UsageError("an RDB file is not for a terminal", hint="name a file, or use a pipe")
-            types = asyncio.run(
-                _dump(target, lambda keys, newer: write_rdb(keys, text.stream.write, expiring_fields=newer))
-            )
+            types = asyncio.run(_dump(target, partial(_write_file, text.stream.write)))
     else:
         with remote:
-            _check_receiver(remote, force)
-            types = asyncio.run(_dump(target, lambda keys, _newer: remote.restore(keys)))
+            info = remote.info()
+            _check_receiver(remote, info, force)
+            types = asyncio.run(_dump(target, partial(_send, remote, info)))
     if file in ("-", "/dev/stdout"):
         note(_summary("exported", _counts(types)))
     else:
@@ -220,8 +221,7 @@ def _load(target: Target, steps: Iterator[list[loading.Part]], confirm: str) -> 
             raise
 
 
-def _check_receiver(remote: Remote, force: bool) -> None:
-    info = remote.info()
+def _check_receiver(remote: Remote, info: dict[str, str], force: bool) -> None:
     major = info.get("redis_version", "").partition(".")[0]
     if major.isdecimal() and int(major) < 7:
         raise NotSupported(f"{remote.name} is Redis {major}, and the keys have the format of 7.0", hint="update it")
@@ -232,8 +232,50 @@ def _check_receiver(remote: Remote, force: bool) -> None:
         raise PreconditionFailed(f"Redis at {remote.name} has keys", hint="--force replaces those of the same name")
 
 
-async def _dump(target: Target, take: Callable[[Iterable[Key], bool], None]) -> Counter[str]:
-    """Call `take` with all keys, and with whether a hash has fields that expire."""
+def _write_file(write: Callable[[bytes], object], keys: Iterable[Key], snapshot: Call) -> None:
+    if expiring_fields := has_expiring_fields(snapshot):
+        note("some hash fields expire, so the file needs Redis 7.4 or later. For Valkey 9, export with --to")
+    write_rdb(keys, write, expiring_fields=expiring_fields)
+
+
+def _send(remote: Remote, info: dict[str, str], keys: Iterable[Key], snapshot: Call) -> None:
+    """Send the keys, and check that the receiver has kept them. `info` is what it has reported before."""
+    is_valkey_9 = _version(info, "valkey") >= (9, 0)
+    expires_fields = is_valkey_9 or _version(info, "redis") >= (7, 4) or "nokv_version" in info
+    if not expires_fields and has_expiring_fields(snapshot):
+        raise NotSupported(
+            f"nothing was exported, because some hash fields expire, which {remote.name} does not support",
+            hint="export to Redis 7.4, Valkey 9 or later, or remove these expiry times with HPERSIST",
+        )
+    remote.restore(keys, for_valkey=is_valkey_9)
+    after = remote.info()
+    if after.get("evicted_keys") != info.get("evicted_keys"):
+        if lost := sum(not _may_have_expired(key) for key in remote.absent(stored_keys(snapshot))):
+            raise PreconditionFailed(
+                f"Redis at {remote.name} has evicted {lost:,} of the exported keys",
+                hint="raise its maxmemory, and export again with --force",
+            )
+        note(f"warning  {remote.name} has reached its maxmemory, and has evicted other keys during the export")
+    elif 0 < _number(after, "maxmemory") * NEARLY_FULL < _number(after, "used_memory"):
+        note(f"warning  {remote.name} is close to its maxmemory, where it evicts keys or refuses writes")
+
+
+def _may_have_expired(key: Key) -> bool:
+    now_ms = time.time_ns() // 1_000_000
+    return 0 < key.expires_ms <= now_ms or 0 < key.field_expiry_ms <= now_ms
+
+
+def _version(info: dict[str, str], program: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"[0-9]{1,9}", info.get(f"{program}_version", ""))))
+
+
+def _number(info: dict[str, str], name: str) -> int:
+    text = info.get(name, "")
+    return int(text) if re.fullmatch(r"[0-9]{1,20}", text) else 0
+
+
+async def _dump(target: Target, take: Callable[[Iterable[Key], Call], None]) -> Counter[str]:
+    """Call `take` with all keys, and with the snapshot that they come from."""
     if target.workdir is None or target.family is not None:
         database = open_database(target)
     else:
@@ -252,7 +294,7 @@ async def _dump(target: Target, take: Callable[[Iterable[Key], bool], None]) -> 
             yield key
 
     try:
-        await database.read_snapshot(lambda call: take(keys(call), has_expiring_fields(call)))
+        await database.read_snapshot(lambda call: take(keys(call), call))
     except InterruptedError:
         raise asyncio.CancelledError from None
     finally:
