@@ -64,6 +64,33 @@ def test_the_blocking_client_keeps_its_deadlines_under_uvloop_after_the_machine_
     subprocess.run([sys.executable, "-c", program], env=like_macos, check=True)
 
 
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("event", ["SIGTERM", "SIGSTOP", "socket removed"])
+def test_a_shared_directory_goes_on_after_its_helper_is_disturbed(like_macos, tmp_path, event):
+    program = """if True:
+        import os, signal, sys, nokv
+        from tests.shared.processes import has_ended, state_of
+        from tests.support.waiting import until
+        path, event = sys.argv[1:]
+        with nokv.open(path, shared=True) as db:
+            helper = db.stats()["shared"]["holder_pid"]
+            if event == "SIGTERM":
+                os.kill(helper, signal.SIGTERM)
+                until(lambda: has_ended(helper))
+            elif event == "SIGSTOP":
+                with db._page:  # so that the helper does not stop while it has this lock
+                    os.kill(helper, signal.SIGSTOP)
+                    until(lambda: state_of(helper) == "T")
+            else:
+                os.unlink(f"{path}/shared/socket")
+            db.put(b"key", b"value")
+            db.flush()
+        until(lambda: has_ended(helper))
+    """
+    path = tmp_path / ("too long for the address of a socket " * 3)
+    subprocess.run([sys.executable, "-c", program, path, event], cwd=ROOT, env=like_macos, check=True)
+
+
 def test_the_metrics_port_needs_no_resolver_and_no_proxy(monkeypatch):
     for name in ("gethostbyaddr", "getfqdn", "getnameinfo"):
         monkeypatch.setattr(socket, name, lambda *_: pytest.fail("a reverse name lookup"))

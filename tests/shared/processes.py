@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from nokv._platform import LINUX
+
 ENVIRONMENT = {**os.environ, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)}
 SMALL: dict[str, Any] = {"write_buffer_bytes": 128 << 10, "wal_segment_bytes": 64 << 10, "l0_files_trigger": 3}
 both_holders = pytest.mark.parametrize(
@@ -22,6 +24,8 @@ both_holders = pytest.mark.parametrize(
     ],
 )
 """Run a test with the holder in the first member, and with the helper process that users get."""
+
+needs_proc = pytest.mark.skipif(not LINUX, reason="only Linux shows this, in /proc")
 
 PROGRAM = """
 import ast, os, signal, sys, nokv
@@ -34,6 +38,21 @@ for line in sys.stdin:
     exec(ast.literal_eval(line))
     print(repr(answer), flush=True)
 """
+
+
+def state_of(pid: int) -> str:
+    """Return the letter that `ps` shows for the state of a process, or "" if there is no such process."""
+    if not LINUX:
+        answer = subprocess.run(["ps", "-o", "state=", "-p", str(pid)], capture_output=True, text=True, check=False)
+        return answer.stdout.strip()[:1]
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][:1]
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
+
+
+def has_ended(pid: int) -> bool:
+    return state_of(pid) in ("", "Z")
 
 
 class Other:

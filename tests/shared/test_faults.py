@@ -21,7 +21,7 @@ from nokv.engine.shared import folder
 from nokv.engine.shared.folder import Word
 from nokv.env.files import MappedLogFile
 from tests.counts import count
-from tests.shared.processes import ENVIRONMENT, SMALL, both_holders
+from tests.shared.processes import ENVIRONMENT, SMALL, both_holders, needs_proc
 from tests.support.waiting import until
 
 WORKER = """
@@ -232,7 +232,7 @@ def test_a_child_outlives_the_holder_that_forked_it(start, join):
     assert join().family("jobs")[b"child"] == b"3"
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@needs_proc
 def test_a_child_does_not_keep_the_tables_of_its_parent(start, join):
     holder = start()
     holder.run("nokv.engine.shared.db.UNMAP_S = 0; db.put(b'a', b'1'); db.flush()")
@@ -327,7 +327,7 @@ def test_a_failed_sync_ends_the_writes_of_all(join, monkeypatch):
     assert list(db) == [b"a"]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@needs_proc
 def test_an_idle_member_lets_go_of_removed_files(start, join, path, monkeypatch):
     monkeypatch.setattr(shared_db, "UNMAP_S", 0)
     holder, db = start(**SMALL), join()

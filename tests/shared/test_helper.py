@@ -29,7 +29,7 @@ from nokv.engine.tree import ingest
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from nokv.testing.clock import FakeClock
-from tests.shared.processes import ENVIRONMENT, SMALL
+from tests.shared.processes import ENVIRONMENT, SMALL, needs_proc
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
@@ -62,6 +62,7 @@ def test_a_stopped_first_member_and_a_stopped_helper_hold_up_nobody(start, join,
         assert len(alone) == 1000
 
 
+@needs_proc
 def test_idle_processes_sleep_and_the_helper_ends_with_the_last_member(start, path):
     member = start(helper=True)
     helper = member.run("db[b'a'] = b'1'; answer = db.stats()['shared']['holder_pid']; db[b'a']")

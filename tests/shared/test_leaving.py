@@ -5,9 +5,12 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import shutil
 import signal
 import subprocess
+import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -19,6 +22,7 @@ from nokv.engine.directory import holder as refusals
 from nokv.engine.shared import folder, helper, launch
 from nokv.engine.shared.folder import CLOSING_BYTE, Folder, Word
 from nokv.env.files import OsFiles
+from tests.shared.processes import needs_proc, state_of
 from tests.support.waiting import until
 
 
@@ -37,6 +41,7 @@ def waiting_locks(path: Path) -> set[str]:
     return {row[4] for row in rows if row[6].endswith(f":{path.stat().st_ino}")}
 
 
+@needs_proc
 def test_a_helper_that_waits_for_a_slot_is_not_mistaken_for_a_member(enter, path):
     """The kernel gives the helper its lock on the slot's byte when the member leaves, and the member may look then."""
     member, waiter = enter(), enter(helper=True)
@@ -126,7 +131,7 @@ def test_the_last_close_continues_a_stopped_helper(join, path, monkeypatch):
     pid = db.stats()["shared"]["holder_pid"]
     with db._page:  # so that the helper does not stop while it has this lock
         os.kill(pid, signal.SIGSTOP)
-        until(lambda: Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("T"))
+        until(lambda: state_of(pid) == "T")
     db.close()
     assert not (path / "shared").exists()
 
@@ -173,3 +178,42 @@ def test_an_open_waits_for_a_slot_that_is_about_to_be_freed(start, path, monkeyp
     monkeypatch.setattr("nokv.engine.directory.holder.sleep", lambda _: member.process.poll() is None and member.kill())
     with nokv.open(path) as db:
         assert dict(db) == {b"a": b"1"}
+
+
+@pytest.mark.e2e
+@pytest.mark.long(ci=True)
+def test_a_quiet_time_keeps_the_helper_and_the_log(join):
+    db = join(helper=True)
+    db.put(b"large", bytes(300_000))
+    pid, position = db.stats()["shared"]["holder_pid"], db.sequence
+    db.put(b"missed", b"1")
+    time.sleep(9)  # the pause is the subject: the helper of release 0.5.0 ended after six seconds
+    with db.watch(after=position) as changes:
+        assert changes.poll().key == b"missed"
+    assert db.stats()["shared"]["holder_pid"] == pid
+
+
+PRUNED = """
+import os, shutil, sys
+sys.path.insert(0, os.path.abspath("release"))
+import nokv
+with nokv.open("data", shared=True, write_buffer_bytes=1 << 20) as db:
+    if sys.argv[1] == "helper":
+        db._member.provide_holder()
+    shutil.rmtree("release")
+    for number in range(100):
+        db.put(b"%d" % number, os.urandom(50_000))
+"""
+
+
+@pytest.mark.e2e
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("before", ["helper", "no helper"])
+def test_writes_go_on_after_the_installation_is_removed(path, tmp_path, before):
+    shutil.copytree(nokv.__path__[0], tmp_path / "release" / "nokv", copy_function=os.symlink)
+    command = [sys.executable, "-I", "-S", "-c", PRUNED, before]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert ("the log grows" in done.stderr) == (before == "no helper")
+    with nokv.open(path) as db:
+        assert len(db) == 100

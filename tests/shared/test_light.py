@@ -16,8 +16,7 @@ from nokv.engine.shared import db as shared_db
 from nokv.engine.shared import log as shared_log
 from nokv.engine.shared.folder import Word
 from nokv.env.files import MappedLogFile
-from tests.shared.processes import ENVIRONMENT, SMALL
-from tests.support.knobs import knobs
+from tests.shared.processes import ENVIRONMENT, SMALL, has_ended, needs_proc
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
@@ -29,21 +28,16 @@ def refuse(event, _):
         os._exit(3)
 sys.addaudithook(refuse)
 before = set(sys.modules)
+from nokv._platform import LINUX
 from nokv.compat.diskcache import Cache
 with Cache(sys.argv[1]) as cache:
     cache["runs"] = cache.get("runs", 0) + 1
-    print(cache["runs"], len(os.listdir("/proc/self/task")), *set(sys.modules) - before)
+    threads = os.listdir("/proc/self/task") if LINUX else sys._current_frames()
+    print(cache["runs"], len(threads), *set(sys.modules) - before)
 """
 UNNEEDED = {"socket", "subprocess", "hashlib", "pickle", "logging", "random", "nokv.engine.shared.holder"}
 UNNEEDED |= {"dataclasses", "inspect"}
 UNNEEDED |= {"nokv.engine.background.compactor", "nokv.engine.sst.external", "nokv.engine.tree.verify"}
-
-
-def has_ended(pid):
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("Z")
-    except (FileNotFoundError, ProcessLookupError):
-        return True
 
 
 def test_a_short_program_needs_no_process_no_thread_and_few_modules(memory_path):
@@ -95,6 +89,7 @@ def test_the_first_member_recovers_what_killed_processes_left(start, join):
     assert list(db) == [b"0", b"1"] and not db._page[Word.HOLDER]
 
 
+@needs_proc
 def test_a_member_that_maps_much_lets_go_of_removed_files(start, join, path, monkeypatch):
     monkeypatch.setattr(shared_db, "UNMAP_S", 0)
     monkeypatch.setattr(shared_db, "WATCHED_BYTES", 1)
@@ -164,31 +159,6 @@ def test_segments_follow_the_rate_of_writes(join, monkeypatch):
     assert capacities == [256 << 10, 2 << 20, 256 << 10]
 
 
-@knobs({"engine.shared.helper.IDLE_S": 0.05, "engine.shared.helper.POLL_S": 0.05})
-def test_a_helper_without_work_ends_and_the_next_write_starts_another(join, path):
-    db = join(helper=True)
-    db.put_many({b"%d" % number: bytes(1000) for number in range(500)})
-    first = db.stats()["shared"]["holder_pid"]
-    until(lambda: has_ended(first))
-    assert log_bytes(path) <= 256 << 10 and len(db) == 500
-    db.put(b"later", b"1", sync=True)
-    until(lambda: db._page[Word.HOLDER] != first)
-    assert len(db) == 501
-
-
-def test_a_holder_has_work_while_values_will_expire_or_the_log_is_watched(join):
-    db = join()
-    holder = db._member.holder
-    db.put(b"a", b"1")
-    db.flush()
-    assert not holder.has_work()
-    with db.watch():
-        assert holder.has_work()
-    db.put(b"b", os.urandom(2 << 20), ttl=3_600_000)
-    db.flush()
-    assert holder.has_work()
-
-
 def test_a_helper_whose_socket_is_removed_is_replaced(join, path):
     db = join(helper=True)
     db.flush()
@@ -211,5 +181,6 @@ except ChildProcessError:
 """
 
 
+@needs_proc
 def test_process_1_collects_its_helpers_and_no_other_child(path):
     subprocess.run([sys.executable, "-c", AS_PROCESS_1, path], env=ENVIRONMENT, check=True)

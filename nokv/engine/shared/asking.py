@@ -33,7 +33,7 @@ def continue_helper(folder: Folder) -> None:
     fill_standard_descriptors()
     with socket.socket(socket.AF_UNIX) as connection:
         if connect(connection, folder):
-            _continue_peer(connection)
+            _continue_peer(connection, folder.page)
 
 
 def _exchange(
@@ -53,7 +53,7 @@ def _exchange(
                     return b""
                 timer.spend(BEAT_S, connected=True)
                 if timer.silent_s >= STOPPED_S and page[Word.HELPER]:
-                    _continue_peer(connection)
+                    _continue_peer(connection, page)
 
     begun = False
     try:
@@ -72,13 +72,15 @@ def _exchange(
         return None
 
 
-def _continue_peer(connection: socket.socket) -> None:
-    """Send SIGCONT to the helper. The kernel names it as our PID namespace does, or as 0."""
-    if LINUX:
-        with contextlib.suppress(OSError):  # it has ended, or belongs to another user
+def _continue_peer(connection: socket.socket, page: ControlPage) -> None:
+    """Send SIGCONT to the helper, which has stored its process id in `page` before it began to listen."""
+    with contextlib.suppress(OSError):  # it has ended, or belongs to another user
+        if LINUX:  # the helper may be in another PID namespace, and the kernel names it as ours does, or as 0
             pid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
-            if pid > 0:
-                os.kill(pid, signal.SIGCONT)
+        else:
+            pid = page[Word.HOLDER]
+        if pid > 0:
+            os.kill(pid, signal.SIGCONT)
 
 
 class StallTimer:

@@ -284,7 +284,7 @@ class SharedDB(SharedCore, DB):
                 alone = not page[Word.HOLDER] and not member.in_process  # a holder that has ended may have left work
                 if not (alone and affordable and self._may_sync_alone()) and now >= self._start_at:
                     self._start_at = now + START_RETRY_S
-                    with contextlib.suppress(NoKVError):
+                    with contextlib.suppress(NoKVError, ImportError):
                         member.provide_holder_soon()
                 if not (member.in_process or (page[Word.HOLDER] and page.has_holder())):
                     self._dirty = False  # first, because another thread may write during the sync
@@ -303,7 +303,7 @@ class SharedDB(SharedCore, DB):
         member, page = self._member, self._page
         if member is None or page is None:
             return
-        with contextlib.suppress(NoKVError, OSError):
+        with contextlib.suppress(NoKVError, OSError, ImportError):
             if not page.has_holder() and self.table_bytes() >= CLEANED_BYTES_MIN:
                 is_bounded = not self._range_deletes and not self._fresh()._view.version.values
                 value_bytes_max = self._setup.lsm_options.value_file_threshold

@@ -4,7 +4,8 @@ It inherits a descriptor of the directory, and reports its start on standard out
 ends with the last member. If that member closes, the helper closes the engine while the member waits. If it was killed,
 the helper exits at once, which leaves the directory as the death of all processes does.
 
-On SIGTERM, and after a while without work, it closes the engine and ends. The next write starts another helper.
+On SIGTERM it closes the engine and ends, and the next write starts another helper. It does not end for lack of work:
+a close discards the log from which watchers resume, and a deployment may have removed the code for a successor.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import time
 from functools import partial
 from typing import NoReturn
 
-from nokv._ext.shared.controlpage import ControlPage, Descriptor
+from nokv._ext.shared.controlpage import Descriptor
 from nokv.engine.options import make_options
 from nokv.engine.shared.arguments import HolderKind, Setup
 from nokv.engine.shared.folder import CLOSING_BYTE, Folder, Word
@@ -34,9 +35,6 @@ __all__ = ["main"]
 
 STOPPING_S = 120.0  # a service manager waits about this long between its SIGTERM and its SIGKILL
 POLL_S = 0.5
-# A helper ends after this long without work. Each later one of the same members waits twice as long, up to the maximum,
-# so that occasional writes do not start an interpreter each.
-IDLE_S, IDLE_DOUBLINGS_MAX = 6.0, 6
 
 
 def main(directory: int, settings: str) -> NoReturn:
@@ -52,17 +50,19 @@ def main(directory: int, settings: str) -> NoReturn:
     arguments = json.loads(settings)
     try:
         member = _join(directory, arguments["path"], arguments["options"])
+        # On macOS, closing a descriptor waits for a thread that is blocked in a lock call on it. The thread that waits
+        # for the members therefore gets a descriptor that no other thread closes.
+        waiting = member.folder.open_page()
     except Exception as error:  # the member that started us raises it
         report(encode_error(error))
         os._exit(1)
     if member.holder is not None:
-        for wait in (_end_with_members, _end_on_sigterm):
-            threading.Thread(target=wait, args=(member,), name="nokv-end", daemon=True).start()
+        threading.Thread(target=_end_with_members, args=(member, waiting), name="nokv-end", daemon=True).start()
+        threading.Thread(target=_end_on_sigterm, args=(member,), name="nokv-end", daemon=True).start()
     else:
         member.leave()  # another helper was faster
     report(encode("ok", None))
-    _wait_until_unneeded(member, arguments.get("slot", 0))
-    member.leave(wait=False)
+    _end_with_stopped_starter(member, arguments.get("slot", 0))
     while not member.has_left(threading.TIMEOUT_MAX):
         pass
     os._exit(0)
@@ -89,34 +89,20 @@ def _end_on_sigterm(member: Member) -> None:
     member.leave(wait=False)
 
 
-def _wait_until_unneeded(member: Member, starter_slot: int) -> None:
-    """Return when this helper has left or should leave: no member has written or asked for a while and the engine has
-    nothing left to do, or its starter has been stopped."""
+def _end_with_stopped_starter(member: Member, slot: int) -> None:
+    """Leave if the member that started this helper leaves shortly after a SIGTERM. It may belong to the service that is
+    being stopped, whose manager would wait for this helper without signalling it."""
     page = member.folder.page
-    idle_s_max = IDLE_S * 2 ** min(page[Word.TERM] - 1, IDLE_DOUBLINGS_MAX)
-    idle_s, seen = 0.0, None
-    while not member.has_left(POLL_S) and not _starter_was_stopped(page, starter_slot):
-        # The holder counts heartbeats while it has a request.
-        activity = page[Word.SEQUENCE], page[Word.MANIFEST], page[Word.BEAT]
-        idle_s = idle_s + POLL_S if activity == seen else 0.0
-        seen = activity
-        holder = member.holder
-        if idle_s >= idle_s_max and holder is not None and not holder.has_work():
-            return
-
-
-def _starter_was_stopped(page: ControlPage, slot: int) -> bool:
-    """Return True if the member that started this helper has left shortly after a SIGTERM. It may belong to the service
-    that is being stopped, whose manager would wait for this helper without signalling it."""
-    if not slot or not page[Word.TERMINATED] or abs(time.monotonic() - page[Word.TERMINATED] / 1000) >= STOPPING_S:
-        return False
+    if not slot or not page[Word.TERMINATED]:
+        return
     with contextlib.suppress(OSError):  # this helper is leaving
-        return not page.is_taken(slot)
-    return False
+        while abs(time.monotonic() - page[Word.TERMINATED] / 1000) < STOPPING_S and not member.has_left(POLL_S):
+            if not page.is_taken(slot):
+                member.leave(wait=False)
 
 
-def _end_with_members(member: Member) -> None:
-    outlive_members(member.folder, member.folder.page.descriptor)
+def _end_with_members(member: Member, descriptor: Descriptor) -> None:
+    outlive_members(member.folder, descriptor)
     member.leave(wait=False)
 
 

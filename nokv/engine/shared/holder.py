@@ -315,17 +315,6 @@ class Holder:
         """Announce that a close is coming, so that waits for stopped members end. Any thread may call this."""
         self._wal.leaving = True
 
-    def has_work(self) -> bool:
-        """Return True if a flush or a compaction is due or may become due, or if a watcher may need old segments."""
-        engine = self._engine
-        try:
-            background = engine._writable()
-        except NoKVError:  # it is closing, or has to tell the members why it is read-only
-            return True
-        if engine._view.immutables or engine._versions.pick() is not None:
-            return True
-        return background.cleaner.has_work(engine) or self._wal.is_watched()
-
     def may_close(self) -> bool:
         """Return False during a requested compaction. It cannot be handed over and may take minutes, during which
         members still need new segments and syncs."""
@@ -356,7 +345,7 @@ class Holder:
 
     def forked(self) -> None:
         """Release the engine in the child of a fork, which is not the holder."""
-        self._server.listener.close()
+        self._server.close_sockets()
         engine = self._engine
         engine._forked()
         # The frames of the parent's threads keep the engine alive here. It must not keep removed tables on the disk.

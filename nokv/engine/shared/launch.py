@@ -17,6 +17,7 @@ from collections.abc import Callable
 from functools import partial
 
 import nokv
+import nokv.engine.shared.asking  # a deployment may remove NoKV's files before the first request to the helper
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.folder import TIMEOUT_S
 from nokv.engine.shared.orphans import reap_helpers

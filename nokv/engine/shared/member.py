@@ -13,6 +13,7 @@ import contextlib
 import os
 import threading
 import time
+import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -131,10 +132,14 @@ class Member:
         with collector_paused:  # a finalizer that wrote here would wait for this very call
             self._await_other_member()
             has_work = self._resume(size, epoch)
-        if has_work:
-            self.provide_holder()
-        elif page[Word.HOLDER]:  # the members have needed one before, and their next writes may leave garbage
-            self.provide_holder_soon()
+        try:
+            if has_work:
+                self.provide_holder()
+            elif page[Word.HOLDER]:  # the members have needed one before, and their next writes may leave garbage
+                self.provide_holder_soon()
+        except ImportError as error:  # a deployment has removed NoKV's files, and the segment is there without them
+            message = f"{self._setup.path}: no helper process ({error}), so the log grows until this program restarts"
+            warnings.warn(message, RuntimeWarning, stacklevel=1)
         return has_work is not None and bool(page[Word.OPEN])
 
     def _await_other_member(self) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import selectors
 import socket
 import stat
 import struct
@@ -27,6 +28,7 @@ from nokv.errors import Corruption, InvariantError, NoKVError, UsageError
 __all__ = ["Server", "connect", "encode", "encode_error", "outcome", "read_message"]
 
 MESSAGE_BYTES_MAX = 16 << 20
+ADDRESS_BYTES_MAX = 103  # the longest path of a socket on macOS
 BEAT_S = 0.1
 _FRAME = struct.Struct("<II")
 
@@ -80,14 +82,20 @@ def encode_error(error: Exception) -> bytes:
 def _address(folder: Folder) -> Iterator[str]:
     """Yield a path of the socket that fits into a socket address, even if the directory's path is long or has
     changed."""
-    if not LINUX:
-        import tempfile
-
-        with tempfile.TemporaryDirectory(dir="/tmp") as near:
-            os.symlink(path_of_descriptor(folder.inside.fd), f"{near}/to")
-            yield f"{near}/to/{SOCKET}"
-    else:
+    if LINUX:
         yield f"/proc/self/fd/{folder.inside.fd}/{SOCKET}"
+        return
+    inside = path_of_descriptor(folder.inside.fd)
+    if len(os.fsencode(address := f"{inside}/{SOCKET}")) <= ADDRESS_BYTES_MAX:
+        yield address
+        return
+    link = f"/tmp/nokv-{os.urandom(16).hex()}"  # the name cannot be guessed, and TMPDIR may be long
+    try:
+        os.symlink(inside, link)
+        yield f"{link}/{SOCKET}"
+    finally:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(link)
 
 
 def connect(connection: socket.socket, folder: Folder) -> bool:
@@ -113,38 +121,43 @@ class Server:
         self._serving: list[threading.Thread] = []
         self._thread = threading.Thread(target=self._listen, name="nokv-holder", daemon=True)
         fill_standard_descriptors()
-        self.listener = socket.socket(socket.AF_UNIX)
-        try:
+        with contextlib.ExitStack() as undo:
+            self._listener = undo.enter_context(socket.socket(socket.AF_UNIX))
+            # `stop` wakes the thread through this pair. The listener's name may have been removed, and only on Linux
+            # does a `shutdown` of the listener end an `accept`.
+            self._stop_sender, self._stop_receiver = map(undo.enter_context, socket.socketpair())
             with contextlib.suppress(FileNotFoundError):
                 if stat.S_ISSOCK(os.lstat(SOCKET, dir_fd=folder.inside.fd).st_mode):
                     os.unlink(SOCKET, dir_fd=folder.inside.fd)
             with _address(folder) as address:
-                self.listener.bind(address)
+                self._listener.bind(address)
             folder.admit(SOCKET, folder.inside.fd, 0o600)
-            self.listener.listen(socket.SOMAXCONN)
-            self.listener.settimeout(BEAT_S)
+            self._listener.listen(socket.SOMAXCONN)
+            self._listener.settimeout(BEAT_S)
             self._thread.start()
-        except BaseException:
-            self.listener.close()
-            raise
+            undo.pop_all()
 
     def is_unreachable(self) -> bool:
         """Return True if the socket has been removed, for example by a cleaner of old files."""
         return not os.access(SOCKET, os.F_OK, dir_fd=self._folder.inside.fd)
 
     def _listen(self) -> None:
+        selector = getattr(selectors, "PollSelector", selectors.DefaultSelector)()  # eventlet removes the first
+        selector.register(self._listener, selectors.EVENT_READ)
+        selector.register(self._stop_receiver, selectors.EVENT_READ)
+        busy = True
         while not self._stopping:
             try:
-                fill_standard_descriptors()
-                connection, _ = self.listener.accept()
-                self._begin(connection)
+                if selector.select(BEAT_S if busy else None) and not self._stopping:
+                    fill_standard_descriptors()
+                    connection, _ = self._listener.accept()
+                    self._begin(connection)
             except TimeoutError:
                 pass
             except OSError:  # out of descriptors; without heartbeats, members report the holder as stalled
                 time.sleep(0 if self._stopping else BEAT_S)
                 continue
             busy = self._beat() or any(map(threading.Thread.is_alive, self._serving))
-            self.listener.settimeout(BEAT_S if busy else None)
 
     def _begin(self, connection: socket.socket) -> None:
         thread = threading.Thread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)
@@ -184,13 +197,16 @@ class Server:
     def stop(self) -> None:
         """Stop accepting requests, and finish those that have begun."""
         self._stopping = True
-        fill_standard_descriptors()
-        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as knock:
-            if not connect(knock, self._folder):  # the socket's name has been removed
-                self.listener.shutdown(socket.SHUT_RDWR)
+        with contextlib.suppress(OSError):  # an earlier call has closed it
+            self._stop_sender.send(b"\0")
         self._thread.join()
-        self.listener.close()
+        self.close_sockets()
         for thread in self._serving:
             while thread.is_alive():
                 self._beat()
                 thread.join(BEAT_S)
+
+    def close_sockets(self) -> None:
+        """Close this process's descriptors. In the child of a fork, that does not affect the parent's server."""
+        for each in (self._listener, self._stop_sender, self._stop_receiver):
+            each.close()
