@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any
 
@@ -26,6 +26,7 @@ from nokv.errors import (
     FellBehind,
     NoKVError,
     NotFound,
+    NotTrusted,
     PreconditionFailed,
     RetryError,
     Unavailable,
@@ -207,11 +208,11 @@ class ChangeFeed:
                 last_taken = taken
                 await asyncio.sleep(RENEW_S)
             if self._has_room():
-                with contextlib.suppress(*_TRANSIENT):
+                with _ignoring_transient_errors():
                     self._want(await self._now_ts())
 
     async def _keep_changes(self, after_ts: int) -> None:
-        with contextlib.suppress(*_TRANSIENT):  # at worst a store reports that the position is too old
+        with _ignoring_transient_errors():  # at worst a store reports that the position is too old
             await self._backend.renew_watch(after_ts, RENEW_S)
 
     async def _begin(self) -> None:
@@ -301,6 +302,8 @@ class ChangeFeed:
                 break
             except PreconditionFailed as error:
                 raise FellBehind(f"the changes are gone: {error}", hint=_RESUME_HINT) from None
+            except NotTrusted:
+                raise
             except _TRANSIENT as error:
                 self._last_error = error
                 await asyncio.sleep(PAUSE_S)
@@ -345,8 +348,20 @@ class ChangeFeed:
                     self._want(now_ts := await self._now_ts())
                     await self._until(partial(self._has_released, now_ts))
                     raise NotFound(f"the family {self._space.name!r} was dropped") from None
+            except NotTrusted:
+                raise
             except _TRANSIENT:
                 await asyncio.sleep(PAUSE_S)
+
+
+@contextlib.contextmanager
+def _ignoring_transient_errors() -> Iterator[None]:
+    """Ignore the failure of a call that is repeated later. A refused certificate would fail again, so it is raised."""
+    try:
+        yield
+    except _TRANSIENT as error:
+        if isinstance(error, NotTrusted):
+            raise
 
 
 def _ends_with_region(page: ChangePage, high: bytes) -> bool:

@@ -22,7 +22,7 @@ from nokv.client.txn.feed import (
 )
 from nokv.client.txn.holds import Hold
 from nokv.client.txn.ordering import CHANGE_BYTES
-from nokv.errors import Closed, Corruption, DeadlineExceeded, FellBehind, Forked, NotFound, Unavailable
+from nokv.errors import Closed, Corruption, DeadlineExceeded, FellBehind, Forked, NotFound, NotTrusted, Unavailable
 from nokv.keyspace import PLAIN, Catalog
 from nokv.mvcc.changes import INDEXING, ChangePage, RawChange
 from tests.unit.client.test_txn_parts import now, virtual
@@ -465,3 +465,17 @@ async def test_a_feed_that_is_closed_or_inherited_does_not_start():
         await inherited.open()
     await asyncio.sleep(1)
     assert not stores.requests and not stores.on_close
+
+
+@virtual
+async def test_a_refused_certificate_ends_a_running_watcher():
+    async def refuse(*_):
+        raise NotTrusted("the certificate has expired")
+
+    for call in ("changes", "renew_watch", "begin_watch"):
+        stores = Stores()
+        async with watching(stores) as feed:
+            setattr(stores, call, refuse)
+            with pytest.raises(NotTrusted):
+                async with asyncio.timeout(60):
+                    await feed.wait(None)
