@@ -153,6 +153,8 @@ NETWORK_FILES = frozenset(
         "nokv/raftstore/merge/leader.py",
         "nokv/raftstore/node.py",
         "nokv/raftstore/peer_stores.py",
+        "nokv/raftstore/control/stalls.py",
+        "nokv/raftstore/service/activity.py",
         "nokv/raftstore/service/explain.py",
         "nokv/raftstore/service/handlers.py",
         "nokv/raftstore/service/replies.py",

@@ -25,6 +25,7 @@ from nokv.pb import admin_pb2_grpc, coordinator_pb2_grpc, root_pb2_grpc
 from nokv.region import Region
 from nokv.rpc.callers import MESSAGE_BYTES_MAX, Send
 from nokv.rpc.client import error_from_rpc, is_reported
+from nokv.rpc.http2.metadata import user_agent
 from nokv.rpc.tls import Tls, refusal
 from nokv.rpc.transport import short_details
 
@@ -50,7 +51,8 @@ class _GrpcioDispatcher:
         self._role = role
         self._timeout_s = timeout_s
         self._tls = tls
-        self._channel = open_blocking_channel(address, _OPTIONS, tls)
+        options = [*_OPTIONS, ("grpc.primary_user_agent", user_agent())]
+        self._channel = open_blocking_channel(address, options, tls)
         self._stub = make_stub(self._channel)
 
     async def call(self, send: Send[_T], timeout_s: float | None = None, *, write: bool = False) -> _T:

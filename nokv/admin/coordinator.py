@@ -25,7 +25,7 @@ from nokv.metaroot.changes import Transition
 from nokv.metaroot.events import NO_TOKEN, RootEvent, RootToken, TransitionPhase
 from nokv.metaroot.wire import Assessment, assessment_from_pb, event_to_pb, token_from_pb, token_to_pb
 from nokv.pb import coordinator_pb2 as pb
-from nokv.pb import coordinator_pb2_grpc, root_pb2
+from nokv.pb import coordinator_pb2_grpc, diagnostics_pb2, root_pb2
 from nokv.region import Region, Store
 from nokv.rpc.callers import Dial, Dispatcher, Redirector, dial_plain
 from nokv.rpc.regions import peer_to_pb, region_to_pb, store_from_pb, store_to_pb
@@ -396,6 +396,22 @@ class CoordinatorCalls:
             response.region_count,
             response.store_count,
         )
+
+    async def stats(self) -> diagnostics_pb2.StatsResponse:
+        response: diagnostics_pb2.StatsResponse = await self._coordinators.call(
+            lambda stub, limit: stub.Stats(diagnostics_pb2.StatsRequest(), timeout=limit)
+        )
+        return response
+
+    async def holds(self) -> diagnostics_pb2.HoldsResponse:
+        response: diagnostics_pb2.HoldsResponse = await self._coordinators.call(
+            lambda stub, limit: stub.Holds(diagnostics_pb2.HoldsRequest(), timeout=limit)
+        )
+        return response
+
+    async def report_stall(self, store_id: int, detail: str) -> None:
+        """Tell all coordinators why the event loop of a store stands still."""
+        await self._everywhere("ReportStall", diagnostics_pb2.ReportStallRequest(store_id=store_id, detail=detail))
 
     # -- internals -----------------------------------------------------------------------------------------------------
     async def _everywhere(self, method: str, request: object, *, limit_s: float = 1.0) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from nokv.env.stopwatch import Passed
-from nokv.pb import admin_pb2, meta_pb2
+from nokv.pb import admin_pb2, diagnostics_pb2, meta_pb2
 from nokv.region import Peer, PeerRole, Region
 from nokv.rpc.callers import Dispatcher
 from nokv.rpc.regions import peer_to_pb, region_from_pb, region_to_pb
@@ -105,6 +105,30 @@ class StoreCalls:
         assert isinstance(answer, admin_pb2.ExecutionStatusResponse)
         return answer
 
+    async def stats(self) -> diagnostics_pb2.StatsResponse:
+        answer: diagnostics_pb2.StatsResponse = await self._call("Stats", diagnostics_pb2.StatsRequest())
+        return answer
+
+    async def slow_requests(self) -> diagnostics_pb2.SlowRequestsResponse:
+        answer: diagnostics_pb2.SlowRequestsResponse = await self._call(
+            "SlowRequests", diagnostics_pb2.SlowRequestsRequest()
+        )
+        return answer
+
+    async def blockers(self) -> diagnostics_pb2.BlockersResponse:
+        answer: diagnostics_pb2.BlockersResponse = await self._call("Blockers", diagnostics_pb2.BlockersRequest())
+        return answer
+
+    async def elections(self) -> diagnostics_pb2.ElectionsResponse:
+        answer: diagnostics_pb2.ElectionsResponse = await self._call("Elections", diagnostics_pb2.ElectionsRequest())
+        return answer
+
+    async def hot_keys(self, for_s: float, limit: int, timeout_s: float) -> diagnostics_pb2.HotKeysResponse:
+        """Make the store count keys for `for_s` seconds, and return the busiest. `timeout_s` begins after that time."""
+        request = diagnostics_pb2.HotKeysRequest(for_ms=round(for_s * 1000), limit=limit)
+        answer: diagnostics_pb2.HotKeysResponse = await self._call("HotKeys", request, for_s + timeout_s)
+        return answer
+
     async def hosted_regions(self) -> tuple[Region, ...]:
         return tuple(region_from_pb(region) for region in (await self.execution_status()).regions)
 
@@ -149,8 +173,10 @@ class StoreCalls:
         request = admin_pb2.MergeRegionsRequest(target_id=target_id, source_id=source_id)
         return region_from_pb((await self._call("MergeRegions", request, timeout_s)).region)
 
-    async def transfer_leader(self, region_id: int, peer_id: int, timeout_s: float | None = None) -> Region:
-        request = admin_pb2.TransferLeaderRequest(region_id=region_id, peer_id=peer_id)
+    async def transfer_leader(
+        self, region_id: int, peer_id: int, timeout_s: float | None = None, *, reason: str = ""
+    ) -> Region:
+        request = admin_pb2.TransferLeaderRequest(region_id=region_id, peer_id=peer_id, reason=reason)
         return region_from_pb((await self._call("TransferLeader", request, timeout_s)).region)
 
     async def expiries(self, region_id: int, start: bytes, end: bytes, read_ts: int) -> tuple[dict[bytes, int], bytes]:

@@ -4,7 +4,8 @@ There are three tasks on the event loop. Everything else is ordinary methods on 
 
 - `_follow` applies the tail of the rooted log to the view, and shows it to the lease competitor.
 - `_compete` makes one append at a time: the next step of the lease, or new windows for the allocators.
-- `_watch_fitness` counts the stores that reach this coordinator, which decides how eagerly it competes.
+- `_watch_fitness` counts the stores that reach this coordinator, which decides how eagerly it competes. It also
+  logs the stores that fall silent.
 
 Nothing here is durable. A coordinator that replaces this one rebuilds the same state.
 """
@@ -21,12 +22,13 @@ from typing import TypedDict
 
 from nokv.control import LeaderReport, Reach, StoreReport
 from nokv.coordinator.fitness import CHECK_NS, Fitness
+from nokv.coordinator.holders import Held, Holders
 from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
 from nokv.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
 from nokv.coordinator.safepoint import HOLD_MS_MAX, WATCH_RETENTION_S, SafePoint
 from nokv.coordinator.scheduler import Operation, Scheduler
 from nokv.coordinator.tso import TSO_COUNT_MAX, TsoAllocator
-from nokv.coordinator.view import ClusterView
+from nokv.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
 from nokv.coordinator.write_leases import LONG_LEASE_WAIT_NS, WRITE_LEASE_WAIT_NS, Lessee, WriteLeases
 from nokv.env.ports import Clock
 from nokv.errors import (
@@ -46,7 +48,7 @@ from nokv.metaroot.state import Incarnation
 from nokv.metaroot.wire import Assessment
 from nokv.region import StoreState
 from nokv.rpc.cluster import ClusterId, founded_ms
-from nokv.timestamps import compose, logical
+from nokv.timestamps import compose, logical, physical_ms
 
 __all__ = ["CatchUp", "CoordinatorNode", "CoordinatorStats", "Degraded", "Freshness", "NotLeaseHolder", "Published"]
 
@@ -67,6 +69,8 @@ RECONNECT_NS = 1_500_000_000
 """Every running store connects to a restarted coordinator within this time. Its head start begins only then."""
 WATCHERS_NS = 6_000_000_000
 """Every watcher renews its hold at a new coordinator within this time. Until then no write lease is granted."""
+STORE_SILENCE_NS = 5_000_000_000
+"""A store is logged as silent after this long without a heartbeat."""
 
 LAGGING_REVISIONS = 100
 PUBLISHABLE = frozenset(k for k in EventKind if k < 40 and k is not EventKind.ALLOCATOR_FENCED)
@@ -104,6 +108,16 @@ class NotLeaseHolder(NotLeader):
 class Published:
     token: RootToken
     already: bool
+
+
+@dataclass(slots=True)
+class HoldsReport:
+    """The safe point and the holds that keep it back. `time_ms` is the present on the clock of the timestamps."""
+
+    safe_point: int
+    unknown_for_ns: int
+    holds: list[Held]
+    time_ms: int
 
 
 class CoordinatorStats(TypedDict):
@@ -164,6 +178,8 @@ class CoordinatorNode:
         self._ids = IdAllocator(window=id_window)
         self._tso = TsoAllocator(window_ms=tso_window_ms)
         self._safe_point = SafePoint()
+        self._holders = Holders()
+        self._silent_stores: set[int] = set()  # those whose silence has been logged
         self._watch_retention_s = watch_retention_s
         self._write_leases = WriteLeases()
         self._closed_until_ns = 0  # no client gets a timestamp until then, whatever the stores release
@@ -307,6 +323,23 @@ class CoordinatorNode:
             elif logged and not problem:
                 log.info("the stores reach this coordinator at %s again", self.lease.address)
             logged = problem
+            self._log_silent_stores(now)
+
+    def _log_silent_stores(self, now_ns: int) -> None:
+        started = self._started_stores()
+        silent = {store_id for store_id in started if self._silent_ns(store_id, now_ns) >= STORE_SILENCE_NS}
+        for store_id in sorted(silent - self._silent_stores):
+            address = self.view.truth.stores[store_id].address
+            seconds = self._silent_ns(store_id, now_ns) // 1_000_000_000
+            log.warning("store %d at %s has sent no heartbeat for %d s", store_id, address, seconds)
+        for store_id in sorted((self._silent_stores - silent) & started):
+            log.info("store %d sends heartbeats again", store_id)
+        self._silent_stores = silent
+
+    def _silent_ns(self, store_id: int, now_ns: int) -> int:
+        """Return the time since the store's last heartbeat, or since this coordinator's start if it has sent none."""
+        report = self.view.stores.get(store_id)
+        return now_ns - (self._started_ns if report is None else report.seen_ns)
 
     def _started_stores(self) -> set[int]:
         """Return the ids of the stores that have run in this cluster, and have not left it."""
@@ -417,6 +450,7 @@ class CoordinatorNode:
             frontier = max(view.tso_fence, compose(founded_ms(self.view.truth.cluster_id)))
             self._tso.begin(frontier, now, self._clock.time_ms(), inherited=inherited)
             self._safe_point.begin(fresh=not inherited, now_ns=now, longest_hold_s=logical(view.tso_fence))
+            self._holders = Holders()
             self._ids.begin(view.id_fence)
             if inherited:  # the predecessor may have granted a write lease a moment ago
                 self._closed_until_ns = now + WRITE_LEASE_WAIT_NS
@@ -602,11 +636,31 @@ class CoordinatorNode:
         self._tell_successor(now_ns)
         return held
 
-    def hold_position(self, timestamp: int) -> None:
-        """Keep the changes after the position of a watcher for the time of the retention."""
+    def hold_position(self, timestamp: int, client: str, hold_ms: int) -> None:
+        """Keep the changes after the position of a watcher for the time of the retention.
+
+        `hold_ms` is the duration of the ordinary hold that `client` has on the same timestamp.
+        """
         now_ns = self._clock.monotonic_ns()
         self._safe_point.hold_position(timestamp, self._watch_retention_s, now_ns)
         self._tell_successor(now_ns)
+        for_s = max(self._watch_retention_s, min(hold_ms, HOLD_MS_MAX) // 1000)
+        self._holders.hold_position(client, max(timestamp, self._safe_point.value), for_s, now_ns)
+
+    def note_holder(self, timestamp: int, client: str, hold_ms: int, *, renewal: bool = False) -> None:
+        """Record the client of a hold that `read_timestamp` or `renew_hold` has granted."""
+        self._holders.hold(client, timestamp, hold_ms, self._clock.monotonic_ns(), renewal=renewal)
+
+    def holds(self) -> HoldsReport:
+        """Return the safe point and the oldest holds of each client. Raises NotLeaseHolder."""
+        now_ns = self._clock.monotonic_ns()
+        self._serving_or_raise(now_ns)
+        return HoldsReport(
+            safe_point=self.safe_point(),
+            unknown_for_ns=self._safe_point.unknown_for_ns(now_ns),
+            holds=self._holders.oldest(now_ns),
+            time_ms=max(self._clock.time_ms(), physical_ms(self._tso.last)),
+        )
 
     def _tell_successor(self, now_ns: int) -> None:
         if self._safe_point.longest_hold_s(now_ns) > logical(self._tso.fence):
@@ -662,9 +716,17 @@ class CoordinatorNode:
         return await self._root.assess(events, expected_revision=expected_revision, timeout_s=2.0)
 
     async def remove_region(self, region_id: int) -> Published:
+        """Remove a region from the truth. Raises PreconditionFailed while a store with one of its replicas runs."""
         region = self.view.truth.regions.get(region_id)
         if region is None:
             raise NotFound(f"no region {region_id}")
+        now_ns = self._clock.monotonic_ns()
+        for store_id in sorted(self._started_stores() & {peer.store_id for peer in region.peers}):
+            if self.view.truth.region(region_id) and self._silent_ns(store_id, now_ns) < DISCONNECTED_AFTER_NS:
+                raise PreconditionFailed(
+                    f"store {store_id} still serves region {region_id}, whose keys would become unreadable",
+                    hint="nokv region merge gives its keys to a neighbour",
+                )
         return await self.publish([RegionTombstoned(region)])
 
     # -- heartbeats: views --------------------------------------------------------------------------------------------
@@ -698,6 +760,15 @@ class CoordinatorNode:
             operations = self.scheduler.operations_for(store.store_id, self.view, now, self._clock.time_ms())
         return self.recent_timestamp(), operations
 
+    def store_stalled(self, store_id: int, detail: str) -> None:
+        """Record a store's report that its event loop stands still. Raises NotFound for an unknown store."""
+        if store_id not in self.view.truth.stores:
+            raise NotFound(f"no store {store_id}")
+        now_ns = self._clock.monotonic_ns()
+        if not self.view.stall_of(store_id, now_ns):
+            log.warning("store %d stands still: %s", store_id, detail)
+        self.view.stalls[store_id] = (detail, now_ns)
+
     async def store_identity(self, store_id: int) -> tuple[str, Incarnation, str, int]:
         """Return a store's (cluster id, newest incarnation, address, milliseconds since its last heartbeat).
 
@@ -706,13 +777,12 @@ class CoordinatorNode:
         """
         await self.ensure(Freshness.STRONG)
         truth = self.view.truth
-        store, report = truth.stores.get(store_id), self.view.stores.get(store_id)
-        heard_ns = self._started_ns if report is None else report.seen_ns
+        store = truth.stores.get(store_id)
         return (
             truth.cluster_id,
             truth.incarnations.get(store_id, Incarnation(0, "")),
             store.address if store is not None and store.state is not StoreState.TOMBSTONE else "",
-            (self._clock.monotonic_ns() - heard_ns) // 1_000_000,
+            self._silent_ns(store_id, self._clock.monotonic_ns()) // 1_000_000,
         )
 
     def region_heartbeat(self, report: LeaderReport) -> None:

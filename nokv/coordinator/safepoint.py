@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from nokv.timestamps import LOGICAL_BITS, compose, physical_ms
 
-__all__ = ["HOLD_MS_MAX", "WATCH_RETENTION_S", "WATCH_RETENTION_S_MAX", "SafePoint"]
+__all__ = ["BUCKET_BITS", "HOLD_MS_MAX", "WATCH_BUCKETS", "WATCH_RETENTION_S", "WATCH_RETENTION_S_MAX", "SafePoint"]
 
 HOLD_MS_MAX = 600_000
 """Maximum duration of a hold without a renewal. A client that names no duration gets this one."""
@@ -84,6 +84,10 @@ class SafePoint:
     def longest_hold_s(self, now_ns: int) -> int:
         """Return a number of seconds within which every present hold ends unless it is renewed."""
         return max(1, -((now_ns - self._held_until_ns) // (HOLD_STEP_S * 1_000_000_000))) * HOLD_STEP_S
+
+    def unknown_for_ns(self, now_ns: int) -> int:
+        """Return how much longer the holds of the predecessor may last."""
+        return max(0, self._silent_until_ns - now_ns)
 
     def advance(self, newest: int, now_ns: int) -> int:
         """Update and return the safe point, or return 0 while it is unknown.

@@ -12,6 +12,7 @@ import grpc
 from nokv.control import LeaderReport
 from nokv.coordinator.node import CoordinatorNode, Freshness, NotLeaseHolder
 from nokv.coordinator.wire import (
+    PROBLEM_CHARS_MAX,
     contact_from_pb,
     operation_to_pb,
     reach_to_pb,
@@ -36,15 +37,18 @@ from nokv.metaroot.wire import (
     token_to_pb,
 )
 from nokv.pb import coordinator_pb2 as pb
-from nokv.pb import coordinator_pb2_grpc, root_pb2
+from nokv.pb import coordinator_pb2_grpc, diagnostics_pb2, root_pb2
+from nokv.rpc.access import caller_of, client_of
 from nokv.rpc.callers import ATTEMPT_S_MAX
 from nokv.rpc.errors import NOT_LEASE_HOLDER
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.methods import method
 from nokv.rpc.regions import peer_from_pb, region_from_pb, store_from_pb, store_to_pb
 from nokv.rpc.release import formats_on, own_release
-from nokv.rpc.service import reports_errors
+from nokv.rpc.roles import Role
+from nokv.rpc.service import reports_errors, stats_to_pb
 from nokv.rpc.transport import Channels
+from nokv.timestamps import physical_ms
 
 __all__ = ["CoordinatorService"]
 
@@ -55,6 +59,8 @@ STORE_WAIT_S = 0.9 * ATTEMPT_S_MAX
 RELAY_CHECK_S = 0.05
 REPORTS_MAX = 10_000
 OPERATIONS_MAX = 1_000
+HOLDS_MAX = 1_000
+CLIENT_CHARS_MAX = 200
 _PHASES = [phase.value for phase in TransitionPhase]
 _FRESHNESS: dict[int, Freshness] = {
     pb.FRESHNESS_BEST_EFFORT: Freshness.BEST_EFFORT,
@@ -73,6 +79,13 @@ def _timeout_s(context: Context) -> float:
     """Return how long to wait for a window. The error must reach the caller before it considers this server dead."""
     remaining: float | None = context.time_remaining()
     return WINDOW_WAIT_S if remaining is None else min(WINDOW_WAIT_S, 0.9 * remaining)
+
+
+def _holder_of(request: pb.TsoRequest, context: Context) -> str:
+    """Return the name of the client that wants a timestamp. Only another coordinator may name one except itself."""
+    if request.client and caller_of(context).may(Role.NODE):
+        return request.client[:CLIENT_CHARS_MAX]
+    return client_of(context)
 
 
 def _freshness(value: int) -> Freshness:
@@ -193,12 +206,15 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
                 return answer
             raise
         if request.purpose == pb.TSO_WATCH:
-            self._node.hold_position(request.held or first)
+            self._node.hold_position(request.held or first, _holder_of(request, context), request.hold_ms)
+        elif first:
+            self._node.note_holder(first, _holder_of(request, context), request.hold_ms, renewal=bool(request.held))
         return pb.TsoResponse(first=first, count=count, era=era)
 
     async def _relay(self, request: pb.TsoRequest, holder: str, context: Context) -> pb.TsoResponse | None:
         """Return the answer of the lease holder at `holder`, or None if it gives none or loses the lease first."""
         request.relay = False
+        request.client = client_of(context)
         ask = method(self._channels.get(holder), pb.DESCRIPTOR, "Coordinator", "GetTimestamp")
         call = asyncio.ensure_future(ask(request, timeout=_timeout_s(context)))
         try:
@@ -217,10 +233,12 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         return answer
 
     async def Tso(self, request_iterator: AsyncIterator[pb.TsoRequest], context: Any) -> AsyncIterator[pb.TsoResponse]:
+        client = client_of(context)
         try:
             async for request in request_iterator:
                 count = request.count or 1
                 first, era = await self._node.read_timestamp(count, request.hold_ms)
+                self._node.note_holder(first, client, request.hold_ms)
                 yield pb.TsoResponse(first=first, count=count, era=era)
         except NoKVError as error:
             await _abort(context, error)
@@ -313,7 +331,39 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             )
             for store_id, store in sorted(view.truth.stores.items())
         ]
+        for message in stores:
+            message.stall = view.stall_of(message.store.store_id, now)
+            if (seen := view.stores.get(message.store.store_id)) is not None:
+                message.silent_ms = max(now - seen.seen_ns, 0) // 1_000_000
         return pb.ListStoresResponse(stores=stores, view=self._info())
+
+    # -- diagnostics ---------------------------------------------------------------------------------------------------
+    async def Stats(self, request: diagnostics_pb2.StatsRequest, context: Context) -> diagnostics_pb2.StatsResponse:
+        return stats_to_pb(self._node.stats())
+
+    async def Holds(self, request: diagnostics_pb2.HoldsRequest, context: Context) -> diagnostics_pb2.HoldsResponse:
+        now_ns = self._clock.monotonic_ns()
+        report = self._node.holds()
+        response = diagnostics_pb2.HoldsResponse(unknown_for_ms=report.unknown_for_ns // 1_000_000)
+        if report.safe_point:
+            response.safe_point = report.safe_point
+            response.safe_point_age_ms = max(report.time_ms - physical_ms(report.safe_point), 0)
+        for held in report.holds[:HOLDS_MAX]:
+            response.holds.add(
+                kind=held.kind.value,
+                client=held.client,
+                timestamp=held.timestamp,
+                age_ms=max(report.time_ms - physical_ms(held.timestamp), 0),
+                renewed=held.is_renewed(now_ns),
+                ends_in_ms=(held.until_ns - now_ns) // 1_000_000,
+            )
+        return response
+
+    async def ReportStall(
+        self, request: diagnostics_pb2.ReportStallRequest, context: Context
+    ) -> diagnostics_pb2.ReportStallResponse:
+        self._node.store_stalled(request.store_id, request.detail[:PROBLEM_CHARS_MAX])
+        return diagnostics_pb2.ReportStallResponse()
 
     async def Status(self, request: pb.CoordinatorStatusRequest, context: Context) -> pb.CoordinatorStatusResponse:
         stats, reach = self._node.stats(), self._node.fitness.settled_reach

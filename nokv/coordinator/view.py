@@ -31,10 +31,12 @@ from nokv.metaroot.events import (
 from nokv.metaroot.state import RootState
 from nokv.region import Peer, Region, RegionEpoch, Store, StoreState
 
-__all__ = ["ClusterView", "Liveness", "RegionReport", "Route", "StoreReportView"]
+__all__ = ["DISCONNECTED_AFTER_NS", "ClusterView", "Liveness", "RegionReport", "Route", "StoreReportView"]
 
 DISCONNECTED_AFTER_NS = 20_000_000_000
 DOWN_AFTER_NS = 300_000_000_000
+STALL_NS = 5_000_000_000
+"""A store repeats the report of a stall several times within this time."""
 MEASURED_WITHIN_NS = 15_000_000_000
 """A new leader has measured its region within this time. Until then it reports a size of 0."""
 
@@ -107,7 +109,7 @@ class ClusterView:
     that the coordinator has heard of.
     """
 
-    __slots__ = ("_current", "busy", "known", "largest_id", "leaders", "regions", "stores", "truth")
+    __slots__ = ("_current", "busy", "known", "largest_id", "leaders", "regions", "stalls", "stores", "truth")
 
     def __init__(self) -> None:
         self.truth = RootState()
@@ -115,6 +117,7 @@ class ClusterView:
         self.largest_id = 0  # the largest id of a store, region or peer ever seen in the truth
         self._current = NO_TOKEN
         self.stores: dict[int, StoreReportView] = {}
+        self.stalls: dict[int, tuple[str, int]] = {}  # store -> why it stands still, and when it has said so
         self.regions: dict[int, RegionReport] = {}
         self.leaders: dict[int, dict[int, None]] = {}  # store -> the regions that it reports leading
         self.busy: dict[int, dict[int, int]] = {}  # store -> non-idle region -> operations per second
@@ -170,6 +173,12 @@ class ClusterView:
         store_id = report.store.store_id
         number_max = max(report.number, self.heartbeat_number(store_id, report.incarnation))
         self.stores[store_id] = StoreReportView(report, now_ns, now_ms, number_max)
+        self.stalls.pop(store_id, None)
+
+    def stall_of(self, store_id: int, now_ns: int) -> str:
+        """Return the reason why the store's event loop stands still, or "" unless it has just reported one."""
+        detail, reported_ns = self.stalls.get(store_id, ("", 0))
+        return detail if now_ns - reported_ns < STALL_NS else ""
 
     def heartbeat_number(self, store_id: int, incarnation: int) -> int:
         """Return the highest heartbeat number that this incarnation of the store has sent here, or 0."""

@@ -20,6 +20,7 @@ from nokv.region import Store
 from nokv.rpc.regions import peer_from_pb, peer_to_pb, region_from_pb, region_to_pb, store_from_pb, store_to_pb
 
 __all__ = [
+    "PROBLEM_CHARS_MAX",
     "contact_from_pb",
     "operation_from_pb",
     "operation_to_pb",

@@ -222,7 +222,7 @@ class EtcdServer:
         node = self.node
         task.cancel()
         await asyncio.wait([task])
-        if node.leads and node.host.failure is None and self.membership.hand_over():
+        if node.leads and node.host.failure is None and self.membership.hand_over("the leader was stopped"):
             with suppress(RpcError):  # The others will hold an election instead.
                 await node.until(lambda: node.leader_id and not node.leads, HAND_OVER_S * node.config.timeout_scale)
 

@@ -30,7 +30,7 @@ from nokv.metaroot.wire import (
     state_from_pb,
     token_from_pb,
 )
-from nokv.pb import root_pb2, root_pb2_grpc
+from nokv.pb import diagnostics_pb2, root_pb2, root_pb2_grpc
 from nokv.rpc.callers import Dial, Dispatcher, Redirector, dial_plain
 from nokv.rpc.http2.status import EOF, RpcError
 
@@ -125,6 +125,18 @@ class RootCalls:
         request = root_pb2.RootReadRequest(from_revision=from_revision, limit=limit, format=FORMAT_VERSION)
         response: root_pb2.RootReadResponse = await self._dispatcher.call(
             lambda stub, seconds: stub.Read(request, timeout=seconds), timeout_s
+        )
+        return response
+
+    async def stats(self) -> diagnostics_pb2.StatsResponse:
+        response: diagnostics_pb2.StatsResponse = await self._dispatcher.call(
+            lambda stub, limit: stub.Stats(diagnostics_pb2.StatsRequest(), timeout=limit)
+        )
+        return response
+
+    async def elections(self) -> diagnostics_pb2.ElectionsResponse:
+        response: diagnostics_pb2.ElectionsResponse = await self._dispatcher.call(
+            lambda stub, limit: stub.Elections(diagnostics_pb2.ElectionsRequest(), timeout=limit)
         )
         return response
 

@@ -27,6 +27,7 @@ from nokv.metaroot.node import RootNode
 from nokv.metaroot.service import RootService
 from nokv.metaroot.wire import Checkpoint, decode_checkpoint, encode_checkpoint
 from nokv.multiraft.endpoint import TransportOptions, timeout_scale
+from nokv.multiraft.history import LeaderHistory, step_logger
 from nokv.multiraft.host import MultiRaftHost, exit_process
 from nokv.multiraft.membership.decide import NO_FLOOR, Floor, LocalMember, node_of
 from nokv.multiraft.membership.directory import MemberRecord
@@ -239,11 +240,14 @@ class RootServer:
             tick_interval_s=config.tick_interval_s,
             node_of=lambda _group_id, peer_id: node_of(peer_id),
             on_fatal=ports.on_fatal,
+            history=LeaderHistory("meta-root", ports.clock.time_ms),
         )
         self._transport.attach(self._host, None)
         rng = random.Random(ports.rng.getrandbits(64))
         self.member = MemberNode(node, self, self.driver, address, rng, ports.dial, self._refuse, joins=config.joins)
-        self.service = RootService(node, self.member, tail_heartbeat_s=config.tail_heartbeat_s)
+        self.service = RootService(
+            node, self.member, self._host.history, self.stats, tail_heartbeat_s=config.tail_heartbeat_s
+        )
         if self._server is not None:
             self._transport.register(self._server)
             root_pb2_grpc.add_RootServicer_to_server(self.service, self._server)
@@ -331,6 +335,7 @@ class RootServer:
         raw = RawNode(
             RaftConfig(
                 id=peer_id,
+                logger=step_logger(ROOT_GROUP_ID),
                 election_ticks=config.election_ticks,
                 heartbeat_ticks=config.heartbeat_ticks,
                 applied=node.machine.applied_index,
@@ -348,9 +353,9 @@ class RootServer:
         with suppress(ProposalDropped):  # The caller checks whether the change took effect, and retries.
             self._host.propose_conf_change(ROOT_GROUP_ID, change)
 
-    def transfer(self, peer_id: int) -> None:
+    def transfer(self, peer_id: int, reason: str) -> None:
         assert self._host is not None
-        self._host.transfer_leader(ROOT_GROUP_ID, peer_id)
+        self._host.transfer_leader(ROOT_GROUP_ID, peer_id, reason)
 
     # -- the directory ------------------------------------------------------------------------------------------------
     def _open_directory(self) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Mapping
+from dataclasses import asdict
 from itertools import islice
 from typing import Any, NoReturn
 
@@ -24,12 +25,13 @@ from nokv.metaroot.wire import (
     state_to_pb,
     token_to_pb,
 )
-from nokv.pb import root_pb2, root_pb2_grpc
+from nokv.multiraft.history import LeaderHistory
+from nokv.pb import diagnostics_pb2, root_pb2, root_pb2_grpc
 from nokv.rpc.access import caller_of
 from nokv.rpc.errors import ErrorForm, control_error_form
 from nokv.rpc.regions import region_to_pb
 from nokv.rpc.roles import Role
-from nokv.rpc.service import reports_errors
+from nokv.rpc.service import reports_errors, stats_to_pb
 
 __all__ = ["RootService", "abort_with"]
 
@@ -59,9 +61,19 @@ async def abort_with(context: Context, error: NoKVError, form: ErrorForm | None 
 class RootService(root_pb2_grpc.RootServicer):
     """Serves one RootNode. An idle Tail stream sends the newest token every `tail_heartbeat_s` seconds."""
 
-    def __init__(self, node: RootNode, member: MemberNode, *, tail_heartbeat_s: float = 0.5) -> None:
+    def __init__(
+        self,
+        node: RootNode,
+        member: MemberNode,
+        history: LeaderHistory,
+        stats: Callable[[], Mapping[str, object]],
+        *,
+        tail_heartbeat_s: float = 0.5,
+    ) -> None:
         self._node = node
         self._member = member
+        self._history = history
+        self._stats = stats
         self._tail_heartbeat_s = tail_heartbeat_s
         self.tails = 0
 
@@ -129,6 +141,14 @@ class RootService(root_pb2_grpc.RootServicer):
         if request.node_id and request.address and caller_of(context).may(Role.NODE):
             self._member.met(request.node_id, request.address, request.directory, request.incarnation)
         return self._member.status()
+
+    async def Stats(self, request: diagnostics_pb2.StatsRequest, context: Context) -> diagnostics_pb2.StatsResponse:
+        return stats_to_pb(self._stats())
+
+    async def Elections(
+        self, request: diagnostics_pb2.ElectionsRequest, context: Context
+    ) -> diagnostics_pb2.ElectionsResponse:
+        return diagnostics_pb2.ElectionsResponse(changes=map(asdict, self._history.changes))
 
     async def Join(self, request: root_pb2.RootJoinRequest, context: Context) -> root_pb2.RootJoinResponse:
         granted = await self._member.join(root_peer_from_pb(request.root), empty=request.empty)

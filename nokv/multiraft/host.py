@@ -32,7 +32,6 @@ with status 70, before anything else can be written or acknowledged.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import sys
 import traceback
@@ -45,6 +44,7 @@ from nokv._ext.cluster.checks import ANSWER, QUESTION, LeaderChecks, answer_chec
 from nokv._ext.cluster.cycle import Group, ReadyLoop
 from nokv.errors import Corruption, InvariantError, UsageError
 from nokv.multiraft.elections import ElectionPacer
+from nokv.multiraft.history import LeaderHistory
 from nokv.multiraft.liveness import BEAT_GROUP_ID, StoreLiveness, decode_beat
 from nokv.multiraft.ports import GroupCallbacks, Network, Scheduler, TimerHandle
 from nokv.multiraft.raftlog import RaftLog, SaveItem
@@ -61,9 +61,8 @@ __all__ = ["MultiRaftHost", "Offload", "exit_process", "exit_with_message"]
 Offload = Callable[[Callable[[], None], Callable[[BaseException | None], None]], None]
 """`offload(work, done)` runs `work` on another thread, then calls `done(error or None)` on the scheduler's thread."""
 
-logger = logging.getLogger("nokv.raft")
-
 EXIT_STATUS_FATAL = 70
+REASON_BYTES_MAX = 256
 PULSE_S = 0.002
 PULSE_S_MAX = 0.01
 """The pulse interval is multiplied by the number of groups in the last sync, which takes longer, up to this limit."""
@@ -136,6 +135,7 @@ class MultiRaftHost(ReadyLoop):
         lease_clock: Callable[[], int] = lambda: 0,
         shared_checks: bool = False,
         pulse_s: float = PULSE_S,
+        history: LeaderHistory | None = None,
     ) -> None:
         """Create a host without groups.
 
@@ -154,6 +154,7 @@ class MultiRaftHost(ReadyLoop):
         node_of = node_of if node_of is not None else lambda group_id, peer_id: peer_id
         super().__init__(raftlog, network, scheduler, node_of, lease_clock, self._checks, COMMITS.observe)
         self.tracers: Sequence[SaveTracer] = ()
+        self.history = history if history is not None else LeaderHistory()
         self._tick_interval_s = tick_interval_s
         self._on_unknown_group = on_unknown_group
         self._on_fatal = on_fatal
@@ -338,6 +339,7 @@ class MultiRaftHost(ReadyLoop):
         group = self._groups.pop(group_id, None)
         if group is not None:
             group.removed = True
+            self.history.forget(group_id)
             self._pacer.resume(group_id)
             self._awake.pop(group_id, None)
             self._liveness.wake(group_id)
@@ -400,9 +402,10 @@ class MultiRaftHost(ReadyLoop):
         """Refuse all open leadership checks. A host that has stopped would never answer them."""
         self._refuse(self._checks.give_up_all())
 
-    def campaign(self, group_id: int) -> None:
+    def campaign(self, group_id: int, reason: str = "it is the only voter") -> None:
+        """Start an election now. `reason` follows the word "because" in the history and in the log."""
         group = self._find(group_id)
-        group.node.campaign()
+        group.node.campaign(reason.encode())
         self._mark(group)
 
     def resume(self, group_id: int) -> None:
@@ -416,9 +419,10 @@ class MultiRaftHost(ReadyLoop):
         group.node.tell_commit()
         self._mark(group)
 
-    def transfer_leader(self, group_id: int, peer_id: int) -> None:
+    def transfer_leader(self, group_id: int, peer_id: int, reason: str = "") -> None:
+        """Start a leader transfer. `reason` is as for `campaign`."""
         group = self._find(group_id)
-        group.node.transfer_leader(peer_id)
+        group.node.transfer_leader(peer_id, reason.encode()[:REASON_BYTES_MAX])
         self._mark(group)
 
     def snapshot_installed(self, group_id: int) -> None:
@@ -489,11 +493,10 @@ class MultiRaftHost(ReadyLoop):
         if state.leader == before:
             return
         if not state.leader:
-            logger.info("group %d lost its leader, peer %d, in term %d", group.group_id, before, state.term)
+            self.history.lost(group.group_id, state, before)
             return
         self.leader_changes += 1
-        where = " (this process)" if group.leads else ""
-        logger.info("group %d elected peer %d%s as leader in term %d", group.group_id, state.leader, where, state.term)
+        self.history.elected(group.group_id, state, self._process_of(group.group_id, state.leader) or 0)
 
     def _send_snapshot(self, group: Group, message: Message) -> None:
         node_id = self._process_of(group.group_id, message.to)

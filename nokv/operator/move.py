@@ -90,7 +90,7 @@ class RegionMove:
         elif step.kind == REMOVE_PEER:
             leader.remove_peer(region_id, step.peer_id, timeout_s)
         else:
-            leader.transfer_leader(region_id, step.peer_id, timeout_s)
+            leader.transfer_leader(region_id, step.peer_id, timeout_s, reason="an operator moves the region")
 
     def _new_id(self, address: str) -> int:
         with CoordinatorAdmin(address, tls=self._tls) as coordinator:

@@ -152,7 +152,8 @@ class Upgrade:
                     status = client.region_status(region_id)
                     if status.is_leader:
                         try:
-                            client.transfer_leader(region_id, _best_successor(status), waiter.left())
+                            reason = f"store {store_id} is about to be upgraded"
+                            client.transfer_leader(region_id, _best_successor(status), waiter.left(), reason=reason)
                         except (RetryError, PreconditionFailed) as error:
                             return str(error)
                     led.remove(region_id)

@@ -1,3 +1,4 @@
+from nokv.pb import diagnostics_pb2 as _diagnostics_pb2
 from nokv.pb import meta_pb2 as _meta_pb2
 from nokv.pb import raft_pb2 as _raft_pb2
 from google.protobuf.internal import containers as _containers
@@ -91,12 +92,14 @@ class RemovePeerRequest(_message.Message):
     def __init__(self, region_id: _Optional[int] = ..., peer_id: _Optional[int] = ...) -> None: ...
 
 class TransferLeaderRequest(_message.Message):
-    __slots__ = ("region_id", "peer_id")
+    __slots__ = ("region_id", "peer_id", "reason")
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     PEER_ID_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     region_id: int
     peer_id: int
-    def __init__(self, region_id: _Optional[int] = ..., peer_id: _Optional[int] = ...) -> None: ...
+    reason: str
+    def __init__(self, region_id: _Optional[int] = ..., peer_id: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class MembershipResponse(_message.Message):
     __slots__ = ("region",)

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from nokv.pb import admin_pb2 as nokv_dot_pb_dot_admin__pb2
+from nokv.pb import diagnostics_pb2 as nokv_dot_pb_dot_diagnostics__pb2
 from nokv.pb import raft_pb2 as nokv_dot_pb_dot_raft__pb2
 
 GRPC_GENERATED_VERSION = '1.75.1'
@@ -99,6 +100,31 @@ class AdminStub(object):
                 '/nokv.v1.Admin/Changes',
                 request_serializer=nokv_dot_pb_dot_admin__pb2.ChangesRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_admin__pb2.ChangesResponse.FromString,
+                _registered_method=True)
+        self.Stats = channel.unary_unary(
+                '/nokv.v1.Admin/Stats',
+                request_serializer=nokv_dot_pb_dot_diagnostics__pb2.StatsRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.StatsResponse.FromString,
+                _registered_method=True)
+        self.HotKeys = channel.unary_unary(
+                '/nokv.v1.Admin/HotKeys',
+                request_serializer=nokv_dot_pb_dot_diagnostics__pb2.HotKeysRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.HotKeysResponse.FromString,
+                _registered_method=True)
+        self.SlowRequests = channel.unary_unary(
+                '/nokv.v1.Admin/SlowRequests',
+                request_serializer=nokv_dot_pb_dot_diagnostics__pb2.SlowRequestsRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.SlowRequestsResponse.FromString,
+                _registered_method=True)
+        self.Blockers = channel.unary_unary(
+                '/nokv.v1.Admin/Blockers',
+                request_serializer=nokv_dot_pb_dot_diagnostics__pb2.BlockersRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.BlockersResponse.FromString,
+                _registered_method=True)
+        self.Elections = channel.unary_unary(
+                '/nokv.v1.Admin/Elections',
+                request_serializer=nokv_dot_pb_dot_diagnostics__pb2.ElectionsRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.ElectionsResponse.FromString,
                 _registered_method=True)
         self.ExecutionStatus = channel.unary_unary(
                 '/nokv.v1.Admin/ExecutionStatus',
@@ -198,6 +224,36 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Stats(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def HotKeys(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SlowRequests(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Blockers(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Elections(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ExecutionStatus(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -283,6 +339,31 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Changes,
                     request_deserializer=nokv_dot_pb_dot_admin__pb2.ChangesRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_admin__pb2.ChangesResponse.SerializeToString,
+            ),
+            'Stats': grpc.unary_unary_rpc_method_handler(
+                    servicer.Stats,
+                    request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.StatsRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_diagnostics__pb2.StatsResponse.SerializeToString,
+            ),
+            'HotKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.HotKeys,
+                    request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.HotKeysRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_diagnostics__pb2.HotKeysResponse.SerializeToString,
+            ),
+            'SlowRequests': grpc.unary_unary_rpc_method_handler(
+                    servicer.SlowRequests,
+                    request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.SlowRequestsRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_diagnostics__pb2.SlowRequestsResponse.SerializeToString,
+            ),
+            'Blockers': grpc.unary_unary_rpc_method_handler(
+                    servicer.Blockers,
+                    request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.BlockersRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_diagnostics__pb2.BlockersResponse.SerializeToString,
+            ),
+            'Elections': grpc.unary_unary_rpc_method_handler(
+                    servicer.Elections,
+                    request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.ElectionsRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_diagnostics__pb2.ElectionsResponse.SerializeToString,
             ),
             'ExecutionStatus': grpc.unary_unary_rpc_method_handler(
                     servicer.ExecutionStatus,
@@ -651,6 +732,141 @@ class Admin(object):
             '/nokv.v1.Admin/Changes',
             nokv_dot_pb_dot_admin__pb2.ChangesRequest.SerializeToString,
             nokv_dot_pb_dot_admin__pb2.ChangesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Stats(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Admin/Stats',
+            nokv_dot_pb_dot_diagnostics__pb2.StatsRequest.SerializeToString,
+            nokv_dot_pb_dot_diagnostics__pb2.StatsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HotKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Admin/HotKeys',
+            nokv_dot_pb_dot_diagnostics__pb2.HotKeysRequest.SerializeToString,
+            nokv_dot_pb_dot_diagnostics__pb2.HotKeysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SlowRequests(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Admin/SlowRequests',
+            nokv_dot_pb_dot_diagnostics__pb2.SlowRequestsRequest.SerializeToString,
+            nokv_dot_pb_dot_diagnostics__pb2.SlowRequestsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Blockers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Admin/Blockers',
+            nokv_dot_pb_dot_diagnostics__pb2.BlockersRequest.SerializeToString,
+            nokv_dot_pb_dot_diagnostics__pb2.BlockersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Elections(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Admin/Elections',
+            nokv_dot_pb_dot_diagnostics__pb2.ElectionsRequest.SerializeToString,
+            nokv_dot_pb_dot_diagnostics__pb2.ElectionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1,3 +1,4 @@
+from nokv.pb import diagnostics_pb2 as _diagnostics_pb2
 from nokv.pb import meta_pb2 as _meta_pb2
 from nokv.pb import root_pb2 as _root_pb2
 from google.protobuf.internal import containers as _containers
@@ -327,18 +328,20 @@ class AllocIdResponse(_message.Message):
     def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ...) -> None: ...
 
 class TsoRequest(_message.Message):
-    __slots__ = ("count", "hold_ms", "held", "purpose", "relay")
+    __slots__ = ("count", "hold_ms", "held", "purpose", "relay", "client")
     COUNT_FIELD_NUMBER: _ClassVar[int]
     HOLD_MS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     PURPOSE_FIELD_NUMBER: _ClassVar[int]
     RELAY_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
     count: int
     hold_ms: int
     held: int
     purpose: TsoPurpose
     relay: bool
-    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., purpose: _Optional[_Union[TsoPurpose, str]] = ..., relay: bool = ...) -> None: ...
+    client: str
+    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., purpose: _Optional[_Union[TsoPurpose, str]] = ..., relay: bool = ..., client: _Optional[str] = ...) -> None: ...
 
 class TsoResponse(_message.Message):
     __slots__ = ("first", "count", "era", "relayed")
@@ -401,7 +404,7 @@ class GetStoreResponse(_message.Message):
     def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ...) -> None: ...
 
 class StoreView(_message.Message):
-    __slots__ = ("store", "liveness", "last_heartbeat_ms", "stats", "incarnation", "problems", "labels", "drains")
+    __slots__ = ("store", "liveness", "last_heartbeat_ms", "stats", "incarnation", "problems", "labels", "drains", "stall", "silent_ms")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -417,6 +420,8 @@ class StoreView(_message.Message):
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     LABELS_FIELD_NUMBER: _ClassVar[int]
     DRAINS_FIELD_NUMBER: _ClassVar[int]
+    STALL_FIELD_NUMBER: _ClassVar[int]
+    SILENT_MS_FIELD_NUMBER: _ClassVar[int]
     store: _meta_pb2.Store
     liveness: str
     last_heartbeat_ms: int
@@ -425,7 +430,9 @@ class StoreView(_message.Message):
     problems: _containers.RepeatedCompositeFieldContainer[ReplicaProblem]
     labels: _containers.ScalarMap[str, str]
     drains: bool
-    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., liveness: _Optional[str] = ..., last_heartbeat_ms: _Optional[int] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., incarnation: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ...) -> None: ...
+    stall: str
+    silent_ms: int
+    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., liveness: _Optional[str] = ..., last_heartbeat_ms: _Optional[int] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., incarnation: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., stall: _Optional[str] = ..., silent_ms: _Optional[int] = ...) -> None: ...
 
 class ListStoresRequest(_message.Message):
     __slots__ = ()

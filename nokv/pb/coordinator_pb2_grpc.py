@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from nokv.pb import coordinator_pb2 as nokv_dot_pb_dot_coordinator__pb2
+from nokv.pb import diagnostics_pb2 as nokv_dot_pb_dot_diagnostics__pb2
 from nokv.pb import root_pb2 as nokv_dot_pb_dot_root__pb2
 
 GRPC_GENERATED_VERSION = '1.75.1'
@@ -127,6 +128,21 @@ class CoordinatorStub(object):
                 request_serializer=nokv_dot_pb_dot_coordinator__pb2.CoordinatorStatusRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_coordinator__pb2.CoordinatorStatusResponse.FromString,
                 _registered_method=True)
+        self.Stats = channel.unary_unary(
+                '/nokv.v1.Coordinator/Stats',
+                request_serializer=nokv_dot_pb_dot_diagnostics__pb2.StatsRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.StatsResponse.FromString,
+                _registered_method=True)
+        self.Holds = channel.unary_unary(
+                '/nokv.v1.Coordinator/Holds',
+                request_serializer=nokv_dot_pb_dot_diagnostics__pb2.HoldsRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.HoldsResponse.FromString,
+                _registered_method=True)
+        self.ReportStall = channel.unary_unary(
+                '/nokv.v1.Coordinator/ReportStall',
+                request_serializer=nokv_dot_pb_dot_diagnostics__pb2.ReportStallRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.ReportStallResponse.FromString,
+                _registered_method=True)
 
 
 class CoordinatorServicer(object):
@@ -242,6 +258,24 @@ class CoordinatorServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Stats(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Holds(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportStall(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CoordinatorServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -334,6 +368,21 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.Status,
                     request_deserializer=nokv_dot_pb_dot_coordinator__pb2.CoordinatorStatusRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_coordinator__pb2.CoordinatorStatusResponse.SerializeToString,
+            ),
+            'Stats': grpc.unary_unary_rpc_method_handler(
+                    servicer.Stats,
+                    request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.StatsRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_diagnostics__pb2.StatsResponse.SerializeToString,
+            ),
+            'Holds': grpc.unary_unary_rpc_method_handler(
+                    servicer.Holds,
+                    request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.HoldsRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_diagnostics__pb2.HoldsResponse.SerializeToString,
+            ),
+            'ReportStall': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportStall,
+                    request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.ReportStallRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_diagnostics__pb2.ReportStallResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -824,6 +873,87 @@ class Coordinator(object):
             '/nokv.v1.Coordinator/Status',
             nokv_dot_pb_dot_coordinator__pb2.CoordinatorStatusRequest.SerializeToString,
             nokv_dot_pb_dot_coordinator__pb2.CoordinatorStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Stats(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Coordinator/Stats',
+            nokv_dot_pb_dot_diagnostics__pb2.StatsRequest.SerializeToString,
+            nokv_dot_pb_dot_diagnostics__pb2.StatsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Holds(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Coordinator/Holds',
+            nokv_dot_pb_dot_diagnostics__pb2.HoldsRequest.SerializeToString,
+            nokv_dot_pb_dot_diagnostics__pb2.HoldsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportStall(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Coordinator/ReportStall',
+            nokv_dot_pb_dot_diagnostics__pb2.ReportStallRequest.SerializeToString,
+            nokv_dot_pb_dot_diagnostics__pb2.ReportStallResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1,3 +1,4 @@
+from nokv.pb import diagnostics_pb2 as _diagnostics_pb2
 from nokv.pb import meta_pb2 as _meta_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper

@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from nokv.pb import diagnostics_pb2 as nokv_dot_pb_dot_diagnostics__pb2
 from nokv.pb import root_pb2 as nokv_dot_pb_dot_root__pb2
 
 GRPC_GENERATED_VERSION = '1.75.1'
@@ -66,6 +67,16 @@ class RootStub(object):
                 request_serializer=nokv_dot_pb_dot_root__pb2.RootStatusRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_root__pb2.RootStatusResponse.FromString,
                 _registered_method=True)
+        self.Stats = channel.unary_unary(
+                '/nokv.v1.Root/Stats',
+                request_serializer=nokv_dot_pb_dot_diagnostics__pb2.StatsRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.StatsResponse.FromString,
+                _registered_method=True)
+        self.Elections = channel.unary_unary(
+                '/nokv.v1.Root/Elections',
+                request_serializer=nokv_dot_pb_dot_diagnostics__pb2.ElectionsRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.ElectionsResponse.FromString,
+                _registered_method=True)
         self.Join = channel.unary_unary(
                 '/nokv.v1.Root/Join',
                 request_serializer=nokv_dot_pb_dot_root__pb2.RootJoinRequest.SerializeToString,
@@ -124,6 +135,18 @@ class RootServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Stats(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Elections(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Join(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -174,6 +197,16 @@ def add_RootServicer_to_server(servicer, server):
                     servicer.Status,
                     request_deserializer=nokv_dot_pb_dot_root__pb2.RootStatusRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_root__pb2.RootStatusResponse.SerializeToString,
+            ),
+            'Stats': grpc.unary_unary_rpc_method_handler(
+                    servicer.Stats,
+                    request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.StatsRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_diagnostics__pb2.StatsResponse.SerializeToString,
+            ),
+            'Elections': grpc.unary_unary_rpc_method_handler(
+                    servicer.Elections,
+                    request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.ElectionsRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_diagnostics__pb2.ElectionsResponse.SerializeToString,
             ),
             'Join': grpc.unary_unary_rpc_method_handler(
                     servicer.Join,
@@ -355,6 +388,60 @@ class Root(object):
             '/nokv.v1.Root/Status',
             nokv_dot_pb_dot_root__pb2.RootStatusRequest.SerializeToString,
             nokv_dot_pb_dot_root__pb2.RootStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Stats(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Root/Stats',
+            nokv_dot_pb_dot_diagnostics__pb2.StatsRequest.SerializeToString,
+            nokv_dot_pb_dot_diagnostics__pb2.StatsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Elections(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Root/Elections',
+            nokv_dot_pb_dot_diagnostics__pb2.ElectionsRequest.SerializeToString,
+            nokv_dot_pb_dot_diagnostics__pb2.ElectionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -203,7 +203,7 @@ class RaftCore:
                 return
         kind = message.type
         if kind is _HUP:
-            self.elections.campaign()
+            self.elections.campaign(reason=message.context)
         elif kind is _STORAGE_APPEND_RESP:
             self._appended(message)
         elif kind is _STORAGE_APPLY_RESP:

@@ -12,7 +12,7 @@ from nokv.raft.config import ReadMode
 from nokv.raft.quorum import VoteResult
 from nokv.raft.readindex import ReadIndex
 from nokv.raft.replication import Replication
-from nokv.raft.state import MemberState
+from nokv.raft.state import ElectionCause, MemberState
 from nokv.raft.types import NO_NODE, ROLE_TRANSITIONS, Entry, Message, MessageType, NodeRole
 
 __all__ = ["CAMPAIGN_TRANSFER", "Elections"]
@@ -60,7 +60,7 @@ class Elections:
         return state.log.last_id() >= state.config.vote_floor[:2]
 
     # -- the candidate -------------------------------------------------------------------------------------------------
-    def campaign(self, *, transfer: bool = False) -> None:
+    def campaign(self, *, transfer: bool = False, reason: bytes = b"") -> None:
         """Start an election if this member is eligible. `transfer` means that the leader asked for it
         (MsgTimeoutNow).
         """
@@ -88,6 +88,7 @@ class Elections:
             return
         if logger is not None:
             logger.info(f"member {state.id} seeks election for term {state.term + 1}")
+        state.election_cause = ElectionCause(state.term + 1, transfer, reason)
         # A transfer needs no pre-vote, because the old leader is alive and has asked for the election.
         if state.config.pre_vote and not transfer:
             self._become_pre_candidate()
@@ -108,7 +109,7 @@ class Elections:
             return
         if logger is not None:
             logger.info(f"member {state.id} is asked by member {message.sender} to take over as the leader")
-        self.campaign(transfer=True)
+        self.campaign(transfer=True, reason=message.context)
 
     def _has_unapplied_conf_change(self) -> bool:
         log = self._state.log
@@ -169,6 +170,7 @@ class Elections:
                 state.logger.warning(
                     f"member {state.id} stops leading, because no majority has answered for an election timeout"
                 )
+            state.lost_quorum_term = state.term
             self.become_follower(state.term, NO_NODE)
         for node_id, progress in state.progress.items():
             if node_id != state.id:
@@ -196,6 +198,9 @@ class Elections:
         if message.type is _VOTE:
             state.election_elapsed = 0
             state.vote = message.sender
+            is_transfer = message.context == CAMPAIGN_TRANSFER
+            if (state.election_cause.term, state.election_cause.is_transfer) != (message.term, is_transfer):
+                state.election_cause = ElectionCause(message.term, is_transfer)
 
     def _can_vote(self, message: Message) -> bool:
         """Return True if this member has neither voted for another nor seen a leader in this term.

@@ -205,9 +205,9 @@ class RawNode:
             raise StepLocalMessage
         self.core.step(message)
 
-    def campaign(self) -> None:
-        """Start an election now, with a pre-vote first if that is configured."""
-        self.core.step(Message(MessageType.HUP, sender=self.state.id))
+    def campaign(self, reason: bytes = b"") -> None:
+        """Start an election now, with a pre-vote first if that is configured. `reason` is only recorded."""
+        self.core.step(Message(MessageType.HUP, sender=self.state.id, context=reason))
 
     def tell_commit(self) -> None:
         """Send the commit index to the other members now, although `skip_bcast_commit` would delay it."""
@@ -264,9 +264,12 @@ class RawNode:
             self._committed_term = log.term_or_zero(log.committed)
         return log.committed if self._committed_term == state.term else 0
 
-    def transfer_leader(self, target: int) -> None:
-        """Ask the leader to transfer leadership to `target`. It rejects proposals for up to one election timeout."""
-        self.core.step(Message(MessageType.TRANSFER_LEADER, sender=target))
+    def transfer_leader(self, target: int, reason: bytes = b"") -> None:
+        """Ask the leader to transfer leadership to `target`. It rejects proposals for up to one election timeout.
+
+        `reason` is passed on to the target, which records it in `state.election_cause`.
+        """
+        self.core.step(Message(MessageType.TRANSFER_LEADER, sender=target, context=reason))
 
     def forget_leader(self) -> None:
         """Make a follower forget its leader without campaigning, so that it may vote before its election timeout."""

@@ -17,7 +17,7 @@ from nokv.raft.membership import MembershipChanges
 from nokv.raft.progress import Inflights, Progress, ProgressState
 from nokv.raft.readindex import ReadIndex
 from nokv.raft.snapshots import Snapshots
-from nokv.raft.state import MemberState
+from nokv.raft.state import ElectionCause, MemberState
 from nokv.raft.thrift import Thrift
 from nokv.raft.types import NO_NODE, Entry, EntryKind, Message, MessageType
 
@@ -376,6 +376,7 @@ class Replication:
         # The transfer gets one election timeout from now.
         state.election_elapsed = 0
         state.lead_transferee = target
+        state.transfer_reason = message.context
         if progress.match == state.log.last_index():
             self._send_timeout_now(target)
             if logger is not None:
@@ -385,8 +386,10 @@ class Replication:
 
     def _send_timeout_now(self, target: int) -> None:
         # From now on the target may be elected at any time, even during this leader's lease.
-        self._state.transfer_sent = True
-        self._state.send(Message(MessageType.TIMEOUT_NOW, to=target))
+        state = self._state
+        state.transfer_sent = True
+        state.election_cause = ElectionCause(state.term + 1, is_transfer=True, reason=state.transfer_reason)
+        state.send(Message(MessageType.TIMEOUT_NOW, to=target, context=state.transfer_reason))
 
     # -- follower ------------------------------------------------------------------------------------------------------
     def handle_append(self, message: Message) -> None:

@@ -5,6 +5,8 @@ All parts of the state machine share one instance. State that only one part need
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from nokv.errors import InvariantError
 from nokv.raft.config import RaftConfig
 from nokv.raft.log import RaftLog
@@ -13,7 +15,7 @@ from nokv.raft.quorum import Configuration
 from nokv.raft.storage import LogStorage
 from nokv.raft.types import NO_NODE, Activity, HardState, Message, MessageType, NodeRole, ReadState
 
-__all__ = ["MemberState"]
+__all__ = ["ElectionCause", "MemberState"]
 
 # A module global is faster to look up than a class attribute, and these are compared for every message.
 _APP_RESP = MessageType.APP_RESP
@@ -21,11 +23,20 @@ _VOTE_ANSWERS = frozenset({MessageType.VOTE_RESP, MessageType.PRE_VOTE_RESP})
 _WITHOUT_OWN_TERM = frozenset({MessageType.VOTE, MessageType.PRE_VOTE, MessageType.PROP, MessageType.READ_INDEX})
 
 
+class ElectionCause(NamedTuple):
+    """The cause of the election for `term`. `reason` is the text of the caller that has asked for it, if one has."""
+
+    term: int = 0
+    is_transfer: bool = False
+    reason: bytes = b""
+
+
 class MemberState:
     __slots__ = (
         "activity",
         "after_append",
         "config",
+        "election_cause",
         "election_elapsed",
         "heartbeat_elapsed",
         "id",
@@ -35,6 +46,7 @@ class MemberState:
         "leader",
         "log",
         "logger",
+        "lost_quorum_term",
         "membership",
         "messages",
         "now_ns",
@@ -45,6 +57,7 @@ class MemberState:
         "read_states",
         "role",
         "term",
+        "transfer_reason",
         "transfer_sent",
         "vote",
     )
@@ -75,6 +88,10 @@ class MemberState:
         # Leader transfer. Once MsgTimeoutNow has been sent, the target may be elected at any time.
         self.lead_transferee = NO_NODE
         self.transfer_sent = False
+        # Records for the driver's diagnostics. No decision depends on them.
+        self.transfer_reason = b""
+        self.election_cause = ElectionCause()  # of the last election in which this member took part
+        self.lost_quorum_term = 0  # the last term in which it stepped down because no quorum answered
         # Output for the next Ready.
         self.messages: list[Message] = []
         self.after_append: list[Message] = []

@@ -14,6 +14,7 @@ from nokv._ext.cluster.transaction import is_step
 from nokv.errors import Busy, DeadlineExceeded, KeyNotInRegion, NoKVError, NotLeader, StoreNotMatch, UsageError
 from nokv.mvcc.changes import SCAN_CHANGES
 from nokv.mvcc.requests import Step, StepGroup, check_step, decode_step
+from nokv.raftstore.activity.clients import lock_clients
 from nokv.raftstore.checked_reads import CheckedReads, RegionRead
 from nokv.raftstore.context import StoreContext
 from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, admission_outcome
@@ -36,6 +37,7 @@ class Admission:
 
     def __init__(self, store: StoreContext, cleanup: CommitCleanup, checked: CheckedReads, watchers: Watchers) -> None:
         self.closed = False
+        self.lock_clients = lock_clients()
         self._store = store
         self._cleanup = cleanup
         self._checked = checked
@@ -92,6 +94,7 @@ class Admission:
         step = request.step = decode_step(commands, region.start_key, region.end_key)
         request.count = len(step.members) if isinstance(step, StepGroup) else 0
         self._store.timestamps.check_read(check_step(step), peer.applied.max_ts)
+        self.lock_clients.note(step, request.outlet)
 
     def _decode_read(self, request: KvRequest, peer: StorePeer, group: RegionCommands) -> None:
         region = peer.region
@@ -173,6 +176,7 @@ class Admission:
         store.timestamps.check_read(request.read_ts, store.timestamps.newest)
         group = decode_step(request.commands, b"", b"")
         store.timestamps.check_read(check_step(group), store.timestamps.newest)
+        self.lock_clients.note(group, request.outlet)
         return group
 
     def submit_part(self, region_id: int, request: KvRequest) -> None:

@@ -29,6 +29,7 @@ from nokv.env.clock import SystemClock, elapsed_ns
 from nokv.env.files import OsFiles
 from nokv.errors import InvariantError, MemberRefused, ModeError, NoKVError, PreconditionFailed, WrongCluster
 from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX, TransportOptions, timeout_scale
+from nokv.multiraft.history import LeaderHistory
 from nokv.multiraft.host import MultiRaftHost, exit_process, exit_with_message
 from nokv.multiraft.raftlog import RaftLog
 from nokv.multiraft.transport import RaftTransport
@@ -183,6 +184,10 @@ class StoreNode:
     def regions(self) -> list[Region]:
         """Return the descriptors of the regions that this store hosts."""
         return [peer.region for peer in self.store.hosted()]
+
+    def ticks(self) -> int | None:
+        """Return the number of Raft ticks so far, or None unless the store serves. Any thread may call this."""
+        return self.host.ticks if self.ready.is_set() else None
 
     def waits_for(self) -> str:
         """Return "" if the store gets timestamps and its replicas vote and have caught up, or else one line why not."""
@@ -346,6 +351,7 @@ class StoreNode:
             lease_clock=self._ports.lease_clock,
             shared_checks=True,
             pulse_s=PULSE_S,
+            history=LeaderHistory("store", self.clock.time_ms),
         )
         self._closing.append(transport.close)
         transport.attach(host, store.snapshots)
@@ -465,7 +471,8 @@ class StoreNode:
         """Transfer all leaderships to other stores before stopping, so that clients do not wait for an election."""
         with contextlib.suppress(NoKVError):
             await self.wait_until(self.store.cleanup.flush, CLEANUP_S, "locks stay here")
-        led = [peer for peer in self.store.leaders.led() if self.store.topology.hand_over(peer)]
+        reason = f"store {self.config.store_id} was stopped"
+        led = [peer for peer in self.store.leaders.led() if self.store.topology.hand_over(peer, reason)]
         if led:
             with contextlib.suppress(NoKVError):
                 timeout_s = HAND_OVER_S * self._scale
@@ -517,8 +524,8 @@ class StoreNode:
         """Return the reason to refuse a store that connects, or "" to accept it."""
         return self.cluster.refusal(cluster_id) or self.store.other_stores.meets(store_id, incarnation)
 
-    def _transfer_leader(self, region_id: int, peer_id: int) -> None:
-        self.store.topology.transfer_leader(region_id, peer_id)
+    def _transfer_leader(self, region_id: int, peer_id: int, reason: str) -> None:
+        self.store.topology.transfer_leader(region_id, peer_id, reason)
 
     def _change_members(self, operation: StoreOperation, done: Callable[[NoKVError | None], None]) -> None:
         async def step() -> None:

@@ -6,6 +6,7 @@ import logging
 from typing import Protocol
 
 from nokv.errors import Corruption
+from nokv.multiraft.history import step_logger
 from nokv.raft import LogLost, RaftConfig, RawNode
 from nokv.raftstore.context import StoreContext
 from nokv.raftstore.diagnostics import TopologyOutcome
@@ -82,6 +83,7 @@ class Replicas:
         options = self._store.options
         config = RaftConfig(
             id=peer_id,
+            logger=step_logger(region_id),
             election_ticks=options.election_ticks,
             heartbeat_ticks=options.heartbeat_ticks,
             applied=applied.index,

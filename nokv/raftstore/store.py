@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from nokv._ext.rpc.metering import Meter
 from nokv.env import Files
 from nokv.errors import PreconditionFailed, ReadOnly
+from nokv.raftstore.activity.requests import RequestActivity
 from nokv.raftstore.admission import Admission
 from nokv.raftstore.checked_reads import CheckedReads
 from nokv.raftstore.context import StoreContext
@@ -91,6 +92,7 @@ class RegionStore(StoreContext):
         self.sizes = RegionSizes(self)
         self.loads = RegionLoads(self)
         self.meter = Meter()
+        self.activity = RequestActivity(self.meter, self.clock)
         self.catching_up = CatchingUp(lambda peer: self.read_index(peer.region_id, self.new_id().to_bytes(8, "big")))
         # Every request passes through these, so they are bound directly.
         self.submit, self.commits_applied = self.admission.submit, self.watchers.applied

@@ -24,6 +24,7 @@ from nokv.mvcc import FAMILY_LOCK, FAMILY_WRITE
 from nokv.mvcc.changes import INDEXING, ChangePage, RawChange, encode_page
 from nokv.mvcc.locks import decode_lock, is_lock
 from nokv.mvcc.view import RegionView
+from nokv.raftstore.activity.clients import WatchClients
 from nokv.raftstore.context import StoreContext
 from nokv.raftstore.kv.calls import KvRequest
 from nokv.raftstore.kv.changes import range_deletes, value_of
@@ -89,6 +90,7 @@ class Watchers:
 
     def __init__(self, store: StoreContext, cleanup: CommitCleanup) -> None:
         self.indexes = CommitIndexes(store, self._filled)
+        self.clients = WatchClients()
         self._store = store
         self._cleanup = cleanup
         self._waiters: dict[StorePeer, list[_Waiter]] = {}
@@ -103,9 +105,11 @@ class Watchers:
         if request.read_ts > peer.applied.max_ts:
             peer.requests.pass_time(request.read_ts)
             self._store.flush_soon(peer)
+        now_ns = self._store.now_ns()
         if request.outlet is not None:
             request.outlet.watching += 1
-        self._serve_or_keep(peer, _Waiter(request, low, high, after_ts, self._store.now_ns()))
+            self.clients.note(request.outlet.client, low, high, now_ns)
+        self._serve_or_keep(peer, _Waiter(request, low, high, after_ts, now_ns))
 
     def applied(self, peer: StorePeer) -> None:
         """Serve the waiters whose range the last entries have touched."""

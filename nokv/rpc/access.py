@@ -6,26 +6,30 @@ The check is made once, when a call starts. The messages of a stream do not pass
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, contextmanager
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 from nokv.errors import NotAllowed
+from nokv.literal import printable
 from nokv.rpc.errors import control_error_form
 from nokv.rpc.http2.calls import Method
 from nokv.rpc.http2.status import StatusCode
 from nokv.rpc.roles import Role, role_of_units, rule_of
 from nokv.rpc.transport import peer_name
 
-__all__ = ["Caller", "caller_of", "guarded"]
+__all__ = ["Caller", "caller_of", "client_of", "guarded"]
 
 logger = logging.getLogger("nokv.audit")
 
 REQUEST_CHARS_MAX = 500
 ITEMS_MAX = 8
 """Maximum number of items of a repeated field that are logged."""
+NAME_CHARS_MAX = 64
+_OWN_AGENT = re.compile(r"nokv \(([\w.-]+\[\d+\])\)", re.ASCII)
 
 
 class Caller(NamedTuple):
@@ -54,6 +58,27 @@ class Caller(NamedTuple):
 def caller_of(context: Any) -> Caller:
     units = context.auth_context().get("x509_organizational_unit", ())
     return Caller(peer_name(context), role_of_units(unit.decode() for unit in units), context.peer())
+
+
+def client_of(context: Any) -> str:
+    """Return a printable name of the calling process for diagnostics, such as "alice/worker.py[4711]@10.0.0.8".
+
+    The name in the certificate and the address are verified. The program and its process id are the client's own claim.
+    """
+    user_agent = getattr(context, "user_agent", "")  # Only the contexts of our own server have it.
+    return _client_name(peer_name(context), user_agent[:NAME_CHARS_MAX], context.peer())
+
+
+@lru_cache(maxsize=1024)
+def _client_name(certificate: str, user_agent: str, peer: str) -> str:
+    address = peer.removeprefix("ipv4:").removeprefix("ipv6:")
+    if match := _OWN_AGENT.match(user_agent):
+        program = match[1]
+        address = address.rpartition(":")[0]  # All connections of a process get the same name.
+    else:
+        program = re.split(r"[^A-Za-z0-9_.-]", user_agent)[0]
+    who = "/".join(filter(None, (certificate[:NAME_CHARS_MAX], program)))
+    return printable(f"{who}@{address}" if who else address)
 
 
 def guarded(call: str, handler: Any) -> Method:

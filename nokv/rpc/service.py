@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
+import json
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, NoReturn, TypeVar
 
 from google.protobuf.descriptor_pool import DescriptorPool
@@ -12,8 +13,9 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2, reflection_pb2_grpc
 
 from nokv.errors import NoKVError
+from nokv.pb import diagnostics_pb2
 
-__all__ = ["add_common_services", "reports_errors"]
+__all__ = ["add_common_services", "reports_errors", "stats_to_pb"]
 
 _S = TypeVar("_S", bound=type)
 _Unary = Callable[[Any, Any, Any], Awaitable[object]]
@@ -39,6 +41,11 @@ def reports_errors(abort: Callable[[Any, NoKVError], Awaitable[NoReturn]]) -> Ca
         return servicer
 
     return decorate
+
+
+def stats_to_pb(stats: Mapping[str, object]) -> diagnostics_pb2.StatsResponse:
+    """Return the answer to the call Stats, given a server's statistics."""
+    return diagnostics_pb2.StatsResponse(json=json.dumps(stats, default=str))
 
 
 async def add_common_services(server: Any, *names: str, files: Sequence[bytes] = ()) -> None:

@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-WITHOUT_STUBS = ("meta", "etcd")  # meta.proto has no service, and etcd's method paths are not in our package
+WITHOUT_STUBS = ("meta", "diagnostics", "etcd")  # two have no service, and etcd's method paths are not in our package
 
 
 def generate(out: Path) -> None:

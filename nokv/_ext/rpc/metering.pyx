@@ -15,12 +15,15 @@ cdef enum:
     BOUNDS = 16
     SIGNIFICANT_BITS = 4            # of a bucket of the Meter
     QUIET_NS = 1000000000           # Each histogram logs at most one slow sample in this time.
+    SLOW_REPORTS = 4                # The Meter reports this many slow requests in that time, and then only much slower ones.
 
 BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 SLOW_S = 0.5
+SLOW_REQUEST_MS = 50
 
 cdef double[BOUNDS] bounds_s = BOUNDS_S
 cdef double slow_s = SLOW_S
+cdef int64_t slow_request_ns = SLOW_REQUEST_MS * 1_000_000
 cdef tuple PATHS = ("/nokv.v1.Kv/read", "/nokv.v1.Kv/write")
 cdef tuple DESCRIPTIONS = tuple([f"the request {path}" for path in PATHS])
 cdef object logger = logging.getLogger("nokv.slow")
@@ -56,9 +59,16 @@ cpdef uint64_t bucket_of(uint64_t microseconds) noexcept:
 
 @cython.final
 cdef class Meter:
-    """The operations that a store has answered without an error."""
+    """The operations that a store has answered without an error, and the number of its slow requests.
 
-    cdef readonly uint64_t reads, writes
+    Unless they are None, `on_answer(request, results, client)` is called for each request without an error, and
+    `on_slow(request, group, client, error, nanoseconds)` for a few slow requests a second.
+    """
+
+    cdef readonly uint64_t reads, writes, slow
+    cdef public object on_answer, on_slow
+    cdef int64_t window_end_ns, slowest_ns
+    cdef int reports
     cdef dict buckets
 
     def __cinit__(self):
@@ -78,17 +88,32 @@ cdef class Meter:
         bucket = <object>bucket_of(took_ns // 1000)
         self.buckets[bucket] = self.buckets.get(bucket, 0) + operations
 
+    cdef bint count_slow(self, int64_t took_ns, int64_t now_ns) noexcept:
+        """Count a slow request, and return True if it is to be reported. An overloaded store must not report them all."""
+        self.slow += 1
+        if now_ns >= self.window_end_ns:
+            self.window_end_ns = now_ns + QUIET_NS
+            self.reports = 0
+            self.slowest_ns = 0
+        if self.reports >= SLOW_REPORTS and took_ns < self.slowest_ns + self.slowest_ns // 2:
+            return False
+        self.reports += 1
+        self.slowest_ns = max(self.slowest_ns, took_ns)
+        return True
+
 
 @cython.final
 cdef class TimedReply:
     """The `reply` of a request that arrives now. It passes the answer on, and counts it in `meter` and in `histograms[path]`."""
 
-    cdef object reply, histograms
+    cdef object reply, histograms, group, client
     cdef Meter meter
     cdef int64_t began_ns
 
-    def __cinit__(self, reply, Meter meter not None, histograms):
+    def __cinit__(self, reply, Meter meter not None, histograms, group, client):
         self.reply, self.meter, self.histograms, self.began_ns = reply, meter, histograms, nokv_monotonic_ns()
+        self.group = group
+        self.client = client
 
     def __call__(self, request, error, results, commit_ts):
         cdef int64_t took_ns = nokv_monotonic_ns() - self.began_ns
@@ -99,3 +124,8 @@ cdef class TimedReply:
         (<Histogram?>self.histograms[PATHS[write]]).observe(took_ns / 1e9, DESCRIPTIONS[write])
         if error is None:
             self.meter.count(request, write, took_ns)
+            if self.meter.on_answer is not None:
+                self.meter.on_answer(request, results, self.client)
+        if took_ns >= slow_request_ns and self.meter.count_slow(took_ns, self.began_ns + took_ns):
+            if self.meter.on_slow is not None:
+                self.meter.on_slow(request, self.group, self.client, error, took_ns)

@@ -275,7 +275,7 @@ class Membership:
             return
         change = self._next_change()
         if change is not None and change.node_id == node.raft.id:
-            self.hand_over()
+            self.hand_over("the leader is being removed")
         elif change is not None:
             log.info("member %d: %s", node_of(change.node_id), change.kind.name.lower().replace("_", " "))
             with suppress(ProposalDropped):  # The next step proposes it again.
@@ -292,14 +292,14 @@ class Membership:
         promotions = [SingleChange(ConfChangeKind.ADD_VOTER, peer_id) for peer_id in ready]
         return next(iter(needed_changes(wanted, present) + promotions), None)
 
-    def hand_over(self) -> bool:
+    def hand_over(self, reason: str) -> bool:
         """On the leader, ask another voter to take over. Return False if none has caught up."""
         assert self._node.raft is not None
         state = self._node.raft.state
         others = set(self._node.machine.applied.membership.voters) - {state.id}
         chosen = successor(others, state.progress, state.log.committed)
         if chosen:
-            self._node.host.transfer_leader(GROUP_ID, chosen)
+            self._node.host.transfer_leader(GROUP_ID, chosen, reason)
         return bool(chosen)
 
     # -- serving other members -----------------------------------------------------------------------------------------

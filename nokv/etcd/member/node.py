@@ -33,6 +33,7 @@ from nokv.etcd.member.expiries import Expiries
 from nokv.etcd.member.requests import TIMEOUT_S, Reads, Writes
 from nokv.etcd.member.snapshots import Snapshots
 from nokv.metaroot.server import ServerPorts
+from nokv.multiraft.history import step_logger
 from nokv.multiraft.host import MultiRaftHost
 from nokv.multiraft.membership.decide import NO_FLOOR, Floor, node_of
 from nokv.multiraft.ports import GroupCallbacks, SnapshotPayload
@@ -121,6 +122,7 @@ class EtcdNode(GroupCallbacks):
         """Start Raft as `peer_id`, with the directory's log."""
         config = RaftConfig(
             id=peer_id,
+            logger=step_logger(GROUP_ID),
             election_ticks=self.config.election_ticks,
             heartbeat_ticks=self.config.heartbeat_ticks,
             applied=self.machine.applied.index,

@@ -103,6 +103,6 @@ class MaintenanceService:
         target = node.machine.roster.members.get(request.targetID)
         if target is None or target.peer_id not in node.machine.applied.membership.voters:
             raise errors.BAD_TRANSFEREE()
-        node.host.transfer_leader(GROUP_ID, target.peer_id)
+        node.host.transfer_leader(GROUP_ID, target.peer_id, "a client called MoveLeader")
         await node.until(lambda: node.leader_id == request.targetID)
         return pb.MoveLeaderResponse()

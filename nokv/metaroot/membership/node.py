@@ -64,7 +64,7 @@ class MemberHost(Protocol):
         ...
 
     def change(self, change: ConfChangeV2) -> None: ...
-    def transfer(self, peer_id: int) -> None: ...
+    def transfer(self, peer_id: int, reason: str) -> None: ...
 
 
 class MemberNode:
@@ -313,7 +313,7 @@ class MemberNode:
         if len(times) == STRANDED_APPENDS and now - times[0] >= span_s and not self.waits_for():
             log.warning("coordinator %s does not reach meta-root %d: asking to lead instead", author, node.leader_id)
             self._redirects = {}
-            self._host.transfer(self._driver.record.peer_id)
+            self._host.transfer(self._driver.record.peer_id, f"coordinator {author} did not reach the leader")
 
     def met(self, node_id: int, address: str, directory: str, incarnation: int) -> None:
         """Note what a member says of itself. It may have moved while there was no leader to record its address."""
@@ -608,7 +608,7 @@ class MemberNode:
             chosen = successor(set(left).difference(silent), status.progress, status.commit)
             if not chosen:
                 raise Busy(f"meta-root {known.node_id} leads, and no other one has caught up to take over")
-            self._host.transfer(chosen)
+            self._host.transfer(chosen, f"meta-root {known.node_id} is being removed")
             raise Busy(f"meta-root {known.node_id} leads, and hands over to {node_of(chosen)} first")
         await node.append([RootLeft(known.node_id)])
         await self._set_peers(node.peers.difference(current))

@@ -36,7 +36,7 @@ def hand_over_all(store: RegionStore, targets: set[int], reason: str) -> None:
     moved = 0
     for mine in store.leaders.led():
         if moved < TRANSFERS_MAX and not mine.raw.state.lead_transferee:
-            moved += store.topology.hand_over(mine, targets)
+            moved += store.topology.hand_over(mine, reason.replace("this store", f"store {store.store_id}"), targets)
     if moved:
         logger.warning("%s: it hands %d of its regions to the stores %s", reason, moved, sorted(targets))
 

@@ -34,7 +34,7 @@ class OperationRunner:
 
     def __init__(
         self,
-        transfer_leader: Callable[[int, int], None],
+        transfer_leader: Callable[[int, int, str], None],
         clock: Clock,
         *,
         change: Callable[[StoreOperation, Callable[[NoKVError | None], None]], None] | None = None,
@@ -117,7 +117,9 @@ class OperationRunner:
         if self._started >= self._burst:
             return "throttled", f"more than {self._burst} operations at once"
         try:
-            self._transfer_leader(operation.region_id, operation.target_peer_id)
+            self._transfer_leader(
+                operation.region_id, operation.target_peer_id, f"the coordinator asked: {operation.reason}"
+            )
         except MembersMissing:
             raise
         except NoKVError as error:

@@ -239,17 +239,17 @@ class RegionTopology:
         return recent and (not mine.raw.quiet or self._store.host.hears(mine.region_id, peer_id))
 
     # -- leadership ---------------------------------------------------------------------------------------------------
-    def hand_over(self, peer: StorePeer, stores: Container[int] | None = None) -> bool:
+    def hand_over(self, peer: StorePeer, reason: str, stores: Container[int] | None = None) -> bool:
         """Start a leader transfer to the best successor, on one of `stores` if given. Return False if there is none."""
         if not peer.is_leader:
             return False
         eligible = {one.peer_id for one in peer.region.peers if stores is None or one.store_id in stores}
         target = successor([member for member in self.members(peer) if member.peer_id in eligible], peer.peer_id)
         if target:
-            self._store.host.transfer_leader(peer.region_id, target)
+            self._store.host.transfer_leader(peer.region_id, target, reason)
         return bool(target)
 
-    def transfer_leader(self, region_id: int, peer_id: int) -> None:
+    def transfer_leader(self, region_id: int, peer_id: int, reason: str = "") -> None:
         mine = self._leading(region_id)
         target = mine.region.peer(peer_id)
         if target is None:
@@ -265,7 +265,7 @@ class RegionTopology:
                 f"{region_id} now",
                 hint="choose another voter, or start that store",
             )
-        self._store.host.transfer_leader(region_id, peer_id)
+        self._store.host.transfer_leader(region_id, peer_id, reason)
 
     # -- callbacks from replicas (PeerStore in peer.py) ---------------------------------------------------------------
 

@@ -27,6 +27,8 @@ def commands_for(region: Region, store_id: int, commands: bytes) -> RegionComman
 class Outlet(Protocol):
     """The destination of the answers to one client."""
 
+    client: str
+    """The name of the client, for diagnostics."""
     unsent_bytes: int
     """The size of the unsent answers. A reader adds the answers that it holds back, and subtracts them to reply."""
     watching: int

@@ -69,8 +69,8 @@ class _Run:
 
 
 class LeaderMoves(Protocol):
-    def transfer_leader(self, region_id: int, peer_id: int, /) -> object: ...
-    def hand_over(self, peer: StorePeer, /) -> object: ...
+    def transfer_leader(self, region_id: int, peer_id: int, reason: str, /) -> object: ...
+    def hand_over(self, peer: StorePeer, reason: str, /) -> object: ...
 
 
 class Merges:
@@ -200,9 +200,9 @@ class Merges:
                 assert leader is not None
                 beside = source.region.peer_on(leader.store_id)
                 if beside is not None:
-                    self._topology().transfer_leader(source.region_id, beside.peer_id)
+                    self._topology().transfer_leader(source.region_id, beside.peer_id, "a merge is unfinished")
             case LeftBehind.HAND_OVER:
-                self._topology().hand_over(source)
+                self._topology().hand_over(source, "a merge is unfinished")
             case LeftBehind.WAIT:
                 pass
 

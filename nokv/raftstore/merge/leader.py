@@ -90,7 +90,7 @@ class Merger:
             raise Busy(f"region {source_id} has no leader now")
         try:
             async with self._peers.at(address) as other:
-                await other.transfer_leader(source_id, source.peer_id)
+                await other.transfer_leader(source_id, source.peer_id, reason="the region is about to be merged")
             await wait_until(store.clock, lambda: source.is_leader, LEAD_S, f"region {source_id} is not led from here")
         except (DeadlineExceeded, NotLeader) as error:
             raise Busy(str(error)) from error

@@ -62,6 +62,7 @@ class _Get(Tracer):
     def __init__(self, store: RegionStore, peer: StorePeer, key: bytes) -> None:
         self.full, self.unsent_bytes = True, 0
         self.watching = 0
+        self.client = ""
         self.steps: list[ExplainedStep] = []
         self.value: bytes | None = None
         self.error: NoKVError | None = None

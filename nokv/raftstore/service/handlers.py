@@ -29,7 +29,7 @@ from nokv.errors import DeadlineExceeded, NoKVError, NotLeader, NotSupported, Pr
 from nokv.mvcc import TS_MAX
 from nokv.mvcc.locks import decode_lock, lock_key
 from nokv.mvcc.reader import FAMILY_LOCK
-from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc, raft_pb2
+from nokv.pb import admin_pb2, admin_pb2_grpc, diagnostics_pb2, kv_pb2, kv_pb2_grpc, raft_pb2
 from nokv.raftstore.control.cut_off import hand_over_all
 from nokv.raftstore.kv.calls import commands_for
 from nokv.raftstore.kv.changes import changes
@@ -40,6 +40,7 @@ from nokv.raftstore.kv.reaper import FinishLock
 from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.membership.leader import CHANGE_TIMEOUT_S
 from nokv.raftstore.peer_stores import PeerStores
+from nokv.raftstore.service.activity import blockers, hot_keys, slow_requests
 from nokv.raftstore.service.explain import explain_get
 from nokv.raftstore.service.replies import Outbox
 from nokv.raftstore.service.spanning import SpanningRead
@@ -50,13 +51,13 @@ from nokv.raftstore.snapshot import encode_manifest, export_region
 from nokv.raftstore.split.sizes import region_size
 from nokv.raftstore.tasks import outcome_of
 from nokv.region import PeerRole, Region
-from nokv.rpc.access import Caller, caller_of
+from nokv.rpc.access import Caller, caller_of, client_of
 from nokv.rpc.errors import store_error_form
 from nokv.rpc.latencies import REQUESTS
 from nokv.rpc.regions import peer_from_pb, region_from_pb, region_to_pb
 from nokv.rpc.release import formats_on, own_release
 from nokv.rpc.roles import Role
-from nokv.rpc.service import reports_errors
+from nokv.rpc.service import reports_errors, stats_to_pb
 
 if TYPE_CHECKING:
     from nokv.engine.handles import Snapshot
@@ -69,6 +70,7 @@ if TYPE_CHECKING:
     from nokv.raftstore.split.leader import Splitter
     from nokv.raftstore.store import RegionStore
     from nokv.rpc.tls import Tls
+    from nokv.server.stats import ServerStats
 
 __all__ = ["AdminService", "KvService"]
 
@@ -179,6 +181,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             context.set_trailing_metadata(((LAST_READ, "0"),))
             return
         outbox = Outbox(lambda replies: context.write_now(encode_response(replies, True)))
+        outbox.client = client_of(context)
         reading = self._streams[outbox] = asyncio.create_task(self._read(request_iterator, outbox, context))
         try:
             while replies := await outbox.take():
@@ -226,7 +229,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         outbox.unanswered += 1
         if group.request_id > outbox.last_read:  # a group in pieces may end after a later one
             outbox.last_read = group.request_id
-        timed_reply = TimedReply(outbox.reply, self._store.meter, REQUESTS)
+        timed_reply = TimedReply(outbox.reply, self._store.meter, REQUESTS, group, outbox.client)
         if group.key_regions:
             deadline_ms = group.deadline_ms or self._store.options.deadline_ms_default
             deadline_ns = self._store.now_ns() + deadline_ms * 1_000_000
@@ -234,6 +237,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             request.answer_bytes_max, regions = group.answer_bytes_max, list(group.key_regions)
             if group.write:
                 request.read_ts = group.read_ts
+                request.outlet = outbox
                 SpanningSteps(self._store, request, regions).start(group.store_id, ts_reached=group.ts_reached)
             else:
                 SpanningRead(self._store, request, outbox, regions).start(group.store_id)
@@ -317,6 +321,7 @@ class AdminNode(Protocol):
     tls: Tls | None
     mode: str
 
+    def stats(self) -> ServerStats: ...
     async def in_thread(self, work: Callable[[], T]) -> T: ...
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float, otherwise: str) -> None: ...
 
@@ -354,7 +359,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self, request: admin_pb2.TransferLeaderRequest, context: Any
     ) -> admin_pb2.MembershipResponse:
         timeout_s, transfer = _timeout_s(context), self._store.topology.transfer_leader
-        await self._node.changes.heard(lambda: transfer(request.region_id, request.peer_id), timeout_s)
+        reason = request.reason or f"{client_of(context)} asked for a transfer"
+        await self._node.changes.heard(lambda: transfer(request.region_id, request.peer_id, reason), timeout_s)
         peer = self._store.router.hosted(request.region_id)
         await self._node.wait_until(
             lambda: peer.leader is not None and peer.leader.peer_id == request.peer_id,
@@ -522,6 +528,27 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         group.read_ts, group.answer_bytes_max = request.read_ts, 1
         await outcome_of(lambda done: self._store.submit(group, lambda _request, error, *_: done(error, None)))
         return region, low, min(filter(None, (request.end_key, region.end_key)), default=b"")
+
+    async def Stats(self, request: diagnostics_pb2.StatsRequest, context: Any) -> diagnostics_pb2.StatsResponse:
+        return stats_to_pb(self._node.stats())
+
+    async def HotKeys(self, request: diagnostics_pb2.HotKeysRequest, context: Any) -> diagnostics_pb2.HotKeysResponse:
+        return await hot_keys(self._store, request)
+
+    async def SlowRequests(
+        self, request: diagnostics_pb2.SlowRequestsRequest, context: Any
+    ) -> diagnostics_pb2.SlowRequestsResponse:
+        return slow_requests(self._store)
+
+    async def Blockers(
+        self, request: diagnostics_pb2.BlockersRequest, context: Any
+    ) -> diagnostics_pb2.BlockersResponse:
+        return await blockers(self._store)
+
+    async def Elections(
+        self, request: diagnostics_pb2.ElectionsRequest, context: Any
+    ) -> diagnostics_pb2.ElectionsResponse:
+        return diagnostics_pb2.ElectionsResponse(changes=map(asdict, self._store.host.history.changes))
 
     async def ExecutionStatus(
         self, request: admin_pb2.ExecutionStatusRequest, context: Any

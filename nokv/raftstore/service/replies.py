@@ -41,6 +41,7 @@ class Outbox:
     def __init__(self, send_now: Callable[[list[RegionReply]], bool] = lambda _: False) -> None:
         """`send_now(replies)` sends a message if it can do so without waiting, and returns whether it did."""
         self._send_now = send_now
+        self.client = ""
         self.unanswered = 0
         self.watching = 0
         self.unsent_bytes = 0

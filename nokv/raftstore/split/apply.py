@@ -74,7 +74,8 @@ class Children:
         self._garbage.split(parent, peer)
         if parent.is_leader and len(child.peers) > 1:
             store.host.tell_commit(parent.region_id)  # the child's other replicas can vote once they apply the split
-            store.host.campaign(child.region_id)  # its clients need not wait for an election timeout
+            # Its clients need not wait for an election timeout.
+            store.host.campaign(child.region_id, "a split has created the region")
         if early is not None and early.to == peer.peer_id:
             store.host.step(child.region_id, early)
         self.save_soon()

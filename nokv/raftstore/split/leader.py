@@ -137,8 +137,8 @@ class Splitter:
         operations = f"{sum(self._store.loads.of(region.region_id)):,} operations a second"
         if problem:
             self._hot_until_ns[region.region_id] = self._store.now_ns() + HOT_REST_NS
-            text = "region %d has %s, and a split would not help: %s (%.64r)"
-            logger.warning(text, region.region_id, operations, problem, key)
+            text = "region %d has %s, and a split would not help: %s; `nokv hot` lists its busiest keys"
+            logger.warning(text, region.region_id, operations, problem)
         else:
             await self._split_by_itself(peer, region, key, operations)
 

@@ -235,6 +235,8 @@ class _Requests:
 class TaskCall(RequestTaker, Call):
     """A call that is served by its own task. It is also the context object that the service receives."""
 
+    user_agent = ""
+
     def __init__(self, server: CallOwner, conn: Connection, stream: Stream, metadata: Metadata) -> None:
         super().__init__(server, conn, stream, metadata)
         self._core = conn.core

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import base64
 import binascii
+import os
+import re
+import sys
 from collections.abc import Iterable
 from urllib.parse import quote, unquote
 
@@ -23,6 +26,7 @@ __all__ = [
     "timeout_header",
     "timeout_s",
     "to_headers",
+    "user_agent",
 ]
 
 Metadata = tuple[tuple[str, str | bytes], ...]
@@ -32,6 +36,7 @@ WINDOW_BITS = {"identity": 0, "deflate": 15, "gzip": 31}
 ACCEPT_ENCODING = ("grpc-accept-encoding", ",".join(WINDOW_BITS))
 DETAILS_BYTES_MAX = 4096
 """Longer status messages are truncated. gRPC libraries accept 8 KiB of trailers by default."""
+PROGRAM_CHARS_MAX = 32
 
 _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _BY_NUMBER = {code.value[0]: code for code in StatusCode}
@@ -53,7 +58,18 @@ def opening(address: tuple[str, int], path: str, *, secure: bool) -> bytes:
     authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     scheme = "https" if secure else "http"
     headers: Headers = [(":method", "POST"), (":scheme", scheme), (":path", path), (":authority", authority)]
-    return encode_headers([*headers, ("te", "trailers"), ("content-type", "application/grpc"), ("user-agent", "nokv")])
+    headers += [("te", "trailers"), ("content-type", "application/grpc"), ("user-agent", user_agent())]
+    return encode_headers(headers)
+
+
+def user_agent() -> str:
+    """Return a text such as "nokv (worker.py[4711])", by which a server's diagnostics name this process."""
+    folder, program = os.path.split(str(sys.argv[0]) if sys.argv else "")
+    if program == "__main__.py":
+        program = os.path.basename(folder)
+    if not program or program.startswith("-"):
+        program = "python"
+    return f"nokv ({re.sub(r'[^A-Za-z0-9_.-]', '_', program[:PROGRAM_CHARS_MAX])}[{os.getpid()}])"
 
 
 def to_headers(metadata: Iterable[tuple[str, str | bytes]] | None) -> Headers:

@@ -336,6 +336,7 @@ class Server:
             call.handler, call.path, call.left_s = handler, path, left_s
         elif (method := self.method(path, metadata)) is not None:
             call = TaskCall(self, conn, stream, metadata)
+            call.user_agent = fields.get("user-agent", "")
             call.begin(method if isinstance(method, Method) else Method.of_handler(method), path, left_s)
         else:
             return self._refuse(conn, stream, (StatusCode.UNIMPLEMENTED, f"there is no method {path}", ()))

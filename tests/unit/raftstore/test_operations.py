@@ -18,7 +18,7 @@ class Store:
         self.refuse = self.lags = False
         self.runner = OperationRunner(self.transfer, self.clock, burst=3)
 
-    def transfer(self, region_id: int, peer_id: int) -> None:
+    def transfer(self, region_id: int, peer_id: int, reason: str) -> None:
         if self.refuse:
             raise NotLeader("this store does not lead it")
         if self.lags:

@@ -155,7 +155,8 @@ async def test_a_region_with_one_hot_key_rests(
     first = cluster.nodes[1]
     first._tasks.loop(first.splitter.split_busy(1))
     await ask(cluster, lambda: [b"hot"], lambda: "would not help" in caplog.text)
-    assert "most of its load goes to one key (b'hot')" in caplog.text
+    assert "most of its load goes to one key" in caplog.text
+    assert "b'hot'" not in caplog.text
     assert len(first.regions()) == 1 and first.store.router.hosted(1).requests.note is None
 
 

@@ -557,11 +557,13 @@ async def _serve(
 ) -> None:
     from nokv.admin.coordinator import CoordinatorClient
     from nokv.client.unlocking import Unlocker
+    from nokv.raftstore.control.stalls import report_stall
     from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
     from nokv.rpc.callers import dial_with
     from nokv.rpc.client import with_cluster
     from nokv.rpc.cluster import ClusterId
     from nokv.rpc.server import open_server
+    from nokv.server.stalls import StallWatch
 
     text = os.environ.get("NOKV_STORE_OPTIONS", "")
     options |= store_options(text, splits, **options)
@@ -569,7 +571,8 @@ async def _serve(
         workdir=str(workdir), store_id=store_id, address=addr, store_addresses=peers, tls=daemon.tls, **options
     )
     cluster = ClusterId()
-    client = CoordinatorClient(coordinators, dial=with_cluster(dial_with(daemon.tls), cluster))
+    dial = with_cluster(dial_with(daemon.tls), cluster)
+    client = CoordinatorClient(coordinators, dial=dial)
     unlocker = Unlocker(coordinators, daemon.tls)
     ports = StorePorts(
         server=partial(open_server, limits=daemon.limits), finish_lock=unlocker.finish, send_step=unlocker.send
@@ -581,8 +584,10 @@ async def _serve(
             click.echo(line)
         return f"store id={store_id} addr={addr} regions={len(node.regions())}"
 
+    report = partial(report_stall, coordinators, dial, store_id)
     try:
-        await run_daemon(node, ready, daemon, node.waits_for)
+        with StallWatch(os.path.abspath(workdir), node.ticks, config.tick_interval_s, report):
+            await run_daemon(node, ready, daemon, node.waits_for)
     finally:
         await unlocker.close()
 
