@@ -17,7 +17,7 @@ THEMES: dict[str, dict[str, int]] = {
 _STATES = {
     **dict.fromkeys(("healthy", "running", "up", "ok", "whole"), "good"),
     **dict.fromkeys(("warning", "drains", "stopped"), "warning"),
-    **dict.fromkeys(("PROBLEM", "dead", "silent", "damaged", "blocker", "FAILED"), "bad"),
+    **dict.fromkeys(("PROBLEM", "dead", "silent", "unreachable", "damaged", "blocker", "FAILED"), "bad"),
 }
 
 

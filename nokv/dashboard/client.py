@@ -21,10 +21,11 @@ from nokv.errors import NoKVError, Unavailable
 from nokv.keyspace import CATALOG_KEY, decode_catalog, in_area
 from nokv.keytext import format_raw_key
 from nokv.operator.connections import TIMEOUT_S, connected
-from nokv.operator.facts import lease_witness
+from nokv.operator.facts import coverage_problems, lease_witness
 from nokv.operator.messages import message_values
 from nokv.operator.probes import LedRegion, Probes, run_probes
 from nokv.pb import coordinator_pb2, meta_pb2
+from nokv.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["Watcher"]
@@ -169,17 +170,21 @@ class Watcher:
             else:
                 self.expect("store", number, view.store.address)
         routes: dict[int, Route] = {}  # a region that changes between two pages may come twice
+        ranges: dict[bytes, Region] = {}  # by start key
         start = b""
         while True:
             read_page = partial(CoordinatorAdmin.routes, start_key=start, limit=PAGE)
             page = (await connection.call(CoordinatorAdmin, source.address, read_page)).routes
             routes.update((route.region.region_id, _route(route, self._family_names)) for route in page)
+            for region in (route.region for route in page):
+                ranges[region.start_key] = Region(region.region_id, region.start_key, region.end_key)
             self._needs_names |= any(in_area(route.region.start_key) for route in page)
             if not page or page[-1].region.end_key <= start:
                 break
             start = page[-1].region.end_key
         if (found := list(routes.values())) != responses.routes:
             responses.routes = found
+            responses.coverage = coverage_problems(ranges.values())
         responses.routes_ms = self._now_ms()
 
     async def _read_family_names(self) -> None:

@@ -53,6 +53,8 @@ class Responses:
     routes: list[Route] = field(default_factory=list)
     """In key order. The list is replaced, never modified."""
     routes_ms: int = 0
+    coverage: list[str] = field(default_factory=list)
+    """The places where the routes do not cover every key exactly once."""
     store_views: dict[int, Any] = field(default_factory=dict)
     """The coordinator's view of each store, from its heartbeats."""
     root_events: list[Json] = field(default_factory=list)

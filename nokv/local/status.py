@@ -38,6 +38,7 @@ def cluster_status(found: LocalCluster) -> ClusterStatus:
             stores={record.id: record.address for record in found.role("store")},
             meta_roots={record.id: record.address for record in found.role("meta-root")},
             target=f"--db {directory}",
+            stopped={record.id for record in found.role("store") if record.state != "running"},
         )
         payload = {**payload, **overview}
     if found.role("etcd"):

@@ -6,7 +6,7 @@ A process that does not answer is recorded as such, and does not cause an error.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from nokv.admin.coordinator import CoordinatorCalls
@@ -23,6 +23,7 @@ from nokv.rpc.regions import region_from_pb
 from nokv.rpc.tls import URGENT_DAYS, Tls, expiry_text, served_expiry_s, split_address
 
 __all__ = [
+    "HEARTBEAT_DUE_MS",
     "CoordinatorFacts",
     "Facts",
     "OperationFacts",
@@ -31,6 +32,7 @@ __all__ = [
     "any_store_runs",
     "collect",
     "coordinator_facts",
+    "coverage_problems",
     "gather",
     "lease_witness",
     "roots_out_of_reach",
@@ -40,6 +42,9 @@ __all__ = [
 PAGE = 500
 SLOW_COORDINATOR_S = 5.0
 """The timeout of a second attempt, which is made if no coordinator has answered and no other process is known."""
+HEARTBEAT_DUE_MS = 2_500
+"""A running store sends its next heartbeat within this time, even if one of its coordinators does not answer."""
+HEARTBEAT_POLL_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +101,9 @@ class StoreFacts:
     replica_count: int = 0  # for a caller that does not fetch `regions`
     leads: tuple[int, ...] = ()
     problems: tuple[str, ...] = ()
+    silent_ms: int | None = None  # the time since its last heartbeat, if the coordinator has measured that
+    stall: str = ""  # the reason why its event loop stands still, if it has reported one
+    still_beats: bool = False  # True if it did not answer, but has sent a heartbeat since it was asked
 
 
 @dataclass(slots=True)
@@ -110,6 +118,7 @@ class Facts:
     loads: dict[int, tuple[int, int]] = field(default_factory=dict)  # (reads, writes) per second, by region
     certificates: list[str] = field(default_factory=list)  # expiry warnings of coordinators and meta-roots
     probes: Probes = field(default_factory=Probes)
+    coverage: list[str] = field(default_factory=list)  # the result of `coverage_problems`
 
 
 @dataclass(slots=True)
@@ -132,15 +141,24 @@ def gather(
     timeout_s: float = TIMEOUT_S,
     time_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     probe: bool = False,
+    stopped: Collection[int] = (),
 ) -> Facts:
     """Query all processes of the cluster and return their status. With `probe`, also take a timestamp and read.
 
     `stores` and `meta_roots` map ids to addresses that are queried even if no coordinator knows them. Raises
     Unavailable if no process answers, unless `stores` was given, since that caller knows what should be running.
+    `stopped` has the ids of the stores whose processes are known to have ended.
     """
+    coordinators = list(coordinators)
 
     async def work(connections: Connections) -> Facts:
         facts = await collect(connections, time_ms(), coordinators, stores, meta_roots, probe=probe)
+        if probe and await _await_heartbeats(connections, facts, stopped):
+            # Ask again, because such a store may only just have started.
+            beating = {number for number, store in facts.stores.items() if store.still_beats}
+            facts = await collect(connections, time_ms(), coordinators, stores, meta_roots, probe=True)
+            for store in facts.stores.values():
+                store.still_beats = bool(store.error) and store.store_id in beating
         if tls is not None:  # A store reports its own certificate among its problems.
             names = {c.address: "the coordinator" for c in facts.coordinators if not c.error}
             names |= {root.address: f"meta-root-{root.node_id}" for root in facts.meta_roots if not root.error}
@@ -176,6 +194,9 @@ async def collect(
         raise Unavailable(errors[0] if errors else "no address to ask", hint="no process of this cluster answers")
     if meta_roots is None and roots_out_of_reach(facts):
         facts.meta_roots = []
+    has_view = any(not one.error for one in facts.coordinators)
+    if has_view and (facts.regions or any(store.regions for store in living)):
+        facts.coverage = coverage_problems(facts.regions)
     if not facts.regions:  # No coordinator knows the regions, so use those that the stores host.
         facts.regions = _hosted(living)
     # The leaders are asked after the probes, because a read is not counted as failed if its leader has stepped down.
@@ -190,6 +211,60 @@ async def collect(
         if before is None or status.term > before.term:
             facts.leaders[status.region.region_id] = status
     return facts
+
+
+async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Collection[int]) -> bool:
+    """Set `still_beats` of the stores that did not answer, and return True if it holds for any. This blocks.
+
+    A store that has just died has a recent heartbeat too, so only the next one shows that a store still runs.
+    """
+    doubtful = {
+        number: store
+        for number, store in facts.stores.items()
+        if store.error and number not in stopped and _may_beat(store, facts.now_ms)
+    }
+    answering = sorted((one for one in facts.coordinators if not one.error), key=lambda one: not one.holds)
+    deadline = time.monotonic() + HEARTBEAT_DUE_MS / 1000
+    while doubtful and answering and time.monotonic() < deadline:
+        time.sleep(HEARTBEAT_POLL_S)
+        try:
+            with connections.coordinator(answering[0].address) as coordinator:
+                views = (await coordinator.stores_message()).stores
+        except NoKVError:
+            break  # The stores count as silent.
+        for newer in map(store_facts, views):
+            if (store := doubtful.get(newer.store_id)) is not None:
+                store.still_beats = newer.heard_ms > store.heard_ms
+                store.stall = newer.stall
+                if store.still_beats or not _may_beat(newer, facts.now_ms):
+                    del doubtful[store.store_id]
+    return any(store.still_beats for store in facts.stores.values())
+
+
+def _may_beat(store: StoreFacts, now_ms: int) -> bool:
+    silent_ms = now_ms - store.heard_ms if store.silent_ms is None else store.silent_ms
+    return store.heard_ms > 0 and silent_ms < HEARTBEAT_DUE_MS
+
+
+def coverage_problems(regions: Iterable[Region]) -> list[str]:
+    """Describe where the regions fail to cover every key exactly once. Keys are left out, as /readyz shows the text."""
+    problems = []
+    last: Region | None = None  # the region that reaches furthest so far
+    for region in sorted(regions, key=lambda region: region.start_key):
+        if last is None:
+            if region.start_key:
+                problems.append(f"no region covers the keys before region {region.region_id}")
+        elif not last.end_key or region.start_key < last.end_key:
+            problems.append(f"regions {last.region_id} and {region.region_id} overlap")
+        elif region.start_key > last.end_key:
+            problems.append(f"no region covers the keys between regions {last.region_id} and {region.region_id}")
+        if last is None or (last.end_key and (not region.end_key or region.end_key > last.end_key)):
+            last = region
+    if last is None:
+        problems.append("no region covers any key")
+    elif last.end_key:
+        problems.append(f"no region covers the keys after region {last.region_id}")
+    return problems
 
 
 def any_store_runs(stores: Mapping[int, str], tls: Tls | None) -> bool:
@@ -239,6 +314,8 @@ def store_facts(view: StoreView) -> StoreFacts:
         drains=view.drains or view.liveness == "offline",
         zone=view.labels.get("zone", ""),
         heard_ms=view.last_heartbeat_ms,
+        silent_ms=view.silent_ms if view.HasField("silent_ms") else None,
+        stall=view.stall,
         used_bytes=view.stats.used_bytes,
         disk=Disk(view.stats.disk_free_bytes, view.stats.disk_size_bytes, view.stats.used_bytes),
     )
@@ -325,6 +402,8 @@ async def _routes(
         start = regions[-1].end_key if regions else b""
         routes = (await coordinator.routes_message(start, PAGE)).routes
         page = [region_from_pb(route.region) for route in routes]
+        while page and regions and regions[-1].start_key >= page[0].start_key:
+            regions.pop()  # It has been merged with the first region of this page meanwhile.
         regions += page
         sizes.update({route.region.region_id: (route.used_bytes, route.keys) for route in routes})
         loads.update({route.region.region_id: (route.reads_per_s, route.writes_per_s) for route in routes})

@@ -1,15 +1,17 @@
 """Judges a cluster's health for `nokv`, the dashboard and /readyz: what is wrong, and which command to run next.
 
-Pure: it does no IO. `judge` turns the result of `facts.py` into sentences, with the worst first. A leader counts only
-if its own process confirms that now and, for a region, if it has a majority. The coordinator's view is not enough,
-because it may be several seconds old.
+Pure: it does no IO. `judge` turns the result of `facts.py` into sentences, with causes before their effects, and with
+equal problems counted. A leader counts only if its own process confirms that now and, for a region, if it has a
+majority. The coordinator's view is not enough, because it may be several seconds old.
 """
 
 from __future__ import annotations
 
+import re
 import shlex
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
@@ -37,6 +39,8 @@ __all__ = [
 LAG_ENTRIES = 1_000
 """A replica is reported if it is more than this many entries behind its leader."""
 USUAL_REPLICAS = 3
+ALIKE_MAX = 3
+"""Maximum number of problems that differ only in their numbers. More of them are counted in one line."""
 
 DEGRADED = {
     "coordinator-degraded": "no holder of the lease is known to {}",
@@ -63,6 +67,18 @@ class Finding:
     severity: Severity
     text: str
     commands: Sequence[str]
+    is_cause: bool = False
+    """True if a process is missing, which explains the problems of regions and reads."""
+
+
+@dataclass(frozen=True, slots=True)
+class _RegionFinding:
+    """A problem of one region. The other texts follow a number of regions, and name the stores or leave them out."""
+
+    severity: Severity
+    text: str
+    of_several: str
+    in_general: str
 
 
 def judge(facts: Facts, target: str = "") -> Health:
@@ -72,18 +88,20 @@ def judge(facts: Facts, target: str = "") -> Health:
     """
     target = target or f"--db {shlex.quote(','.join(c.address for c in facts.coordinators))}"
     regions: list[RegionRow] = []
-    of_regions: list[Finding] = []
+    of_regions: list[_RegionFinding] = []
     voters: dict[int, list[int]] = {}
     for region in facts.regions:
-        row, found = _judge_region(region, facts, target)
+        row, found = _judge_region(region, facts)
         regions.append(row)
         of_regions += found
         voters.setdefault(sum(peer["voter"] for peer in row["peers"]), []).append(region.region_id)
-    # A region that is down is the cause of other problems. One that is only weak is their effect.
-    findings = [one for one in of_regions if one.severity is Severity.STOPS]
+    counted = _count_regions(of_regions, [f"nokv regions {target}"])
+    # A region that is down explains failed reads. One that is only weak is the effect of a store's problem.
+    findings = [one for one in counted if one.severity is Severity.STOPS]
     findings += cluster_findings(facts, voters, target)
-    findings += [one for one in of_regions if one.severity is not Severity.STOPS]
-    findings.sort(key=lambda one: one.severity)
+    findings += [one for one in counted if one.severity is not Severity.STOPS]
+    findings.sort(key=lambda one: (not one.is_cause, one.severity))
+    replicas = Counter(peer["store_id"] for row in regions for peer in row["peers"])
     witness = lease_witness(facts.coordinators)
     return {
         "healthy": not findings,
@@ -98,7 +116,7 @@ def judge(facts: Facts, target: str = "") -> Health:
             {"address": c.address, "lease_holder": c.holds, "error": c.error or None} for c in facts.coordinators
         ],
         "meta_roots": [_root_json(root) for root in facts.meta_roots],
-        "stores": [_store_json(store, facts.now_ms) for store in _members(facts)],
+        "stores": [_store_json(store, replicas[store.store_id], facts.now_ms) for store in _members(facts)],
         "regions": regions,
         "operations": [
             _operation_json(one, facts.now_ms) for c in facts.coordinators if c.holds for one in c.operations
@@ -119,8 +137,24 @@ def cluster_findings(facts: Facts, voters: Mapping[int, Sequence[int]], target: 
         *_judge_probes(facts, target),
         *(Finding(Severity.WARNS, text, ["nokv cert issue CA NAME --renew"]) for text in facts.certificates),
         *_judge_replicas(facts, voters, target),
+        *(
+            Finding(Severity.WARNS, text, [f"nokv regions {target}", f"nokv root log {target}"])
+            for text in facts.coverage
+        ),
     ]
-    return sorted(findings, key=lambda one: one.severity)
+    return sorted(_count_alike(findings), key=lambda one: one.severity)
+
+
+def _count_alike(findings: Iterable[Finding]) -> Iterator[Finding]:
+    """Yield the findings. Of many that differ only in their numbers and addresses, yield the first with a count."""
+    groups: dict[tuple[Severity, str], list[Finding]] = {}
+    for one in findings:
+        groups.setdefault((one.severity, re.sub(r"\S*\d\S*", "", one.text)), []).append(one)
+    for alike in groups.values():
+        if len(alike) <= ALIKE_MAX:
+            yield from alike
+        else:
+            yield replace(alike[0], text=f"{alike[0].text} (and {len(alike) - 1:,} more like this)")
 
 
 def next_commands(findings: Iterable[Finding]) -> list[str]:
@@ -148,10 +182,15 @@ def _judge_meta_roots(found: list[RootFacts], target: str) -> Iterator[Finding]:
     stops = "scans, snapshots and changes of the cluster"
     if spare < 0:
         text = f"{' and '.join(causes)}: without a majority of the meta-roots, {stops} fail"
-        yield Finding(Severity.STOPS, text, starts or details)
+        yield Finding(Severity.STOPS, text, starts or details, is_cause=True)
         return
     if causes:
-        yield Finding(Severity.WEAKENS, f"{' and '.join(causes)}: {_more_losses(spare + 1)} {stops}", starts or details)
+        yield Finding(
+            Severity.WEAKENS,
+            f"{' and '.join(causes)}: {_more_losses(spare + 1)} {stops}",
+            starts or details,
+            is_cause=True,
+        )
     if not any(root.leads for root in found):
         text = "the meta-roots are electing a leader: changes of the cluster wait for it"
         yield Finding(Severity.WEAKENS, text, details)
@@ -164,14 +203,16 @@ def _judge_coordinators(facts: Facts, target: str) -> Iterator[Finding]:
     missing = f"{_coordinators(silent)} {_do(silent)} not answer" if silent else ""
     starts = [f"nokv coordinator --addr {shlex.quote(address)} ...  # start it on its machine" for address in silent]
     if missing and not answering:
-        yield Finding(Severity.STOPS, f"{missing}: without one, scans, snapshots and new clients fail", starts)
+        yield Finding(
+            Severity.STOPS, f"{missing}: without one, scans, snapshots and new clients fail", starts, is_cause=True
+        )
         return
     if answering and not has_holder:
         text = "no coordinator holds the lease: without ids and timestamps, scans and snapshots wait"
         yield Finding(Severity.STOPS, text, [f"nokv lease {target}"])
     if missing:
         others = f"{len(answering)} {'other does' if len(answering) == 1 else 'others do'}"
-        yield Finding(Severity.WEAKENS, f"{missing}: {others} the work", starts)
+        yield Finding(Severity.WEAKENS, f"{missing}: {others} the work", starts, is_cause=True)
     for state, text in DEGRADED.items():
         saying = [c.address for c in answering if c.degraded == state]
         if saying and (state != "coordinator-degraded" or has_holder):
@@ -227,40 +268,62 @@ def _inspection(facts: Facts, store_id: int) -> str:
 def _judge_stores(facts: Facts, target: str) -> Iterator[Finding]:
     members = _members(facts)
     for store in filter(_is_silent, members):
-        start = f"nokv serve --store-id {store.store_id} ...  # start it on its machine"
-        replace = f"nokv store replace {store.store_id} {target}  # if it is lost for good"
-        yield Finding(Severity.WEAKENS, _silence(store, facts.now_ms), [start, replace])
+        yield _judge_silence(store, facts.now_ms, target)
     for store in members:
         for text in store.problems:
             yield Finding(Severity.WEAKENS, f"store {store.store_id}: {text}", [_inspection(facts, store.store_id)])
         if store.disk.nearly_full and not store.error:
             free, needed = store.disk.free_bytes >> 20, store.disk.reserve_bytes >> 20
             text = f"store {store.store_id} is nearly full: its disk has {free:,} MiB free, and should have {needed:,}"
-            replace = f"nokv store replace {store.store_id} --with NEW_ID {target}  # if its disk cannot grow"
-            yield Finding(Severity.WARNS, text, [_NEW_STORE, replace])
+            move = f"nokv store replace {store.store_id} --with NEW_ID {target}  # if its disk cannot grow"
+            yield Finding(Severity.WARNS, text, [_NEW_STORE, move])
 
 
 def _is_silent(store: StoreFacts) -> bool:
     return bool(store.error) and store.state == "up"
 
 
-def _silence(store: StoreFacts, now_ms: int) -> str:
-    since = f" for {duration(now_ms - store.heard_ms)}" if store.heard_ms else ""
-    return f"store {store.store_id} at {store.address or 'an unknown address'} is silent{since}"
+def _is_unreachable(facts: Facts, store_id: int) -> bool:
+    return store_id in facts.stores and facts.stores[store_id].still_beats
 
 
-def _store_json(store: StoreFacts, now_ms: int) -> StoreRow:
+def _judge_silence(store: StoreFacts, now_ms: int, target: str) -> Finding:
+    """Return the problem of a store that has not answered."""
+    name = f"store {store.store_id} at {store.address or 'an unknown address'}"
+    rebuild = f"nokv store replace {store.store_id} {target}"
+    if store.stall:
+        text = f"{name} stands still: {store.stall}"
+        commands = [f"{rebuild}  # if it does not recover"]
+    elif store.still_beats:
+        text = (
+            f"{name} runs and sends heartbeats, but cannot be reached from here; "
+            f"check the firewall and its --advertise-addr ({store.error})"
+        )
+        commands = [f"nokv execution --addr {shlex.quote(store.address)}  # try this on another machine"]
+    else:
+        since = f" for {duration(now_ms - store.heard_ms)}" if store.heard_ms else ""
+        text = f"{name} is silent{since}"
+        start = f"nokv serve --store-id {store.store_id} ...  # start it on its machine"
+        commands = [start, f"{rebuild}  # if it is lost for good"]
+    return Finding(Severity.WEAKENS, text, commands, is_cause=True)
+
+
+def _store_json(store: StoreFacts, replicas: int, now_ms: int) -> StoreRow:
+    """Return the row of a store. `replicas` is the number of regions that list it, in case it cannot tell itself."""
+    state = store.state
+    if _is_silent(store):
+        state = "unreachable" if store.still_beats else "silent"
     return {
         "id": store.store_id,
         "address": store.address,
-        "state": "silent" if _is_silent(store) else store.state,
-        "silent_s": (now_ms - store.heard_ms) // 1000 if _is_silent(store) and store.heard_ms else None,
-        "regions": len(store.regions),
+        "state": state,
+        "silent_s": (now_ms - store.heard_ms) // 1000 if state == "silent" and store.heard_ms else None,
+        "regions": replicas if store.error else len(store.regions),
         "leaders": len(store.leads),
         "used_bytes": store.used_bytes,
         "drains": store.drains,
         "zone": store.zone,
-        "problems": list(store.problems),
+        "problems": [store.stall] if store.error and store.stall else list(store.problems),
     }
 
 
@@ -290,7 +353,8 @@ def _judge_probes(facts: Facts, target: str) -> Iterator[Finding]:
             text = f"a read of region {region_id} fails on store {store_id}: {error}"
             yield Finding(Severity.STOPS, text, [_inspection(facts, store_id)])
     for leader, voter in sorted(probes.unheard):
-        if _answers(facts, leader) and _answers(facts, voter) and not facts.stores[voter].problems:
+        runs = _answers(facts, voter) or _is_unreachable(facts, voter)
+        if _answers(facts, leader) and runs and not facts.stores[voter].problems:
             text = f"the leaders on store {leader} hear nothing from store {voter}, so its replicas fall behind"
             yield Finding(Severity.WEAKENS, text, [_inspection(facts, voter)])
 
@@ -365,33 +429,42 @@ def region_json(region: Region, leader: Peer | None = None) -> RegionRow:
     }
 
 
-def _judge_region(region: Region, facts: Facts, target: str) -> tuple[RegionRow, list[Finding]]:
+def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_RegionFinding]]:
     """Return the region's row and its problems."""
     status = facts.leaders.get(region.region_id)
     if status is not None and status.region is not None:
         region = status.region  # The leader's descriptor is newer than the rooted log's.
-    name, details = f"region {region.region_id}", [f"nokv regions {target}"]
-    found: list[Finding] = []
+    name = f"region {region.region_id}"
+    found: list[_RegionFinding] = []
     voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER]
     missing = [peer for peer in voters if not _is_there(region, peer, facts)]
     has_majority = _spare(len(voters), len(missing)) >= 0
     leader = region.peer(status.local_peer_id) if status is not None and has_majority else None
     if not has_majority:
-        text = (
-            f"{name} has no majority and cannot be written: {_peers(missing)} {_is_or_are(missing)} not there; "
-            "if they never come back: nokv region recover"
-        )
-        found.append(Finding(Severity.STOPS, text, details))
+        lost = "no majority and cannot be written"
+        advice = "if they never come back: nokv region recover"
+        text = f"{name} has {lost}: {_peers(missing)} {_is_or_are(missing)} not there; {advice}"
+        several = f"have {lost}: their replicas on {_stores(missing)} are not there; {advice}"
+        found.append(_RegionFinding(Severity.STOPS, text, several, f"have {lost}: replicas are missing; {advice}"))
+    elif leader is None and any(_is_unreachable(facts, peer.store_id) for peer in voters):
+        lost = "no leader that can be reached from here"
+        found.append(_RegionFinding(Severity.STOPS, f"{name} has {lost}", f"have {lost}", f"have {lost}"))
     elif leader is None:
-        found.append(Finding(Severity.STOPS, f"{name} has no leader: its voters are electing one", details))
+        several = "have no leader: their voters are electing one"
+        found.append(
+            _RegionFinding(Severity.STOPS, f"{name} has no leader: its voters are electing one", several, several)
+        )
     elif missing:
         losses = _more_losses(_spare(len(voters), len(missing)) + 1)
-        found.append(Finding(Severity.WEAKENS, f"{name} works without {_peers(missing)}: {losses} its writes", details))
+        text = f"{name} works without {_peers(missing)}: {losses} its writes"
+        several = f"work without {_stores(missing)}: {losses} their writes"
+        found.append(_RegionFinding(Severity.WEAKENS, text, several, f"lack replicas: {losses} their writes"))
     behind = _behind(status) if leader is not None else {}
     for peer in region.peers:
         if behind.get(peer.peer_id, 0) > LAG_ENTRIES and peer not in missing:
             text = f"{name}: peer {peer.peer_id} on store {peer.store_id} is {behind[peer.peer_id]:,} entries behind"
-            found.append(Finding(Severity.WEAKENS, text, details))
+            lag = f"have a replica that is more than {LAG_ENTRIES:,} entries behind"
+            found.append(_RegionFinding(Severity.WEAKENS, text, f"{lag}, on store {peer.store_id}", lag))
     row = region_json(region, leader)
     row["majority"] = has_majority
     row["term"] = status.term if status is not None and leader is not None else None
@@ -404,7 +477,25 @@ def _judge_region(region: Region, facts: Facts, target: str) -> tuple[RegionRow,
     return row, found
 
 
+def _count_regions(found: list[_RegionFinding], commands: Sequence[str]) -> list[Finding]:
+    """Count the regions that have the same problem. The stores are named unless there are many combinations of them."""
+    kinds: dict[tuple[Severity, str], dict[str, list[str]]] = {}
+    for one in found:
+        kinds.setdefault((one.severity, one.in_general), {}).setdefault(one.of_several, []).append(one.text)
+    findings = []
+    for (severity, in_general), groups in kinds.items():
+        if len(groups) > ALIKE_MAX:
+            findings.append(Finding(severity, f"{sum(map(len, groups.values())):,} regions {in_general}", commands))
+            continue
+        for of_several, texts in groups.items():
+            text = texts[0] if len(texts) == 1 else f"{len(texts):,} regions {of_several}"
+            findings.append(Finding(severity, text, commands))
+    return findings
+
+
 def _is_there(region: Region, peer: Peer, facts: Facts) -> bool:
+    if _is_unreachable(facts, peer.store_id):
+        return True  # The store runs, so its replicas must not be taken for lost.
     store = facts.stores.get(peer.store_id)
     hosted = store.regions.get(region.region_id) if store is not None and not store.error else None
     return hosted is not None and hosted.peer(peer.peer_id) is not None
@@ -419,6 +510,11 @@ def _behind(status: RegionStatus | None) -> dict[int, int]:
 
 def _peers(peers: list[Peer]) -> str:
     return " and ".join(f"peer {peer.peer_id} on store {peer.store_id}" for peer in peers)
+
+
+def _stores(peers: list[Peer]) -> str:
+    numbers = [str(number) for number in sorted(peer.store_id for peer in peers)]
+    return f"store{'s' if len(numbers) > 1 else ''} {_listed(numbers)}"
 
 
 def _is_or_are(peers: list[Peer]) -> str:

@@ -116,7 +116,7 @@ class OperationRow(TypedDict):
 
 
 class Verdict(TypedDict):
-    problems: list[str]  # the worst first
+    problems: list[str]  # missing processes first, and then the worst
     warnings: list[str]  # those problems that do not go away by waiting
 
 

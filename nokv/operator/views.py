@@ -6,6 +6,7 @@ The `nokv` commands print these values as tables or JSON, and the shell runs the
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING, cast
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin
@@ -39,14 +40,15 @@ def cluster(
     stores: dict[int, str] | None = None,
     meta_roots: dict[int, str] | None = None,
     target: str = "",
+    stopped: Collection[int] = (),
 ) -> Overview:
     """Return an overview: health, leaders, meta-roots, stores and regions. Processes are named, as in "store-1".
 
     `stores` and `meta_roots` map ids to addresses that are queried even if no coordinator knows them. Raises
     Unavailable if no process answers and `stores` was not given. `target` is the option that names the cluster in
-    the suggested commands.
+    the suggested commands. `stopped` has the ids of the stores whose processes are known to have ended.
     """
-    found = judge(gather(coordinators, stores, meta_roots, tls=tls, probe=True), target)
+    found = judge(gather(coordinators, stores, meta_roots, tls=tls, probe=True, stopped=stopped), target)
     return {
         "healthy": found["healthy"],
         "problems": found["problems"],

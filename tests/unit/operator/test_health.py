@@ -5,6 +5,7 @@ still leads.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from dataclasses import replace
 
 import pytest
@@ -13,7 +14,7 @@ from nokv.admin.store import Progress, RegionStatus
 from nokv.control import Reach
 from nokv.coordinator.disks import Disk
 from nokv.operator import health, views
-from nokv.operator.facts import CoordinatorFacts, Facts, OperationFacts, RootFacts, StoreFacts
+from nokv.operator.facts import CoordinatorFacts, Facts, OperationFacts, RootFacts, StoreFacts, coverage_problems
 from nokv.operator.health import disruptions, duration
 from nokv.operator.probes import Probes
 from nokv.region import Peer, PeerRole, Region
@@ -64,15 +65,15 @@ def test_a_silent_store_is_named_with_its_time(facts: Facts) -> None:
     assert found["stores"][2]["state"] == "silent" and found["stores"][2]["silent_s"] == 62
 
 
-def test_a_lost_majority_comes_first_and_its_old_leader_is_none(facts: Facts) -> None:
+def test_a_lost_majority_follows_its_causes_and_its_old_leader_is_none(facts: Facts) -> None:
     silence(facts, 2, 0)
     silence(facts, 3, 400_000)
     found = judge(facts)
-    assert found["problems"][0] == (
+    assert found["problems"][2] == (
         "region 1 has no majority and cannot be written: peer 201 on store 2 and peer 301 on store 3 are not there; "
         "if they never come back: nokv region recover"
     )
-    assert found["problems"][1:] == ["store 2 at h:2 is silent", "store 3 at h:3 is silent for 10 min"]
+    assert found["problems"][:2] == ["store 2 at h:2 is silent", "store 3 at h:3 is silent for 10 min"]
     assert found["regions"][0]["leader"] is None and not found["regions"][0]["majority"]
 
 
@@ -149,8 +150,8 @@ def test_a_holder_of_the_lease_that_does_not_answer_is_none(facts: Facts) -> Non
     found = judge(facts)
     assert found["lease_holder"] is None
     assert found["problems"] == [
-        "no coordinator holds the lease: without ids and timestamps, scans and snapshots wait",
         "the coordinator at h:7 does not answer: 1 other does the work",
+        "no coordinator holds the lease: without ids and timestamps, scans and snapshots wait",
     ]
 
 
@@ -258,3 +259,62 @@ def test_too_few_stores_are_a_problem_except_in_a_local_cluster(facts: Facts) ->
     assert judge(facts)["next"][0].endswith("# start another store")
     facts.coordinators[0].replicas_up_to = True
     assert judge(facts)["healthy"]
+
+
+def spread(facts: Facts, stores: int, copies: int) -> None:
+    """Give each combination of three stores `copies` regions, which the first of them leads."""
+    facts.stores = {n: StoreFacts(n, f"h:{n}") for n in range(1, stores + 1)}
+    facts.regions = []
+    for number, hosts in enumerate(list(itertools.combinations(facts.stores, 3)) * copies, 1):
+        region = Region(number, peers=tuple(Peer(100 * host + 1, host) for host in hosts))
+        facts.regions.append(region)
+        facts.leaders[number] = leading(region.peers[0].peer_id, {}, region)
+        for host in hosts:
+            facts.stores[host].regions[number] = region
+
+
+def test_equal_problems_are_counted_and_a_dead_store_keeps_its_regions(facts: Facts) -> None:
+    spread(facts, 3, 26)
+    silence(facts, 3, 0)
+    found = judge(facts)
+    assert found["problems"] == [
+        "store 3 at h:3 is silent",
+        "26 regions work without store 3: one more loss stops their writes",
+    ]
+    assert found["stores"][2]["regions"] == 26
+
+
+def test_the_loss_of_many_stores_and_replicas_fits_on_one_screen(facts: Facts) -> None:
+    spread(facts, 12, 1)
+    for store_id in range(8, 13):
+        silence(facts, store_id, 0)
+    facts.stores[1].problems = tuple(f"region {n}: peer 101 lost its log" for n in range(1, 31))
+    assert judge(facts)["problems"] == [
+        "store 8 at h:8 is silent (and 4 more like this)",
+        "80 regions have no majority and cannot be written: replicas are missing; "
+        "if they never come back: nokv region recover",
+        "store 1: region 1: peer 101 lost its log (and 29 more like this)",
+        "105 regions lack replicas: one more loss stops their writes",
+    ]
+
+
+def test_stores_behind_a_firewall_are_neither_silent_nor_lost(facts: Facts) -> None:
+    for store_id in (1, 2):
+        silence(facts, store_id, 999_900)
+        facts.stores[store_id].still_beats = True
+    facts.leaders.clear()
+    found = judge(facts)
+    assert [store["state"] for store in found["stores"]] == ["unreachable", "unreachable", "up"]
+    assert found["problems"][2:] == ["region 1 has no leader that can be reached from here"]
+    said = " ".join(found["problems"] + found["next"])
+    assert "firewall" in said and not any(word in said for word in ("silent", "recover", "replace"))
+
+
+def test_regions_are_healthy_only_if_they_cover_every_key_once(facts: Facts) -> None:
+    bounds = [b"", b"a", b"b", b""]
+    ranges = [Region(1, low, high) for low, high in itertools.combinations(bounds, 2)]
+    for count in range(4):
+        for regions in itertools.product(ranges, repeat=count):
+            facts.coverage = coverage_problems(regions)
+            exact = all(sum(region.contains(key) for region in regions) == 1 for key in bounds)
+            assert judge(facts)["healthy"] == exact, regions

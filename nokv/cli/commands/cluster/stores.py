@@ -37,7 +37,7 @@ COMMANDS = {
 @cluster_options
 @output_option
 def stores(coordinators: list[str], output: str) -> None:
-    """List the stores with their address, state (up, silent, offline), number of regions and leaders, and size."""
+    """List the stores with their address, state (up, silent, unreachable, offline), regions, leaders and size."""
     from nokv.operator import views
 
     emit("stores", views.stores(coordinators, current_tls()), output, _text)
