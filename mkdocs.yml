@@ -51,6 +51,7 @@ nav:
           - docs/deployment.md
           - docs/security.md
           - docs/monitoring.md
+          - docs/diagnostics.md
           - docs/dashboard.md
       - Serve other clients:
           - docs/redis.md

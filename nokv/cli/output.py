@@ -35,6 +35,7 @@ __all__ = [
     "raw_key_text",
     "size_text",
     "table",
+    "time_text",
     "to_json",
 ]
 
@@ -189,6 +190,16 @@ def duration_text(nanoseconds: float) -> str:
         if nanoseconds < 999.5 * factor:
             return f"{nanoseconds / factor:.3g} {unit}"
     return f"{nanoseconds / 1e9:,.2f} s"
+
+
+def time_text(time_ms: int) -> str:
+    """Format a Unix time in the local time zone, with the date unless it is today."""
+    from datetime import date, datetime
+
+    if not time_ms:
+        return "-"
+    then = datetime.fromtimestamp(time_ms / 1000)
+    return f"{then:%H:%M:%S}" if then.date() == date.today() else f"{then:%Y-%m-%d %H:%M:%S}"
 
 
 def quoted(path: object) -> str:

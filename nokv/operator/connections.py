@@ -7,7 +7,7 @@ never suspend: each call blocks inside grpcio, and concurrent calls run on threa
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Protocol, TypeVar
 
@@ -22,6 +22,8 @@ __all__ = ["TIMEOUT_S", "Connections", "connected"]
 TIMEOUT_S = 1.5
 """A process that takes longer to answer counts as silent."""
 CALLS_MAX = 16
+INTERRUPT_S = 0.1
+"""A wait ends this often, because the shell can interrupt a command only while that runs Python code."""
 
 _T = TypeVar("_T")
 
@@ -51,6 +53,7 @@ class _BlockingConnections:
         self._pool = pool
         self._tls = tls
         self._timeout_s = timeout_s
+        self._stores: set[AdminClient] = set()  # the open ones, whose calls may take a minute
 
     @contextmanager
     def root(self, address: str) -> Iterator[RootCalls]:
@@ -65,7 +68,20 @@ class _BlockingConnections:
     @contextmanager
     def store(self, address: str) -> Iterator[StoreCalls]:
         with AdminClient(address, timeout_s=self._timeout_s, tls=self._tls) as client:
-            yield client.calls
+            self._stores.add(client)
+            try:
+                yield client.calls
+            finally:
+                self._stores.discard(client)
 
     async def each(self, work: Iterable[Coroutine[Any, Any, _T]]) -> list[_T]:
-        return list(self._pool.map(run_blocking, work))
+        futures = [self._pool.submit(run_blocking, one) for one in work]
+        try:
+            while wait(futures, INTERRUPT_S).not_done:
+                pass
+        except KeyboardInterrupt:
+            self._pool.shutdown(wait=False, cancel_futures=True)
+            for client in list(self._stores):
+                client.close()  # This cancels its call, and with it a sample of hot keys.
+            raise
+        return [future.result() for future in futures]

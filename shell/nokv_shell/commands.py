@@ -19,6 +19,7 @@ DATA = frozenset({"get", "put", "del", "ttl", "scan", "keys", "count"})
 QUICK = DATA | {
     *("status", "stats", "regions", "stores", "lease", "execution", "explain get", "version", "cluster status"),
     *("region list", "region show", "store list", "root log", "root status", "root snapshot", "root transitions"),
+    *("hot", "slow", "blockers", "elections"),
 }
 """Commands that run inside the shell's process, because they never prompt and need no cleanup after an interrupt."""
 

@@ -19,7 +19,7 @@ TOPICS = {
     "data": "get put del ttl scan keys count",
     "transaction": "begin commit rollback txn",
     "move data": "import export copy backup digest migrate",
-    "diagnose": "status \\top watch explain stats doctor",
+    "diagnose": "status \\top watch hot slow blockers elections explain stats doctor",
     "storage": "compact check repair",
     "cluster": "regions region stores store lease execution root cluster",
     "session": "\\writemode \\why \\set \\connect help exit",

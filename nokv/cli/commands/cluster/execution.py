@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from datetime import date, datetime
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from nokv.cli.output import bound, counted, emit, output_option, table
+from nokv.cli.output import bound, counted, emit, output_option, table, time_text
 from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
 from nokv.errors import Unavailable, UsageError
 
@@ -83,14 +82,14 @@ def _text(payload: Execution) -> str:
         table(
             ["time", "last request", "region", "outcome", "detail"],
             [
-                (_time_text(a["time_ms"]), a["kind"], a["region_id"], a["outcome"], a["detail"])
+                (time_text(a["time_ms"]), a["kind"], a["region_id"], a["outcome"], a["detail"])
                 for a in payload["last_admission"]
             ],
         ),
     ]
     changes = [
         (
-            _time_text(t["time_ms"]),
+            time_text(t["time_ms"]),
             t["region_id"],
             _change_text(t, payload["regions"]),
             t["outcome"],
@@ -102,14 +101,6 @@ def _text(payload: Execution) -> str:
     if changes:
         lines += ["", table(["time", "region", "change", "outcome", "meta-root", "detail"], changes)]
     return "\n".join(lines)
-
-
-def _time_text(time_ms: int) -> str:
-    """Format a Unix time in the local time zone, with the date unless it is today."""
-    if not time_ms:
-        return "-"
-    then = datetime.fromtimestamp(time_ms / 1000)
-    return f"{then:%H:%M:%S}" if then.date() == date.today() else f"{then:%Y-%m-%d %H:%M:%S}"
 
 
 def _change_text(change: TopologyRow, regions: list[RegionRow]) -> str:

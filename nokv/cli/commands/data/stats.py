@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from nokv.cli.output import emit, output_option, table
-from nokv.cli.target import coordinators_of, db_option, tls_option
+from nokv.cli.output import emit, note, output_option, table
+from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
 from nokv.errors import Unavailable, UsageError
 
 __all__ = ["stats"]
@@ -29,7 +29,7 @@ def stats(
     no_region_metrics: bool,
     output: str,
 ) -> None:
-    """Print the internal counters and sizes of a directory, a coordinator, or each process of a local cluster."""
+    """Print the internal counters and sizes of a directory, or of each process of a cluster."""
     if sum(x is not None for x in (workdir, expvar, directory, coordinator or None)) != 1:
         raise UsageError("stats needs one target", hint="give exactly one of --db and --expvar")
     payload: dict[str, Any]
@@ -41,11 +41,12 @@ def stats(
     elif expvar is not None:
         payload = {"source": "expvar", "url": expvar, "stats": _fetch(expvar)}
     elif coordinator:
-        from nokv.cli.commands.data.status import coordinator_answer
+        from nokv.operator import diagnostics
 
-        address, answer = coordinator_answer(coordinators_of(coordinator))
-        counters = {name: getattr(answer, name) for name in ("id_next", "tso_last", "reads_served")}
-        payload = {"source": "coordinator", "address": address, "stats": {"coordinator": counters}}
+        found = diagnostics.survey(coordinators_of(coordinator), current_tls(), diagnostics.stats)
+        payload = {"source": "coordinator", **found}
+        for text in found["missing"] if output == "table" else ():
+            note(f"warning  {text}")
     else:
         from nokv.local.cluster import LocalCluster
 

@@ -1,0 +1,309 @@
+"""`nokv hot`, `slow`, `blockers` and `elections`: which keys, requests and clients cause a cluster's trouble."""
+
+from __future__ import annotations
+
+import functools
+import math
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import click
+
+from nokv.cli.output import counted, duration_text, emit, note, output_option, raw_key_text, table, time_text
+from nokv.cli.target import POSITIVE, Target, coordinators_of, current_tls, db_option, tls_option
+from nokv.errors import NotSupported, UsageError
+
+if TYPE_CHECKING:
+    from nokv.operator.diagnostics import Blockers, ElectionRow, Elections, Hot, SafePointRow, Slow
+
+__all__ = ["blockers", "elections", "hot", "slow"]
+
+KEY_CHARS_MAX = 60
+TOGETHER_MS = 5000
+"""Equal leader changes of several regions within this time share one line."""
+_HOLDERS = {"read": "a recent read", "snapshot": "a snapshot", "timestamp": "a timestamp", "watcher": "a watcher"}
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+_Report = TypeVar("_Report", bound=Mapping[str, object])
+
+
+def _database_options(function: _F) -> _F:
+    """Add the options that name a directory or a cluster, with all its families. The command receives `target`."""
+
+    @functools.wraps(function)
+    def collect(workdir: str | None, directory: str | None, coordinator: tuple[str, ...], **given: Any) -> Any:
+        coordinators = [] if workdir is not None else coordinators_of(coordinator, directory)
+        if workdir is None and not coordinators:
+            raise UsageError("no coordinator to ask", hint="--db HOST:PORT, or --db DIRECTORY of a local cluster")
+        return function(target=Target(workdir, coordinators), **given)
+
+    return cast(_F, db_option("workdir", "directory", "coordinator")(tls_option(collect)))
+
+
+# -- hot keys ---------------------------------------------------------------------------------------------------------
+@click.command()
+@_database_options
+@click.option(
+    "--seconds",
+    metavar="N",
+    type=click.FloatRange(0.1, 60),
+    default=3.0,
+    show_default=True,
+    help="Count keys for this long.",
+)
+@click.option(
+    "--limit",
+    metavar="N",
+    type=click.IntRange(1, 1000),
+    default=5,
+    show_default=True,
+    help="Maximum number of keys of each kind.",
+)
+@output_option
+def hot(target: Target, seconds: float, limit: int, output: str) -> None:
+    """List the keys with the most reads, writes and conflicts, and the client that uses each the most.
+
+    The stores count keys only while this command runs. A scan counts as one read of its start key.
+    """
+    if math.isnan(seconds):
+        raise click.BadParameter("it must be a number", param_hint="--seconds")
+    if target.workdir is not None:
+        why = "programs use it without a server that could count their keys"
+        _emit_for_directory("hot", target.workdir, why, output, seconds=0, reads=[], writes=[], conflicts=[])
+        return
+    from nokv.operator import diagnostics
+
+    if output == "table" and sys.stderr.isatty():
+        note(f"counting keys for {seconds:g} s")
+    collect = functools.partial(diagnostics.hot, seconds=seconds, limit=limit)
+    _emit("hot", diagnostics.survey(target.coordinators, current_tls(), collect), output, _hot_text)
+
+
+def _hot_text(report: Hot) -> str:
+    kinds = {"read": report["reads"], "write": report["writes"], "conflict": report["conflicts"]}
+    rows = [
+        (
+            kind,
+            _rate(row["per_s"]),
+            f"{100 * row['share']:.0f} %",
+            row["region"],
+            row["client"] or "-",
+            _keys(row["key"]),
+        )
+        for kind, busiest in kinds.items()
+        for row in busiest
+    ]
+    if not rows:
+        return f"no key was read or written in {report['seconds']:g} s"
+    return table(["kind", "per s", "share", "region", "mostly from", "key"], rows)
+
+
+def _rate(per_s: float) -> str:
+    return f"{per_s:,.0f}" if per_s >= 10 else f"{per_s:.2g}"
+
+
+# -- slow requests ----------------------------------------------------------------------------------------------------
+@click.command()
+@_database_options
+@click.option("--limit", metavar="N", type=POSITIVE, default=20, show_default=True, help="Maximum number of requests.")
+@output_option
+def slow(target: Target, limit: int, output: str) -> None:
+    """List the latest requests that took a store 50 ms or more, with their keys, regions and clients.
+
+    Each store keeps up to 256 of them in memory. Of many in one second, it keeps the first few and much slower ones.
+    """
+    if target.workdir is not None:
+        why = "no server times its requests. `explain get KEY` times one read"
+        _emit_for_directory("slow", target.workdir, why, output, requests=[], total=0)
+        return
+    from nokv.operator import diagnostics
+
+    collect = functools.partial(diagnostics.slow, limit=limit)
+    _emit("slow", diagnostics.survey(target.coordinators, current_tls(), collect), output, _slow_text)
+
+
+def _slow_text(report: Slow) -> str:
+    rows = []
+    for row in report["requests"]:
+        keys = _keys(row["key"], row["keys"]) + (f", failed with {row['error']}" if row["error"] else "")
+        took = duration_text(row["duration_ms"] * 1e6)
+        rows.append((time_text(row["time_ms"]), took, row["kind"], row["region"], row["client"], keys))
+    if not rows:
+        return "no request was slow since the stores were started"
+    text = table(["time", "took", "kind", "region", "client", "key"], rows)
+    if report["total"] > len(rows):
+        text += f"\n{len(rows):,} of {report['total']:,} slow requests since the stores were started"
+    return text
+
+
+# -- locks, snapshots and watchers ------------------------------------------------------------------------------------
+@click.command()
+@_database_options
+@click.option(
+    "--limit",
+    metavar="N",
+    type=POSITIVE,
+    default=6,
+    show_default=True,
+    help="Maximum number of lines of each kind. JSON has all.",
+)
+@output_option
+def blockers(target: Target, limit: int, output: str) -> None:
+    """List the locks, snapshots and watchers with their clients and ages, and say who holds the safe point back.
+
+    A lock makes other clients of its key wait. Snapshots and watchers keep old versions, because the stores remove only
+    those from before the safe point. For a directory, this names the process that has it open for writing.
+    """
+    if target.workdir is not None:
+        why, pid = _writer_of(target.workdir)
+        empty: dict[str, object] = {"safe_point": None, "locks": [], "snapshots": [], "watchers": []}
+        _emit_for_directory("blockers", target.workdir, why, output, writer_pid=pid, **empty)
+        return
+    from nokv.operator import diagnostics
+
+    report = diagnostics.survey(target.coordinators, current_tls(), diagnostics.blockers)
+    _emit("blockers", report, output, functools.partial(_blockers_text, limit=limit))
+
+
+def _writer_of(workdir: str) -> tuple[str, int | None]:
+    """Describe the process that has a directory open for writing, and return its id if that is known."""
+    from nokv.engine.directory.holder import holder_of, is_shared
+
+    if is_shared(workdir):
+        return "it is open with shared=True, so only processes that share it can write", None
+    if pid := holder_of(os.path.join(workdir, "LOCK")):
+        who = "this session" if pid == os.getpid() else f"process {pid}"
+        return f"{who} has it open for writing, so others can only read", pid
+    return "no process is known to have it open for writing", None
+
+
+def _blockers_text(report: Blockers, limit: int) -> str:
+    from nokv.operator.health import duration
+
+    locks = [("lock", row["age_ms"], row["client"], _keys(row["key"], row["keys"])) for row in report["locks"]]
+    snapshots = []
+    for held in report["snapshots"]:
+        is_open = held["renewed"] and held["kind"] == "snapshot"
+        end = "" if is_open else f", for {duration(held['ends_in_ms'])} more"
+        snapshots.append((held["kind"], held["age_ms"], held["client"], f"old versions{end}"))
+    watchers = []
+    for one in report["watchers"]:
+        if one["key"] is None:
+            holds = f"its last position, for {duration(one['ends_in_ms'] or 0)} more"
+        else:
+            holds = f"changes under {_keys(one['key'])}" if one["key"] else "changes of all plain keys"
+        watchers.append(("watcher", one["age_ms"], one["client"], holds))
+    shown = locks[:limit] + snapshots[:limit] + watchers[:limit]
+    rows = [(kind, duration(age_ms), client or "unknown", holds) for kind, age_ms, client, holds in shown]
+    lines = [_safe_point_text(report["safe_point"])]
+    lines.append(table(["kind", "age", "client", "holds"], rows) if rows else "no locks, snapshots or watchers")
+    if hidden := len(locks) + len(snapshots) + len(watchers) - len(shown):
+        lines.append(f"and {counted(hidden, 'younger one')}; --limit shows more")
+    return "\n".join(lines)
+
+
+def _safe_point_text(point: SafePointRow | None) -> str:
+    from nokv.operator.health import duration
+
+    if point is None:
+        return "the safe point and the snapshots are unknown without an answer from the lease holder"
+    if point["unknown_for_ms"]:
+        wait = duration(point["unknown_for_ms"])
+        return f"the safe point stands still for {wait} more, until the holds of the previous lease holder have ended"
+    text = f"the safe point is {duration(point['age_ms'])} old"
+    if (holder := point["held_by"]) is None:
+        return f"{text}, and no client holds it back"
+    return f"{text}, held back by {_HOLDERS.get(holder['kind'], 'a hold')} of {holder['client']}"
+
+
+# -- leader changes ---------------------------------------------------------------------------------------------------
+@click.command()
+@_database_options
+@click.option("--region", "region_id", metavar="ID", type=POSITIVE, help="Show only this region.")
+@click.option(
+    "--limit", metavar="N", type=POSITIVE, default=20, show_default=True, help="Maximum number of lines. JSON has all."
+)
+@output_option
+def elections(target: Target, region_id: int | None, limit: int, output: str) -> None:
+    """List the latest elections and leader transfers of the regions and the meta-root, each with its reason.
+
+    Each server keeps its last 1,024 in memory. Its log has the earlier ones.
+    """
+    if target.workdir is not None:
+        _emit_for_directory("elections", target.workdir, "it has no replicas and no leader", output, elections=[])
+        return
+    from nokv.operator import diagnostics
+
+    collect = functools.partial(diagnostics.elections, region_id=region_id)
+    report = diagnostics.survey(target.coordinators, current_tls(), collect)
+    _emit("elections", report, output, functools.partial(_elections_text, limit=limit))
+
+
+def _elections_text(report: Elections, limit: int) -> str:
+    lines: list[tuple[ElectionRow, set[int | None]]] = []  # the newest of equal changes, and their regions
+    latest: dict[object, tuple[ElectionRow, set[int | None]]] = {}
+    for row in report["elections"]:
+        change = (row["previous"], row["leader"], row["reason"])
+        newest, regions = latest.get(change, (row, set()))
+        if regions and row["region"] not in regions and newest["time_ms"] - row["time_ms"] < TOGETHER_MS:
+            regions.add(row["region"])
+        else:
+            latest[change] = (row, {row["region"]})
+            lines.append(latest[change])
+    rows = []
+    for row, regions in lines[:limit]:
+        region = counted(len(regions), "region") if len(regions) > 1 else row["region"] or "-"
+        reason = row["reason"] or f"only the log of {row['leader']} has the reason"
+        rows.append((time_text(row["time_ms"]), region, row["previous"] or "-", row["leader"] or "-", reason))
+    if not rows:
+        return "no running server has seen such a change of leader"
+    text = table(["time", "region", "from", "to", "because"], rows)
+    if len(lines) > limit:
+        text += f"\nand {counted(len(lines) - limit, 'earlier line')}; --limit shows more"
+    return text
+
+
+# -- output -----------------------------------------------------------------------------------------------------------
+def _emit(kind: str, report: _Report, output: str, human: Callable[[_Report], str]) -> None:
+    """Print a report after the processes that it lacks. In JSON, each raw key becomes a family and a key."""
+    if output == "table":
+        missing = "".join(f"warning  {text}\n" for text in cast("Sequence[str]", report["missing"]))
+        emit(kind, report, output, lambda _: missing + human(report))
+        return
+    lists = {name: list(map(_with_family, rows)) for name, rows in report.items() if isinstance(rows, list)}
+    emit(kind, {**report, **lists}, output, str)
+
+
+def _with_family(row: object) -> object:
+    from nokv.cli.family_names import current_family_names
+    from nokv.keyspace import PLAIN, PREFIX_BYTES, RESERVED, in_area
+
+    if not isinstance(row, dict) or "key" not in row:
+        return row
+    raw = row["key"]
+    if raw is None:
+        return {**row, "family": None}
+    if not in_area(raw):
+        return {**row, "family": PLAIN.name, "key": PLAIN.unwrap(raw)}
+    family_id = int.from_bytes(raw[len(RESERVED) : PREFIX_BYTES])
+    return {**row, "family": current_family_names().get(family_id, f"family {family_id}"), "key": raw[PREFIX_BYTES:]}
+
+
+def _keys(first: bytes, count: int = 1) -> str:
+    return raw_key_text(first, limit=KEY_CHARS_MAX) + (f" and {count - 1:,} more" if count > 1 else "")
+
+
+def _emit_for_directory(kind: str, workdir: str, why: str, output: str, **fields: object) -> None:
+    """Print a report without rows, and the reason. Raise NotSupported for the directory of a cluster's server."""
+    from nokv.engine.directory.contents import require_directory
+    from nokv.engine.directory.mode import CLUSTER, read_mode
+    from nokv.env.files import OsFiles
+
+    require_directory(OsFiles(), workdir)
+    if read_mode(workdir, OsFiles()).mode == CLUSTER:
+        hint = f"nokv {kind} --db HOST:PORT, with the address of a coordinator"
+        raise NotSupported(f"{workdir} belongs to a cluster, whose servers keep these records in memory", hint=hint)
+    text = f"{workdir} is a directory: {why}"
+    emit(kind, {**fields, "missing": [], "note": text}, output, lambda _: text)
