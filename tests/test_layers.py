@@ -309,7 +309,7 @@ def test_arrows_point_down() -> None:
 
 def test_the_folders_of_raftstore_have_an_order() -> None:
     """A folder imports only earlier ones when it runs. It may name the types of the parts that the store gives it."""
-    order = ["kv", "membership", "split", "merge", "lifecycle", "control", "service"]
+    order = ["kv", "activity", "membership", "split", "merge", "lifecycle", "control", "service"]
     assert sorted(order) == sorted(path.parent.name for path in (ROOT / "nokv/raftstore").glob("*/__init__.py"))
 
     def rank(module: str) -> int | None:

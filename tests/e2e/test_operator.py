@@ -48,7 +48,7 @@ def test_a_dead_store_and_the_wrong_peer(cluster: LocalCluster) -> None:
     assert refused.returncode == 4 and f"peer {dead} on store {dead // 100}" in refused.stderr
     again = call("migrate", "remove-peer", *region, "--peer", healthy, "--wait", 0)
     assert again.returncode == 4 and again.stderr.endswith(refused.stderr)
-    # A slow sync of the meta-root lets the lease run out for a moment, and that problem is listed first.
+    # Another process may be slow to answer for a moment, and then is listed first.
     found = until(lambda: f"store {dead // 100}" in (seen := status(cluster))["problems"][0] and seen)
     assert not found["healthy"]
 

@@ -1,4 +1,4 @@
-"""Tests of the health report. The worst problem comes first, and a replica is shown as leader only if it
+"""Tests of the health report. Causes come first, and a replica is shown as leader only if it
 still leads.
 """
 
