@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast, ove
 from nokv.api.arguments import copied
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
-from nokv.api.merging import CopyableKeys, pair_for_copy
+from nokv.api.merging import CopyableKeys, copies, drop_copy, pair_for_copy
 from nokv.api.scans import WrappedScan
 from nokv.api.types import UNREAD, Ttl
 from nokv.errors import Corruption, NotFound, UsageError
@@ -185,7 +185,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
         self.raw.delete_range(None, None)
 
     def __getitem__(self, key: K) -> V:
-        pair = pair_for_copy(key)
+        pair = pair_for_copy(self, key)
         if pair is not None:
             return cast(V, pair[1])
         data = self.raw.get(self.key_bytes(key))
@@ -194,9 +194,13 @@ class Typed(View[K, V], MutableMapping[K, V]):
         return self.value_of(data)
 
     def __setitem__(self, key: K, value: V) -> None:
+        if copies:
+            drop_copy()
         self.put(key, value)
 
     def __delitem__(self, key: K) -> None:
+        if copies:
+            drop_copy()
         if key not in self:
             raise NotFound(f"no key {key!r}")
         self.delete(key)

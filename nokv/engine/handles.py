@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 from nokv._ext.db import db as compiled
 from nokv.api.arguments import as_bytes, missing_key
 from nokv.api.derived import MISSING, count_rows, update_batches
-from nokv.api.merging import pair_for_copy
+from nokv.api.merging import copies, drop_copy, pair_for_copy
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import UNREAD, Pairs, Ttl
 from nokv.engine.keyversions import get_versioned, write_expecting
@@ -42,7 +42,7 @@ class ReadMapping(Mapping[bytes, bytes]):
     __slots__ = ()
 
     def __getitem__(self, key: Buffer) -> bytes:
-        pair = pair_for_copy(key)
+        pair = pair_for_copy(self, key)
         if pair is not None:
             return cast(bytes, pair[1])
         value = self.get(cast(bytes, key))
@@ -158,10 +158,14 @@ class StoredMapping(ReadMapping, MutableMapping[bytes, bytes]):
         raise NotImplementedError
 
     def __setitem__(self, key: bytes, value: bytes) -> None:
+        if copies:
+            drop_copy()
         handle: Any = self
         handle.put(key, value)
 
     def __delitem__(self, key: bytes) -> None:
+        if copies:
+            drop_copy()
         if key not in self:
             raise NotFound(f"no key {key!r}")
         handle: Any = self
