@@ -3,43 +3,52 @@
 Values that `==` calls equal are the same. So are those that it calls different even from an exact copy: NaN, a time in
 an hour that its zone repeats or skips, and objects that compare by identity. Records and collections that hold such
 values are compared part by part.
+
+A typed view asks for less: only the data that the value's type declares must be the same (declared.py).
 """
 
 from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Hashable, Iterable, Set
 from datetime import datetime
 from types import MemberDescriptorType
 from typing import Any
 
-__all__ = ["attributes", "difference"]
+from nokv.api.declared import Declared
 
+__all__ = ["COLLECTIONS", "attributes", "difference", "is_record"]
+
+COLLECTIONS = (list, tuple, deque, set, frozenset)
 _ABSENT = object()
 _PYDANTIC_BOOKKEEPING = "__pydantic_fields_set__"
 
 
-def difference(given: Any, found: Any, path: str = "value") -> str | None:
-    """Return a sentence that names the first part of `given` that `found` does not preserve, or None if it has all."""
-    if _equal(given, found):
+def difference(given: Any, found: Any, declared: Declared | None = None, path: str = "value") -> str | None:
+    """Return a sentence that names the first part of `given` that `found` does not preserve, or None if it has all.
+
+    With `declared`, the parts that those annotations do not declare may differ."""
+    if (declared and declared.has_serializer) or _equal(given, found):
         return None
+    items = declared.items if declared else None
     if isinstance(given, datetime) and isinstance(found, datetime):
         if given.isoformat() == found.isoformat():
             return None
-    elif type(given) is not type(found):
+    elif type(given) is not type(found) and not (declared and _may_convert(given, found, declared)):
         return f"{path} would come back as {_type_name(found)}, not as {_type_name(given)}"
-    elif isinstance(given, (list, tuple)):
-        if len(given) == len(found):
-            return _first((f"{path}[{at}]", item, found[at]) for at, item in enumerate(given))
-    elif isinstance(given, (set, frozenset)):
-        if len(given) == len(found) and all(_has_same(found, item) for item in given - found):
+    elif isinstance(found, (set, frozenset)):
+        if len(given) == len(found) and all(_has_same(found, item, items) for item in given):
             return None
+    elif isinstance(found, COLLECTIONS):
+        if len(given) == len(found):
+            pairs = enumerate(zip(given, found, strict=True))
+            return _first((old, new, items, f"{path}[{at}]") for at, (old, new) in pairs)
     elif isinstance(given, dict):
-        return _dict_difference(given, found, path)
-    elif _is_record(given):
-        old, new = _compared_attributes(given), _compared_attributes(found)
-        return _first((f"{path}.{name}", old.get(name, _ABSENT), new.get(name, _ABSENT)) for name in old | new)
+        return _dict_difference(given, found, items, path)
+    elif is_record(given):
+        return _record_difference(given, found, declared, path)
     elif _is_nan(given) and _is_nan(found):
         return None
     return f"{path} would come back as {found!r:.60}"
@@ -60,34 +69,62 @@ def attributes(value: object) -> dict[str, Any]:
 def _equal(given: Any, found: Any) -> bool:
     try:
         return bool(given == found)
-    except (ArithmeticError, ValueError):  # a signalling NaN, or arrays, which have no single answer
+    except (ArithmeticError, ValueError, TypeError, RuntimeError):  # a signalling NaN, or arrays and tensors
         return False
 
 
-def _first(parts: Iterable[tuple[str, Any, Any]]) -> str | None:
-    for path, given, found in parts:
-        if (problem := difference(given, found, path)) is not None:
+def _may_convert(given: Any, found: Any, declared: Declared) -> bool:
+    """Return True if no declared data is lost merely because `found` has another class than `given`."""
+    if isinstance(given, COLLECTIONS) and isinstance(found, COLLECTIONS):
+        return declared.is_collection
+    if isinstance(given, dict) and isinstance(found, dict):
+        return True
+    return _generic_class(given) is _generic_class(found)
+
+
+def _generic_class(value: object) -> type:
+    """Return the class of a value, but `Page` for pydantic's subclass `Page[int]`."""
+    return getattr(value, "__pydantic_generic_metadata__", {}).get("origin") or type(value)
+
+
+def _first(parts: Iterable[tuple[Any, Any, Declared | None, str]]) -> str | None:
+    for part in parts:
+        if (problem := difference(*part)) is not None:
             return problem
     return None
 
 
-def _has_same(items: Iterable[Any], wanted: Any) -> bool:
-    return any(difference(wanted, item) is None for item in items)
+def _has_same(items: Set[Any], wanted: Any, declared: Declared | None) -> bool:
+    if isinstance(wanted, Hashable) and wanted in items:
+        return True
+    return any(difference(wanted, item, declared) is None for item in items)
 
 
-def _dict_difference(given: dict[Any, Any], found: dict[Any, Any], path: str) -> str | None:
+def _dict_difference(given: dict[Any, Any], found: dict[Any, Any], items: Declared | None, path: str) -> str | None:
     if len(given) != len(found):
         return f"{path} would come back with {len(found)} items, not with {len(given)}"
     if given.keys() == found.keys():
-        return _first((f"{path}[{key!r:.40}]", item, found[key]) for key, item in given.items())
+        return _first((item, found[key], items, f"{path}[{key!r:.40}]") for key, item in given.items())
     for (key, item), (found_key, found_item) in zip(given.items(), found.items(), strict=True):
         place = f"{path}[{key!r:.40}]"
-        if (problem := _first([(f"the key of {place}", key, found_key), (place, item, found_item)])) is not None:
+        parts = [(key, found_key, items, f"the key of {place}"), (item, found_item, items, place)]
+        if (problem := _first(parts)) is not None:
             return problem
     return None
 
 
-def _is_record(value: object) -> bool:
+def _record_difference(given: Any, found: Any, declared: Declared | None, path: str) -> str | None:
+    if declared is None:
+        old, new = _compared_attributes(given), _compared_attributes(found)
+        return _first((old.get(name, _ABSENT), new.get(name, _ABSENT), None, f"{path}.{name}") for name in old | new)
+    return _first(
+        (getattr(given, name, _ABSENT), getattr(found, name, _ABSENT), field, f"{path}.{name}")
+        for name, field in declared.fields(type(found)).items()
+    )
+
+
+def is_record(value: object) -> bool:
+    """Return True for an object of a dataclass, of an attrs class, of a msgspec struct or of a pydantic model."""
     marks = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", _PYDANTIC_BOOKKEEPING)
     return any(hasattr(value, mark) for mark in marks)
 

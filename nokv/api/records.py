@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from nokv.api.declared import Declared
 from nokv.api.equality import difference
 from nokv.errors import UsageError
 
@@ -22,10 +23,13 @@ Functions = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
 
 
 @functools.lru_cache(maxsize=256)
-def record_codec(kind: Any) -> Functions | None:
-    """Return the functions (encode, decode) for values of the type `kind`, or None if it has no form in JSON."""
+def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
+    """Return the functions (encode, decode) for values of the type `kind`, or None if it has no form in JSON.
+
+    `encode` raises ValueError if data would be lost that `kind` declares, or with `exact` if anything would change."""
+    declared = None if exact else Declared([kind])
     if hasattr(kind, "model_validate_json"):
-        return _pydantic_codec(kind)
+        return _pydantic_codec(kind, declared)
     try:
         import msgspec
     except ModuleNotFoundError:
@@ -62,7 +66,7 @@ def record_codec(kind: Any) -> Functions | None:
         except msgspec.DecodeError as error:
             raise ValueError(str(error)) from None
         if not found == value:  # noqa: SIM201  (a dataclass has no `__ne__` of its own, so `!=` is slower)
-            _require_same(value, found)
+            _require_same(value, found, declared)
         return data
 
     return encode, decode
@@ -115,16 +119,16 @@ def _require_instance(value: object, kind: type) -> None:
         raise TypeError(f"expected {kind.__name__}, not {type(value).__name__}")
 
 
-def _require_same(value: object, found: object) -> None:
-    if (problem := difference(value, found)) is not None:
+def _require_same(value: object, found: object, declared: Declared | None) -> None:
+    if (problem := difference(value, found, declared)) is not None:
         raise ValueError(f"JSON does not preserve it: {problem}")
 
 
-def _pydantic_codec(model: Any) -> Functions:
+def _pydantic_codec(model: Any, declared: Declared | None) -> Functions:
     def encode(value: Any) -> bytes:
         _require_instance(value, model)
         data: bytes = value.model_dump_json(by_alias=True, round_trip=True, warnings="error").encode()
-        _require_same(value, model.model_validate_json(data))
+        _require_same(value, model.model_validate_json(data), declared)
         return data
 
     def decode(data: bytes) -> Any:

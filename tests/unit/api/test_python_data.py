@@ -146,8 +146,8 @@ def test_values_that_are_not_equal_to_their_own_copies_are_accepted(db):
     assert view[1].at.isoformat() == "2026-10-25T02:30:00+01:00"
     visit = view[1]
     visit.outside = 1
-    with pytest.raises(nokv.UsageError, match=r"value\.outside would come back as nothing"):
-        view[1] = visit
+    view[1] = visit
+    assert vars(view[1]).keys() == {"at", "weights"}
 
 
 def test_an_iterator_of_keys_may_refill_one_buffer(db):

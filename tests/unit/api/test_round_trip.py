@@ -18,6 +18,8 @@ import itertools
 import math
 import os
 import random
+import types
+import typing
 import uuid
 from decimal import Decimal
 from typing import Any, NamedTuple
@@ -185,11 +187,27 @@ def same(given, found):
     return given == found or ("nan" in repr(given) and repr(given) == repr(found))
 
 
+def as_declared(kind, value):
+    """Return a value whose collections have the classes that `kind` declares, which is how a typed view returns it."""
+    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    if origin in (typing.Union, types.UnionType):
+        return as_declared(arguments[0], value)
+    if origin in (list, tuple, frozenset) and isinstance(value, (list, tuple, set, frozenset)):
+        return origin(as_declared(arguments[0], item) for item in value)
+    if origin is dict and isinstance(value, dict):
+        return {key: as_declared(arguments[1], item) for key, item in value.items()}
+    if type(value) is kind and hasattr(value, "text"):
+        for name, annotation in kind.__annotations__.items():
+            setattr(value, name, as_declared(annotation, getattr(value, name)))
+    return value
+
+
 # -- one write --------------------------------------------------------------------------------------------------------
 class Write:
     """Makes the arguments of a write, and remembers what they were when they were passed."""
 
-    def __init__(self, rng, make_value, *, byte_keys):
+    def __init__(self, rng, make_value, *, byte_keys, kind=Any):
+        self._kind = kind
         self._rng, self._make_value = rng, make_value
         self._key = bytearray(8) if byte_keys and rng.random() < 0.5 else None
         self._passed = [self._key]
@@ -198,7 +216,7 @@ class Write:
 
     def pair(self):
         name, value = self._rng.randbytes(8), self._make_value()
-        self.expected[name] = bytes(value) if is_buffer(value) else copy.deepcopy(value)
+        self.expected[name] = bytes(value) if is_buffer(value) else as_declared(self._kind, copy.deepcopy(value))
         self._passed.append(value)
         if self._key is None:
             return name, value
@@ -264,7 +282,7 @@ def draw_view(rng, keyspace):
         view = keyspace.typed(key=bytes, value=kind) if typed else keyspace
     except nokv.UsageError:
         return None
-    return view, Write(rng, make, byte_keys=True)
+    return view, Write(rng, make, byte_keys=True, kind=kind)
 
 
 def collecting(view, block):
