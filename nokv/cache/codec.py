@@ -119,8 +119,13 @@ def _repr(value: Any, serializer: Serializer | None, use: Use) -> str:
         return "{" + ",".join(sorted(map(inner, value))) + "}" if value else "set()"
     # Only pickle is known to keep the whole state of an object.
     distrusted = use is Use.ARGUMENT and serializer is not None and serializer.kind != PICKLE
-    if (described := describe(value, use, records=serializer is None or distrusted)) is not None:
-        return described[0] + inner(tuple(described[1]))
+    try:
+        if (described := describe(value, use, records=serializer is None or distrusted)) is not None:
+            return described[0] + inner(tuple(described[1]))
+    except Exception:  # a serializer may raise anything
+        # A class with its own `__getstate__` may leave out the attribute that pickle has just refused.
+        if serializer is None or serializer.kind != PICKLE or not _chooses_state(kind):
+            raise
     if serializer is None:
         raise UsageError(
             f"a {kind.__name__} cannot be part of a cache key",
@@ -133,6 +138,13 @@ def _repr(value: Any, serializer: Serializer | None, use: Use) -> str:
             hint="pass a function as memoize's key",
         )
     return "serialized" + inner((serializer.kind, class_name(kind), data))
+
+
+def _chooses_state(kind: type) -> bool:
+    """Return True if the program has told pickle what the state of this class is."""
+    method = getattr(kind, "__getstate__", None)
+    # A frozen dataclass with slots gets a method that saves only its fields.
+    return method is not object.__getstate__ and getattr(method, "__module__", None) != "dataclasses"
 
 
 def _is_preserved(value: Any, loaded: Any) -> bool:

@@ -3,7 +3,8 @@
 A lease is a key with a short time to live that a thread renews. It therefore ends soon after its process dies or is
 stopped. A caller that stores no result leaves FAILED in its place, and the waiters then compute side by side.
 
-No failure of the cache reaches the caller of a memoized function: the function is called instead.
+No failure of the cache reaches the caller of a memoized function: the function is called instead. The same holds for
+arguments that the cache cannot tell from others.
 """
 
 from __future__ import annotations
@@ -123,9 +124,23 @@ class Memo:
         self._logged = False
 
     def key_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return the key of a call. Raise UsageError, or an error of the serializer, if it cannot have one."""
+        return self._encode(self.key(*args, **kwargs) if self.key is not None else args, kwargs)
+
+    def entry_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
+        """Return the key of a call, or None if it must run without the cache. Errors of `key` reach the caller."""
+        identity = self.key(*args, **kwargs) if self.key is not None else args
+        try:
+            return self._encode(identity, kwargs)
+        except Exception as error:  # a serializer may raise anything
+            self._failed(error, time.monotonic())
+            return None
+
+    def _encode(self, args: Any, kwargs: dict[str, Any]) -> str:
+        """Return the key for these arguments. If there is a function `key`, `args` is its result."""
         serializer = self._serializer
         if self.key is not None:
-            text = f"={stable_repr(self.key(*args, **kwargs), serializer, Use.ARGUMENT)}"
+            text = f"={stable_repr(args, serializer, Use.ARGUMENT)}"
         else:
             text = repr(args) if _all_scalars(map(type, args)) else stable_repr(args, serializer, Use.ARGUMENT)
             if kwargs:
@@ -137,7 +152,8 @@ class Memo:
         return self.name + text
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        entry = self.key_of(args, kwargs)
+        if (entry := self.entry_of(args, kwargs)) is None:
+            return self.function(*args, **kwargs)
         if (value := self.get(entry)) is not MISSING:
             return value
         pause_s, deadline = PAUSE_MIN_S, time.monotonic() + self.wait_s
@@ -166,7 +182,9 @@ class Memo:
             if not taking.cancelled() and not taking.exception() and (token := taking.result()):
                 self._release(token, False)
 
-        entry, pause_s, deadline = self.key_of(args, kwargs), PAUSE_MIN_S, time.monotonic() + self.wait_s
+        if (entry := self.entry_of(args, kwargs)) is None:
+            return await self.function(*args, **kwargs)
+        pause_s, deadline = PAUSE_MIN_S, time.monotonic() + self.wait_s
         while True:
             if (value := await asyncio.to_thread(self.get, entry)) is not MISSING:
                 return value

@@ -79,13 +79,31 @@ _STANDARD: dict[str, tuple[str, Callable[[Any], Parts], Callable[..., Any]]] = {
 
 _RECORDS = ("struct", "model")  # msgspec's and pydantic's, which are stored as a typed view stores them
 
+# Objects that cannot be stored, but that arguments often hold. Each function returns what tells two of them apart.
+_ARGUMENTS_ONLY: dict[str, Callable[[Any], Parts]] = {
+    "logging:Logger": lambda logger: [logger.name],
+    "logging:RootLogger": lambda logger: [],
+    "re:Pattern": lambda pattern: [pattern.pattern, pattern.flags],
+    "builtins:type": lambda kind: [argument_name(kind)],
+    "typing:_GenericAlias": lambda alias: [alias.__origin__, alias.__args__],  # `Query[str](...)` has one
+    "types:GenericAlias": lambda alias: [alias.__origin__, alias.__args__],
+}
+_LOCKS = ("_thread:lock", "_thread:RLock")  # They hold no data, and pickle refuses them too.
+
 
 def describe(value: Any, use: Use = Use.VALUE, *, records: bool = True) -> tuple[str, Parts] | None:
     """Return the name and the parts from which `restore` makes `value`, or None if it cannot be taken apart.
 
-    Without `records`, structs and models are left to the program's serializer."""
+    Without `records`, structs, models and the objects that only arguments may hold are left to the serializer."""
     kind = type(value)
-    if (family := _family(kind)) is None or (family == "ZoneInfo" and value.key is None):
+    family = _family(kind)
+    if family is None and use is Use.ARGUMENT:
+        name = class_name(kind)
+        if name in _LOCKS:
+            return "lock", []
+        if records and name in _ARGUMENTS_ONLY:
+            return kind.__name__, _ARGUMENTS_ONLY[name](value)
+    if family is None or (family == "ZoneInfo" and value.key is None):
         return None
     others = _other_attributes(value, family) if use is Use.ARGUMENT else {}
     if family in _RECORDS and not records and not others:
@@ -105,10 +123,23 @@ def _parts(value: Any, family: str, use: Use) -> Parts:
         return [name, list(value._fields), list(value)]
     if family == "dataclass":
         return [name, *_dataclass_parts(value, use)]
+    return [name, *_record_parts(value, use)]
+
+
+def _record_parts(value: Any, use: Use) -> Parts:
+    """Return the JSON of a struct or a model, and the state beyond it that matters for `use`."""
+    from nokv.cache.beyond_json import outline, supplement
+
+    kind = type(value)
     try:
-        return [name, _record_codec(kind)[0](value).decode()]
+        text = _record_codec(kind)[0](value).decode()
     except (TypeError, ValueError, OverflowError) as error:
         raise UsageError(f"this {kind.__name__} cannot be cached: {error}", hint='use serializer="pickle"') from error
+    if use is Use.ARGUMENT:
+        return [text, outline(value)]
+    if use is Use.VALUE and (state := supplement(value)):
+        return [text, state]
+    return [text]
 
 
 def _other_attributes(value: Any, family: str) -> dict[str, Any]:
@@ -160,8 +191,11 @@ def _instance(family: str, kind: Any, parts: Parts) -> Any:
         if parts[0] == list(kind._fields) and len(parts[0]) == len(parts[1]):
             return tuple.__new__(kind, parts[1])
     elif family in _RECORDS:
+        from nokv.cache.beyond_json import with_supplement
+
         with contextlib.suppress(ValueError):
-            return _record_codec(kind)[1](parts[0].encode())
+            record = _record_codec(kind)[1](parts[0].encode())
+            return with_supplement(record, parts[1]) if parts[1:] else record
     elif parts[0] == _fields(kind):
         value = object.__new__(kind)
         for field, item in zip(parts[0], parts[1], strict=True):
@@ -204,4 +238,4 @@ def _fields(kind: type) -> list[str]:
 def _record_codec(kind: type) -> Functions:
     from nokv.api.records import record_codec
 
-    return cast("Functions", record_codec(kind))
+    return cast("Functions", record_codec(kind, exact=True))

@@ -671,7 +671,8 @@ class _Memo(Memo):
         return self
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        entry = self.key_of(args, kwargs)
+        if (entry := self.entry_of(args, kwargs)) is None:
+            return self.function(*args, **kwargs)
         if (value := self.get(entry)) is MISSING and (value := self._get_imported(args, kwargs)) is MISSING:
             self.put(entry, value := self.function(*args, **kwargs))
         return value
@@ -680,7 +681,7 @@ class _Memo(Memo):
         if self._imported is None or not self.cache._store.settings.get("imported"):
             return MISSING
         key = args_to_key(self._imported[0], args, kwargs, *self._imported[1:])
-        with contextlib.suppress(UsageError):  # it has types, which the import has skipped without pickle
+        with contextlib.suppress(Exception):  # the serializer refuses a part, so the import has stored no such key
             # As a key, a dict stands for all its orders.
             if stable_repr(key, self._serializer) == stable_repr(key, self._serializer, Use.ARGUMENT):
                 return self.get(key)

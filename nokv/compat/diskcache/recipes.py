@@ -208,7 +208,8 @@ class _EarlyMemo(Memo):
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         import random
 
-        entry = self.key_of(args, kwargs)
+        if (entry := self.entry_of(args, kwargs)) is None:
+            return self.function(*args, **kwargs)
         if (found := self.get(entry)) is MISSING:
             return self._compute(entry, args, kwargs)
         value, took_s, expires_at = found

@@ -1,0 +1,141 @@
+"""A memoized function returns what the plain one does, whatever its arguments hold."""
+
+import dataclasses
+import enum
+import functools
+import logging
+import re
+import threading
+from datetime import datetime
+from typing import Any, Generic, TypeVar
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+import pytest
+
+import nokv
+from nokv.cache import codec
+from nokv.compat import diskcache
+
+T = TypeVar("T")
+Mode = enum.StrEnum("Mode", "read")
+DENVER, PHOENIX = (datetime(2026, 1, 5, tzinfo=ZoneInfo(f"America/{city}")) for city in ("Denver", "Phoenix"))
+
+
+class Filter(pydantic.BaseModel, frozen=True):
+    owner: str | None = None
+    at: datetime | None = None
+    anything: Any = None
+
+
+class Search(pydantic.BaseModel):
+    named: dict[str, list[Filter]] = {}
+    unordered: frozenset[Filter] = frozenset()
+
+
+class Account(pydantic.BaseModel):
+    name: str = "ada"
+    role: str = pydantic.Field(default="", exclude=True)
+    _tenant: int = 0
+
+    def __eq__(self, other):
+        return self.name == other.name
+
+
+class Meeting(msgspec.Struct, frozen=True):
+    times: dict[str, tuple[datetime, ...]]
+    end: datetime
+
+
+@dataclasses.dataclass
+class Job(Generic[T]):
+    text: T
+
+    def __post_init__(self):
+        self.log = logging.getLogger("jobs")
+        self.lock = threading.Lock()
+
+    @functools.cached_property
+    def pattern(self):
+        return re.compile(self.text)
+
+
+@dataclasses.dataclass
+class Client:
+    text: str
+
+    def __post_init__(self):
+        self.pages = (page for page in self.text)
+
+    def __getstate__(self):
+        return {"text": self.text}
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_each_argument_has_its_own_cached_result(tmp_path, serializer):
+    filters = [Filter(), Filter(owner=None), Filter(at=DENVER), Filter(at=PHOENIX)]
+    filters += [Filter(anything="read"), Filter(anything=Mode.read)]
+    used, patched = Job("b"), Job("b")
+    patched.pattern = re.compile(used.pattern.pattern, re.IGNORECASE)
+    arguments = [*filters, *(Search(named={"a": [each]}) for each in filters)]
+    arguments += [Meeting({}, DENVER), Meeting({}, PHOENIX)]
+    arguments += [Job("a"), Job[str]("a"), Job[object]("a"), used, patched]
+    elsewhere = Account()
+    elsewhere._tenant = 1
+    arguments += [Account(), elsewhere, Account(role="reader"), Account(role="writer")]
+    if serializer == "pickle":
+        arguments += [Client("a"), Client("b")]
+    numbers = iter(range(len(arguments)))
+    with nokv.Cache(tmp_path, serializer=serializer) as cache:
+        number_of = cache.memoize()(lambda _: next(numbers))
+        assert [number_of(each) for each in 2 * arguments] == 2 * [*range(len(arguments))]
+
+
+async def test_an_argument_without_a_key_warns_once_and_is_not_cached(cache, tmp_path, caplog):
+    async def text_later(client):
+        return client.text
+
+    with diskcache.Cache(tmp_path / "other") as other:
+        for decorate in (cache.memoize(), other.memoize(), diskcache.memoize_stampede(other, 60)):
+            text_of = decorate(lambda client: client.text)
+            assert [text_of(Client(text)) for text in "aab"] == list("aab")
+        assert await cache.memoize()(text_later)(Client("a")) == "a"
+        assert len(cache) == len(other) == 0
+    assert caplog.text.count("runs without its cache") == 4
+
+
+def test_an_error_of_the_key_function_reaches_the_caller(cache):
+    with pytest.raises(ZeroDivisionError):
+        cache.memoize(key=lambda number: 1 / number)(lambda number: number)(0)
+
+
+def test_a_cached_record_keeps_its_unset_fields_and_its_zones(cache):
+    skipped = datetime(2026, 3, 8, 2, 30, tzinfo=DENVER.tzinfo)
+    repeated = datetime(2026, 11, 1, 1, 30, fold=1, tzinfo=DENVER.tzinfo)
+    search = Search(named={"a": [Filter(), Filter(owner=None, at=DENVER)]})
+    unordered = Search(unordered={Filter(owner="a"), Filter(at=PHOENIX)})
+    meeting = Meeting({"a": (skipped, repeated)}, PHOENIX)
+    cache.update(search=search, unordered=unordered, meeting=meeting)
+    assert repr(cache["search"].model_dump(exclude_unset=True)) == repr(search.model_dump(exclude_unset=True))
+    assert {each.owner: each.model_fields_set for each in cache["unordered"].unordered} == {
+        "a": {"owner"},
+        None: {"at"},
+    }
+    assert repr(cache["meeting"]) == repr(meeting)
+
+
+def test_equal_models_are_one_key(cache):
+    cache[Filter()] = 1
+    assert cache[Filter(owner=None)] == 1
+
+
+def test_a_damaged_supplement_gives_a_record_or_an_error_of_the_cache():
+    entry = codec.encode_entry(Search(named={"a": [Filter(at=DENVER)]}), 0, 0, b"", None)
+    for place in range(entry.rindex(b'{"named"'), len(entry)):
+        for damage in (b"", b"7", b"/", b"[]"):
+            try:
+                found = codec.decode_value(entry[:place] + damage + entry[place + 1 :], None)
+            except nokv.NoKVError:
+                continue
+            assert found.named["a"][0].at == DENVER
