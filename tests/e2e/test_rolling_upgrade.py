@@ -1,6 +1,5 @@
 """The manual's sections about systemd, containers and upgrades, with the real earlier releases.
 
-The releases are built from git history, unless NOKV_RELEASES names a folder with one environment per version.
 Three folders stand for three machines. `systemctl` and `docker run` start the command lines of examples/deploy.
 """
 
@@ -15,7 +14,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -31,56 +30,22 @@ from nokv.operator.leader import Waiter
 from nokv.operator.upgrade import Upgrade
 from nokv.rpc.tls import load_tls
 from tests.e2e.commands import ROOT, call, ok
+from tests.support.releases import PREVIOUS, environment_of
 from tests.support.waiting import until
 
 # The clients must see no error within their default deadline, and no leader may miss an election timeout.
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(1200)]
 
 BROKEN_STREAM = re.compile(r"Indeterminate\(.the connection broke while a write was under way")
-RELEASES = {"0.1.0": "803c394", "0.2.0": "48beb85", "0.3.0": "a534cec", "0.4.0": "df4a954"}
 DEPLOY = ROOT / "examples" / "deploy"
 NODES = (1, 2, 3)
 UNITS = ("nokv-coordinator", "nokv-meta-root", "nokv-store")
 LARGE = os.urandom(6 << 20)  # a store cuts it into parts
 
 
-@pytest.fixture(scope="module")
-def releases(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """Return a virtual environment for each release that a selected test names. They are built side by side."""
-    tests = [item for item in request.session.items if item.path == request.path and "old" in item.fixturenames]
-    versions = sorted({item.callspec.params["old"] for item in tests})
-    if given := os.environ.get("NOKV_RELEASES"):
-        return {version: Path(given, version).absolute() for version in versions}
-    folders = [tmp_path_factory.mktemp("old") for _ in versions]
-    with ThreadPoolExecutor() as threads:
-        return dict(zip(versions, threads.map(install_release, versions, folders), strict=True))
-
-
 @pytest.fixture
-def old(request: pytest.FixtureRequest, releases: dict[str, Path]) -> Path:
-    return releases[request.param]
-
-
-def install_release(version: str, top: Path) -> Path:
-    commit = RELEASES[version]
-    if subprocess.run(["git", "archive", "--prefix=nokv/", "-o", top / "old.tar", commit], cwd=ROOT).returncode:
-        pytest.skip(f"needs commit {commit} in git history, or NOKV_RELEASES")
-    subprocess.run(["tar", "xf", "old.tar"], cwd=top, check=True)
-    replace_text(top / "nokv/setup.py", '"-O2"', '"-O0"')  # The optimizer would take longer than the test.
-    if version == "0.1.0":
-        # That release gives grpcio new TLS credentials at each handshake. grpcio then frees the previous ones while a
-        # concurrent handshake may use them, and the server crashes. No certificate is renewed here, so they can stay.
-        replace_text(top / "nokv/nokv/rpc/transport.py", "(), configuration, require", "(), lambda: None, require")
-    subprocess.run([sys.executable, "-m", "venv", top / "venv"], check=True)
-    pinned = ["-c", ROOT / "requirements/runtime.txt"]  # Otherwise each new release of a dependency changes the test.
-    subprocess.run([top / "venv/bin/pip", "install", "-q", *pinned, f"{top}/nokv[server]"], check=True)
-    return top / "venv"
-
-
-def replace_text(path: Path, before: str, after: str) -> None:
-    text = path.read_text()
-    assert before in text
-    path.write_text(text.replace(before, after))
+def old(request: pytest.FixtureRequest) -> Path:
+    return environment_of(request.param)
 
 
 @pytest.fixture(autouse=True)
@@ -364,8 +329,7 @@ def test_a_cluster_of_0_3_needs_a_stop_although_it_has_every_format(machines: Ma
     check_replicas(coordinators)
 
 
-@pytest.mark.long(ci=True)
-@pytest.mark.parametrize("old", ["0.4.0"], indirect=True)
+@pytest.mark.parametrize("old", [pytest.param(PREVIOUS, marks=pytest.mark.long(ci=True)), "0.4.0"], indirect=True)
 def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, request: pytest.FixtureRequest) -> None:
     before, forward = blocks("A rolling upgrade")
     (back,) = blocks("Back to the release before")
@@ -379,7 +343,7 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
     previous = f"{request.node.callspec.params['old']}.dev0"  # as those commits call themselves
 
     with (
-        watched(coordinators) if previous.startswith("0.4.0") else nullcontext(),
+        watched(coordinators),
         load(old, coordinators, "ca/admin", "transactions"),
         nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db,
     ):
@@ -405,7 +369,7 @@ def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:
     subprocess.run([sys.executable, *check[1:]], env={**os.environ, "NOKV_METRICS": metrics}, check=True)
 
 
-@pytest.mark.parametrize("old", ["0.4.0"], indirect=True)
+@pytest.mark.parametrize("old", [PREVIOUS], indirect=True)
 def test_a_local_cluster(old: Path) -> None:
     subprocess.run([old / "bin/nokv", "cluster", "up", "--dir", "c", "--coordinators", "2", "--detach"], check=True)
     try:
