@@ -3,6 +3,9 @@
 The event loop syncs the Raft log itself, so a server whose disk hangs cannot answer any call. A thread therefore checks
 once a second that the loop has made progress. If it has not, a second thread tries a small synced write in the server's
 directory. Nothing is written while the loop runs.
+
+A frozen file system blocks the loop in a write to the mapped log instead, where it holds the GIL, so neither thread can
+run. A compiled watchdog then starts a process, which tries the same write (`report_while_disk_hangs`).
 """
 
 from __future__ import annotations
@@ -13,10 +16,12 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Self
 
-__all__ = ["StallWatch"]
+from nokv._ext.threads.watchdog import Watchdog
+
+__all__ = ["StallWatch", "report_while_disk_hangs"]
 
 logger = logging.getLogger("nokv.server")
 
@@ -28,15 +33,23 @@ class StallWatch:
     """Watches the thread that creates it, inside a `with` block.
 
     `progress()` returns a number that changes every `tick_s` seconds, or None while the server starts or stops.
-    `report(text)` is called at each check during a stall. Both are called on the watching thread.
+    `report(text)` is called at each check during a stall. Both are called on the watching thread. `command` is the
+    program that is run if that thread stands still too.
     """
 
     def __init__(
-        self, directory: str, progress: Callable[[], int | None], tick_s: float, report: Callable[[str], None]
+        self,
+        directory: str,
+        progress: Callable[[], int | None],
+        tick_s: float,
+        report: Callable[[str], None],
+        command: Sequence[str],
     ) -> None:
         self._directory = directory
         self._progress = progress
         self._report = report
+        self._command = tuple(map(os.fsencode, command))
+        self._watchdog = Watchdog()
         self._check_s = max(CHECK_S, 2 * tick_s)
         self._watched = threading.get_ident()
         self._ended = threading.Event()
@@ -44,9 +57,11 @@ class StallWatch:
 
     def __enter__(self) -> Self:
         _start(self._run)
+        _start(self._watchdog.run, self._command, round(self._check_s * 1000))
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._watchdog.end()
         self._ended.set()
 
     def _run(self) -> None:
@@ -55,6 +70,7 @@ class StallWatch:
         failed_checks = 0
         since_s = 0.0
         while not self._ended.wait(self._check_s):
+            self._watchdog.feed()
             progress = self._progress()
             if progress is None or progress != last:
                 last = progress
@@ -64,7 +80,7 @@ class StallWatch:
             failed_checks += 1
             probe_hangs = self._probe is not None and self._probe.is_alive()
             if not probe_hangs:
-                self._probe = _start(self._write_to_disk)
+                self._probe = _start(_write_to_disk, self._directory)
             if failed_checks == 1:
                 continue
             text = self._describe(time.monotonic() - since_s, probe_hangs=probe_hangs)
@@ -76,16 +92,32 @@ class StallWatch:
         frame = sys._current_frames().get(self._watched)
         place = "an unknown place" if frame is None else f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"
         if probe_hangs or place.startswith(_DISK_MODULES):
-            return f"its disk hangs, and a write to {self._directory} has been waiting for {seconds:.0f} s"
+            return _disk_hangs(self._directory, seconds)
         return f"its event loop has been blocked for {seconds:.0f} s, in {place}"
 
-    def _write_to_disk(self) -> None:
-        try:
-            with tempfile.TemporaryFile(dir=self._directory, buffering=0) as file:
-                file.write(b"\0")
-                os.fsync(file.fileno())
-        except OSError as error:
-            logger.warning("a test write to %s has failed: %s", self._directory, error)
+
+def report_while_disk_hangs(directory: str, report: Callable[[str], None]) -> None:
+    """Write to `directory`, and call `report(text)` once a second until that returns or the parent process ends."""
+    parent = os.getppid()
+    since_s = time.monotonic()
+    probe = _start(_write_to_disk, directory)
+    probe.join(CHECK_S)
+    while probe.is_alive() and os.getppid() == parent:
+        report(_disk_hangs(directory, time.monotonic() - since_s))
+        probe.join(CHECK_S)
+
+
+def _disk_hangs(directory: str, seconds: float) -> str:
+    return f"its disk hangs, and a write to {directory} has been waiting for {seconds:.0f} s"
+
+
+def _write_to_disk(directory: str) -> None:
+    try:
+        with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+            file.write(b"\0")
+            os.fsync(file.fileno())
+    except OSError as error:
+        logger.warning("a test write to %s has failed: %s", directory, error)
 
 
 def _start(work: Callable[..., object], *arguments: object) -> threading.Thread:

@@ -25,8 +25,7 @@ from nokv.client.unlocking import Unlocker
 from nokv.errors import Conflict, NoKVError, PreconditionFailed, UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.mvcc.requests import Prewrite, RollBack, Step
-from nokv.raftstore.control.stalls import report_stall
-from nokv.rpc.callers import dial_with
+from nokv.raftstore.control.stalls import reporter_command
 from nokv.rpc.tls import load_tls
 from tests.e2e.commands import ok
 from tests.support.addresses import free_addresses
@@ -204,7 +203,7 @@ def test_a_region_that_is_served_cannot_be_removed(operator: Operator, db: Any) 
         assert coordinator.route(b"ada")[0].region_id == 1
 
 
-def test_a_dead_store_is_the_cause_in_elections_status_and_the_log(operator: Operator) -> None:
+def test_a_dead_store_is_the_cause_in_elections_status_and_the_log(operator: Operator, tmp_path: Path) -> None:
     def reasons() -> list[str]:
         return [row["reason"] for row in operator.json("elections", "--region", 1)["elections"]]
 
@@ -223,12 +222,18 @@ def test_a_dead_store_is_the_cause_in_elections_status_and_the_log(operator: Ope
         until(lambda: operator.json("status")["problems"][1:] == [effect])
         until(lambda: f"store {dead} at {row['address']} has sent no heartbeat" in operator.logs())
 
-        def report_and_look() -> bool:
-            dial = dial_with(load_tls(str(operator.root / "ca" / f"store-{dead}")))
-            report_stall([operator.address], dial, dead, "its disk hangs")
-            return f"store {dead} at {row['address']} stands still: its disk hangs" in operator.text("status")
-
-        until(report_and_look)
+        # This is the process that a blocked store starts. Its sync never returns.
+        (tmp_path / "sitecustomize.py").write_text("import os, time\nos.fsync = lambda fd: time.sleep(240)\n")
+        command = reporter_command(
+            [operator.address], load_tls(operator.root / "ca" / f"store-{dead}"), dead, str(tmp_path)
+        )
+        with subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(tmp_path)}) as reporter:
+            try:
+                until(
+                    lambda: f"store {dead} at {row['address']} stands still: its disk hangs" in operator.text("status")
+                )
+            finally:
+                reporter.kill()
     finally:
         operator.change("cluster", "start", f"store-{dead}")
     operator.wait_until_healthy()

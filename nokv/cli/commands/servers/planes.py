@@ -557,7 +557,7 @@ async def _serve(
 ) -> None:
     from nokv.admin.coordinator import CoordinatorClient
     from nokv.client.unlocking import Unlocker
-    from nokv.raftstore.control.stalls import report_stall
+    from nokv.raftstore.control.stalls import report_stall, reporter_command
     from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
     from nokv.rpc.callers import dial_with
     from nokv.rpc.client import with_cluster
@@ -585,8 +585,10 @@ async def _serve(
         return f"store id={store_id} addr={addr} regions={len(node.regions())}"
 
     report = partial(report_stall, coordinators, dial, store_id)
+    directory = os.path.abspath(workdir)
+    reporter = reporter_command(coordinators, daemon.tls, store_id, directory)
     try:
-        with StallWatch(os.path.abspath(workdir), node.ticks, config.tick_interval_s, report):
+        with StallWatch(directory, node.ticks, config.tick_interval_s, report, reporter):
             await run_daemon(node, ready, daemon, node.waits_for)
     finally:
         await unlocker.close()
