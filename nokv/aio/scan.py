@@ -11,8 +11,9 @@ import functools
 import threading
 from collections import deque
 from collections.abc import Callable
+from itertools import chain
 from types import TracebackType
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from nokv._ext.read.iterator import Iterator
 from nokv.aio.threads import Host, outcome
@@ -25,6 +26,8 @@ T = TypeVar("T")
 
 CHUNK_FIRST = 32
 CHUNK_MAX = 512
+MEASURED_ITEMS = 16
+"""If the host limits the bytes of a chunk, its size is checked after this many items."""
 
 
 class AsyncScan(Generic[T]):
@@ -36,7 +39,7 @@ class AsyncScan(Generic[T]):
         self._close = close
         self._chunk: deque[T] = deque()
         self._size = CHUNK_FIRST
-        self._pending: concurrent.futures.Future[list[T]] | None = None
+        self._pending: concurrent.futures.Future[tuple[list[T], bool]] | None = None
         self._ended = False
         self._failed = ""
 
@@ -54,10 +57,10 @@ class AsyncScan(Generic[T]):
         if self._failed:
             raise UsageError(f"the scan ended with an error before ({self._failed})", hint="begin a new scan")
         if self._pending is None:
-            self._pending = self._host.submit(self._fetch, self._size)
+            self._pending = self._host.submit(_fetch_chunk, self._fetch, self._size, self._host.scan_bytes_max)
         pending, size = self._pending, self._size
         try:
-            found = await outcome(pending)
+            found, ended = await outcome(pending)
         except asyncio.CancelledError:
             raise  # the fetch continues, and the next call takes its chunk
         except BaseException as error:
@@ -66,7 +69,7 @@ class AsyncScan(Generic[T]):
             raise
         if self._pending is pending:
             self._pending = None
-            self._ended = len(found) < size
+            self._ended = ended
             self._size = min(size * 4, CHUNK_MAX)
             self._chunk.extend(found)
 
@@ -97,6 +100,22 @@ class AsyncScan(Generic[T]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
+
+
+def _fetch_chunk(fetch: Callable[[int], list[Any]], count: int, bytes_max: int) -> tuple[list[Any], bool]:
+    """Return the next items, and whether the scan has ended. A `bytes_max` of 0 means that only `count` limits them."""
+    if not bytes_max:
+        found = fetch(count)
+        return found, len(found) < count
+    found = []
+    size = 0
+    while len(found) < count and size < bytes_max:
+        items = fetch(MEASURED_ITEMS)
+        found += items
+        if len(items) < MEASURED_ITEMS:
+            return found, True
+        size += sum(map(len, chain.from_iterable(items) if isinstance(items[0], tuple) else items))
+    return found, False
 
 
 class AsyncIterator:

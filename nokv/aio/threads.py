@@ -34,10 +34,12 @@ _hosts: weakref.WeakSet[Host] = weakref.WeakSet()
 class Host:
     """The threads of one database."""
 
-    def __init__(self, threads: int) -> None:
+    def __init__(self, threads: int, *, scan_bytes_max: int = 0) -> None:
         if threads < 1:
             raise UsageError(f"threads={threads}: at least one is needed")
         self.threads = threads
+        self.scan_bytes_max = scan_bytes_max
+        """Unless it is 0, a scan reads ahead only about this much. Measuring slows scans, so only servers set it."""
         self.pool = ThreadPoolExecutor(threads, "nokv-aio")
         self.closing: concurrent.futures.Future[None] | None = None
         _hosts.add(self)

@@ -13,6 +13,9 @@ from nokv.engine.watch import Watcher
 __all__ = ["AsyncWatcher"]
 
 BATCH_MAX = 256
+BATCH_BYTES_MAX = 1 << 20
+QUIET_S = 5.0
+"""A wait begins again after this time, so that `sequence` follows the writes of other keys."""
 
 
 class AsyncWatcher:
@@ -34,23 +37,28 @@ class AsyncWatcher:
         return self
 
     async def __anext__(self) -> Change:
-        if not self._ready and self._reading is None:
-            # Use a separate thread, because it may wait forever and must delay neither other calls nor the exit.
-            self._reading = concurrent.futures.Future()
-            threading.Thread(target=self._read, args=(self._reading,), name="nokv-watch", daemon=True).start()
-        if self._reading is not None:
+        while self._reading is not None or not (self._ready or self._inner.closed):
+            if self._reading is None:
+                # Use a separate thread, because its long wait must delay neither other calls nor the exit.
+                self._reading = concurrent.futures.Future()
+                threading.Thread(target=self._read, args=(self._reading,), name="nokv-watch", daemon=True).start()
             await outcome(self._reading)
             self._reading = None
-        if self._inner.closed or not self._ready:
+        if self._inner.closed:
             raise StopAsyncIteration
         return self._ready.pop()
 
     def _read(self, done: concurrent.futures.Future[None]) -> None:
         changes: list[Change] = []
+        size = 0
         done.set_running_or_notify_cancel()
         try:
-            while len(changes) < BATCH_MAX and (change := self._inner.poll(0 if changes else None)) is not None:
+            while len(changes) < BATCH_MAX and size < BATCH_BYTES_MAX:
+                change = self._inner.poll(0 if changes else QUIET_S)
+                if change is None:
+                    break
                 changes.append(change)
+                size += len(change.value or b"")
         except Exception as error:  # if there are changes, deliver them first; the next read fails again
             if not changes:
                 done.set_exception(error)
