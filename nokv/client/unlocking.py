@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
+
+from nokv.mvcc.requests import CheckStatus, CommitLocks, Forget, Step
+from nokv.mvcc.steps import Answer, Outcome
 
 if TYPE_CHECKING:
     from nokv.client.cluster import ClusterBackend
+    from nokv.keyspace import Catalog
     from nokv.mvcc.locks import Lock
-    from nokv.mvcc.requests import Step
-    from nokv.mvcc.steps import Answer
     from nokv.rpc.tls import Tls
 
 __all__ = ["Unlocker"]
@@ -35,6 +38,38 @@ class Unlocker:
         """Call `Steps.send` with the default timeout, and return its result."""
         client = self._connected()
         return await client.steps.send(step, client.deadlines.deadline(None))
+
+    async def status(self, lock: Lock, read_ts: int) -> Answer:
+        """Call `Steps.status` with the default timeout, and return its result."""
+        client = self._connected()
+        return await client.steps.status(lock, client.deadlines.deadline(None), read_ts)
+
+    async def parallel_status(self, step: CheckStatus, answer: Answer) -> Answer:
+        """Call `Steps.parallel_status` with the default timeout, and return its result."""
+        client = self._connected()
+        return await client.steps.parallel_status(step, answer, client.deadlines.deadline(None))
+
+    async def check_keys(self, keys: Sequence[bytes], start_ts: int) -> Answer:
+        """Find out whether a transaction has locked all of these keys, without changing anything."""
+        client = self._connected()
+        return await client.steps.check_keys(keys, start_ts, client.deadlines.deadline(None), expired=False)
+
+    def commit_later(self, primary: bytes, keys: Sequence[bytes], start_ts: int, commit_ts: int) -> None:
+        """Commit the last keys of a committed transaction in the background, and then remove its outcome record."""
+        client = self._connected()
+
+        async def commit() -> None:
+            step_for = partial(CommitLocks, start_ts, commit_ts=commit_ts)
+            answers = await client.steps.everywhere(keys, step_for, client.deadlines.deadline(None))
+            if all(answer.outcome is Outcome.DONE for answer in answers):
+                await self.send(Forget(start_ts, [(primary, None)]))
+
+        client.finishing.start(commit())
+
+    async def catalog(self) -> Catalog:
+        """Return the newest catalog of families."""
+        client = self._connected()
+        return await client.catalog(0, client.deadlines.deadline(None))
 
     def _connected(self) -> ClusterBackend:
         if self._client is None:

@@ -60,7 +60,9 @@ __all__ = [
     "commit_at_once",
     "forget",
     "heartbeat",
+    "lock_of",
     "locks_of",
+    "pending_outcome",
     "prewrite",
     "put_if_version",
     "resolve",
@@ -147,7 +149,7 @@ def prewrite(
     overtaken: set[bytes] = set()
     missing: list[Mutation] = []
     for mutation in mutations:
-        lock = _lock_of(view, mutation[0], start_ts)
+        lock = lock_of(view, mutation[0], start_ts)
         if lock is not None:
             earliest = max(earliest, lock.min_commit_ts)
             continue
@@ -273,7 +275,7 @@ def commit(
     locked: list[tuple[bytes, Lock]] = []
     decided = False
     for key in keys:
-        lock = _lock_of(view, key, start_ts)
+        lock = lock_of(view, key, start_ts)
         if lock is None:
             fate = _fate(view, key, start_ts)
             if fate is not None and fate.outcome is Outcome.COMMITTED:
@@ -298,7 +300,7 @@ def roll_back(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts: 
     """
     found: list[tuple[bytes, Lock | None]] = []
     for key in keys:
-        lock = _lock_of(view, key, start_ts)
+        lock = lock_of(view, key, start_ts)
         if lock is None:
             fate = _fate(view, key, start_ts)
             if fate is not None:
@@ -327,6 +329,9 @@ def resolve(
     """Commit up to `limit` locks that a transaction has left in [start, end), or roll them back if `commit_ts` is 0.
 
     Fewer are handled if their values are large. Return the number of finished locks, and whether more may be left.
+
+    No lock is committed below its `min_commit_ts`, because readers and watchers have been told that nothing changes
+    there. This matters only if a faulty client has chosen its `commit_ts` before it had all its locks.
     """
     done = size = 0
     for key, record in locks_of(view, start, end, start_ts):
@@ -336,7 +341,7 @@ def resolve(
         done += 1
         size += len(key) + len(lock.value or b"")
         if commit_ts:
-            _commit_lock(view, batch, key, lock, commit_ts, counts)
+            _commit_lock(view, batch, key, lock, max(commit_ts, lock.min_commit_ts), counts)
         else:
             _roll_back_lock(view, batch, key, start_ts, lock)
     return done, False
@@ -368,9 +373,9 @@ def check_status(
     A parallel commit may have happened already, so it is neither rolled back nor pushed. The answer then carries its
     pending outcome, and the caller goes on with `check_keys`.
     """
-    lock = _lock_of(view, primary, start_ts)
+    lock = lock_of(view, primary, start_ts)
     if lock is not None:
-        if (pending := _pending(view, primary, start_ts)) is not None:
+        if (pending := pending_outcome(view, primary, start_ts)) is not None:
             return Answer(Outcome.ALIVE, lock.min_commit_ts, primary, pending, lock.expires_ms() < physical_ms(now_ts))
         if lock.expires_ms() < physical_ms(now_ts):
             _roll_back_lock(view, batch, primary, start_ts, lock)
@@ -396,7 +401,7 @@ def check_keys(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts:
     """
     earliest, missing = 0, []
     for key in keys:
-        if (lock := _lock_of(view, key, start_ts)) is not None:
+        if (lock := lock_of(view, key, start_ts)) is not None:
             earliest = max(earliest, lock.min_commit_ts)
         elif (fate := _fate(view, key, start_ts)) is not None:
             return fate
@@ -413,7 +418,7 @@ def check_keys(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts:
 
 def heartbeat(view: ReadView, batch: Batch, primary: bytes, *, start_ts: int, ttl_ms: int) -> Answer:
     """Extend the life of the transaction's locks to `ttl_ms` after `start_ts`, because its client is alive."""
-    lock = _lock_of(view, primary, start_ts)
+    lock = lock_of(view, primary, start_ts)
     if lock is None:
         return _fate(view, primary, start_ts) or Answer(Outcome.ROLLED_BACK)
     if ttl_ms > lock.ttl_ms:
@@ -442,7 +447,7 @@ def locks_of(view: ReadView, start: bytes, end: bytes, start_ts: int) -> Iterato
 
 
 # -- helpers ----------------------------------------------------------------------------------------------------------
-def _lock_of(view: ReadView, key: bytes, start_ts: int) -> Lock | None:
+def lock_of(view: ReadView, key: bytes, start_ts: int) -> Lock | None:
     """Return the lock that this transaction holds on the key, or None."""
     record = view.family(FAMILY_LOCK).get(lock_key(key))
     if record is None:
@@ -451,7 +456,7 @@ def _lock_of(view: ReadView, key: bytes, start_ts: int) -> Lock | None:
     return lock if lock.start_ts == start_ts else None
 
 
-def _pending(view: ReadView, primary: bytes, start_ts: int) -> bytes | None:
+def pending_outcome(view: ReadView, primary: bytes, start_ts: int) -> bytes | None:
     """Return the pending outcome of a parallel commit. It exists exactly as long as the lock on the primary key."""
     record = view.family(FAMILY_LOCK).get(outcome_key(primary, start_ts))
     return record if record is not None and is_pending(record) else None
@@ -547,7 +552,7 @@ def _commit_lock(view: ReadView, batch: Batch, key: bytes, lock: Lock, commit_ts
 def _roll_back_lock(view: ReadView, batch: Batch, key: bytes, start_ts: int, lock: Lock | None) -> None:
     if lock is not None:
         batch.delete(lock_key(key), FAMILY_LOCK)
-        if key == lock.primary and _pending(view, key, start_ts) is not None:
+        if key == lock.primary and pending_outcome(view, key, start_ts) is not None:
             batch.delete(outcome_key(key, start_ts), FAMILY_LOCK)
         if lock.kind == KIND_PUT and lock.value is None:
             batch.delete(versioned_key(key, start_ts), FAMILY_DEFAULT)

@@ -13,6 +13,7 @@ from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.cluster.transaction import is_step
 from nokv.errors import Busy, DeadlineExceeded, KeyNotInRegion, NoKVError, NotLeader, StoreNotMatch, UsageError
 from nokv.mvcc.changes import SCAN_CHANGES
+from nokv.mvcc.guards import Guard
 from nokv.mvcc.requests import Step, StepGroup, check_step, decode_step
 from nokv.raftstore.activity.clients import lock_clients
 from nokv.raftstore.checked_reads import CheckedReads, RegionRead
@@ -43,7 +44,9 @@ class Admission:
         self._checked = checked
         self._watchers = watchers
 
-    def submit(self, group: RegionCommands, reply: Reply, outlet: Outlet | None = None) -> None:
+    def submit(
+        self, group: RegionCommands, reply: Reply, outlet: Outlet | None = None, guard: Guard | None = None
+    ) -> None:
         """Check one group of commands and queue it at its region.
 
         This never raises a NoKVError. Every outcome, including a refusal, is passed to `reply`.
@@ -59,6 +62,7 @@ class Admission:
         try:
             peer = self._route(group)
             if request.write:
+                request.guard = guard
                 self._decode_write(request, peer)
             else:
                 self._decode_read(request, peer, group)

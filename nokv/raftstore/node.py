@@ -45,6 +45,7 @@ from nokv.raftstore.merge.small import Replica, SmallRegions
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.ports import ControlPort
 from nokv.raftstore.service.handlers import AdminService, KvService
+from nokv.raftstore.service.txn_calls import ClusterPort, TxnKvService
 from nokv.raftstore.split.leader import Splitter
 from nokv.raftstore.split.sizes import region_size
 from nokv.raftstore.store import RegionStore, StoreOptions
@@ -131,6 +132,8 @@ class StorePorts:
     cpu_clock: Callable[[], int] = time.thread_time_ns
     finish_lock: FinishLock | None = None
     send_step: SendStep | None = None
+    client: ClusterPort | None = None
+    """Without it, the store does not offer the service `TxnKv`."""
 
 
 class StoreNode:
@@ -392,6 +395,9 @@ class StoreNode:
         admin_pb2_grpc.add_AdminServicer_to_server(AdminService(self), server)
         names = [kv_pb2.DESCRIPTOR.services_by_name["Kv"].full_name]
         names += [admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name]
+        if self._ports.client is not None:
+            TxnKvService(self.store, self._ports.client).register(server)
+            names.append(TxnKvService.name)
         await add_common_services(server, *names)
         await server.start()
         self.host.start()

@@ -17,13 +17,15 @@ from nokv.rpc.roles import Role, rule_of
 __all__ = ["open_server", "refusal_of"]
 
 REQUEST_BYTES_MAX = 4 << 20
+PREWRITE_BYTES_MAX = 16 << 20
+_DATA_PATH = ("/nokv.v1.Kv/", "/nokv.v1.TxnKv/")
 _ROUTING = frozenset(f"/nokv.v1.Coordinator/{name}" for name in ("GetRegionByKey", "GetTimestamp", "Tso"))
 
 
 class _GuardedServer(Server):
     def is_vital(self, path: str) -> bool:
         """Return True outside the data path, so that members and operators can still reach a server that is full."""
-        return path.startswith("/nokv.") and not path.startswith("/nokv.v1.Kv/") and path not in _ROUTING
+        return path.startswith("/nokv.") and not path.startswith(_DATA_PATH) and path not in _ROUTING
 
     def bytes_max_of(self, path: str) -> int:
         """Return the large size limit for calls between members and for a store's data path, and else the small one."""
@@ -31,6 +33,8 @@ class _GuardedServer(Server):
             call = path.removeprefix("/nokv.v1.")
             if call == "Kv/Batch" or rule_of(call).role is Role.NODE:
                 return self.message_bytes_max
+            if call == "TxnKv/KvPrewrite":
+                return min(self.message_bytes_max, PREWRITE_BYTES_MAX)
         return self.request_bytes_max
 
     def add_unary(self, path: str, handler: Any) -> None:

@@ -20,7 +20,7 @@ import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-DATA = re.compile(r"^nokv/(dashboard/static/|.*\.(lua|dat)$)")
+DATA = re.compile(r"^nokv/(dashboard/static/|.*\.(lua|dat|proto)$)")
 IN_THE_WHEEL = re.compile(r"(\.py|\.pyi|\.so|/py\.typed)$|\.dist-info/|" + DATA.pattern)
 
 

@@ -4,7 +4,8 @@
     python scripts/dev/gen_proto.py --out DIR  write DIR/nokv/pb instead (the staleness test compares the two)
 
 The protos are in proto/nokv/pb so that the generated imports read `from nokv.pb import ...` and the file names in the
-process-wide descriptor pool cannot collide with another package's `meta.proto`.
+process-wide descriptor pool cannot collide with another package's `meta.proto`. Those that other languages need have a
+symbolic link in nokv/pb, which puts them into the wheel.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ import time
 from typing import Any
 
 import grpc
+from google.protobuf.message_factory import GetMessageClass
 
 TIMEOUT_S = 20.0
 FORMAT_VERSION, WRITES, READS, PUT, GET = 1, 1, 2, 1, 3  # docs/formats/command.md
@@ -49,7 +50,7 @@ def call_every_method(messages: Any, service: str, stub: Any) -> dict[str, str]:
     """Send an empty request to each method of `service`, and return the name of the status that each one gives."""
     statuses = {}
     for method in messages.DESCRIPTOR.services_by_name[service].methods:
-        request = getattr(messages, method.input_type.name)()
+        request = GetMessageClass(method.input_type)()
         if method.name == "DrainStore":
             request.undo = True  # an empty request would drain the store
         # A slow sync lets the coordinator's lease run out for a moment.
@@ -66,6 +67,7 @@ def main(stubs_directory: str, meta_root: str, coordinator: str, store: str) -> 
         ("root", "Root", meta_root),
         ("coordinator", "Coordinator", coordinator),
         ("kv", "Kv", store),
+        ("txn", "TxnKv", store),
         ("admin", "Admin", store),
         ("raft", "RaftTransport", store),
     ]

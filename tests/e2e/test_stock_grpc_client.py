@@ -1,6 +1,7 @@
 """A stock grpcio client, generated from `proto/`, can call every service over our own HTTP/2 server.
 
-The etcd services are served under etcd's method paths, and are tested with etcd's clients instead.
+The etcd services are served under etcd's method paths, and are tested with etcd's clients instead. The service of
+`nokv grpc` is tested in tests/grpc_api.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ def generate_stubs(directory: Path) -> None:
 
 
 def declared_methods() -> set[str]:
-    text = "".join(path.read_text() for path in (ROOT / "proto/nokv/pb").glob("*.proto") if path.stem != "etcd")
+    text = "".join(
+        path.read_text() for path in (ROOT / "proto/nokv/pb").glob("*.proto") if path.stem not in ("etcd", "data")
+    )
     services = re.findall(r"^service (\w+) \{(.*?)^\}", text, re.MULTILINE | re.DOTALL)
     return {f"{service}.{method}" for service, body in services for method in re.findall(r"rpc (\w+)\(", body)}
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from nokv._ext.cluster.calls import ALONE, UNSURE, Call, CallKind
@@ -181,6 +182,19 @@ class Steps:
         answer = await self.once(parts[0][0], step, deadline, Doubt()) if parts else None
         return answer or await self.one(step.mutations[0][0], step, deadline)
 
+    async def everywhere(
+        self, keys: Sequence[bytes], step_for: Callable[[list[Mutation]], Step], deadline: float
+    ) -> list[Answer]:
+        """Send each region the step for its part of `keys` until it is answered, and return all answers."""
+        mutations: list[Mutation] = [(key, None) for key in keys]
+        answers: list[Answer] = []
+
+        async def act(route: Route, positions: list[int]) -> None:
+            answers.append(await self.ask(route, step_for([mutations[at] for at in positions]), deadline))
+
+        await self._sender.everywhere(mutations, act, deadline)
+        return answers
+
     async def roll_back(self, primary: bytes, start_ts: int, deadline: float) -> Answer:
         """Keep a transaction from committing from now on. Return ROLLED_BACK, COMMITTED or TOO_OLD."""
         return await self.one(primary, RollBack(start_ts, [(primary, None)]), deadline)
@@ -192,26 +206,24 @@ class Steps:
         Return COMMITTED or ROLLED_BACK. If a lock is missing and the transaction has not `expired`, return ALIVE.
         TOO_OLD means that the transaction has ended, and that the records of its outcome may have been removed.
         """
-        mutations, answers = [(key, None) for key in keys], []
-
-        async def act(route: Route, positions: list[int]) -> None:
-            step = CheckKeys(start_ts, [mutations[at] for at in positions], lock_expired=expired)
-            answers.append(await self.ask(route, step, deadline))
-
-        await self._sender.everywhere(mutations, act, deadline)
-        outcomes = [answer.outcome for answer in answers]
-        if Outcome.COMMITTED in outcomes:  # a store may have committed another key before the primary
-            commit_ts = answers[outcomes.index(Outcome.COMMITTED)].ts
-        elif Outcome.ROLLED_BACK in outcomes:
+        found = await self.check_keys(keys, start_ts, deadline, expired=expired)
+        if found.outcome is Outcome.ROLLED_BACK:
             return await self.roll_back(keys[0], start_ts, deadline)
-        elif Outcome.ALIVE in outcomes:
+        if found.outcome is Outcome.ALIVE:
             return Answer(Outcome.ALIVE)
-        else:
-            commit_ts = max(answer.ts for answer in answers)
-        await self.one(
-            keys[0], CommitLocks(start_ts, mutations[:1], commit_ts=commit_ts, records_outcome=True), deadline
-        )
-        return Answer(Outcome.COMMITTED, commit_ts)
+        commit = CommitLocks(start_ts, [(keys[0], None)], commit_ts=found.ts, records_outcome=True)
+        await self.one(keys[0], commit, deadline)
+        return Answer(Outcome.COMMITTED, found.ts)
+
+    async def check_keys(self, keys: Sequence[bytes], start_ts: int, deadline: float, *, expired: bool) -> Answer:
+        """Send `CheckKeys` to the regions of `keys`, and return the answer that holds for all of them together."""
+        answers = await self.everywhere(keys, partial(CheckKeys, start_ts, lock_expired=expired), deadline)
+        # COMMITTED comes first, because a store may have committed another key before the primary.
+        for outcome in (Outcome.COMMITTED, Outcome.ROLLED_BACK, Outcome.ALIVE):
+            for answer in answers:
+                if answer.outcome is outcome:
+                    return answer
+        return Answer(Outcome.DONE, max(answer.ts for answer in answers))
 
     def unlocks(self, start_ts: int, task: asyncio.Task[None]) -> None:
         """Note that `task` removes the locks of one of this client's transactions."""
@@ -288,21 +300,31 @@ class Steps:
 
         If the client is alive, return the earliest timestamp at which it can still commit.
         """
-        now_ts = await self._oracle.timestamp(deadline, UNREAD_MS)
-        expired = lock.expires_ms() < physical_ms(now_ts)
-        ask = CheckStatus(lock.start_ts, [(lock.primary, None)], now_ts=now_ts, reader_ts=read_ts, lock_expired=expired)
-        status = await self.one(lock.primary, ask, deadline)
-        if status.outcome is Outcome.ALIVE and status.lock:
-            keys = [lock.primary, *decode_pending(status.lock)]
-            status = await self.decide(keys, lock.start_ts, deadline, expired=bool(status.version))
-            if status.outcome is Outcome.ALIVE:
-                return now_ts + 1  # the missing lock will be dated after the check that missed it
+        status = await self.status(lock, deadline, read_ts)
         if status.outcome is Outcome.ALIVE:
             return status.ts
         commit_ts = status.ts if status.outcome is Outcome.COMMITTED else 0
         first = [(key, None)] if len(key) <= WRITE_KEY_MAX else []  # a range lock may block a longer key
         await self.one(key, Resolve(lock.start_ts, first, commit_ts=commit_ts), deadline)
         return 0
+
+    async def status(self, lock: Lock, deadline: float, read_ts: int) -> Answer:
+        """Return the status of a lock's transaction, after deciding it if its client is dead."""
+        now_ts = await self._oracle.timestamp(deadline, UNREAD_MS)
+        expired = lock.expires_ms() < physical_ms(now_ts)
+        ask = CheckStatus(lock.start_ts, [(lock.primary, None)], now_ts=now_ts, reader_ts=read_ts, lock_expired=expired)
+        status = await self.one(lock.primary, ask, deadline)
+        if status.outcome is Outcome.ALIVE and status.lock:
+            return await self.parallel_status(ask, status, deadline)
+        return status
+
+    async def parallel_status(self, step: CheckStatus, answer: Answer, deadline: float) -> Answer:
+        """Return the status of a parallel commit, whose pending outcome is in the `answer` to `step`."""
+        keys = [step.first_key(b""), *decode_pending(answer.lock)]
+        status = await self.decide(keys, step.start_ts, deadline, expired=bool(answer.version))
+        if status.outcome is Outcome.ALIVE:
+            status.ts = step.now_ts + 1  # the missing lock will be dated after the check that missed it
+        return status
 
 
 def forgotten() -> Indeterminate:

@@ -9,6 +9,7 @@ from typing import Protocol
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.cluster.transaction import written_keys
 from nokv.errors import DeadlineExceeded, NoKVError
+from nokv.mvcc.guards import Guard
 from nokv.mvcc.requests import Step
 from nokv.raftstore.kv.scans import Scan
 from nokv.region import Region
@@ -70,6 +71,8 @@ class KvRequest:
     """The transactions whose locks do not block this read."""
     step: Step | None = None
     """Set if the request is a step of a transaction."""
+    guard: Guard | None = None
+    """If set, it runs immediately before the step, and may refuse it."""
     keys: set[bytes] | None = None
     """The cached result of `touched_keys`."""
     results: bytes = b""

@@ -213,6 +213,8 @@ class StepQueue:
 
     def _carry_out(self, request: KvRequest, step: Step, decided: Decisions, now_ns: int) -> bool:
         """Add the step to `decided`, or park it. Return True if it wrote records."""
+        if request.guard is not None:
+            request.guard(self._applier.view.for_transaction(step.start_ts))
         records, newest_ts = Records(), decided.newest_ts
         run = GroupRun(records, newest_ts)
         parts = step.parts

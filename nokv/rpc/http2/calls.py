@@ -147,10 +147,11 @@ class UnaryCall(Call):
     path: str
     left_s: float | None = None
     """The client's timeout. A timer is started only if the handler does not answer immediately."""
-    on_gone: Callable[[], None] | None = None
+    on_gone: Callable[[], object] | None = None
     """Called if the client cancels, disconnects or reaches its deadline before the response."""
     _request: bytes | None = None
     _began_s = 0.0
+    _sent: asyncio.Event | None = None
     _timer: asyncio.TimerHandle | None = None
 
     def answer(self, message: bytes) -> None:
@@ -163,6 +164,16 @@ class UnaryCall(Call):
             else:  # No other call is open, so there is nothing to batch with.
                 self._conn.flush()
             self._ended()
+
+    async def sent(self) -> None:
+        """Wait until flow control holds back no part of the response, or the client has gone."""
+        if self._stream.pending:
+            self._sent = asyncio.Event()
+            await self._sent.wait()
+
+    def on_drained(self) -> None:
+        if self._sent is not None:
+            self._sent.set()
 
     def _ended(self) -> None:
         self.on_gone = None
@@ -210,6 +221,7 @@ class UnaryCall(Call):
     def on_failure(self, code: int, why: str) -> None:
         self.over = True
         self.abandon(StatusCode.CANCELLED, why)
+        self.on_drained()
 
 
 class _Requests:

@@ -27,6 +27,7 @@ RETIRE_S, GIVE_UP_S = 10.0, 60.0
 """The seconds without a ping response until new calls use another connection, and until open calls fail."""
 OVERFLOW_BYTES_MAX = 32 << 20
 """Maximum bytes of headers and control frames that a server queues on a full socket before it disconnects."""
+READ_SLOTS = 64
 
 
 class Connection(ConnectionBase, asyncio.Protocol):
@@ -51,6 +52,8 @@ class Connection(ConnectionBase, asyncio.Protocol):
         """A client's ping interval. A server sends no pings, so that a paused client keeps its connection."""
         self.on_round_trip: Callable[[float], None] | None = None
         """If set, a client with open calls pings every `ping_s` and passes the round-trip time in seconds to this."""
+        self.read_slots = asyncio.Semaphore(READ_SLOTS)
+        """A unary read holds one until its response is sent, which bounds the memory that a slow reader costs."""
         self._checks = 0
         self._on_lost = on_lost
         self._socket: Any = None

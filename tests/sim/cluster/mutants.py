@@ -360,7 +360,7 @@ SCRIPTED_MUTANTS: dict[str, tuple[Patch, ...]] = {
 
 COMMIT_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "half_done_parallel_commit": CLUSTER_MUTANTS["half_done_parallel_commit"],
-    "acknowledged_commit_expires": ((steps_module, "_pending", _returning(None)),),
+    "acknowledged_commit_expires": ((steps_module, "pending_outcome", _returning(None)),),
     "missing_lock_may_come": ((steps_module, "check_keys", _missing_lock_may_come),),
     "committed_key_counts_as_missing": ((steps_module, "check_keys", _committed_key_counts_as_missing),),
     "store_finishes_half_a_commit": (

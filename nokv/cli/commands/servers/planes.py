@@ -31,7 +31,7 @@ from nokv.server.partition import LOCAL_VARIABLE
 if TYPE_CHECKING:
     from nokv.local.topology import Topology
 
-__all__ = ["DaemonOptions", "certificate_options", "coordinator", "meta_root", "serve"]
+__all__ = ["DaemonOptions", "certificate_options", "coordinator", "limit_options", "meta_root", "serve"]
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -48,6 +48,29 @@ def certificate_options(function: _F) -> _F:
         ("--cert-file", "This server's certificate and its intermediates (PEM), instead of --tls-dir."),
     ):
         function = click.option(flag, type=click.Path(), help=text)(function)
+    return function
+
+
+def limit_options(function: _F) -> _F:
+    """Add the limits on the connections and calls of a gRPC server."""
+    for option in (
+        click.option(
+            "--max-concurrent-streams",
+            "max_streams",
+            type=click.IntRange(1, 1 << 30),
+            default=STREAMS_MAX,
+            show_default=True,
+            help="Maximum number of concurrent calls on one connection.",
+        ),
+        click.option(
+            "--max-connections",
+            type=click.IntRange(1),
+            default=CONNECTIONS_MAX,
+            show_default=True,
+            help="Maximum number of client connections.",
+        ),
+    ):
+        function = option(function)
     return function
 
 
@@ -81,21 +104,7 @@ def server_options(function: _F) -> _F:
         click.option(
             "--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz on this address."
         ),
-        click.option(
-            "--max-concurrent-streams",
-            "max_streams",
-            type=click.IntRange(1, 1 << 30),
-            default=STREAMS_MAX,
-            show_default=True,
-            help="Maximum number of concurrent calls on one connection.",
-        ),
-        click.option(
-            "--max-connections",
-            type=click.IntRange(1),
-            default=CONNECTIONS_MAX,
-            show_default=True,
-            help="Maximum number of client connections.",
-        ),
+        limit_options,
         certificate_options,
         click.option(
             "--tls-dir",
@@ -575,7 +584,10 @@ async def _serve(
     client = CoordinatorClient(coordinators, dial=dial)
     unlocker = Unlocker(coordinators, daemon.tls)
     ports = StorePorts(
-        server=partial(open_server, limits=daemon.limits), finish_lock=unlocker.finish, send_step=unlocker.send
+        server=partial(open_server, limits=daemon.limits),
+        finish_lock=unlocker.finish,
+        send_step=unlocker.send,
+        client=unlocker,
     )
     node = StoreNode(config, client, cluster=cluster, ports=ports)
 
