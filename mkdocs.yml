@@ -54,6 +54,7 @@ nav:
           - docs/diagnostics.md
           - docs/dashboard.md
       - Serve other clients:
+          - docs/grpc.md
           - docs/redis.md
           - docs/etcd.md
   - Reference:

@@ -26,6 +26,7 @@ ARGUMENTS = {
     "cold_reads": "--rounds 1 --directory {scratch}",
     "dashboard": "--regions 10 --simulated 100",
     "etcd_lists": "--keys 2000 --seconds 1",
+    "grpc_data": "--seconds 0.1 --rounds 1",
     "interpreters": "{python} --rounds 1",
     "kubekv": "--callers 2 --seconds 0.1 --rounds 1",
     "promotion": "--megabytes 20 --no-kill --artifacts {scratch}",

@@ -95,6 +95,7 @@ def _unrounded(figure: str) -> tuple[float, float]:
         ("cluster", ["per second"], "nokv / etcd"),
         ("shared", ["nokv", "lmdb", "diskcache", "sqlite3"], "ours / best peer"),
         ("cache", ["nokv.Cache", "diskcache"], "ratio"),
+        ("grpc", ["NoKV calls/s", "etcd calls/s"], "ratio"),
         ("rpc", ["NoKV calls/s", "grpcio calls/s"], "ratio"),
         ("redis", ["NoKV, 1000/s", "Redis, 1000/s"], "of Redis"),
         ("redis-settings", ["NoKV, 1000/s", "Redis, 1000/s"], "ratio"),

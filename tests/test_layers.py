@@ -48,7 +48,7 @@ ROWS: tuple[frozenset[str], ...] = (
     frozenset({"client", "operator", "histories"}),
     frozenset({"cache"}),
     frozenset({"transfer", "migrate", "testing", "compat"}),
-    frozenset({"redis", "etcd"}),
+    frozenset({"dataservice", "redis", "etcd"}),
     frozenset({"backup", "local"}),  # copies of data; a cluster of processes on this machine
     frozenset({"dashboard"}),  # runs the drills of `local`
     frozenset({"cli"}),  # the leaf that wires everything together
@@ -111,6 +111,8 @@ NETWORK_FILES = frozenset(
         "nokv/dashboard/drills.py",
         "nokv/dashboard/server.py",
         "nokv/dashboard/service.py",
+        "nokv/dataservice/server.py",
+        "nokv/dataservice/service.py",
         "nokv/etcd/front/json_gateway.py",
         "nokv/etcd/front/snapshot.py",
         "nokv/etcd/member/bootstrap.py",

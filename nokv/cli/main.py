@@ -182,6 +182,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "serve": (f"{_SERVERS}.planes:serve", "Run a store, which holds a cluster's data."),
         "coordinator": (f"{_SERVERS}.planes:coordinator", "Run a coordinator, which routes clients."),
         "meta-root": (f"{_SERVERS}.planes:meta_root", "Run a meta-root, which holds the cluster metadata."),
+        "grpc": (f"{_SERVERS}.data_service:grpc", "Serve a directory or a cluster to gRPC clients."),
         "redis": (f"{_SERVERS}.redis:redis", "Serve a directory or a cluster to Redis clients."),
         "etcd": (f"{_SERVERS}.etcd:etcd", "Run a server that implements the etcd v3 API."),
     },

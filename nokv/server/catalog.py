@@ -205,6 +205,11 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_engine_lsm_manifest_bytes": (GAUGE, "Size of the manifest."),
         "nokv_engine_lsm_flushed_bytes_written": (COUNTER, "Bytes of flushed tables that were added to the tree."),
     },
+    "The gRPC data server": {
+        "nokv_grpc_calls": (GAUGE, "Unary calls in progress."),
+        "nokv_grpc_streams": (GAUGE, "Open scans and watches."),
+        "nokv_grpc_failures_*": (COUNTER, "Calls that the service has answered with the status code in the name."),
+    },
     "The Redis server": {
         "nokv_redis_commands_total": (COUNTER, "Commands executed."),
         "nokv_redis_commands_per_operation_*": (COUNTER, "Executions of the command in the name."),

@@ -20,7 +20,7 @@ from nokv.errors import UsageError
 
 __all__ = ["configurable"]
 
-SECTIONS = ("serve", "coordinator", "meta-root", "redis", "dashboard")
+SECTIONS = ("serve", "coordinator", "meta-root", "grpc", "redis", "dashboard")
 SHARED_KEYS = (
     "tls-dir",
     "cert-file",

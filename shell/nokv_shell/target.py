@@ -16,6 +16,7 @@ _MAKES = {
     "bench": {"--workdir"},
     "serve": {"--workdir", "--addr"},
     "dashboard": {"--addr", "--workdir"},
+    "grpc": {"--addr"},
     "redis": {"--addr"},
     "migrate collapse": {"--workdir"},
     "migrate expand": {"--workdir"},

@@ -1,0 +1,51 @@
+"""Finds the families that requests name. One event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar, cast
+
+from nokv.api.protocols import AsyncKeyspace, AsyncStore
+from nokv.errors import NotFound
+from nokv.keyspace import FAMILIES_MAX, FIRST_PROMOTED_ID, PLAIN_NAME
+
+__all__ = ["Families"]
+
+_T = TypeVar("_T")
+
+
+class Families:
+    """A cache of family handles. The handle of a dropped family raises NotFound, so it never gives a wrong result."""
+
+    def __init__(self, store: AsyncStore) -> None:
+        self._store = store
+        self._handles: dict[str, AsyncKeyspace] = {}
+
+    async def find(self, name: str, *, cached: bool = True) -> AsyncKeyspace:
+        """Return the family with this name. Raise NotFound if there is none, or if it is internal to a directory."""
+        if name in ("", PLAIN_NAME):
+            return self._store
+        if cached and name in self._handles:
+            return self._handles[name]
+        self._handles.pop(name, None)
+        handle = await self._store.family(name)
+        ids = await cast(Any, self._store).families()
+        if ids.get(name, 0) < FIRST_PROMOTED_ID:
+            raise NotFound(f"there is no family {name!r} for programs", hint="an empty name means the plain family")
+        if len(self._handles) >= FAMILIES_MAX:
+            self._handles.clear()
+        self._handles[name] = handle
+        return handle
+
+    async def argument(self, name: str) -> Any:
+        """Return the value that stands for this family in the argument `family` of a transaction's methods."""
+        handle = await self.find(name)
+        return None if handle is self._store else handle
+
+    async def retrying(self, method: Callable[[Any], Awaitable[_T]], request: Any) -> _T:
+        """Return `method(request)`. Repeat it once after NotFound, because a family may have been created again."""
+        try:
+            return await method(request)
+        except NotFound:
+            self._handles.clear()
+        return await method(request)

@@ -1,0 +1,235 @@
+"""The methods of the service `Data` (data.proto), in terms of an `AsyncStore`.
+
+Each takes a request, and returns or yields responses or raises a NoKVError. A stream fetches its next response only
+when the previous one has been taken. Everything runs on one event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Sequence
+from typing import Any
+
+from nokv.api.changes import Change
+from nokv.api.protocols import AsyncStore, AsyncTransaction, AsyncWatcher
+from nokv.dataservice.families import Families
+from nokv.errors import NoKVError, UsageError
+from nokv.pb import data_pb2 as pb
+
+__all__ = ["DataService", "TooLarge"]
+
+READS_MAX = 1024
+WRITES_MAX = 4096
+READ_BYTES_MAX = 64 << 20
+"""Maximum size of the values that one Get or Txn reads."""
+FIRST_READ_KEYS = 16
+"""More keys than this are read in pages, so that a request for too much data ends before all of it is in memory."""
+PAGE_BYTES = 128 << 10
+"""Maximum size of a stream's response, unless it has only one item."""
+ITEM_BYTES = 64
+"""An item counts this much beyond its key and value, which bounds the work for a response of tiny items."""
+PROGRESS_S = 5.0
+ATTEMPTS_MAX = 100
+
+_KINDS = {"put": pb.CHANGE_KIND_PUT, "delete": pb.CHANGE_KIND_DELETE, "delete_range": pb.CHANGE_KIND_DELETE_RANGE}
+_Values = dict[tuple[str, bytes], bytes | None]
+"""Values by their family and key."""
+
+
+class TooLarge(UsageError):
+    """A request would read more than READ_BYTES_MAX."""
+
+
+class DataService:
+    """Serves one store. The store must sync every write, and its versions must be plain numbers that never repeat."""
+
+    def __init__(self, store: AsyncStore, families: Families) -> None:
+        self._store = store
+        self._families = families
+
+    async def Get(self, request: pb.GetRequest) -> pb.GetResponse:
+        family = await self._families.find(request.family)
+        keys = request.keys
+        response = pb.GetResponse()
+        if request.with_version:
+            if len(keys) != 1:
+                raise UsageError(f"with_version needs exactly one key, not {len(keys)}")
+            value, version = await family.get_versioned(keys[0])
+            response.results.add(found=value is not None, value=value, version=version)
+            return response
+        if len(keys) == 1:
+            values = [await family.get(keys[0])]
+        else:
+            values = await self._get_many(request.family, keys)
+        for value in values:
+            response.results.add(found=value is not None, value=value)
+        return response
+
+    async def Put(self, request: pb.PutRequest) -> pb.PutResponse:
+        family = await self._families.find(request.family)
+        ttl = request.ttl_ms or None
+        if request.HasField("expected_version"):
+            version = await family.put(request.key, request.value, ttl=ttl, expect=request.expected_version)
+            return pb.PutResponse(version=version)
+        await family.put(request.key, request.value, ttl=ttl)
+        return pb.PutResponse()
+
+    async def Delete(self, request: pb.DeleteRequest) -> pb.DeleteResponse:
+        family = await self._families.find(request.family)
+        expected = request.expected_version if request.HasField("expected_version") else None
+        await family.delete(request.key, expect=expected)
+        return pb.DeleteResponse()
+
+    async def Txn(self, request: pb.TxnRequest) -> pb.TxnResponse:
+        _check_txn(request)
+        conditions = request.conditions
+        families = {write.family: await self._families.argument(write.family) for write in request.writes}
+
+        async def attempt(txn: AsyncTransaction) -> pb.TxnResponse:
+            values = await self._read(txn, [(condition.family, condition.key) for condition in conditions])
+            failed = [at for at, condition in enumerate(conditions) if not _holds(condition, values)]
+            if failed:
+                return pb.TxnResponse(failed_conditions=failed)
+            for write in request.writes:
+                if write.delete:
+                    txn.delete(write.key, family=families[write.family])
+                else:
+                    txn.put(write.key, write.put, ttl=write.ttl_ms or None, family=families[write.family])
+            return pb.TxnResponse(succeeded=True)
+
+        return await self._store.run(attempt, attempts_max=ATTEMPTS_MAX)
+
+    async def Scan(self, request: pb.ScanRequest) -> AsyncGenerator[pb.ScanResponse, None]:
+        # The protocol does not declare that every store's scan takes `values` and can be closed.
+        family: Any = await self._families.find(request.family, cached=False)
+        keys_only = request.keys_only
+        response, size = pb.ScanResponse(), 0
+        async with family.scan(
+            request.start_key,
+            request.end_key or None,
+            prefix=request.prefix or None,
+            reverse=request.reverse,
+            limit=request.limit or None,
+            values=not keys_only,
+        ) as items:
+            async for item in items:
+                key, value = (item, b"") if keys_only else item
+                item_bytes = ITEM_BYTES + len(key) + len(value)
+                if size and size + item_bytes > PAGE_BYTES:
+                    yield response
+                    response, size = pb.ScanResponse(), 0
+                response.pairs.add(key=key, value=value)
+                size += item_bytes
+        if size:
+            yield response
+
+    async def Watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+        family = await self._families.find(request.family, cached=False)
+        after = request.after if request.HasField("after") else None
+        async with family.watch(prefix=request.prefix, after=after) as watcher:
+            yield pb.WatchResponse(position=watcher.sequence)
+            while True:
+                responses: list[pb.WatchResponse] = []
+                try:
+                    await _collect_changes(watcher, responses)
+                except NoKVError:
+                    yield responses[0]  # The changes before the error are still valid.
+                    raise
+                for response in responses:
+                    yield response
+
+    # -- reading several keys -----------------------------------------------------------------------------------------
+    async def _get_many(self, name: str, keys: Sequence[bytes]) -> list[bytes | None]:
+        _check_count("keys", keys, READS_MAX)
+        if len(keys) <= FIRST_READ_KEYS:
+            family = await self._families.find(name)
+            values = await family.get_many(list(keys))
+        else:
+            wanted = [(name, key) for key in keys]
+            found = await self._store.run(lambda txn: self._read(txn, wanted), attempts_max=ATTEMPTS_MAX)
+            values = [found[each] for each in wanted]
+        _check_size(_size_of(values))  # A key may be named several times.
+        return values
+
+    async def _read(self, txn: Any, wanted: list[tuple[str, bytes]]) -> _Values:
+        """Read keys of any families in a transaction. The pages grow while the values are small."""
+        by_family: defaultdict[str, list[bytes]] = defaultdict(list)
+        for name, key in dict.fromkeys(wanted):
+            by_family[name].append(key)
+        found: _Values = {}
+        size = 0
+        for name, keys in by_family.items():
+            family = await self._families.argument(name)
+            count = FIRST_READ_KEYS
+            while keys:
+                page, keys = keys[:count], keys[count:]
+                values = await txn.get_many(page, family=family)
+                found.update(((name, key), value) for key, value in zip(page, values, strict=True))
+                page_bytes = _size_of(values)
+                size += page_bytes
+                _check_size(size)
+                if page_bytes < PAGE_BYTES:
+                    count *= 2
+        return found
+
+
+async def _collect_changes(watcher: AsyncWatcher, responses: list[pb.WatchResponse]) -> None:
+    """Wait up to PROGRESS_S for a change, and add a response with the changes that are ready by then.
+
+    The change that does not fit any more gets a second response. The responses are valid even if this raises.
+    """
+    response = pb.WatchResponse(position=watcher.sequence)
+    responses.append(response)
+    size = 0
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(PROGRESS_S) as timeout:
+            while True:
+                change = _change_to_pb(await anext(watcher))
+                size += ITEM_BYTES + change.ByteSize()
+                if not response.changes:
+                    timeout.reschedule(0)  # The next wait is cancelled, which loses no change.
+                elif size > PAGE_BYTES:
+                    responses.append(pb.WatchResponse(changes=[change], position=watcher.sequence))
+                    return
+                response.changes.append(change)
+                response.position = watcher.sequence
+    response.position = watcher.sequence
+
+
+def _change_to_pb(change: Change) -> pb.Change:
+    return pb.Change(kind=_KINDS[change.kind], key=change.key, value=change.value, end_key=change.end)
+
+
+def _holds(condition: pb.Condition, values: _Values) -> bool:
+    value = values[condition.family, condition.key]
+    if condition.HasField("exists"):
+        return condition.exists == (value is not None)
+    return value == condition.value_equals
+
+
+def _check_txn(request: pb.TxnRequest) -> None:
+    """Refuse a malformed transaction. A check or an operation that a later release adds looks like a missing one."""
+    _check_count("conditions", request.conditions, READS_MAX)
+    _check_count("writes", request.writes, WRITES_MAX)
+    for at, condition in enumerate(request.conditions):
+        if condition.WhichOneof("check") is None:
+            raise UsageError(f"condition {at} needs value_equals or exists")
+    for at, write in enumerate(request.writes):
+        if not write.HasField("put") and (not write.delete or write.ttl_ms):
+            raise UsageError(f"write {at} must be a put, or a delete without ttl_ms")
+
+
+def _check_count(field: str, items: Sequence[object], most: int) -> None:
+    if len(items) > most:
+        raise UsageError(f"a request has at most {most:,} {field}, not {len(items):,}")
+
+
+def _size_of(values: list[bytes | None]) -> int:
+    return sum(len(value) for value in values if value)
+
+
+def _check_size(size: int) -> None:
+    if size > READ_BYTES_MAX:
+        raise TooLarge(f"these keys have more than {READ_BYTES_MAX:,} bytes of values", hint="name fewer keys at once")
