@@ -33,7 +33,7 @@ from nokv.cache.settings import SIZE_LIMIT_MIN, Settings
 from nokv.cache.store import FALLBACK, Batch, Store, scan
 from nokv.cache.sweeper import ENTRY_OVERHEAD
 from nokv.client.address import Address, AddressLike, locate
-from nokv.engine.copies import Ticket, is_last_copy, shared_copy, ticket_of, withdraw
+from nokv.engine.copies import Ticket, is_foreign, is_last_copy, shared_copy, ticket_of, withdraw
 from nokv.engine.options import Options
 from nokv.env.paths import local_path
 from nokv.errors import NoKVError, NotFound, UsageError
@@ -443,6 +443,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
     def __reduce__(self) -> Any:
         store, serializer = self._store, _portable(self._given_serializer)
+        store.mark_sent()
         options = self._options | {FALLBACK: store.settings}
         arguments = self.location, store.pending, serializer, store.namespace, options
         return _unpickled, (ticket_of(self), type(self), *arguments)
@@ -458,7 +459,10 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
 def _unpickled(ticket: Ticket, kind: type[Cache], *arguments: Any) -> Cache:
     """Return this process's copy of a cache. Caches in one location differ in many ways, so the ticket is the place."""
-    return shared_copy(ticket, ticket, None, lambda: _reopen(kind, *arguments))
+    copy = shared_copy(ticket, ticket, None, lambda: _reopen(kind, *arguments))
+    if is_foreign(ticket):
+        copy._store.keep_while_sent(copy)
+    return copy
 
 
 def _reopen(kind: type[Cache], *arguments: Any) -> Cache:

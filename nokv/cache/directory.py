@@ -9,6 +9,7 @@ import errno
 import os
 import sys
 import warnings
+import weakref
 from collections.abc import Callable, Iterator
 from time import monotonic
 from typing import Any, TypeVar
@@ -21,6 +22,7 @@ from nokv.cache.settings import Settings, cull_limit_of, limit_of
 from nokv.cache.space import DiskSpace
 from nokv.cache.store import ATTEMPTS_MAX, NOTE_S, UNOPENED, Batch, Store, log
 from nokv.cache.sweeper import STEPS_PER_LIMIT, Sweeper, engine_options
+from nokv.engine.copies import forget
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.engine.directory.holder import has_shared_lock
 from nokv.env.ownership import in_the_way
@@ -396,6 +398,17 @@ class DirectoryStore(Store):
     def note_reads(self) -> None:
         if self.read and self.db is not UNOPENED and not self.is_reserved():
             super().note_reads()
+
+    def mark_sent(self) -> None:
+        if (db := self.db) is not UNOPENED and not self.read_only:
+            db._mark_sent()
+
+    def keep_while_sent(self, copy: object) -> None:
+        if not self.read_only:
+            try:
+                self.db._keep_while_sent(copy)
+            except NoKVError:  # the database is not open, and the copy's first call deals with that
+                forget(weakref.ref(copy))
 
     def release(self) -> None:
         with self.mutex:

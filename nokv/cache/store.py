@@ -272,6 +272,12 @@ class Store(StoreCore):
                 self._exchange(self.db)
 
     # -- the handle ---------------------------------------------------------------------------------------------------
+    def mark_sent(self) -> None:
+        """Note that the cache has been pickled. Only a directory needs this and `keep_while_sent`."""
+
+    def keep_while_sent(self, copy: object) -> None:
+        """Keep `copy`, which is the unpickled cache of this store, only until its sender closes."""
+
     def release(self) -> None:
         """Close the database. Unless `closed` is set, a directory is opened again by the next call."""
         with self.mutex:

@@ -3,7 +3,7 @@
 A pickle carries the *ticket* of the handle that was sent. The receiver keeps one open handle for each place, and uses
 it again while pickles with the same ticket arrive. A new ticket replaces it, because the sender has opened the place
 again, and may have replaced its content in between. The sender's own process keeps a copy only while the original is
-open, so that closing the original releases the directory.
+open, so that closing the original releases the directory. shared/workers.py does the same for other processes.
 
 Any thread may use this module.
 """
@@ -16,7 +16,17 @@ import weakref
 from collections.abc import Callable, Hashable
 from typing import Any, TypeVar
 
-__all__ = ["Ticket", "directory_identity", "is_last_copy", "kept", "shared_copy", "ticket_of", "withdraw"]
+__all__ = [
+    "Ticket",
+    "directory_identity",
+    "forget",
+    "is_foreign",
+    "is_last_copy",
+    "kept",
+    "shared_copy",
+    "ticket_of",
+    "withdraw",
+]
 
 KEPT_MAX = 16
 """Maximum number of kept handles. Beyond it, the one that was used least recently is dropped."""
@@ -49,13 +59,25 @@ def withdraw(ticket: Ticket) -> None:
     dropped.clear()  # outside the lock, because a handle that leaves its directory may wait
 
 
+def forget(handle: weakref.ref[Any]) -> None:
+    """Stop keeping this handle. It stays open if the program still has it."""
+    with _mutex:
+        dropped = [_kept.pop(place, None) for place, entry in _kept.copy().items() if entry[2] is handle()]
+    dropped.clear()  # outside the lock, as in `withdraw`
+
+
+def is_foreign(ticket: Ticket) -> bool:
+    """Return True if another process has made this ticket."""
+    return ticket[0] != _process
+
+
 def kept(place: Hashable, ticket: Ticket, identity: object, open_handle: Callable[[], H]) -> H:
     """Return the kept handle of `place` if it has this ticket and identity, or else open and keep one."""
     with _mutex:
         entry = _kept.pop(place, None)
         if entry is None or entry[:2] != (ticket, identity):
             entry = ticket, identity, open_handle()
-        if ticket[0] != _process or ticket in _open_tickets:
+        if is_foreign(ticket) or ticket in _open_tickets:
             _kept[place] = entry
         if len(_kept) > KEPT_MAX:
             del _kept[next(iter(_kept))]

@@ -516,9 +516,21 @@ class SharedDB(SharedCore, DB):
         from nokv.engine.copies import ticket_of
 
         self._check_open()
+        self._mark_sent()
         options = self._setup.options._asdict() | self._setup.lsm_options._asdict()
         arguments = {"create": False, "shared": True, "durability": self.durability, **options}
         return _unpickled, (ticket_of(self), self._absolute_path, arguments)
+
+    def _mark_sent(self) -> None:
+        """Let the receivers of a pickle keep the directory open until this handle closes."""
+        with contextlib.suppress(NoKVError):  # the child of a fork cannot join, and the receiver's open will show why
+            self._membership()[0].folder.mark_sent()
+
+    def _keep_while_sent(self, copy: object) -> None:
+        """Keep `copy` only until its sender closes. It is this handle or a cache on it, from another process."""
+        from nokv.engine.shared.workers import keep_while_sent
+
+        keep_while_sent(self._membership()[0].folder, copy)
 
     def __repr__(self) -> str:
         return f"<nokv.DB {self.path!r} shared, {'closed' if self.closed else 'open'}>"
@@ -607,9 +619,12 @@ class _SharedLog:
 
 
 def _unpickled(ticket: Ticket, path: str, arguments: dict[str, Any]) -> DB:
-    from nokv.engine.copies import directory_identity, shared_copy
+    from nokv.engine.copies import directory_identity, is_foreign, shared_copy
 
-    return shared_copy((path, "shared"), ticket, directory_identity(path), partial(nokv.open, path, **arguments))
+    copy = shared_copy((path, "shared"), ticket, directory_identity(path), partial(nokv.open, path, **arguments))
+    if is_foreign(ticket):
+        cast(SharedDB, copy)._keep_while_sent(copy)
+    return copy
 
 
 def _alive(reference: weakref.ref[SharedDB]) -> SharedDB:

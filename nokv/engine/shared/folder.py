@@ -34,6 +34,8 @@ from nokv.errors import Busy, Closed, Corruption, Locked, NoKVError, NotSupporte
 __all__ = [
     "CLOSING_BYTE",
     "HEADER",
+    "KEPT_BYTE",
+    "SENT_BYTE",
     "SOCKET",
     "STOPPED_S",
     "TIMEOUT_S",
@@ -53,6 +55,9 @@ STOPPED_S = 0.5  # a helper that is silent for this long is sent SIGCONT
 PAUSE_S = 0.005
 CLOSING_BYTE = 1  # this byte of the control page's file is locked by a member that waits for the helper's close
 WATCHING_BYTE = 2  # this byte is locked by each watcher
+SENT_BYTE = 3  # this byte is locked by each member whose handle has been pickled
+KEPT_BYTE = 4  # this byte is locked by each process that keeps an unpickled handle for later tasks
+WORKERS_S = 2.0  # how long a close waits for those processes, which may be stopped or busy
 CLOSE_PAUSE_S = 0.001
 FOLDER = os.O_RDONLY | os.O_DIRECTORY
 
@@ -144,6 +149,8 @@ class Folder:
         self.directory = files.held_directory()
         self.path = path
         self._files = files
+        self.is_copy = False  # the handle was unpickled from another process; see workers.py
+        self._sent: Descriptor | None = None  # has the lock on SENT_BYTE
         self._locks: list[Descriptor] = []  # on the directory, and on LOCK
         for _ in range(int(DYING_S / PAUSE_S)):
             with self._gate(TIMEOUT_S), contextlib.ExitStack() as undo:
@@ -206,6 +213,10 @@ class Folder:
         with contextlib.suppress(OSError):  # this member has left
             return not os.fstat(self.page.descriptor.fileno()).st_nlink
         return False
+
+    @property
+    def has_left(self) -> bool:
+        return self.page.descriptor.fileno() < 0
 
     def check_page(self) -> None:
         """Raise ReadOnly if the database has been retired, and Corruption if the control page has been damaged. A page
@@ -308,6 +319,25 @@ class Folder:
         page = ControlPage(self._map, self.open_page(), self.path, TIMEOUT_S, self._helper)
         return page if page.claim() else None
 
+    def mark_sent(self) -> None:
+        """Let other processes keep their unpickled handles until this member leaves. Copies do not keep each other."""
+        if self._sent is None and not self.is_copy:
+            with contextlib.suppress(OSError):  # the receivers then open the directory for each task
+                self._sent = sent = self.open_page()
+                sent.mark(SENT_BYTE)
+
+    def _await_workers(self) -> None:
+        """End `mark_sent`. If no other sender is left, wait until the receivers have dropped their idle handles."""
+        if self._sent is None:
+            return
+        self._sent.close()
+        descriptor = self.page.descriptor
+        with contextlib.suppress(OSError):  # a fork has closed the descriptor
+            for _ in range(int(WORKERS_S / PAUSE_S)):
+                if descriptor.is_marked(SENT_BYTE) or not descriptor.is_marked(KEPT_BYTE):
+                    return
+                time.sleep(PAUSE_S)
+
     def leave(self, continue_helper: Callable[[], object]) -> None:
         """Release the locks. The last member then waits until the helper has closed the engine, and calls
         `continue_helper` if that takes long. The last process removes the folder. If that fails, the folder stays as it
@@ -318,7 +348,10 @@ class Folder:
                 with contextlib.suppress(OSError):
                     closing = stack.enter_context(contextlib.closing(self.open_page()))
                     closing.mark(CLOSING_BYTE)
-            finish_first(self._release)
+            try:
+                self._await_workers()
+            finally:
+                finish_first(self._release)
             with contextlib.suppress(OSError):
                 gone = closing is not None and _outlive_helper(closing, continue_helper)
                 if closing and gone and os.fstat(closing.fileno()).st_nlink:

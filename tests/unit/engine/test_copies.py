@@ -4,12 +4,14 @@ import copy
 import multiprocessing
 import pickle
 import shutil
+from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 
 import nokv
 from nokv.engine import copies, opening
 from nokv.engine.shared import opening as shared_opening
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -115,3 +117,50 @@ def test_the_copies_of_a_cache_open_it_once(tmp_path, opens):
         with copy.copy(cache) as first:
             copy.copy(cache).close()
             assert first["tasks"] == 5
+
+
+def open_shared(path):
+    return nokv.open(path, shared=True)
+
+
+def store_and_pickle(handle, key):
+    handle[key] = b"1"
+    pickle.dumps(handle)  # this must not make the workers keep the directory for each other
+
+
+def store_through_pickle(data):
+    pickle.loads(data)[b"key"] = b"1"  # noqa: S301
+
+
+@pytest.fixture
+def pool(monkeypatch):
+    """Two workers that were forked before anything was opened."""
+    monkeypatch.setattr("nokv.engine.shared.folder.WORKERS_S", 60)
+    with ProcessPoolExecutor(2, multiprocessing.get_context("fork")) as pool:
+        pool.submit(int).result()
+        yield pool
+
+
+@pytest.mark.parametrize("open_handle", [open_shared, nokv.Cache])
+def test_idle_workers_leave_when_the_sender_closes(tmp_path, pool, open_handle):
+    keys = [b"%d" % number for number in range(6)]
+    for _ in range(2):
+        with open_handle(tmp_path) as handle:
+            list(pool.map(store_and_pickle, [handle] * 6, keys))
+            assert sorted(handle) == keys
+        until(lambda: not (tmp_path / "shared").exists())  # a worker sends its result before it drops its arguments
+    nokv.destroy(tmp_path)
+
+
+def test_the_senders_close_waits_for_an_idle_worker(tmp_path, pool):
+    with open_shared(tmp_path) as db:
+        pool.submit(store_through_pickle, pickle.dumps(db)).result()
+        assert db._page.has_others()
+    assert not (tmp_path / "shared").exists()
+
+
+def test_a_copy_whose_sender_has_closed_is_not_kept(tmp_path, pool):
+    with open_shared(tmp_path) as db:
+        data = pickle.dumps(db)
+    pool.submit(store_through_pickle, data).result()
+    assert not (tmp_path / "shared").exists()
