@@ -4,6 +4,9 @@ When the garbage of the whole directory is due, a *round* begins. It removes the
 until half of the tolerated amount is left: first by merges, and then by collecting the value files together. Newer
 garbage waits for the next round, so a round ends however fast the writes are, and rewrites a table once for each level.
 If garbage was due only because it had stopped growing, its merges also end when heavy writing resumes.
+
+A program that runs briefly ends before the first measurement. So a close measures too, and begins a round if there is
+very much garbage.
 """
 
 from collections import Counter, deque
@@ -23,6 +26,7 @@ __all__ = ["Cleaner", "unflushed"]
 
 MEASURE_S = 1.0  # the time between two measurements
 BUSY_SURVEY_S = 5.0  # the time between two surveys of garbage that cannot have settled
+DELETED_SHARE_MIN = 1 / 8  # a close measures if deletes may have hidden this share of the stored bytes
 
 
 class _Round(NamedTuple):
@@ -87,6 +91,9 @@ class Cleaner:
         self._counted = self._excess_writes(store)  # at the last `advance`
         self._writes_per_s: float | None = None  # those that exceed the scans; None until they have been measured
         self.hurried = False  # all waste counts as old, until none is due
+        self._opened_bytes = versions.current.stored_bytes()
+        self._opened_sequence = store.sequence
+        self.always_measures_at_close = False
 
     def advance(self, store: WritableStore, seconds: float) -> bool:
         """Let this much time pass. Return True if `pick` should be called."""
@@ -112,7 +119,7 @@ class Cleaner:
         """Return the next step of cleaning up, or None if nothing is due."""
         if self.hurried or self._now_s - self._measured_s >= MEASURE_S:
             self._measure(store)
-        step = self._pick_for_seeks(store) or self._pick_in_round(store)
+        step = self._pick_for_seeks(store) or self.pick_in_round(store)
         if step is None and self._now_s >= self._paused_until_s:
             percent = self._versions.options.table_garbage_percent
             step = cleanup.pick_for_dead_entries(self._versions.current.files(), self._dead, percent)
@@ -120,6 +127,37 @@ class Cleaner:
             self._dead.pop(MEMTABLES, None)
         self.hurried = self.hurried and step is not None
         return step
+
+    def begin_last_round(self, store: WritableStore) -> bool:
+        """Begin a round for a close, and return True, if the garbage is too much to leave to a later program."""
+        if not self.may_have_waste() or not (self.always_measures_at_close or self._has_changed_much(store)):
+            return False
+        versions = self._versions
+        stored = versions.current.stored_bytes()
+        size = self._find(store, versions.current).homes.total() + sum(versions.values.dead_bytes().values())
+        if not cleanup.is_due_at_close(size, stored, versions.options.table_garbage_percent):
+            return False
+        self._round = _Round(store.sequence, store._expired_ms(), versions.next_file_number, Waste(size), stored)
+        return True
+
+    def _has_changed_much(self, store: WritableStore) -> bool:
+        """Return True if the writes since the open are worth a survey, which costs more than a few small writes.
+
+        Sizes are compared in whole units, so that one of many programs that each add a little does the survey."""
+        version, unit = self._versions.current, cleanup.WASTE_BYTES_MIN
+        stored = version.stored_bytes()
+        if stored // unit != self._opened_bytes // unit:
+            return True
+        deleted = 0.0
+        if store._range_deletes:
+            if self._versions.last_sequence > self._opened_sequence:  # they may have been flushed
+                return True
+            deleted += _bytes_in_deleted_ranges(version, store._view.mem, self._opened_sequence)
+        if store._deletes:
+            entry_bytes = [meta.size / max(meta.entries, 1) for level in version.files() for meta in level]
+            entry_bytes += [meta.size / max(meta.records, 1) for meta in self._versions.values.metas.values()]
+            deleted += store._deletes * max(entry_bytes)
+        return deleted >= DELETED_SHARE_MIN * stored
 
     def failed(self) -> None:
         """Note that a compaction has failed, so that it is not tried again every second."""
@@ -202,7 +240,8 @@ class Cleaner:
             return {number: Waste(size, size, size) for number, size in sizes.items()}
         return history.add(self._measured_s, sizes)
 
-    def _pick_in_round(self, store: WritableStore) -> Compaction | Flush | None:
+    def pick_in_round(self, store: WritableStore) -> Compaction | Flush | None:
+        """Return the next step of the current round, or None if it has ended."""
         current, versions = self._round, self._versions
         if current is None:
             return None
@@ -254,6 +293,21 @@ class Cleaner:
     def _state(self, store: WritableStore) -> object:
         versions = self._versions
         return store.sequence, versions.compactions, versions.last_sequence, sorted(store._snapshot_sequences())
+
+
+def _bytes_in_deleted_ranges(version: Version, mem: MemTable, sequence: int) -> float:
+    """Estimate from the tables' indexes how much the range deletes after `sequence` hide, with the large values."""
+    fragments = (fragment for part in mem.ranges() for fragment in part.fragments())
+    ranges = [(start, end) for start, end, sequences in fragments if sequences[0] > sequence]
+    total = 0.0
+    for table in (table for level in version.levels for table in level):
+        meta = table.meta
+        for start, end in ranges:
+            if start <= meta.largest and meta.smallest < end:
+                size = sum(size for _, size in table.outline(start, end, 1))
+                # One block can refer to any part of the table's large values.
+                total += size + sum(table.properties["value_files"].values())
+    return total
 
 
 def unflushed(store: WritableStore, versions: VersionSet) -> list[MemTable]:

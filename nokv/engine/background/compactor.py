@@ -32,6 +32,8 @@ Merge = Callable[[Iterable[int], int, Callable[[], None]], bool]
 
 RATE_GUESS = 300e6  # bytes of input per second, until a compaction has been measured
 MEASURED_BYTES_MIN = 4 << 20  # the time of a smaller compaction is mostly its syncs
+CLOSE_BYTES_MAX = 256 << 20  # a close begins no further step of cleaning up when it has read and written this much
+CLOSE_STEP_BYTES_MAX = 1 << 30  # and it begins no step that may read more than this
 
 
 class LiveSequences:
@@ -102,6 +104,38 @@ class Compactor:
             if not self._versions.maybe_compact(LiveSequences(store), store._expired_ms(), loaded=loaded):
                 return
             self.show(store)
+
+    def clean_for_close(self, store: WritableStore, flush: Callable[[], None]) -> None:
+        """Remove garbage on this thread if there is very much of it. The store's threads have ended."""
+        versions = self._versions
+        if self._access.refusal or self._wal.failure is not None or versions.runner.stopped:
+            return
+        try:
+            if not self.cleaner.begin_last_round(store):
+                return
+            flush()
+            stop_at = self._moved_bytes() + CLOSE_BYTES_MAX
+            while self._moved_bytes() < stop_at:
+                step = self.cleaner.pick_in_round(store)
+                if step is None or step is FLUSH:  # the latter means that the flush has failed
+                    return
+                if self._read_bytes_max(step) > CLOSE_STEP_BYTES_MAX:
+                    return
+                if not versions.maybe_compact(LiveSequences(store), store._expired_ms(), cleanup=step, first=True):
+                    return
+                self._free_inputs(store)
+        except (OSError, NoKVError, MemoryError) as error:
+            self._access.warnings.warn("cleaning up at the close failed", error)
+
+    def _moved_bytes(self) -> int:
+        versions = self._versions
+        return versions.compacted_bytes_read + versions.compacted_bytes_written + 2 * versions.values.rewritten_bytes
+
+    def _read_bytes_max(self, step: Compaction) -> int:
+        """Return the size of a step's tables, and of the live values in the files that it may collect."""
+        values = self._versions.values
+        files = [values.metas[number] for number in {*step.rewrite, *values.garbage()} if number in values.metas]
+        return sum(table.size for table in step.inputs) + sum(file.value_bytes - file.dead_bytes for file in files)
 
     def _clean(self, store: WritableStore) -> None:
         """Like `_run`, but only if the cleaner has work, so that the timer does not repeat a compaction that fails."""

@@ -74,6 +74,7 @@ class Background:
             IntervalSyncer(store, self.wal, self.arena, options.sync_interval_ms / 1000) if executor is None else None
         )
         autonomous = executor is None and not options.wal_retainers
+        self._cleans_at_close = autonomous
         factor = options.l0_load_factor if autonomous else 1  # only the reclaimer notices that a load has ended
         load = Load(self.versions, clock, factor, partial(free_bytes, files, access.path))
         self.cleaner = Cleaner(store, self.versions)
@@ -194,7 +195,7 @@ class Background:
             thread.close()
 
     def close(self, store: WritableStore) -> None:
-        self.writer.finish(store)
+        self._finish(store)
         try:
             self.wal.close(sync=not self.access.refusal)
         finally:
@@ -207,9 +208,14 @@ class Background:
 
     def exit(self, store: WritableStore) -> None:
         """Leave on disk what a close would leave, and stay open. The threads have been stopped."""
-        self.writer.finish(store)
+        self._finish(store)
         if not self.access.refusal:
             self.writer.sync_interval(store)
+
+    def _finish(self, store: WritableStore) -> None:
+        self.writer.finish(store)
+        if self._cleans_at_close:
+            self.compactor.clean_for_close(store, partial(self.writer.finish, store, even_if_small=True))
 
     def end_snapshots(self, _store: Store) -> None:
         """Do nothing. Snapshots read the store itself, and end with it."""

@@ -27,6 +27,7 @@ __all__ = [
     "Waste",
     "has_settled",
     "is_due",
+    "is_due_at_close",
     "pick_for_dead_entries",
     "pick_for_garbage",
     "pick_for_seeks",
@@ -79,6 +80,11 @@ def is_due(waste: Waste, total: float, percent: int) -> bool:
     if percent == 100 or waste.size < WASTE_BYTES_MIN or waste.size <= tolerated(total, percent):
         return False
     return has_settled(waste) or waste.old > tolerated(total, percent) or waste.lasting * 100 > total * percent
+
+
+def is_due_at_close(garbage: int, total: int, percent: int) -> bool:
+    """Return True if this much garbage among `total` bytes is worth delaying a close."""
+    return percent < 100 and garbage >= WASTE_BYTES_MIN and garbage * 100 > total * percent
 
 
 def read_weight(files: Iterable[FileMeta]) -> int:

@@ -36,7 +36,7 @@ from nokv._ext.wal.segment import TYPE_SYNCED, SegmentWriter
 from nokv.api.arguments import check_isolation
 from nokv.api.types import Isolation
 from nokv.engine.access import Access
-from nokv.engine.compaction.cleanup import WASTE_BYTES_MIN
+from nokv.engine.compaction.cleanup import WASTE_BYTES_MIN, is_due_at_close
 from nokv.engine.db import DB
 from nokv.engine.directory.checks import directory_name, typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
@@ -558,6 +558,7 @@ class SharedDB(SharedCore, DB):
                     with contextlib.suppress(Closed):  # by another thread
                         self._sync_log()
                 self._closed_synced = True
+                self._await_cleaning_helper()
         finally:
             with self._mutex:
                 self._state = 1
@@ -567,6 +568,24 @@ class SharedDB(SharedCore, DB):
                 self._member.leave()
             self._setup.files.let_go()
             _shared_databases.discard(self)
+
+    def _await_cleaning_helper(self) -> None:
+        """Wait for the helper that this member has started, if its close would clean up. A helper that arrives after
+        the last member has left does nothing."""
+        member, page = self._member, self._page
+        if member is None or page is None or not member.expects_helper:
+            return
+        with contextlib.suppress(NoKVError, OSError, ImportError):  # the garbage then stays for a later program
+            if page.descriptor.sees_members() or not (self._deletes or self._range_deletes):
+                return
+            from nokv.engine.compaction.survey import Survey
+
+            tail = self._fresh()
+            view = tail._view
+            garbage = Survey().measure(view.version, [view.mem], (), self._now_ms()).homes.total()
+            garbage += sum(tail.versions.values.dead_bytes().values())
+            if is_due_at_close(garbage, view.version.stored_bytes(), self._setup.lsm_options.table_garbage_percent):
+                member.ask("wait")
 
     def __del__(self) -> None:
         """Leave the directory if the handle was dropped without a close. Its scans and snapshots stay readable."""

@@ -102,8 +102,10 @@ class Holder:
         """Start answering requests."""
         self._opened.set()
         background = self._engine._background
-        if background is not None and background.cleaner.may_have_waste():  # the unread log may hold deletes
-            background.reclaimer.start()
+        if background is not None:
+            background.cleaner.always_measures_at_close = True  # the engine does not count the members' deletes
+            if background.cleaner.may_have_waste():  # the unread log may hold deletes
+                background.reclaimer.start()
         if self._finds_work:  # most opens need no more threads
             self._soon(self._reading, self._take_up)
 

@@ -288,14 +288,15 @@ class Writer(WritePort):
         finally:
             self._access.write.release()
 
-    def finish(self, store: WritableStore) -> None:
+    def finish(self, store: WritableStore, *, even_if_small: bool = False) -> None:
         """Flush for a close. A small memtable stays in the log, and so does everything if the flush fails."""
         view = store._view
         if self._access.refusal or self._wal.failure is not None:
             return
         try:
             self._wal.trim()
-            if not view.immutables and view.mem.used_bytes < CLOSE_FLUSH_BYTES and not self._wal.grown:
+            may_stay = not len(view.mem) if even_if_small else view.mem.used_bytes < CLOSE_FLUSH_BYTES
+            if may_stay and not view.immutables and not self._wal.grown:
                 return
             self._wal.shrink()
             self._begin_memtable(store)  # an empty one moves the log number on

@@ -1,0 +1,99 @@
+"""A program that ends before the cleaner's first measurement still gets the space of its garbage back."""
+
+import errno
+from random import Random
+
+import pytest
+
+import nokv
+from nokv.engine.compaction.survey import Survey
+from nokv.engine.tree.versions import VersionSet
+from nokv.testing.clock import FakeClock
+from tests.support.knobs import knobs
+
+MB = 1_000_000
+DAY_MS = 86_400_000
+LONG = pytest.mark.long(ci=True)
+
+
+@pytest.fixture(autouse=True)
+def no_timer():
+    with knobs({"engine.background.reclaim.TICK_S": 3600.0}):
+        yield
+
+
+def stored_bytes(path):
+    return sum(file.stat().st_size for file in path.iterdir() if file.suffix in (".sst", ".val"))
+
+
+def documents(day, count, size):
+    rng = Random(day)
+    return {b"%02d:%04d" % (day, number): rng.randbytes(size) for number in range(count)}
+
+
+def fill(path, count=20):
+    with nokv.open(path) as db:
+        db.put_many(documents(0, count, 100_000))
+        return list(db)
+
+
+@pytest.mark.parametrize(("shared", "size"), [(False, 100_000), pytest.param(True, 2000, marks=LONG)])
+@pytest.mark.parametrize("way", ["range", *(pytest.param(way, marks=LONG) for way in ("keys", "overwrite", "expiry"))])
+def test_a_nightly_job_stays_near_its_live_data(memory_path, way, shared, size):
+    clock = FakeClock()
+    for day in range(8):
+        today = documents(0 if way == "overwrite" else day, MB // size, size)
+        with nokv.open(memory_path, shared=shared, clock=clock) as db:
+            if way == "range":
+                db.delete_range(None, min(today))
+            for key in list(db) if way == "keys" else ():
+                db.delete(key)
+            for key, value in today.items():
+                db.put(key, value, ttl=DAY_MS // 2 if way == "expiry" else None)
+        assert stored_bytes(memory_path) < 3.5 * MB
+        with nokv.open(memory_path, read_only=True, clock=clock) as db:
+            assert dict(db) == today
+        clock.advance_ms(DAY_MS)
+
+
+@pytest.mark.parametrize("shared", [False, pytest.param(True, marks=LONG)])
+@pytest.mark.parametrize("in_batch", [False, True])
+def test_a_job_that_only_deletes_frees_the_space(memory_path, shared, in_batch):
+    *old, newest = fill(memory_path, 90)
+    with nokv.open(memory_path, shared=shared) as db:
+        if in_batch:
+            db.run(lambda txn: [txn.delete(key) for key in old])
+        else:
+            db.delete_range(None, newest)
+    assert stored_bytes(memory_path) < MB
+    with nokv.open(memory_path) as db:
+        assert list(db) == [newest]
+
+
+def test_a_close_after_small_changes_does_not_measure(memory_path, monkeypatch):
+    keys, surveys = fill(memory_path), []
+    monkeypatch.setattr(Survey, "measure", lambda *arguments: surveys.append(arguments))
+    with nokv.open(memory_path) as db:
+        db.put(b"small", b"1")
+        db.delete(keys[0])
+        db.delete_range(prefix=b"temporary:")
+    assert not surveys
+
+
+@pytest.mark.parametrize("obstacle", ["CLOSE_BYTES_MAX", "CLOSE_STEP_BYTES_MAX", "full disk"])
+def test_a_close_that_cannot_clean_up_leaves_that_to_a_later_one(memory_path, monkeypatch, obstacle):
+    def refuse(*_arguments, **_options):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    newest = fill(memory_path)[-1]
+    with monkeypatch.context() as patch, nokv.open(memory_path) as db:
+        if obstacle != "full disk":
+            patch.setattr(f"nokv.engine.background.compactor.{obstacle}", 1)
+        else:
+            patch.setattr(VersionSet, "run", refuse)
+        db.delete_range(None, newest)
+    assert stored_bytes(memory_path) > 2 * MB
+    with nokv.open(memory_path) as db:
+        assert list(db) == [newest]
+        db.put_many(documents(1, 11, 100_000))
+    assert stored_bytes(memory_path) < 1.5 * MB
