@@ -167,7 +167,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         entry = self._entry(key, name, value, expires_ms, b"" if tag is None else encode_key(tag, self._serializer))
         if len(entry) <= store.large_bytes:
             return self._set(store, name, entry, expires_ms)
-        with store.room_for(len(entry)):
+        with store.room_for(name, len(entry)):
             return self._set(store, name, entry, expires_ms)
 
     def _set(self, store: Store, name: bytes, entry: bytes, expires_ms: int) -> bool:

@@ -227,13 +227,13 @@ class DirectoryStore(Store):
             self._space.pay(db, sweeper, self.size_limit)
 
     @contextlib.contextmanager
-    def room_for(self, size: int) -> Iterator[None]:
+    def room_for(self, name: bytes, size: int) -> Iterator[None]:
         sweeper, limit = self.sweeper, self.size_limit
         with contextlib.ExitStack() as stack:
             if sweeper is not None and limit is not None and size <= limit // 4:  # a larger one is not stored
                 try:
                     self.run(lambda db: stack.enter_context(self._space.turn(db)))
-                    self.run(lambda db: self._space.make_room(db, sweeper, limit, size))
+                    self.run(lambda db: self._space.make_room(db, sweeper, limit, size, len(db.get(name) or b"")))
                 except NoKVError as error:
                     self.report("an eviction", error)
             yield

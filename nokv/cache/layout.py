@@ -23,7 +23,7 @@ from nokv.engine.directory.contents import CACHE_LABEL, CACHE_LABEL_MAGIC
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.files import OsFiles
 
-__all__ = ["Label", "generation_path", "generations", "is_entry", "survey"]
+__all__ = ["Label", "generation_path", "generations", "is_entry", "marked_prefixes", "survey"]
 
 GENERATION = "nokv-generation-"
 LABEL_BYTES_MAX = 1 << 20
@@ -108,10 +108,7 @@ def survey(db: Any) -> tuple[dict[str, Settings | None], bool]:
     """Return the caches in a database, and whether it holds anything else. A cache of release 0.3.0 has no settings. It
     gets the defaults if it has been swept, which shows that it has a size limit, and None otherwise."""
     prefixes, other_keys = _unmarked_prefixes(db)
-    start, end = MARK, successor(MARK)
-    while keys := list(db.scan(start, end, values=False, limit=1)):
-        prefixes.append(keys[0].partition(b"/")[0] + b"/")
-        start = max(successor(prefixes[-1]) or b"", keys[0] + b"\0")
+    prefixes += marked_prefixes(db)
     caches: dict[str, Settings | None] = {}
     for prefix in prefixes:
         settings = decode_settings(db.get(prefix + b"c"))
@@ -119,6 +116,16 @@ def survey(db: Any) -> tuple[dict[str, Settings | None], bool]:
             settings = {}
         caches[prefix.removeprefix(MARK)[:-1].decode(errors="replace")] = settings
     return caches, other_keys or any(db._versions.families.values())
+
+
+def marked_prefixes(db: Any) -> list[bytes]:
+    """Return the key prefixes of the caches in the plain family, except for those in the layout of release 0.4.0."""
+    prefixes: list[bytes] = []
+    start, end = MARK, successor(MARK)
+    while keys := list(db.scan(start, end, values=False, limit=1)):
+        prefixes.append(keys[0].partition(b"/")[0] + b"/")
+        start = max(successor(prefixes[-1]) or b"", keys[0] + b"\0")
+    return prefixes
 
 
 def _unmarked_prefixes(db: Any) -> tuple[list[bytes], bool]:

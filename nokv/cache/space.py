@@ -1,8 +1,9 @@
 """Keeps the directory of a cache near its size limit, although its files also hold a log and garbage.
 
 How much these take depends on the values, the number of writers and the speed of the disk, so writers measure the
-directory. When it is full, they wait until garbage has been removed. Each such wait also takes a little room from the
-entries, and each write gives some back. The entries therefore settle at a size at which waits are rare.
+directory. When it is full, they wait until garbage has been removed. In a cache that evicts anyway, each such wait also
+takes a little room from the entries, and each write gives some back. The entries therefore settle at a size at which
+waits are rare.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -18,19 +20,33 @@ from typing import Any
 from nokv._ext.shared.controlpage import ControlPage
 from nokv.api.arguments import successor
 from nokv.cache.keyspace import MARK, Adapter, FamilyKeys, database_of
-from nokv.cache.sweeper import STEPS_PER_LIMIT, Sweeper
+from nokv.cache.layout import marked_prefixes
+from nokv.cache.settings import decode_settings, limit_of
+from nokv.cache.sweeper import STEPS_PER_LIMIT, Sweeper, stored_size
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.shared.folder import Word
+from nokv.env.ownership import PARTIAL
 
 __all__ = ["DiskSpace"]
 
 # Writers wait above this multiple of the size limit. What is left up to 1.3 is for the files that the engine is just
 # writing, and for the writes of processes that have not measured yet.
 FULL_FROM = 1.15
+SPARE_SHARE = 0.13  # of the limit; a large entry may use this much more while it is written, if that avoids an eviction
 FREED_SHARE = 0.1  # a wait frees this share of the limit more than is needed, and takes half as much from the entries
 MERGED_SHARE = 0.1  # a merge copies about this share of the tables before it frees any
 TURN_S_MAX = 5.0  # the process with the turn is taken to be stopped if no table has changed for this long
 TURN_PAUSE_S = 0.005
+OTHERS_S = 1.0  # the room of other namespaces is looked up this often, and before each wait
+OWN_NAME = rf"\d{{6,}}\.(sst|val|wal|free)|MANIFEST-\d+|{PARTIAL}.*"
+
+
+class _Turn(threading.local):
+    """The state of a thread during its turn."""
+
+    has_turn = False
+    replaced = 0  # the size of the entry that the thread overwrites
+    is_rewriting = False  # the write replaces more than it adds
 
 
 class DiskSpace:
@@ -40,64 +56,94 @@ class DiskSpace:
         self._prefix = prefix
         self._credit = 0  # the bytes that this process may write before it measures again
         self._unavoidable = 0  # the size of the directory when waiting and evicting last failed to make room
+        self._others_bytes = 0  # the room of the other namespaces
+        self._others_due = 0.0
         self._waits_for_turn = True
-        self._thread = threading.local()
+        self._thread = _Turn()
 
     def pay(self, db: Any, sweeper: Sweeper, limit: int) -> None:
         """Call `sweeper.pay`, and then wait if the directory is full."""
         self._credit += sweeper.credit - sweeper.step_bytes
-        sweeper.pay(db)
+        sweeper.pay(db, self._thread.replaced)
         if self._credit <= 0:  # a large cache has many files, so it is not measured with each step
             self._credit = limit // STEPS_PER_LIMIT
-            if self._used_bytes(db) > self._ceiling(limit):
+            if self._excess(db, limit, 0) > 0:
                 with self.turn(db):
-                    self.make_room(db, sweeper, limit, 0)
+                    self.make_room(db, sweeper, limit, 0, 0)
 
-    def make_room(self, db: Any, sweeper: Sweeper, limit: int, size: int) -> None:
-        """Make room for an entry of this size, if the directory has too little. The caller has the turn. Garbage is
-        removed first, and entries are evicted only if that is not enough."""
-
-        def excess() -> int:
-            used = self._used_bytes(db)
-            # The entry is in the log and in a value file until its segment is freed.
-            return used + 2 * size - self._ceiling(limit) if used else 0
-
-        margin = int(FREED_SHARE * limit)
-        if (over := excess()) > 0:
-            sweeper.withhold(db, margin // 2)
+    def make_room(self, db: Any, sweeper: Sweeper, limit: int, size: int, replaced: int) -> None:
+        """Make room for an entry of `size` bytes that replaces one of `replaced` bytes, if the directory has too
+        little. The caller has the turn. Garbage is removed first. Entries are evicted only if that is not enough, and
+        only for the bytes that the write adds."""
+        if size:  # `pay` follows in the same turn
+            self._thread.replaced = replaced
+            self._thread.is_rewriting = 2 * replaced > size
+        # The entry is in the log and in a value file until its segment is freed.
+        if (over := self._excess(db, limit, 2 * size)) <= 0:
+            return
+        total = limit + self._others_bytes
+        margin, share = int(FREED_SHARE * total), limit / total
+        needed = 2 * max(size - replaced, 0)
+        overflows = sweeper.overflows(db)
+        if not overflows:
+            needed = max(needed - int(SPARE_SHARE * total), 0)
+        elif not self._thread.is_rewriting:
+            sweeper.withhold(db, int(share * FREED_SHARE * limit / 2))
+        database_of(db)._compact_garbage(over + margin)
+        may_evict = overflows or not self._others_bytes  # otherwise the excess may be that of another namespace
+        if may_evict and (over := self._excess(db, limit, needed)) > 0 and sweeper.shrink(db, int(share * over)):
             database_of(db)._compact_garbage(over + margin)
-            if (over := excess()) > 0 and sweeper.shrink(db, over):
-                database_of(db)._compact_garbage(over + margin)
-            if excess() > 0:
-                self._unavoidable = self._used_bytes(db)
+        if self._excess(db, limit, needed) > 0:
+            self._unavoidable = _file_bytes(db.path) + _log_bytes(db)
+
+    def _excess(self, db: Any, limit: int, more: int) -> int:
+        """Return the amount by which the database's files would be too large with `more` bytes. Return 0 if they hold
+        data that no limit is for."""
+        used = _file_bytes(db.path) + _log_bytes(db)
+        self._unavoidable = min(self._unavoidable, used)
+        if used + more > self._ceiling(limit) or time.monotonic() > self._others_due:
+            if (others_bytes := self._room_of_others(db, limit)) is None:
+                return 0
+            self._others_bytes = others_bytes
+            self._others_due = time.monotonic() + OTHERS_S
+        return used + more - self._ceiling(limit)
 
     def _ceiling(self, limit: int) -> int:
         """Return the size above which writers wait. If that was useless, as beside a helper with larger log segments,
         they wait again only when the directory has grown."""
-        return int(max(FULL_FROM * limit, self._unavoidable + FREED_SHARE * limit))
+        total = limit + self._others_bytes
+        return int(max(FULL_FROM * total, self._unavoidable + FREED_SHARE * total))
 
-    def _used_bytes(self, db: Any) -> int:
-        """Return the size of the database's files, with the room that a merge of its tables needs. Return 0 if they
-        hold other data, which the limit is not for."""
-        used = _file_bytes(db.path) + _file_bytes(f"{db.path}/{WAL_DIRECTORY}")
-        self._unavoidable = min(self._unavoidable, used)
-        return used if self._is_alone(db) else 0
+    def _room_of_others(self, db: Any, limit: int) -> int | None:
+        """Return what the other namespaces add to the limit. Return None if the database holds data without a limit.
 
-    def _is_alone(self, db: Any) -> bool:
+        A namespace that is far from its own limit gets room for its entries and as much garbage. The log may have been
+        sized for that limit, so the namespaces also get the part of it that this cache does not explain."""
         whole = database_of(db)
         if isinstance(db, FamilyKeys) or any(whole._versions.families.values()):
-            return False
-        prefix = self._prefix.removeprefix(MARK) if isinstance(db, Adapter) else self._prefix
-        before = whole.scan(None, prefix, values=False, limit=1)
-        after = whole.scan(successor(prefix), values=False, limit=1)
-        return next(before, None) is None and next(after, None) is None
+            return None
+        if isinstance(db, Adapter):  # a cache in the layout of release 0.4.0
+            return 0 if _holds_only(whole, self._prefix.removeprefix(MARK)) else None
+        if not _holds_only(whole, MARK):
+            return None
+        limits = room = 0
+        for prefix in marked_prefixes(whole):
+            if prefix != self._prefix:
+                settings = decode_settings(whole.get(prefix + b"c"))
+                if settings is None or (other_limit := limit_of(settings)) is None:
+                    return None
+                limits += other_limit
+                room += min(other_limit, 2 * stored_size(whole.get(prefix + b"s"), other_limit))
+        if room < limits:
+            room += max(_log_bytes(db) - limit // 4, 0)
+        return min(room, limits)
 
     @contextlib.contextmanager
     def turn(self, db: Any) -> Iterator[None]:
         """Keep other threads and processes from making room during the block, so that they neither evict for the same
         excess nor fill the same room. Only the size of the directory depends on this. So a caller that has waited in
         vain goes on without the turn, and does not wait again until it has had it once."""
-        if getattr(self._thread, "has_turn", False):
+        if self._thread.has_turn:
             yield
             return
         with contextlib.ExitStack() as stack:
@@ -107,7 +153,7 @@ class DiskSpace:
                 _, page = db._membership()
                 self._waits_for_turn = _lock(descriptor, page, TURN_S_MAX if self._waits_for_turn else 0)
                 stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)  # the child of a fork may have the descriptor
-            stack.callback(setattr, self._thread, "has_turn", False)
+            stack.callback(vars(self._thread).clear)
             self._thread.has_turn = True
             yield
 
@@ -126,11 +172,23 @@ def _lock(descriptor: int, page: ControlPage, timeout_s: float) -> bool:
         manifest = page[Word.MANIFEST]
 
 
+def _holds_only(db: Any, prefix: bytes) -> bool:
+    before = db.scan(None, prefix, values=False, limit=1)
+    after = db.scan(successor(prefix), values=False, limit=1)
+    return next(before, None) is None and next(after, None) is None
+
+
+def _log_bytes(db: Any) -> int:
+    return _file_bytes(f"{db.path}/{WAL_DIRECTORY}")
+
+
 def _file_bytes(folder: str) -> int:
-    """Return the size of the files directly in a folder. A table counts with its share of the room for a merge."""
+    """Return the size of the engine's files in a folder. A table counts with its share of the room for a merge."""
     total = 0
     with contextlib.suppress(OSError), os.scandir(folder) as entries:
         for entry in entries:
+            if not re.fullmatch(OWN_NAME, entry.name):
+                continue
             with contextlib.suppress(FileNotFoundError):
                 size = entry.stat(follow_symlinks=False).st_size
                 total += int(size * (1 + MERGED_SHARE)) if entry.name.endswith(".sst") else size

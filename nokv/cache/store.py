@@ -261,7 +261,7 @@ class Store(StoreCore):
     def _pay(self, sweeper: Sweeper, db: Database) -> None:
         sweeper.pay(db)
 
-    def room_for(self, size: int) -> contextlib.AbstractContextManager[None]:
+    def room_for(self, name: bytes, size: int) -> contextlib.AbstractContextManager[None]:
         """Return a context in which to write an entry of more than `large_bytes`."""
         return contextlib.nullcontext()
 

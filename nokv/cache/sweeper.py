@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from nokv.api import Store as Database
     from nokv.api import Transaction
 
-__all__ = ["STEPS_PER_LIMIT", "Sweeper", "engine_options", "stored_stamp"]
+__all__ = ["STEPS_PER_LIMIT", "Sweeper", "engine_options", "stored_size", "stored_stamp"]
 
 STAMPS_PER_LIMIT = 64  # the stamp rises this often while the size limit is written once
 UNITS_PER_LIMIT = 1 << 40  # the stored total of all writes rises this much in the same time
@@ -157,6 +157,16 @@ def stored_stamp(data: bytes | None) -> int | None:
     return None if state is None else state.stamp
 
 
+def stored_size(data: bytes | None, size_limit: int) -> int:
+    """Return about the most that a cache's entries take, given its sweeper's state. That is missing before a step."""
+    state = _State.parse(data)
+    return _step_bytes(size_limit) + (0 if state is None else max(state.held, 0))
+
+
+def _step_bytes(size_limit: int) -> int:
+    return min(size_limit // STEPS_PER_LIMIT, 1 << 20)
+
+
 class Sweeper:
     """Enforces a cache's size limit. Any thread may call it. A race between threads can lose a note or a few bytes of
     the count, which is harmless."""
@@ -166,7 +176,7 @@ class Sweeper:
         self._evicts = evicts
         self._limit = size_limit
         self._entries, self._notes, self._state = prefix + b"e", prefix + b"u", prefix + b"s"
-        self.step_bytes = min(size_limit // STEPS_PER_LIMIT, 1 << 20)
+        self.step_bytes = _step_bytes(size_limit)
         self._noted: set[bytes] = set()
         self.stamp = 0
         self.restart()
@@ -190,15 +200,17 @@ class Sweeper:
         if state.stamp != self.stamp or len(self._noted) > NOTED_MAX:
             self.stamp, self._noted = state.stamp, set()
 
-    def pay(self, db: Database) -> None:
-        """Record the bytes that have been written, and evict for them. Call it when `credit` is negative."""
+    def pay(self, db: Database, replaced: int = 0) -> None:
+        """Record the bytes that have been written, and evict for them. Call it when `credit` is negative.
+
+        `replaced` is the size of the entries that the writes are known to have overwritten."""
         steps = -(self.credit // self.step_bytes)
         written = steps * self.step_bytes
         self.credit += written
 
         def record(state: _State) -> None:
             state.written += written * UNITS_PER_LIMIT // self._limit
-            state.held += written
+            state.held += written - replaced
             if state.hand:
                 state.round_written += written
             self._withhold(state, -written // RETURN_RATIO)
@@ -206,6 +218,10 @@ class Sweeper:
         state = self._change(db, record)
         if self._evicts:
             self._evict(db, state, SWEEP_RATIO * written, SWEEP_RATIO_MAX * written)
+
+    def overflows(self, db: Database) -> bool:
+        """Return True if the last round has found more entries than fit, so that this one evicts."""
+        return _State.decode(db.get(self._state)).cutoff.stamp >= 0
 
     def withhold(self, db: Database, size: int) -> None:
         """Take this much of the entries' room, down to half of the limit. Later writes give it back gradually."""

@@ -85,6 +85,74 @@ def test_entries_that_fit_the_limit_stay(memory_path, before):
         assert all(number in cache for number in range(int(0.9 * LIMIT / size)))
 
 
+LONG = pytest.mark.long(ci=True)
+
+
+@pytest.mark.parametrize(
+    ("filled", "part", "method"),
+    [
+        (0.55, 6, "set"),
+        pytest.param(0.65, 4.1, "set", marks=LONG),
+        pytest.param(0.65, 4.1, "add", marks=LONG),
+        pytest.param(0.85, 12, "set", marks=LONG),
+        pytest.param(0.9, 300, "set", marks=LONG),
+    ],
+)
+def test_rewriting_a_value_evicts_nothing_that_fits(memory_path, filled, part, method):
+    rng, count = Random(0), int(filled * LIMIT / 10_100)
+    with nokv.Cache(memory_path, size_limit=LIMIT, clock=FakeClock()) as cache:
+        for number in range(count):
+            cache[number] = rng.randbytes(10_000)
+        for _ in range(int(2 * part)):
+            if method == "add":
+                cache.delete("model")
+            assert getattr(cache, method)("model", rng.randbytes(int(LIMIT / part)))
+        assert len(cache) == count + 1
+    assert directory_bytes(memory_path) < 1.35 * LIMIT
+
+
+@LONG
+def test_rewriting_a_large_value_does_not_drain_a_full_cache(memory_path):
+    rng = Random(0)
+    with nokv.Cache(memory_path, size_limit=LIMIT, clock=FakeClock()) as cache:
+        for number in range(600):
+            cache[number] = rng.randbytes(10_000)
+        cache["model"] = rng.randbytes(LIMIT // 6)
+        before = len(cache)
+        for _ in range(10):
+            cache["model"] = rng.randbytes(LIMIT // 6)
+        assert len(cache) > 0.9 * before
+
+
+def test_files_of_others_do_not_count(memory_path):
+    with nokv.Cache(memory_path, size_limit=LIMIT, clock=FakeClock()) as cache:
+        for name in ("cache.db", "export.sst", "wal/notes.txt"):
+            (memory_path / name).write_bytes(bytes(LIMIT))
+        for number in range(30):
+            cache[number] = os.urandom(LIMIT // 40)
+        assert len(cache) == 30
+
+
+@LONG
+@pytest.mark.parametrize("size", [5000, LIMIT // 10])
+@pytest.mark.parametrize("busy", [1, 3])
+def test_the_directory_of_several_namespaces_stays_near_their_limits(memory_path, busy, size):
+    rng, clock = Random(0), FakeClock()
+    with contextlib.ExitStack() as stack:
+        *caches, quiet = (
+            stack.enter_context(nokv.Cache(memory_path, namespace=f"n{number}", size_limit=LIMIT, clock=clock))
+            for number in range(busy + 1)
+        )
+        for number in range(3 * LIMIT // size):
+            quiet[number % 10] = number
+            for cache in caches:
+                cache[rng.random()] = rng.randbytes(size)
+            if number * size % (LIMIT // 20) < size:
+                assert directory_bytes(memory_path) < 1.4 * busy * LIMIT
+        assert len(quiet) == 10
+        assert all(0.45 * LIMIT < len(cache) * size < 1.15 * LIMIT for cache in caches)
+
+
 def test_a_cache_evicts_before_the_first_flush_of_a_program_with_default_options(memory_path):
     path = memory_path / "data"
     with nokv.open(path, shared=True, clock=FakeClock()), nokv.Cache(path, size_limit=1 << 20) as cache:

@@ -287,6 +287,11 @@ class Holder:
 
     def on_compact_garbage(self, size: int) -> None:
         """Flush, and free about `size` bytes in steps that need little room. A cache waits for this when it is full."""
+        epoch = self._page[Word.EPOCH]
+        if self._page[Word.END] > self._setup.options.wal_segment_bytes:
+            # The segment was made for a large record, and a flush cannot free it while it is the active one.
+            with self._rotating, contextlib.suppress(OSError):  # a full disk needs the rest all the more
+                self._wal.move_on(epoch, 0)
         self._read_log_for_deletes()
         self._engine._compact_now(partial(remove_garbage, self._engine._versions, size))
 
