@@ -87,7 +87,14 @@ def _print(rows: list[Row], form: str, field: str | None) -> None:
 
 def _command(name: str, rows: Callable[[Topology], list[Row]], text: str, *, hidden: bool = False) -> None:
     @config_query.command(name, help=text, hidden=hidden)
-    @click.option("--config", "path", required=True, type=click.Path(), help="Path of the topology file.")
+    @click.option(
+        "--config",
+        "path",
+        default="raft_config.json",
+        show_default=True,
+        type=click.Path(),
+        help="Path of the topology file.",
+    )
     @click.option(
         "--format",
         "form",

@@ -5,15 +5,25 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import click
+
 from nokv.cli.output import json_text, table
 from nokv.env.files import OsFiles
 from nokv.env.ownership import in_the_way, read_part
 from nokv.env.whole import replace_file
 from nokv.local.summary import Summary
 
-__all__ = ["KIND", "check_artifacts", "summary_text", "write_summary"]
+__all__ = ["KIND", "artifacts_option", "check_artifacts", "summary_text", "write_summary"]
 
 KIND = "migration-summary"
+
+artifacts_option = click.option(
+    "--artifacts",
+    type=click.Path(),
+    default="artifacts/migration",
+    show_default=True,
+    help="Write summary.json and summary.txt to this directory.",
+)
 
 
 def check_artifacts(artifacts: Path) -> None:

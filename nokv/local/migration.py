@@ -313,16 +313,19 @@ def grow(
     meta_roots: int,
     leave_behind: tuple[str, ...] = (),
     say: Callable[[str], None],
+    summary: Summary | None = None,
 ) -> LocalCluster:
     """Promote `workdir` into a running cluster in `directory`, and return the cluster when all replicas are equal.
 
     A second call resumes an interrupted one. An error or an interrupt stops the cluster if this call has started it.
+    The stages are recorded in `summary`, whose progress messages then go to `say`.
     """
     sigterm_is_interrupt()
     cluster = begun_cluster(workdir, directory)
     os.makedirs(directory, exist_ok=True)  # find an unwritable directory before the promotion
     waiter = Waiter(REPLICA_S, 0.05)
-    summary = Summary("grow", lambda line: say(f"expand   {line.strip()}") if line.startswith("    part ") else None)
+    summary = summary or Summary("grow")
+    summary.say = lambda line: say(f"expand   {line.strip()}") if line.startswith("    part ") else None
     job = MigrationRun(Path(workdir), Path(directory), summary, waiter=waiter, leave_behind=leave_behind)
     job.command = shlex.join(["nokv", "migrate", "guide", "--db", workdir, "--dir", directory])
     try:
@@ -341,15 +344,19 @@ def grow(
         was_running = any(record.state == "running" for record in cluster.records)
         try:
             say(f"start    {', '.join(record.name for record in cluster.records)}")
-            cluster.start_all()
+            with summary.stage("start", "all processes of the cluster") as details:
+                cluster.start_all()
+                details["coordinator_address"] = cluster.coordinator_addresses[0]
             if others := cluster.role("store")[1:replicas]:
                 say(f"expand   the data goes to {', '.join(store.name for store in others)}")
                 job.expand(replicas)
-            settled_status(cluster)
-            say(f"verify   every replica has the same {_keys_of_equal_replicas(cluster):,} keys")
-            if job.seed_digest is not None:
-                job.compare_with_seed()
-                say("verify   a client reads exactly what the directory held")
+            with summary.stage("verify", "every key on every replica, and through the client") as details:
+                settled_status(cluster)
+                details["keys"] = _keys_of_equal_replicas(cluster)
+                say(f"verify   every replica has the same {details['keys']:,} keys")
+                if job.seed_digest is not None:
+                    job.compare_with_seed()
+                    say("verify   a client reads exactly what the directory held")
         except BaseException as error:
             error.add_note(f"the progress is kept; resume with: {job.command}")
             if not was_running:

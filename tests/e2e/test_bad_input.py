@@ -166,6 +166,27 @@ def test_a_coordinator_with_its_own_meta_root(tmp_path: Path) -> None:  # also c
         process.communicate(timeout=30)
 
 
+@pytest.mark.long(ci=True)
+def test_a_coordinator_without_a_directory_warns_and_keeps_nothing(tmp_path: Path) -> None:
+    where = address()
+    process = subprocess.Popen(
+        [sys.executable, "-m", "nokv.cli", "pd", "--addr", where],
+        env=os.environ | {"TMPDIR": str(tmp_path)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
+    try:
+        assert process.stdout is not None
+        assert process.stdout.readline().startswith("ready coordinator ")
+        assert call("regions", "--coordinator", where).returncode == 0
+    finally:
+        process.send_signal(signal.SIGTERM)
+        _, errors = process.communicate(timeout=30)
+    assert process.returncode == 0 and "keeps nothing" in errors
+    assert not list(tmp_path.iterdir())
+
+
 # -- directories ------------------------------------------------------------------------------------------------------
 @pytest.mark.long(ci=True)
 def test_a_locked_directory(workdir: Path) -> None:

@@ -18,6 +18,7 @@ import yaml
 
 import nokv
 from nokv.local.cluster import LocalCluster, free_ports
+from nokv.local.status import cluster_status
 from nokv.local.topology import load_scoped
 from tests.e2e.commands import ROOT
 from tests.e2e.containers import Container, network
@@ -45,7 +46,9 @@ def test_the_compose_file_has_the_processes_of_the_example_topology() -> None:
         service = services.pop(name := section.addr.partition(":")[0])
         assert service["command"].startswith(command) and f"{name}:{section.work_dir}" in service["volumes"]
     assert f"--db {topology.coordinator.addr} " in services.pop("dashboard")["command"]
-    ((peer,),) = (region.peers for region in topology.regions)
+    ((peer, *others),) = (region.peers for region in topology.regions)
+    targets = re.findall(r"--target (\S+)@", services["expand"]["command"])
+    assert targets == [f"{other.store_id}:{other.peer_id}" for other in others]
     assert f"--store {peer.store_id} --region 1 --peer {peer.peer_id}" in services.pop("seed")["command"][0]
     assert services.keys() == {topology.coordinator.addr.partition(":")[0], "expand", "redis-1", "redis-2"}
 
@@ -169,5 +172,6 @@ def test_the_development_script_starts_a_topology(tmp_path: Path) -> None:
     try:
         with nokv.connect(json.loads(topology)["coordinator"]["addr"]) as db:
             db.put(b"k", b"v")
+        until(lambda: not cluster_status(cluster)["problems"])
     finally:
         cluster.stop_all()

@@ -56,6 +56,17 @@ def test_dry_runs_of_writes(data: Path, tmp_path: Path) -> None:
     assert ok("digest", *at) == before and sorted(tmp_path.iterdir()) == [data, rows]
 
 
+def test_the_guide_records_a_failure_but_replaces_no_foreign_summary(data: Path, tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    summary = tmp_path / "summary.json"
+    guide = ("migrate", "guide", "--workdir", data, "--dir", tmp_path / "file" / "c", "--confirm", "data")
+    assert call(*guide, "--artifacts", tmp_path).returncode != 0
+    assert "Not a directory" in json.loads(summary.read_text())["error"]
+    summary.write_text("mine")
+    assert "the summary was not written" in call(*guide, "--artifacts", tmp_path).stderr
+    assert summary.read_text() == "mine"
+
+
 def test_no_other_cluster_is_taken_over(data: Path, tmp_path: Path) -> None:
     LocalCluster.create(tmp_path / "c")
     ok("backup", "create", tmp_path / "place", "--workdir", data)

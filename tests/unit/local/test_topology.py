@@ -150,8 +150,11 @@ def test_several_first_regions_are_not_supported(tmp_path: Path) -> None:
         (["stores", "--field", "store_id", "--format", "json"], [1, 2, 3]),
         (["coordinator"], "127.0.0.1:2379\tartifacts/cluster/coordinator-1\n"),
         (["pd", "--scope", "docker", "--field", "work_dir"], "/var/lib/nokv\n"),
-        (["regions", "--format", "json"], [{"id": 1, "start_key": "", "end_key": "-", "peers": ["1:101"]}]),
-        (["catalog"], "1\t1\t101\t-\t-\n"),
+        (
+            ["regions", "--format", "json"],
+            [{"id": 1, "start_key": "", "end_key": "-", "peers": ["1:101", "2:201", "3:301"]}],
+        ),
+        (["catalog"], "1\t1\t101\t-\t-\n2\t1\t201\t-\t-\n3\t1\t301\t-\t-\n"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) and isinstance(value[0], str) else None,
 )
@@ -184,3 +187,12 @@ def test_one_part_is_printed_although_another_has_no_docker_address(tmp_path, ca
     options = ["--field", "addr", "--scope", "docker", "--config", str(path)]
     assert config_query.run(["pd", *options]) == 0 and capsys.readouterr().out == "pd:1\n"
     assert config_query.run(["stores", *options]) == 2
+
+
+def test_nokv_config_reads_raft_config_json_by_default(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "raft_config.json").write_text(EXAMPLE.read_text())
+    assert config_query.run(["pd", "--field", "addr", "--scope", "host"]) == 0
+    assert capsys.readouterr().out == "127.0.0.1:2379\n"

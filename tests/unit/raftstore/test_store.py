@@ -377,3 +377,14 @@ def test_a_new_replica_gets_tables_as_they_are_unless_its_store_has_had_the_rang
     target.restart()
     sim.settle()
     assert target.digest() == source.digest()
+
+
+def test_a_restart_without_a_raft_log_is_degraded_and_names_the_region(sim: Sim) -> None:
+    store = sim.seed(PLAIN)
+    sim.put({b"x": b"1"})
+    store.db.flush()
+    assert store.store.diagnostics.restart.state == "ready"
+    store.raftlog.remove(1)
+    store.restart()
+    posture = store.store.diagnostics.restart
+    assert (posture.state, posture.missing_raft_pointers) == ("degraded", [1])

@@ -10,7 +10,7 @@ import click
 
 from nokv.cli.output import bound, counted, emit, output_option, table, time_text
 from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
-from nokv.errors import Unavailable, UsageError
+from nokv.errors import NotFound, Unavailable, UsageError
 
 if TYPE_CHECKING:
     from nokv.operator.reports import Execution, RegionRow, TopologyRow
@@ -18,14 +18,19 @@ if TYPE_CHECKING:
 __all__ = ["execution"]
 
 
+def _store_address(context: click.Context, _param: click.Parameter, text: str | None) -> str | None:
+    """Return STORE if it is an address. A name sets the parameter `store_id` instead, so that NOKV_DB still applies."""
+    named = re.fullmatch(r"(?:store-)?([0-9]{1,20})", text or "")
+    context.params["store_id"] = int(named[1]) if named else None
+    return None if named else text
+
+
 @click.command()
-@click.argument("store", metavar="[STORE_ADDRESS]", required=False)
+@click.argument("store", required=False, callback=_store_address)
 @db_option("directory", "coordinator", unless=("store", "addr"))
-@click.option("--addr", metavar="HOST:PORT", help="Query only this store. Same as STORE_ADDRESS.")
+@click.option("--addr", metavar="HOST:PORT", help="Query only the store at this address.")
 @click.option("--region", "region_id", type=click.IntRange(0), default=0, help="Show only this region.")
-@click.option(
-    "--transition", default="", help="Show only the region change with this id, as `nokv root transitions` prints it."
-)
+@click.option("--transition", default="", help="Show only the region change with this id.")
 @click.option(
     "--timeout", "timeout_s", type=float, default=5.0, show_default=True, help="Seconds to wait for each store."
 )
@@ -33,6 +38,7 @@ __all__ = ["execution"]
 @output_option
 def execution(
     store: str | None,
+    store_id: int | None,
     addr: str | None,
     coordinator: tuple[str, ...],
     directory: str | None,
@@ -42,11 +48,14 @@ def execution(
     """Show the problems of one store, or of each store of a cluster, with its recent activity.
 
     That is the regions it hosts and leads, its state at the last start, the latest request of each kind that it
-    accepted or refused, and its recent splits, merges and membership changes.
+    accepted or refused, and its recent splits, merges and membership changes. STORE is an address, or with --db a
+    name such as store-1.
     """
     from nokv.operator import views
 
     coordinators = coordinators_of(coordinator, directory)
+    if store_id is not None:
+        store = _address_of(store_id, coordinators)
     if address := store or addr:
         emit("execution", views.execution(address, current_tls(), **filters), output, _text)
         return
@@ -64,6 +73,19 @@ def execution(
             found.append(answer)
             texts.append(_text(answer))
     emit("execution", {"stores": found}, output, lambda _: "\n\n".join(texts))
+
+
+def _address_of(store_id: int, coordinators: list[str]) -> str:
+    from nokv.operator import views
+
+    if not coordinators:
+        raise UsageError(f"store-{store_id} needs a cluster", hint="name it with --db, or give the store's HOST:PORT")
+    stores = views.stores(coordinators, current_tls())["stores"]
+    addresses = {one["id"]: one["address"] for one in stores if one["address"]}
+    if store_id not in addresses:
+        known = ", ".join(f"store-{number}" for number in addresses) or "none"
+        raise NotFound(f"the cluster has no store-{store_id}", hint=f"it has {known}")
+    return addresses[store_id]
 
 
 def _text(payload: Execution) -> str:
@@ -100,6 +122,9 @@ def _text(payload: Execution) -> str:
     ]
     if changes:
         lines += ["", table(["time", "region", "change", "outcome", "meta-root", "detail"], changes)]
+        # An id gets its own line, because a table shortens its cells on a narrow terminal.
+        lines += ["", "ids of these changes, for --transition:"]
+        lines += [f"  {change['transition_id']}" for change in payload["topology"]]
     return "\n".join(lines)
 
 

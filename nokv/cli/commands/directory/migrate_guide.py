@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 import click
 
 from nokv.cli.commands.directory.migrate import leave_option
 from nokv.cli.confirm import ask_name, at_terminal, confirm_option, dry_run_option, name_of
 from nokv.cli.output import counted, emit, note, output_option, quoted
+from nokv.cli.summary import artifacts_option, check_artifacts, write_summary
 from nokv.cli.target import workdir_option
-from nokv.errors import PreconditionFailed
+from nokv.errors import PreconditionFailed, UsageError
+from nokv.local.summary import Summary
 
 __all__ = ["cluster_beside", "guide"]
 
@@ -38,6 +43,7 @@ def cluster_beside(workdir: str) -> str:
 @click.option(
     "--backup", "place", type=click.Path(), help="First create a backup in this repository.  [default: prompt]"
 )
+@artifacts_option
 @leave_option
 @confirm_option
 @dry_run_option
@@ -48,6 +54,7 @@ def guide(
     replicas: int | None,
     meta_roots: str,
     place: str | None,
+    artifacts: str,
     leave_behind: tuple[str, ...],
     confirm: str,
     dry_run: bool,
@@ -81,20 +88,39 @@ def guide(
         emit("migrate-guide", {**payload, "effect": effect}, output, lambda p: f"would do: {effect}")
         return
     ask_name(name_of(workdir), confirm, effect)
-    if standalone and place is not None:
-        _save(workdir, place)
-    grown = grow(
-        workdir,
-        directory,
-        stores=replicas,
-        replicas=replicas,
-        meta_roots=int(meta_roots),
-        leave_behind=leave_behind,
-        say=note,
-    )
+    with _summarized(Path(artifacts)) as summary:
+        if standalone and place is not None:
+            _save(workdir, place)
+        grown = grow(
+            workdir,
+            directory,
+            stores=replicas,
+            replicas=replicas,
+            meta_roots=int(meta_roots),
+            leave_behind=leave_behind,
+            say=note,
+            summary=summary,
+        )
     addresses = grown.coordinator_addresses
     text = f'\nfrom Python:  nokv.connect("{addresses[0]}")\nstop it:      nokv cluster down --db {quoted(directory)}'
     emit("migrate-guide", {**payload, "coordinators": addresses}, output, lambda _: text)
+
+
+@contextmanager
+def _summarized(artifacts: Path) -> Iterator[Summary]:
+    """Write the summary however the body ends. A summary that cannot be written does not fail the promotion."""
+    summary = Summary("nokv migrate guide")
+    try:
+        with summary.recording_errors():
+            yield summary
+    finally:
+        try:
+            check_artifacts(artifacts)
+            write_summary(summary, artifacts)
+        except (OSError, UsageError) as error:
+            note(f"warning  the summary was not written: {error}")
+        else:
+            note(f"summary  {artifacts / 'summary.json'} and summary.txt")
 
 
 def _plan(workdir: str, leave_behind: tuple[str, ...]) -> bool:

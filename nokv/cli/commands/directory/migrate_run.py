@@ -10,7 +10,7 @@ import click
 from nokv.cli.commands.cluster.local import wait_for_signal
 from nokv.cli.commands.directory.migrate import leave_option
 from nokv.cli.output import emit, note, output_option, quoted
-from nokv.cli.summary import KIND, check_artifacts, summary_text, write_summary
+from nokv.cli.summary import KIND, artifacts_option, check_artifacts, summary_text, write_summary
 from nokv.cli.target import workdir_option
 from nokv.literal import printable
 from nokv.local.migration import PEER, REGION, STORE, MigrationRun
@@ -33,13 +33,7 @@ __all__ = ["run"]
     "--replicas", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of stores, each with a replica."
 )
 @click.option("--meta-roots", type=int, default=3, show_default=True, help="Number of meta-roots: 1, 3 or 5.")
-@click.option(
-    "--artifacts",
-    type=click.Path(),
-    default="artifacts/migration",
-    show_default=True,
-    help="Write summary.json and summary.txt to this directory.",
-)
+@artifacts_option
 @click.option(
     "--wait", "wait_s", type=click.FloatRange(1), default=60.0, show_default=True, help="Seconds to wait for each step."
 )

@@ -8,8 +8,11 @@ topology file (--config), in that order.
 
 from __future__ import annotations
 
+import logging
 import os
+import tempfile
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -324,7 +327,7 @@ def coordinator(
     """Run a coordinator, which serves routes, ids and timestamps. All of its durable state is in the meta-root.
 
     With --workdir instead of --root-peer, the process also runs a single meta-root, which is convenient for
-    development.
+    development. With only --addr, that meta-root is temporary, and nothing is kept when the process stops.
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
@@ -335,11 +338,13 @@ def coordinator(
         if not roots and workdir is None:
             roots = {peer.node_id: peer.addr for peer in topology.meta_root.peers}
             workdir = None if roots else topology.coordinator.work_dir or None
+    temporary = bool(addr) and not roots and workdir is None
     addr = addr or "127.0.0.1:2379"
-    if bool(roots) == (workdir is not None):
+    if bool(roots) == (workdir is not None) and not temporary:
         raise UsageError(
             "a coordinator needs a meta-root",
-            hint="--root-peer ID=HOST:PORT, or --workdir DIR for one inside this process",
+            hint="--root-peer ID=HOST:PORT, or --workdir DIR for one inside this process, or only --addr HOST:PORT "
+            "for one that keeps nothing",
         )
     if renew_s >= lease_ttl_s and click.get_current_context().get_parameter_source("lease_ttl_s") is DEFAULT:
         lease_ttl_s = EARLIER_LEASE_TTL_S
@@ -351,7 +356,14 @@ def coordinator(
     options["watch_retention_s"] = watch_retention_s
     daemon = settle(addr, workdir)
     address = {"advertise_address": advertised_address(addr, advertise_addr, roots.values())}
-    run_loop(_coordinator(addr, coordinator_id, roots, workdir, {**options, **address}, daemon))
+    with ExitStack() as stack:
+        if temporary:
+            workdir = stack.enter_context(tempfile.TemporaryDirectory(prefix="nokv-coordinator-"))
+            logging.getLogger("nokv.coordinator").warning(
+                "without --workdir or --root-peer, this coordinator keeps nothing: once it stops, the stores that "
+                "have joined it need `nokv root recover`"
+            )
+        run_loop(_coordinator(addr, coordinator_id, roots, workdir, {**options, **address}, daemon))
 
 
 def _listed(addr: str | None, listed: str) -> str | None:

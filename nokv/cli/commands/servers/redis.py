@@ -54,6 +54,7 @@ SUBCOMMANDS = {
 @click.option("--raft-config", "--config", "config", type=click.Path(), help="Serve the cluster of this topology file.")
 @click.option(
     "--scope",
+    "--addr-scope",
     type=click.Choice(["host", "docker"]),
     default="host",
     help="Use the host or the Docker addresses of that file.",
