@@ -17,6 +17,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import nokv
+from nokv._platform import LINUX
 from nokv.transfer import long_lines, parquet, parquet_sizes, rows
 from nokv.transfer.key_columns import KeyColumns
 from nokv.transfer.rows import KINDS, Layout, read_rows, write_rows
@@ -286,6 +287,7 @@ sys.exit(run(sys.argv[1:]))
 
 
 @pytest.mark.long(ci=True)
+@pytest.mark.skipif(not LINUX, reason="only Linux applies this limit to mapped memory")
 @pytest.mark.parametrize(("kind", "start"), [row[:2] for row in LONG_ROWS if row[2] == Layout()])
 def test_a_row_beyond_the_memory_gets_a_plain_refusal(kind, start):
     Path("f.gz").write_bytes(gzip.compress(start.encode()) + gzip.compress(b"x" * (1 << 20)) * 130)
