@@ -126,7 +126,7 @@ async def test_one_call_to_a_cluster_loads_the_client_alone() -> None:
             if arguments[0] == "get":
                 assert "asyncio" not in modules and "engine" not in folders
                 continue
-            light = {"_ext", "_source", "_version", "cli", "engine", "errors", "literal", "timestamps"}
+            light = {"_ext", "_platform", "_source", "_version", "cli", "engine", "errors", "literal", "timestamps"}
             assert folders == light | {"api", "client", "env", "keyspace", "pb", "region", "rpc"}, arguments
     finally:
         await cluster.stop()
