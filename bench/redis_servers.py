@@ -54,10 +54,8 @@ class Server:
 
 
 class Gateway(Server):
-    def __init__(self, *options: object) -> None:
-        super().__init__(
-            [sys.executable, "-m", "nokv.cli", "redis", "--addr", "127.0.0.1:0", *map(str, options)], "ready "
-        )
+    def __init__(self, *options: object, python: tuple[str, ...] = (sys.executable,)) -> None:
+        super().__init__([*python, "-m", "nokv.cli", "redis", "--addr", "127.0.0.1:0", *map(str, options)], "ready ")
         self.facts = dict(word.split("=") for word in self.ready.split()[2:])
         self.port = int(self.facts["addr"].rpartition(":")[2])
 

@@ -6,6 +6,10 @@ import asyncio
 import re
 import threading
 import zlib
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import pairwise
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -22,11 +26,13 @@ from nokv.redis.server.cluster import ClusterDatabase
 from nokv.redis.server.connection import Connection
 from nokv.redis.server.database import DirectoryDatabase, Job
 from nokv.redis.server.eviction import Eviction
-from nokv.redis.server.space import CHECKS_PER_LIMIT, EVICTING_ROOM_SHARE_MIN
+from nokv.redis.server.sampling import Sampler, evictable
 from nokv.redis.storage.sizes import OUT_OF_MEMORY, Quota
+from tests.counts import sampled
 from tests.redis_gateway.test_rows import CountedSteps, command
 from tests.redis_gateway.wire import Wire, request
 from tests.sim.control.host import VirtualLoop
+from tests.support.releases import PREVIOUS, environment_of
 from tests.support.waiting import async_until, until
 
 
@@ -44,18 +50,38 @@ async def one_each_second(steps, *lines):
         await command(steps, line)
 
 
-async def evict(steps, policy, share, peer_ranks=(), meanwhile=()):
-    async with steps.snapshot() as read:
-        eviction = Eviction(steps, read, policy, steps.now_ms, peer_ranks)
-        await eviction.count()
-        await one_each_second(steps, *meanwhile)
-        await eviction.evict(share, lambda _call: True)
+async def evict(steps, policy, count, peer_ranks=(), meanwhile=()):
+    """Evict `count` keys, and return the names of the others. `meanwhile` runs after each sample has been drawn."""
+
+    async def sizes_of(_read, victims):
+        return [1] * len(victims)
+
+    class Interrupted(Sampler):
+        async def draw(self, *arguments, **options):
+            sample = await super().draw(*arguments, **options)
+            await one_each_second(steps, "DBSIZE", *meanwhile)
+            return sample
+
+    eviction = Eviction(
+        database=steps,
+        sampler=Interrupted(Random(count)),
+        indexes=await steps.run(partial(evictable, policy)),
+        policy=policy,
+        now_ms=steps.now_ms,
+        sizes_of=sizes_of,
+        is_wanted=lambda _call: True,
+        peer_ranks=peer_ranks,
+    )
+    for _ in range(count + 1):
+        if count:
+            count -= len(await eviction.step(count))
+    assert count == 0
     return b"".join(await command(steps, "KEYS *")).decode()
 
 
 async def test_a_key_that_was_just_written_counts_as_used(steps):
     await one_each_second(steps, "SET a 1", "SET b 1", "GET a", "GET b", "SET c 1", "SET d 1")
-    assert await evict(steps, "allkeys-lru", 0.5) == "cd"
+    assert await evict(steps, "allkeys-lru", 2) == "cd"
 
 
 async def test_a_use_at_another_gateway_counts(steps):
@@ -63,17 +89,43 @@ async def test_a_use_at_another_gateway_counts(steps):
     own, steps.state.uses = steps.state.uses, (other := UseTable(17))
     await one_each_second(steps, "GET a")
     steps.state.uses = own
-    assert await evict(steps, "allkeys-lru", 0.5, [other.ranks(steps.now_ms, False)]) == "ad"
+    assert await evict(steps, "allkeys-lru", 2, [other.ranks(steps.now_ms, False)]) == "ad"
 
 
-async def test_a_key_that_was_written_after_the_count_stays(steps):
+async def test_a_key_that_has_lost_its_expiry_since_the_sample_stays(steps):
     await one_each_second(steps, "SET a 1 EX 100", "SET b 1 EX 200", "SET c 1 EX 900")
-    assert await evict(steps, "volatile-ttl", 0.6, meanwhile=["PERSIST a"]) == "ac"
+    assert await evict(steps, "volatile-ttl", 1, meanwhile=["PERSIST a"]) == "ac"
 
 
-async def test_one_key_that_holds_all_data_can_be_evicted(steps):
-    await command(steps, "RPUSH l " + "element " * 100)
-    assert await evict(steps, "allkeys-random", 0.2) == ""
+@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "allkeys-random", "volatile-ttl"])
+async def test_a_key_is_evicted_although_all_keys_are_busy(steps, policy):
+    await command(steps, "RPUSH a 1", "RPUSH b 1", "EXPIRE a 99", "EXPIRE b 99")
+    assert await evict(steps, policy, 1, meanwhile=["RPUSH a 2", "RPUSH b 2"]) in ("a", "b")
+
+
+async def test_a_key_that_was_written_since_the_sample_stays_if_another_can_go(steps):
+    await one_each_second(steps, "MSET a 1 b 1 c 1 d 1", "DBSIZE")
+    assert await evict(steps, "allkeys-lru", 2, meanwhile=["SET a 2"]) == "ad"
+
+
+@pytest.mark.parametrize("name", sampled(["page:{0}", "page:{0:09}", "{1:08x}", "z:{2}:{1}"], 4))
+async def test_samples_find_the_old_keys_among_many_busy_prefixes(steps, name):
+    rng = Random(0)
+    names = [name.format(number, rng.getrandbits(32), number % 7) for number in range(8000)]
+    busy = [f"{letter}:{number}" for letter in "acegikmoqsuwy" for number in range(100)]
+    for group in [*(names[first : first + 200] for first in range(0, len(names), 200)), busy]:
+        await one_each_second(steps, f"MSET {' 1 '.join(group)} 1")
+    await evict(steps, "allkeys-lru", 1500)
+    assert await command(steps, f"EXISTS {' '.join(busy)}") >= 0.98 * len(busy)
+    assert await command(steps, f"EXISTS {' '.join(names[4000:])}") >= 0.95 * 4000
+
+
+async def test_the_few_keys_that_expire_are_found_in_any_database(steps):
+    await command(steps, *(f"SET {number} 1" for number in range(3000)), "SET a 1 EX 99")
+    for db in (2, 3, 9, 15):
+        await command(steps, f"SELECT {db}", "SET b 1 EX 99")
+    await evict(steps, "volatile-lru", 5)
+    assert [await command(steps, f"SELECT {db}", "DBSIZE") for db in range(16)] == [3000] + [0] * 15
 
 
 async def test_a_delete_lets_only_its_own_script_add_data_at_the_limit(steps):
@@ -84,72 +136,27 @@ async def test_a_delete_lets_only_its_own_script_add_data_at_the_limit(steps):
         await command(steps, "DEL b", "SET d 1")  # one step, like a round on a cluster
 
 
-async def test_writers_go_on_at_a_limited_rate_while_space_is_reclaimed(tmp_path, monkeypatch):
-    clock, compacting, finish = SimpleNamespace(now_s=0.0), asyncio.Event(), asyncio.Event()
+def test_above_the_limit_writers_go_on_at_a_falling_rate(tmp_path):
+    async def scenario():
+        server = gateway.Gateway(DirectoryDatabase(db), Settings(disk_bytes_max=limit, eviction_policy="allkeys-lru"))
+        wires = [Transport(), Transport()]
+        for prefix, wire in enumerate(wires):
+            (client := Connection(server)).connection_made(wire)
+            client.data_received(b"".join(request("SET", f"{prefix}:{number}", bytes(1000)) for number in range(900)))
+        sizes = []
+        for _ in range(4):  # Nothing reclaims space meanwhile.
+            await asyncio.sleep(0.3)
+            sizes.append(server.space.used_bytes())
+        growth = [after - before for before, after in pairwise(sizes)]
+        assert limit < sizes[0] < sizes[-1] < 1.2 * limit and growth[0] > growth[1] > growth[2] > 0
+        assert all(wire.lines for wire in wires)
+        server.configure(Settings())
+        await asyncio.sleep(0.01)
+        assert [wire.lines for wire in wires] == [["+OK"] * 900] * 2
 
-    async def compact():
-        compacting.set()
-        await finish.wait()
-        return 0
-
-    database = DirectoryDatabase(nokv.open(tmp_path))
-    server = gateway.Gateway(database, Settings(disk_bytes_max=10_000_000, eviction_policy="allkeys-lru"))
-    monkeypatch.setattr(server.space, "_compact", compact)
-    monkeypatch.setattr("nokv.redis.server.space.PACED_BYTES_PER_S_MIN", 0)
-    monkeypatch.setattr("nokv.redis.server.space._Round.progress", lambda _: clock.now_s)
-    await command(database, *(f"SET old{number} {'x' * 10_000}" for number in range(900)))
-    reclaiming = asyncio.create_task(server.space.reclaim())
-    await compacting.wait()
-    wires = [Transport(), Transport()]
-    for wire in wires:
-        (client := Connection(server)).connection_made(wire)
-        client.data_received(b"".join(b"SET %d %b\r\n" % (number, b"x" * 1000) for number in range(2500)))
-    room = 10_000_000 * EVICTING_ROOM_SHARE_MIN // 1100
-    for clock.now_s, share in ((0.25, 0.25), (0.5, 0.5), (0.75, 0.75), (1, 1), (2.72, 2)):
-        await async_until(
-            lambda share=share: database.state.throttled and sum(len(one.lines) for one in wires) > room * share * 0.8
-        )
-        assert sum(len(wire.lines) for wire in wires) < room * share + 100
-        overshoot = server.space._round.written_bytes - server.space._round.room_bytes * share
-        assert overshoot < 10_000_000 // CHECKS_PER_LIMIT + 8000  # one allowance, and a few commands
-    assert all(wire.lines for wire in wires)
-    reclaiming.cancel()
-    await asyncio.wait([reclaiming])
-    server.configure(Settings())
-    await async_until(lambda: sum(len(wire.lines) for wire in wires) == 5000)
-    await database.close()
-
-
-async def test_writers_are_refused_when_too_little_of_their_data_can_be_evicted(tmp_path, monkeypatch):
-    async def compact():
-        """Every round finds one more key that it can evict, and much more that it cannot."""
-        rounds.append(len(rounds))
-        assert len(rounds) < 4
-        await command(database, f"SET v{rounds[-1]} 1 EX 100", f"SET p{rounds[-1]} {'x' * 200_000}")
-        return 200_000 * len(rounds)
-
-    database, rounds = DirectoryDatabase(nokv.open(tmp_path)), []
-    server = gateway.Gateway(database, Settings(disk_bytes_max=100_000, eviction_policy="volatile-ttl"))
-    monkeypatch.setattr(server.space, "_compact", compact)
-    await command(database, f"SET large {'x' * 200_000}")
-    await server.space.reclaim()
-    assert database.state.refusal == OUT_OF_MEMORY
-    await database.close()
-
-
-@pytest.mark.parametrize(("written", "left"), [(0, 75), (10_000, 65), (90_000, 60)])
-async def test_a_round_also_evicts_what_is_likely_to_be_written_during_it(tmp_path, monkeypatch, written, left):
-    async def compact():
-        server.space._round.written_bytes = written
-        return 1000 * await command(database, "DBSIZE")
-
-    database = DirectoryDatabase(nokv.open(tmp_path))
-    server = gateway.Gateway(database, Settings(disk_bytes_max=100_000, eviction_policy="allkeys-random"))
-    monkeypatch.setattr(server.space, "_compact", compact)
-    await command(database, *(f"SET {number} {'x' * 1000}" for number in range(100, 200)))
-    await server.space.reclaim()
-    assert abs(await command(database, "DBSIZE") - left) <= 1
-    await database.close()
+    limit = 1_000_000
+    with nokv.open(tmp_path) as db:
+        VirtualLoop().run(scenario(), 60)
 
 
 async def test_readers_go_on_while_writers_wait_for_a_flush(tmp_path, monkeypatch):
@@ -170,6 +177,7 @@ async def test_readers_go_on_while_writers_wait_for_a_flush(tmp_path, monkeypatc
     finally:
         disk_is_free.set()
     await asyncio.to_thread(flusher.executor.drain)
+    monkeypatch.undo()  # The writer may have to wait for the next flush, too.
     server.space._admit_a_few()
     await async_until(lambda: writer.lines == ["+OK"] * 1400)
     server.space.close()
@@ -197,9 +205,15 @@ async def test_each_waiting_client_runs_one_command_whenever_there_is_room_for_a
 async def test_the_uses_for_another_gateway_are_ranked_on_a_thread():
     server = gateway.Gateway(ClusterDatabase(None), Settings())
     server.state.uses = UseTable(16)
+    # The only thread is kept busy. On Python 3.14, a call that it finishes at once would not suspend its task.
+    thread_is_free, executor = threading.Event(), ThreadPoolExecutor(1)
+    executor.submit(thread_is_free.wait)
+    asyncio.get_running_loop().set_default_executor(executor)
     answer = asyncio.create_task(server._answer_peer([b"uses", b"1", b"allkeys-lru"]))
     await asyncio.sleep(0)
-    assert not answer.done() and zlib.decompress(await answer) == bytes(1 << 16)
+    has_waited = not answer.done()
+    thread_is_free.set()
+    assert has_waited and zlib.decompress(await answer) == bytes(1 << 16)
 
 
 def test_a_cluster_slows_its_writers_down_while_cleaning_lags():
@@ -243,7 +257,7 @@ class Transport(asyncio.Transport):
         self.lines += data.decode().splitlines()
 
 
-def test_writes_wait_only_so_long_for_a_cycle_that_does_not_finish():
+def test_writes_wait_only_so_long_for_an_eviction_that_does_not_finish():
     async def scenario():
         database, jobs = ClusterDatabase(None), []
         database.submit = jobs.append
@@ -252,7 +266,8 @@ def test_writes_wait_only_so_long_for_a_cycle_that_does_not_finish():
         client.connection_made(wire)
 
         for _ in range(2):  # the second time, writes wait again
-            server.quota._observe(Quota(1000, live_bytes=2000), 0)
+            database.grown_bytes = 2000
+            server.quota._observe(Quota(1000), 0)
             client.data_received(b"SET a 1\r\nSET b 1\r\nMULTI\r\nSET c 1\r\nEXEC\r\nPING\r\n")
             await asyncio.sleep(14)
             assert not wire.lines
@@ -260,7 +275,8 @@ def test_writes_wait_only_so_long_for_a_cycle_that_does_not_finish():
             codes = [line.split()[0] for line in wire.lines]
             assert codes == ["-TRYAGAIN", "-TRYAGAIN", "+OK", "+QUEUED", "-EXECABORT", "+PONG"]
             assert "maxmemory" in wire.lines[0] and not jobs
-            server.quota._observe(Quota(1000), 0)
+            database.grown_bytes = 0
+            database.on_growth()
             wire.lines.clear()
         client.data_received(b"SET a 1\r\n")
         await asyncio.sleep(1)
@@ -306,16 +322,32 @@ def test_two_gateways_keep_one_limit(cluster):
             until(lambda: other("SET more 1") == "+OK")
 
 
-async def test_a_round_that_begins_above_the_limit_lets_the_waiting_writers_go_on(tmp_path, monkeypatch):
-    database = DirectoryDatabase(nokv.open(tmp_path))
-    server = gateway.Gateway(database, Settings(disk_bytes_max=100_000, eviction_policy="allkeys-lru"))
-    monkeypatch.setattr(server.space, "_compact", asyncio.Event().wait)
-    await command(database, f"SET large {'x' * 200_000}")
-    (client := Connection(server)).connection_made(wire := Transport())
-    client.data_received(b"SET k v\r\n")
-    await async_until(lambda: server.throttled_clients)
-    reclaiming = asyncio.create_task(server.space.reclaim())
-    await async_until(lambda: wire.lines == ["+OK"])
-    reclaiming.cancel()
-    await asyncio.wait([reclaiming])
-    await database.close()
+@pytest.mark.e2e
+@pytest.mark.long(ci=True)
+def test_the_size_is_right_beside_the_previous_release_and_after_an_import(cluster, tmp_path, capsys):
+    def write(wire, numbers):
+        assert set(wire.many(*(["SET", f"{number:04}", bytes(964)] for number in numbers))) == {"+OK"}  # 1000 bytes
+
+    def has_size(wire, keys):
+        until(lambda: info(wire, "used_memory") == 1000 * keys)
+
+    previous = partial(Gateway, "--dir", cluster, python=(str(environment_of(PREVIOUS) / "bin/python"), "-I"))
+    with Gateway("--dir", cluster, "--maxmemory", "10mb") as ours, Wire(ours.port) as new:
+        write(new, range(100))
+        has_size(new, 100)
+        with previous() as theirs, Wire(theirs.port) as old:
+            has_size(old, 100)
+            write(old, range(100, 130))
+            write(new, range(130, 150))
+            has_size(new, 150)
+            assert ours.stop() == 0
+            old("DEL", *(f"{number:04}" for number in range(60)))
+            assert theirs.stop() == 0
+    with Gateway("--dir", cluster) as ours, Wire(ours.port) as new:
+        has_size(new, 90)
+
+        assert run(["redis", "export", dump := str(tmp_path / "dump.rdb"), "--dir", str(cluster)]) == 0
+        new.many("FLUSHALL", "CONFIG SET maxmemory 45000")
+        assert run(["redis", "import", dump, "--dir", str(cluster)]) == 0
+        assert "200% of the cluster's maxmemory" in capsys.readouterr().err
+        has_size(new, 90)

@@ -22,6 +22,19 @@ from tests.redis_gateway.test_rows import command
 class Client:
     def __init__(self, db):
         self.db, self.now_ms, self.scans = db, 10**12, []  # the number of scans of each transaction that wrote
+        self.scanned_rows = 0
+
+    async def scan(self, **options):
+        for row in list(self.db.scan(**options)):
+            yield row
+
+    async def delete_range(self, prefix):
+        self.db.delete_range(prefix=prefix)
+
+    @contextlib.asynccontextmanager
+    async def write_batch(self):
+        with self.db.write_batch() as batch:
+            yield batch
 
     @contextlib.asynccontextmanager
     async def transaction(self, isolation):
@@ -31,6 +44,7 @@ class Client:
         async def scan(*bounds, **options):
             scans.append(bounds)
             for pair in snapshot.scan(*bounds, **options):
+                self.scanned_rows += 1
                 yield pair
 
         async def commit():

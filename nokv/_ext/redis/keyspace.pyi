@@ -52,14 +52,14 @@ class UseTable:
     def __len__(self) -> int: ...
     def ranks(self, now_ms: int, by_count: bool) -> bytes: ...
 
-def survey(
+def eviction_ranks(
     space: Space,
     page: list[tuple[bytes, bytes]],
     policy: str,
     now_ms: int,
     uses: UseTable | None,
     peer_ranks: Sequence[bytes],
-) -> tuple[list[int], list[int | None]]: ...
+) -> list[int]: ...
 
 class KeyHeld(Exception): ...
 

@@ -198,35 +198,29 @@ cdef inline int slot_rank(uint64_t slot, int64_t now_ms, bint by_count) noexcept
     return decayed_uses(slot, now_ms) * 8 + recency // 32 if by_count else recency
 
 
-def survey(Space space not None, list page not None, str policy not None, int64_t now_ms, UseTable uses, peer_ranks):
-    """Return the eviction rank of each (row, head) of a page, and its size if it is a string or else None.
+def eviction_ranks(Space space not None, list page not None, str policy not None, int64_t now_ms, UseTable uses, peer_ranks):
+    """Return the rank of each (row, head) of a page. It is a number from 0 to 255, and lower ones are evicted first.
 
-    A rank is a number from 0 to 255, where lower ones are evicted first, or -1 if the policy keeps the key.
-    `peer_ranks` are results of `UseTable.ranks` at other gateways. A size counts the key and the value."""
-    cdef bint keeps_all = policy == "noeviction", needs_expiry = policy.startswith("volatile")
+    `peer_ranks` are results of `UseTable.ranks` at other gateways."""
     cdef bint by_expiry = policy.endswith("ttl"), by_count = policy.endswith("lfu")
     cdef bint by_chance = uses is None or policy.endswith("random")
-    cdef list ranks = [], sizes = []
+    cdef list ranks = []
     cdef bytes row, head, theirs
     cdef uint64_t digest, mask
-    cdef Entry entry
     cdef int rank
     for row, head in page:
-        entry, digest = decode_head(space, row, head), digest_of(row)
-        if keeps_all or (needs_expiry and not entry.expires_ms):
-            rank = -1
-        elif by_expiry:
-            rank = duration_rank(entry.expires_ms - now_ms)
-        elif by_chance:
-            rank = (digest ^ <uint64_t>now_ms) * 0x9E3779B97F4A7C15ULL >> 56
+        digest = digest_of(row)
+        if by_expiry:
+            rank = duration_rank(decode_head(space, row, head).expires_ms - now_ms)
+        elif by_chance:                 # There are few ranks, so that a step finds many keys with a low one.
+            rank = (digest ^ <uint64_t>now_ms) * 0x9E3779B97F4A7C15ULL >> 60
         else:
             rank = slot_rank(uses.last_use(digest), now_ms, by_count)
             for theirs in peer_ranks:
                 mask = len(theirs) - 1
                 rank = max(rank, min(<uint8_t>theirs[digest & mask], <uint8_t>theirs[digest >> 32 & mask]))
         ranks.append(rank)
-        sizes.append(len(row) - len(space.heads) + entry.size if entry.kind == STRING else None)
-    return ranks, sizes
+    return ranks
 
 
 @cython.final
@@ -263,7 +257,7 @@ cdef class UseTable:
         return 0
 
     def ranks(self, int64_t now_ms, bint by_count):
-        """Return the rank of every slot, in one byte each. Another gateway passes them to `survey`.
+        """Return the rank of every slot, in one byte each. Another gateway passes them to `eviction_ranks`.
 
         This releases the GIL. A slot that is used meanwhile gets its old or its new rank."""
         cdef bytes ranks = PyBytes_FromStringAndSize(NULL, self.mask + 1)

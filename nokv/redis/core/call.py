@@ -197,10 +197,14 @@ class Call(Executor):
         finally:
             self._fields_left = None
 
+    def stored_counts(self, space: Space) -> tuple[int, int]:
+        """Like `counts`, but include the keys that have expired and are not removed yet."""
+        slots = [COUNTS.unpack(value) for _, value in self.step.scan(*span(space.counters))]
+        return sum(slot[0] for slot in slots), sum(slot[1] for slot in slots)
+
     def counts(self, space: Space) -> tuple[int, int]:
         """Return the number of keys, and how many of them have an expiry time."""
-        slots = [COUNTS.unpack(value) for _, value in self.step.scan(*span(space.counters))]
-        keys, expiring = sum(slot[0] for slot in slots), sum(slot[1] for slot in slots)
+        keys, expiring = self.stored_counts(space)
         overdue = len(self.overdue(space.expiries, OVERDUE_MAX)) if expiring else 0
         return keys - overdue, expiring - overdue
 
@@ -240,13 +244,21 @@ class Call(Executor):
             self.load_quota()
 
     def share_limit(self, bytes_max: int, policy: str) -> None:
-        """Store `maxmemory` and its policy for all gateways. The keys are counted again if either has changed."""
+        """Store `maxmemory` and its policy for all gateways."""
         old = self.quota
         if (bytes_max, policy) != (old.bytes_max, old.policy):
             is_full = old.is_full and 0 < bytes_max <= old.bytes_max and policy == old.policy
             self.store_quota(
                 replace(old, bytes_max=bytes_max, policy=policy, requests=old.requests + 1, is_full=is_full)
             )
+        if not bytes_max:
+            self.forget_count()
+
+    def forget_count(self) -> None:
+        """Note that the following writes do not record their sizes."""
+        quota = decode_quota(self.step.get(layout.QUOTA))
+        if quota.counted_ms:
+            self.store_quota(replace(quota, counted_ms=0))
 
     # -- messages -----------------------------------------------------------------------------------------------------
     def publish(self, topic: bytes, payload: bytes) -> int:

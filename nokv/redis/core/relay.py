@@ -13,11 +13,13 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from nokv._ext.redis.keyspace import Keyspace
 from nokv.redis.core.state import GatewayState
 from nokv.redis.core.subscriptions import PATTERN, matching
-from nokv.redis.storage.layout import GATEWAY_COUNT, GATEWAYS, ID_BYTES, MAIL, pack, span, u64, unpack
+from nokv.redis.storage.layout import GATEWAY_COUNT, GATEWAYS, ID_BYTES, MAIL, QUOTA, pack, span, u64, unpack
+from nokv.redis.storage.sizes import decode_quota
 
 LEASE_MS = 15_000
 FORGOTTEN_AFTER_MS = 300_000
@@ -91,9 +93,19 @@ class Relay:
         rows = self._step.get_many([MAIL + peer + kind for peer in peers])
         return {peer: unpack(_ADDRESS, row) for peer, row in zip(peers, rows, strict=True) if row}
 
+    def do_all_record_sizes(self) -> bool:
+        """Return False if a gateway of a release before 0.6.0 is running, or may only be slow."""
+        return None not in self._step.get_many([MAIL + name + b"b" for name in self._leases()])
+
+    def started_gateways(self) -> int:
+        return int.from_bytes(self._step.get(GATEWAY_COUNT) or b"")
+
     def next_gateway_number(self) -> int:
-        number = int.from_bytes(self._step.get(GATEWAY_COUNT) or b"") + 1
+        number = self.started_gateways() + 1
         self._step.put(GATEWAY_COUNT, u64(number))
+        quota = decode_quota(self._step.get(QUOTA))
+        if quota.counted_ms and quota.recording_gateways == number - 1:
+            self._step.put(QUOTA, pack(replace(quota, recording_gateways=number)))
         return number
 
     def is_registered(self) -> bool:
@@ -102,6 +114,7 @@ class Relay:
     def register(self, address: tuple[str, int], client_address: tuple[str, int]) -> None:
         self._step.put(MAIL + self._state.name + b"c", pack(client_address))
         self._step.put(MAIL + self._state.name + b"a", pack(address))
+        self._step.put(MAIL + self._state.name + b"b", b"")
         self.renew(())
 
     def renew(self, topics: Iterable[bytes]) -> None:

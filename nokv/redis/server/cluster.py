@@ -28,9 +28,9 @@ from nokv._ext.redis.snapshot import CACHE_BYTES_LIMIT, Scan, SnapshotRows
 from nokv._ext.redis.step import Step
 from nokv.errors import Conflict, NotSupported, RetryError, Unavailable, UsageError
 from nokv.redis.core.call import Call, ExpiryBacklog
-from nokv.redis.server.database import Database, Job, SnapshotReader
-from nokv.redis.storage import layout
-from nokv.redis.storage.layout import PRIORITY, u64
+from nokv.redis.server.database import Database, Job, SnapshotReader, read_each
+from nokv.redis.storage import layout, sizes
+from nokv.redis.storage.layout import PRIORITY, Pair, u64
 
 if TYPE_CHECKING:
     from nokv.client.base import AsyncClient
@@ -53,6 +53,7 @@ STALL_S = 0.1
 DROPPED_ONE_BY_ONE_MAX = 256
 """Fewer rows of a prefix are deleted in a batch with others, because a range delete takes its own transaction."""
 DROPPED_TOGETHER_MAX = 2048
+DROPPED_PER_KEY_MIN = 64
 PACED_ROUND_KEYS_MAX = 32
 PACED_ROUND_S_MAX = 0.25
 """While cleaning lags, each round of writes is small, and waits this long at most for a batch of the sweeper."""
@@ -132,6 +133,21 @@ class _Snapshot:
         rows.fetch = lambda keys, scans: asyncio.run_coroutine_threadsafe(self.fetch(keys, scans), loop).result()
         return await asyncio.to_thread(function, True)
 
+    async def record_growth(self, call: Call) -> int:
+        """Add the size rows to the writes of a step, and return how much the keys grow."""
+
+        def compare(_on_thread: bool) -> tuple[int, list[Pair]]:
+            return sizes.record_growth(self.new_step(), call.step.writes, call.slot)
+
+        if self.rows.fetch is not None or len(call.step.writes) > sizes.COMPARED_AT_ONCE_MAX:
+            growth, size_rows = await self.run_on_thread(compare)
+        else:
+            growth, size_rows = await self.run(compare, lambda: None)
+        call.step.moved_bytes = 0
+        for row, value in size_rows:
+            call.step.put(row, value)
+        return growth
+
     async def commit(self, call: Call) -> None:
         for key, value in call.stored_writes().items():
             if value is None:
@@ -145,7 +161,15 @@ class ClusterDatabase(Database):
     def __init__(self, client: AsyncClient) -> None:
         super().__init__(has_peers=True)
         self.client = client
-        slots, writes = self.state.random.sample(range(256), 2), deque[Job]()
+        self.grown_bytes = 0
+        """The sum of what this gateway has added to the size rows."""
+        self.on_growth: Callable[[], None] = lambda: None
+        self.unrecorded_ms = 0
+        """When this gateway has last committed a change of keys without a limit, and so without its size."""
+        self._has_limit = False  # as the last round has seen it
+        self._deleting = asyncio.Lock()
+        *slots, self._deleting_slot = self.state.random.sample(range(256), 3)
+        writes = deque[Job]()
         self._reader = _Lane(deque(), False)
         self._writer, self._spare = (_Lane(writes, True, bytes([slot])) for slot in slots)
         self._long_readers: set[_Lane] = set()
@@ -173,12 +197,21 @@ class ClusterDatabase(Database):
                 async with self.client.transaction(isolation="snapshot") as transaction:
                     snapshot = _Snapshot(transaction)
                     call, result = await snapshot.run(partial(run, snapshot), lambda: None)
-                    await snapshot.commit(call)
+                    await self._commit_with_sizes(snapshot, call)
                 break
             except Conflict:
                 if not attempts_left:
                     raise
         return result
+
+    async def _commit_with_sizes(self, snapshot: _Snapshot, call: Call) -> None:
+        growth = await snapshot.record_growth(call) if call.quota.bytes_max and call.step.writes else 0
+        await snapshot.commit(call)
+        if growth:
+            self.grown_bytes += growth
+            self.on_growth()
+        elif not call.quota.bytes_max and (call.changed or call.expired):
+            self.unrecorded_ms = call.step.clock_us() // 1000
 
     async def read_snapshot(self, function: Callable[[Call], _T]) -> _T:
         async with self.client.transaction(isolation="snapshot") as transaction:
@@ -205,6 +238,9 @@ class ClusterDatabase(Database):
             await self.drop(prefix)
             return []
 
+        if self._has_limit:
+            await self._delete_with_sizes(list(filter(sizes.belongs_to_key, prefixes)))
+            prefixes = [prefix for prefix in prefixes if not sizes.belongs_to_key(prefix)]
         doomed = [row for found in await asyncio.gather(*map(few_rows, prefixes)) for row in found] + list(rows)
         size = DROPPED_TOGETHER_MAX
         while doomed:
@@ -217,6 +253,33 @@ class ClusterDatabase(Database):
                 if not (size := min(size, len(doomed)) // 2):
                     raise
         self._dropped.set()
+
+    async def _delete_with_sizes(self, prefixes: list[bytes]) -> None:
+        """Delete the rows of removed keys in transactions, so that each row's size is subtracted exactly once."""
+
+        def delete_some(ranges: list[Pair], rows_max: int, call: Call) -> list[Pair]:
+            call.load_quota()
+            call.slot = bytes([self._deleting_slot])
+            reads = [partial(sizes.read_piece, start, end, rows_max // len(ranges)) for start, end in ranges]
+            rest = []
+            for (_, end), (rows, next_row) in zip(ranges, read_each(reads, call), strict=False):
+                for row, _ in rows:
+                    call.step.delete(row)
+                if next_row is not None:
+                    rest.append((next_row, end))
+            return rest
+
+        left = list(map(layout.span, prefixes))
+        rows_max = DROPPED_TOGETHER_MAX
+        while left:
+            count = max(rows_max // DROPPED_PER_KEY_MIN, 1)
+            try:
+                async with self._deleting:  # The sweeper and an eviction would conflict over the size row.
+                    left[:count] = await self.run_alone(partial(delete_some, left[:count], rows_max))
+            except (UsageError, NotSupported):  # etcd takes only small transactions
+                rows_max //= 2
+                if not rows_max:
+                    raise
 
     async def close(self) -> None:
         while tasks := [
@@ -283,6 +346,7 @@ class ClusterDatabase(Database):
         results, lane.results = lane.results, []
         lane.queue.extendleft(reversed(jobs[len(results) :]))
         self.state.spaces = call.spaces
+        self._has_limit = call.quota.bytes_max > 0
         self.state.stats.add(call.stats)
         self.committed(call)
         for job, (result, db) in zip(jobs, results, strict=False):
@@ -310,7 +374,7 @@ class ClusterDatabase(Database):
                         run = partial(self._round, lane, jobs, snapshot)
                         call = await snapshot.run(run, partial(self._expect_stall, lane))
                         if clock() > deadline or not await self._yield_to_priority(lane, call):
-                            await snapshot.commit(call)
+                            await self._commit_with_sizes(snapshot, call)
                             return call
                     except Conflict:  # a read can raise it, too
                         self.conflicts += 1
@@ -339,6 +403,8 @@ class ClusterDatabase(Database):
             wanted.update(space.heads + key for key in keys)
             if lane.writes:
                 wanted.add(space.counters + lane.slot)
+            if lane.writes and self._has_limit:
+                wanted.add(sizes.size_row(space.prefix, lane.slot))
             if lane.writes and self._has_watch_markers:
                 wanted.update(WATCH_MARKERS + bytes([job.db]) + key for key in keys)
         return list(wanted)

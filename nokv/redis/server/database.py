@@ -8,7 +8,7 @@ import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -18,9 +18,10 @@ from nokv._ext.base.batch import WriteBatch
 from nokv._ext.redis.dispatch import NeedsThread
 from nokv._ext.redis.keyspace import KeyHeld
 from nokv._ext.redis.replies import CommandError
+from nokv._ext.redis.snapshot import RowsMissing
 from nokv._ext.redis.step import LongCommand, Step
 from nokv._ext.sst.residency import NotInMemory, without_waiting
-from nokv.errors import ReadOnly
+from nokv.errors import Corruption, ReadOnly
 from nokv.redis.commands.registry import install_commands
 from nokv.redis.core.call import Call, ExpiryBacklog
 from nokv.redis.core.state import GatewayState
@@ -71,6 +72,15 @@ class SnapshotReader(Protocol):
         """Run a short read of the snapshot. The function may run several times."""
 
 
+def read_each(functions: Sequence[Callable[[Call], _T]], call: Call) -> list[_T]:
+    """Return the results of several reads. A dry run tries them all, so that their rows are fetched together."""
+    results = []
+    for function in functions:
+        with suppress(RowsMissing):
+            results.append(function(call))
+    return results
+
+
 class Database(ABC):
     def __init__(self, *, has_peers: bool) -> None:
         install_commands()
@@ -94,6 +104,9 @@ class Database(ABC):
             call.spaces = layout.decode_catalog(row)
             if row is None:
                 call.assign({})
+            if not self.state.has_peers:  # The data may have come from a cluster, and may be promoted again.
+                with suppress(Corruption):  # In a directory, that row may be a key of another program.
+                    call.forget_count()
 
         await self.run(check)
 
@@ -110,9 +123,9 @@ class Database(ABC):
         self.submit(Job(function, db, writes, (), done, likely_keys=partial(list, likely_keys), is_background=True))
         return await future
 
-    async def run_all(self, functions: Sequence[Callable[[Call], _T]], *, db: int) -> list[_T]:
+    async def run_all(self, functions: Sequence[Callable[[Call], _T]]) -> list[_T]:
         """Submit a job for each function, so that a cluster can run them in one round."""
-        return await asyncio.gather(*(self.run(function, db=db) for function in functions))
+        return await asyncio.gather(*(self.run(function) for function in functions))
 
     @abstractmethod
     def submit(self, job: Job) -> None: ...
@@ -379,6 +392,10 @@ class DirectoryDatabase(Database):
                 return function(Call(self.state, Step(snapshot, time.time_ns() // 1000)))
 
         return await asyncio.to_thread(read)
+
+    async def read_on_thread(self, read: Callable[[], _T]) -> _T:
+        """Run a read of the engine's tables on a thread. `close` waits for it, even if the caller was cancelled."""
+        return await self._cold_reads.on_thread(read)
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[SnapshotReader]:

@@ -29,7 +29,7 @@ def sections(server: Gateway, quota: Quota) -> dict[str, dict[str, Any]]:
     if server.space is not None:
         used_bytes, bytes_max, policy = server.space.used_bytes(), settings.disk_bytes_max, settings.eviction_policy
     elif server.quota is not None and bytes_max:
-        used_bytes = server.quota.used_bytes(quota)
+        used_bytes = server.quota.used_bytes()
     kinds = [topic[:1] for topic in list(state.subscriptions.listeners)]
     counts = time.monotonic(), sum(each[0] for each in commands.values()), *server.traffic()
     elapsed_s, *growth = (now - then for now, then in zip(counts, (list(server.samples) or [counts])[0], strict=True))

@@ -76,7 +76,7 @@ class RedisServer(Gateway):
         if self.space:
             jobs += [repeat(self.space.reclaim, 0), repeat(self.space.keep_reserve, 0.5)]
         if self.quota:
-            jobs += [repeat(self.quota.report, 0), repeat(self.quota.reclaim, 0)]
+            jobs += [repeat(self.quota.refresh, 0), repeat(self.quota.reclaim, 0)]
         if peers:
             jobs += [*peers.jobs(), repeat(sweeper.remove_watch_markers, 10.0)]
             jobs += [repeat(self._announce_changes, 0.25), repeat(self.load_users, 2.0)]

@@ -1,12 +1,12 @@
 """Keeps the data of a cluster below `maxmemory`.
 
-A cluster frees disk space only when it collects old versions, so the limit applies to the size of the live keys. One
-row, which every round reads, holds the limit and an upper bound of that size: the result of the last count, plus what
-all gateways have written since. Each gateway adds its writes to the row in steps of a hundredth of the limit.
+A cluster frees disk space only when it collects old versions, so the limit applies to the size of the live keys. Every
+transaction records its growth (`storage/sizes.py`). A gateway reads the total once a second, and whenever its own
+writes have changed it by a hundredth of the limit. When the total nears the limit, one gateway takes a lease and
+evicts. Writes wait while the total exceeds the limit, and are refused once that has lasted too long.
 
-When the bound nears the limit, one gateway takes a lease, counts again and evicts. Writes wait while the bound exceeds
-the limit, and are refused once that has lasted too long. Two cycles that overlap after a lost lease only do the same
-work twice.
+Only data that was written without its size has to be counted: before there was a limit, or by an earlier release. The
+holder of the lease does that on a snapshot, beside the writers.
 """
 
 from __future__ import annotations
@@ -14,25 +14,63 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
-from nokv._ext.redis.keyspace import SPACES
+from nokv._ext.redis.keyspace import Space
 from nokv.redis.core.call import Call
+from nokv.redis.core.relay import Relay
 from nokv.redis.server.cluster import ClusterDatabase
-from nokv.redis.server.eviction import EVICT_TO, FULL_FROM, Eviction, needs_eviction, next_threshold, track_uses
-from nokv.redis.storage.sizes import OUT_OF_MEMORY, ROW_BYTES, Quota
+from nokv.redis.server.database import SnapshotReader, read_each
+from nokv.redis.server.eviction import EVICT_TO, RECLAIM_FROM, Eviction, Victim, track_uses
+from nokv.redis.server.sampling import Index, Sampler, evictable, used_spaces
+from nokv.redis.server.sweeper import Sweeper
+from nokv.redis.storage import layout, sizes
+from nokv.redis.storage.layout import STRING, span
+from nokv.redis.storage.sizes import OUT_OF_MEMORY, Quota
 
 LEASE_MS = 6000
+REFRESH_S = 1.0
 POLL_S = 0.02
-"""How often a gateway whose writes wait checks whether another one has finished its cycle."""
+"""How often a gateway whose writes wait checks whether another one has made room."""
 WAIT_S_MAX = 15.0
-"""How long writes wait for a cycle. It reads every key, so it cannot finish while any region is down."""
+"""How long writes wait for an eviction, which may not finish while a region is down."""
+COUNTED_AT_ONCE_MAX = 2048
+RECOUNT_PAUSE_FACTOR = 10
+"""Beside an earlier release, a count is repeated after this many times its duration, or when space is short."""
 NO_SPACE_YET = (
-    f"TRYAGAIN the data may exceed 'maxmemory', and has not been counted and evicted within {WAIT_S_MAX:g} seconds; "
+    f"TRYAGAIN the data exceeds 'maxmemory', and has not been evicted within {WAIT_S_MAX:g} seconds; "
     "nokv status shows whether a region is down"
 )
+
+
+@dataclass(slots=True)
+class Usage:
+    """The limit and the size of the keys in one snapshot."""
+
+    quota: Quota
+    now_ms: int
+    spaces: tuple[Space, ...]
+    used_bytes: int
+    started_gateways: int
+    indexes: list[Index]
+    """The evictable keys. They are only looked up if space is short."""
+
+    def is_full(self) -> bool:
+        return 0 < self.quota.bytes_max < self.used_bytes and not self.indexes
+
+
+def read_usage(call: Call) -> Usage:
+    quota = call.load_quota()
+    started_gateways = Relay(call, call.state).started_gateways()
+    spaces = tuple(used_spaces(call).values())
+    used_bytes = sum(read_each([partial(sizes.recorded_bytes, space) for space in spaces], call))
+    indexes = evictable(quota.policy, call) if 0 < quota.bytes_max * RECLAIM_FROM < used_bytes else []
+    return Usage(quota, call.now_ms, spaces, used_bytes, started_gateways, indexes)
 
 
 class ClusterQuota:
@@ -46,38 +84,46 @@ class ClusterQuota:
         self._state = database.state
         self._ask_peers = ask_peers
         self._on_resume = on_resume
+        self._sweeper = Sweeper(database)
+        self._sampler = Sampler(self._state.random)
         self._quota = Quota()  # as this gateway has seen it last
-        self._unreported_bytes = self._unreported_requests = 0
+        self._read_bytes = 0  # the total of the size rows when they were read last
+        self._grown_before_read = 0  # the database's `grown_bytes` at that time
+        self._reading = asyncio.Lock()
         self._active_ms = 0  # Ages count up to this time. After a long wait, all keys would look equally old.
-        self._report_due, self._reclaim_due = asyncio.Event(), asyncio.Event()
+        self._recount_from_ms = 0
+        self._refresh_due, self._reclaim_due = asyncio.Event(), asyncio.Event()
         self._wait_timer: asyncio.TimerHandle | None = None  # set while writes are throttled
         self.is_overdue = False
         """True while writes have been throttled for longer than WAIT_S_MAX. They are then refused at once."""
+        database.on_growth = self._check_size
 
-    def used_bytes(self, quota: Quota) -> int:
-        return quota.used_bytes + self._unreported_bytes
+    # -- the size, and the writers ------------------------------------------------------------------------------------
+    def used_bytes(self) -> int:
+        return max(self._read_bytes + self._database.grown_bytes - self._grown_before_read, 0)
 
     def committed(self, call: Call) -> None:
-        if call.quota.bytes_max and call.step.writes:
-            rows = [(row, value) for row, value in call.step.writes.items() if value is not None]
-            size = sum(ROW_BYTES + len(row) + len(value) for row, value in rows if row.startswith(SPACES))
-            self._unreported_bytes += size
-            flushed = any(key is None for _, key in call.changed)
-            self._unreported_requests += flushed or (call.quota.is_full and bool(call.changed or call.expired))
+        if call.changed and not self._state.throttled:
+            self._active_ms = call.now_ms
+        if call.quota.bytes_max and any(key is None for _, key in call.changed):  # a database was flushed
+            self._refresh_due.set()
         self._observe(call.quota, call.now_ms)
 
     def _observe(self, quota: Quota, now_ms: int) -> None:
-        state, limit = self._state, quota.bytes_max
-        if (limit, quota.policy) != (self._quota.bytes_max, self._quota.policy):
-            track_uses(state, limit, quota.policy)
-        if quota != self._quota and not state.throttled:
+        if _settings(quota) != _settings(self._quota):
+            track_uses(self._state, quota.bytes_max, quota.policy)
             self._active_ms = now_ms
-        self._quota, state.refusal = quota, OUT_OF_MEMORY if quota.is_full else None
-        self._throttle(0 < limit < self.used_bytes(quota) and not quota.is_full)
-        if limit and (self._unreported_requests or self._unreported_bytes > (0 if state.throttled else limit // 100)):
-            self._report_due.set()
-        if state.throttled or _is_due(quota, now_ms):
-            self._reclaim_due.set()
+            self._refresh_due.set()
+        self._quota = quota
+        self._state.refusal = OUT_OF_MEMORY if quota.is_full else None
+        self._check_size()
+
+    def _check_size(self) -> None:
+        limit, used = self._quota.bytes_max, self.used_bytes()
+        self._throttle(0 < limit < used and not self._quota.is_full)
+        has_changed_much = abs(self._database.grown_bytes - self._grown_before_read) > limit // 100
+        if limit and (has_changed_much or (used > limit) != self._quota.is_full):
+            self._refresh_due.set()
 
     def _throttle(self, throttled: bool) -> None:
         self._state.throttled = throttled
@@ -92,69 +138,99 @@ class ClusterQuota:
         self.is_overdue = True
         self._on_resume()
 
-    async def _update(
-        self, change: Callable[[Quota, int], Quota], size: int = 0, requests: int = 0
-    ) -> tuple[Quota, Quota]:
-        """Change the row, given its value and the time, and return the old value and the new one.
-
-        `size` and `requests` are how much of this gateway's writes and requests the change reports."""
-
-        def run(call: Call) -> tuple[Quota, Quota, int]:
-            old = call.load_quota()
-            if old.bytes_max:
-                call.store_quota(change(old, call.now_ms))
-            return old, call.quota, call.now_ms
-
-        try:
-            old, new, now_ms = await self._database.run_alone(run)
-        except Exception:
-            self._throttle(False)  # the waiting writes get the cluster's error themselves
-            raise
-        self._unreported_bytes -= size
-        self._unreported_requests -= requests
-        self._observe(new, now_ms)
-        return old, new
-
-    async def report(self) -> bool:
-        """Wait until this gateway has written enough, and then add that to the row."""
-        await self._report_due.wait()
-        self._report_due.clear()
-        size, recounts = self._unreported_bytes, self._unreported_requests
-
-        def add(quota: Quota, _now_ms: int) -> Quota:
-            return replace(quota, written_bytes=quota.written_bytes + size, requests=quota.requests + recounts)
-
-        await self._update(add, size, recounts)
+    async def refresh(self) -> bool:
+        """Wait until the size may have changed, and then read it."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REFRESH_S if self._quota.bytes_max else None):
+                await self._refresh_due.wait()
+        self._refresh_due.clear()
+        if self._needs_lease(await self._read_usage()):
+            self._reclaim_due.set()
+        await asyncio.sleep(POLL_S)
         return True
 
+    async def _read_usage(self) -> Usage:
+        async with self._reading:
+            grown_bytes = self._database.grown_bytes
+            try:
+                usage = await self._database.run_alone(read_usage)
+            except Exception:
+                self._throttle(False)  # the waiting writes get the cluster's error themselves
+                raise
+        if usage.used_bytes > self.used_bytes():  # Another gateway is writing.
+            self._active_ms = usage.now_ms
+        self._read_bytes, self._grown_before_read = usage.used_bytes, grown_bytes
+        self._observe(usage.quota, usage.now_ms)
+        return usage
+
+    def _is_complete(self, usage: Usage) -> bool:
+        """Return True if the size rows cover all writes."""
+        quota = usage.quota
+        return quota.counted_ms > self._database.unrecorded_ms and quota.recording_gateways == usage.started_gateways
+
+    def _needs_lease(self, usage: Usage) -> bool:
+        if not usage.quota.bytes_max or usage.quota.leased_until_ms > usage.now_ms:
+            return False
+        if usage.indexes or usage.is_full() != usage.quota.is_full:
+            return True
+        return not self._is_complete(usage) and usage.now_ms >= self._recount_from_ms
+
+    # -- under the lease ----------------------------------------------------------------------------------------------
     async def reclaim(self) -> bool:
-        """Wait until space is short, and then count and evict, unless another gateway does."""
+        """Wait until space is short or the size is incomplete, and then correct that unless another gateway does."""
         await self._reclaim_due.wait()
         self._reclaim_due.clear()
-        old, quota = await self._update(_claimed)
-        if quota == old:
-            await asyncio.sleep(POLL_S)
+        if not await self._database.run_alone(_take_lease):
             return True
-        cycle = asyncio.ensure_future(self._count_and_evict(quota))
+        work = asyncio.ensure_future(self._make_room())
         try:
-            while not (await asyncio.wait([cycle], timeout=LEASE_MS / 3000))[0]:
-                await self._update(lambda latest, now_ms: replace(latest, leased_until_ms=now_ms + LEASE_MS))
+            while not (await asyncio.wait([work], timeout=LEASE_MS / 3000))[0]:
+                await self._database.run_alone(_renew_lease)
         finally:
-            cycle.cancel()
-            await asyncio.wait([cycle])
-        live_bytes, is_full = cycle.result()
-
-        def finish(latest: Quota, now_ms: int) -> Quota:
-            full = is_full and _settings(latest) == _settings(quota)
-            spent_ms = now_ms - (quota.leased_until_ms - LEASE_MS)
-            # Counting again after a few deletes may take at most half of the time.
-            counted = replace(
-                latest, live_bytes=live_bytes, counted_bytes=quota.written_bytes, counted_requests=quota.requests
-            )
-            return replace(counted, is_full=full, leased_until_ms=now_ms + spent_ms if full else 0)
-
-        await self._update(finish)
+            work.cancel()
+            await asyncio.wait([work])
+        work.result()
+        await self._database.run_alone(_release_lease)
+        self._refresh_due.set()
         return True
+
+    async def _make_room(self) -> None:
+        await self._empty_trash()
+        usage = await self._read_usage()
+        if usage.quota.bytes_max and not self._is_complete(usage):
+            await self._count()
+            usage = await self._read_usage()
+        if usage.indexes:
+            await self._evict(usage)
+
+    async def _empty_trash(self) -> None:
+        """Delete the rows of large keys that were removed, because they count until then."""
+        while await self._sweeper.empty_trash():
+            pass
+
+    async def _evict(self, usage: Usage) -> None:
+        quota, now_ms = usage.quota, self._active_ms
+        request = [b"uses", b"%d" % now_ms, quota.policy.encode()]
+        answers = [] if self._state.uses is None else await self._ask_peers(request)
+        eviction = Eviction(
+            database=self._database,
+            sampler=self._sampler,
+            indexes=usage.indexes,
+            policy=quota.policy,
+            now_ms=now_ms,
+            sizes_of=_sizes_of,
+            is_wanted=lambda call: _settings(call.quota) == _settings(quota),
+            peer_ranks=[await asyncio.to_thread(zlib.decompress, answer) for answer in answers],
+        )
+        # Heavy writers could keep this loop going until the times of use are out of date.
+        keys_left = sum(index.keys for index in usage.indexes) // 4 + 1
+        while keys_left > 0 and (excess_bytes := self.used_bytes() - quota.bytes_max * EVICT_TO) > 0:
+            if not (evicted := await eviction.step(excess_bytes)):
+                break
+            keys_left -= len(evicted)
+            if any(victim.entry.rows for victim in evicted):
+                await self._empty_trash()
+                await self._read_usage()  # Another gateway's sweeper may have deleted the rows.
 
     async def ranks_for_peer(self, now_ms: int, policy: bytes) -> bytes | None:
         """Return this gateway's uses of keys, for another one that evicts. Their size grows with `maxmemory`."""
@@ -162,33 +238,66 @@ class ClusterQuota:
             return None
         return await asyncio.to_thread(lambda: zlib.compress(uses.ranks(now_ms, policy.endswith(b"lfu")), 1))
 
-    async def _count_and_evict(self, quota: Quota) -> tuple[int, bool]:
-        """Return the size of the keys that are left, and whether they stay at the limit after the eviction."""
-        limit, policy, now_ms = quota.bytes_max, quota.policy, self._active_ms
+    async def _count(self) -> None:
+        """Store what the size rows of a snapshot lack. Later writes record themselves, so the sum is then right."""
         async with self._database.snapshot() as read:
-            request = [b"uses", b"%d" % now_ms, policy.encode()]
-            answers = [] if self._state.uses is None else await self._ask_peers(request)
-            peer_ranks = [await asyncio.to_thread(zlib.decompress, answer) for answer in answers]
-            eviction = Eviction(self._database, read, policy, now_ms, peer_ranks)
-            await eviction.count()
-            if needs_eviction(eviction.live_bytes, limit, policy):
-                share = 1 - limit * EVICT_TO / eviction.live_bytes
-                await eviction.evict(share, lambda call: _settings(call.quota) == _settings(quota))
-        return eviction.live_bytes, eviction.kept_bytes > limit * FULL_FROM
+            usage = await read(read_usage)
+            stays_complete = await read(lambda call: Relay(call, self._state).do_all_record_sizes())
+            missing = {space.number: await _unrecorded_bytes(read, space) for space in usage.spaces}
+
+        def store(call: Call) -> int:
+            quota = call.load_quota()
+            for space in layout.decode_catalog(call.step.get(layout.CATALOG)):
+                size = missing.get(space.number, 0)
+                call.step.put(sizes.size_row(space.prefix), sizes.encode_size(size) if size else None)
+            if stays_complete and quota.bytes_max and quota.requests == usage.quota.requests:
+                counted = replace(quota, counted_ms=usage.now_ms, recording_gateways=usage.started_gateways)
+                # The request makes an earlier release count the keys after a rollback.
+                call.store_quota(replace(counted, requests=quota.requests + 1))
+            return call.now_ms
+
+        ended_ms = await self._database.run_alone(store)
+        if not stays_complete:
+            self._recount_from_ms = ended_ms + RECOUNT_PAUSE_FACTOR * (ended_ms - usage.now_ms)
 
 
 def _settings(quota: Quota) -> tuple[int, str]:
     return quota.bytes_max, quota.policy
 
 
-def _is_due(quota: Quota, now_ms: int) -> bool:
-    is_short = not quota.is_full and quota.used_bytes > next_threshold(quota.live_bytes, quota.bytes_max)
-    return (
-        quota.bytes_max > 0
-        and quota.leased_until_ms <= now_ms
-        and (quota.requests > quota.counted_requests or is_short)
-    )
+def _take_lease(call: Call) -> bool:
+    is_free = call.load_quota().leased_until_ms <= call.now_ms
+    if is_free:
+        _renew_lease(call)
+    return is_free
 
 
-def _claimed(quota: Quota, now_ms: int) -> Quota:
-    return replace(quota, leased_until_ms=now_ms + LEASE_MS) if _is_due(quota, now_ms) else quota
+def _renew_lease(call: Call) -> None:
+    call.store_quota(replace(call.load_quota(), leased_until_ms=call.now_ms + LEASE_MS))
+
+
+def _release_lease(call: Call) -> None:
+    usage = read_usage(call)
+    call.store_quota(replace(usage.quota, is_full=usage.is_full(), leased_until_ms=0))
+
+
+async def _unrecorded_bytes(read: SnapshotReader, space: Space) -> int:
+    """Return the size of a database's keys, minus what the slots of its size rows have recorded."""
+    size = await read(lambda call: sizes.decode_size(call.step.get(sizes.size_row(space.prefix))))
+    size -= await read(partial(sizes.recorded_bytes, space))
+    start: bytes | None = space.heads
+    _, end = span(space.members)  # This section follows the heads.
+    while start is not None:
+        rows, start = await read(partial(sizes.read_piece, start, end, COUNTED_AT_ONCE_MAX))
+        size += sizes.total_bytes(rows)
+    return size
+
+
+async def _sizes_of(read: SnapshotReader, victims: list[Victim]) -> list[int]:
+    def size_of(victim: Victim, call: Call) -> int:
+        entry = victim.entry
+        if entry.kind == STRING:
+            return sizes.HEAD_BYTES + len(entry.key) + entry.size
+        return sizes.HEAD_BYTES + len(entry.key) + sizes.total_bytes(call.step.walk(*span(entry.rows)))
+
+    return await read(partial(read_each, [partial(size_of, victim) for victim in victims]))

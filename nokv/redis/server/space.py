@@ -1,12 +1,11 @@
 """Manages the disk space of a directory: `maxmemory` with its eviction policies, and a reserve for a full disk.
 
-An LSM tree holds deleted data until a compaction. So when the data nears `maxmemory`, the directory is first compacted,
-which shows how much is live. If that is still too much, keys are evicted (`eviction.py`), and it is compacted again.
-That measures what the eviction has freed, and both steps are repeated until it is enough.
+The limit applies to compressed data, whose size is known once it is in a table. So each write first counts with its
+full size. When the sum nears `maxmemory`, the memtable is flushed, and `LiveSize` tells how much of the tables is
+alive, and which keys that belongs to. If it is too much, keys are evicted (`eviction.py`). An evicted key stops
+counting at once, even if a snapshot keeps it on the disk. The engine's own compactions give the space back.
 
-Such a round takes time in proportion to the data, so writers do not wait for its end. They get the room that is left
-below the limit piece by piece, at a rate that makes it last for the round. Heavy writers would get little room and
-wait long, so a round also evicts what they are expected to write during it.
+Writers go on meanwhile. Above the limit they get a rate that falls as the excess grows.
 
 Writers are also held back while the engine is about to stall, because a stalled write would stop the event loop.
 """
@@ -15,29 +14,27 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import os
 import shutil
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from functools import partial
 from typing import IO
 
 from nokv._ext.base.disk import allocate
 from nokv._ext.redis.keyspace import SPACES
+from nokv._ext.redis.step import PART_OWNERS, PARTS
+from nokv.engine.compaction.live_size import LiveSize, merge_level_0
 from nokv.redis.core.call import Call
-from nokv.redis.server.database import DirectoryDatabase
-from nokv.redis.server.eviction import (
-    EVICT_TO,
-    FULL_FROM,
-    RECLAIM_FROM,
-    Eviction,
-    needs_eviction,
-    next_threshold,
-    track_uses,
-)
+from nokv.redis.core.settings import Settings
+from nokv.redis.server.database import DirectoryDatabase, SnapshotReader
+from nokv.redis.server.eviction import EVICT_TO, RECLAIM_FROM, Eviction, Victim, track_uses
+from nokv.redis.server.sampling import Index, Sampler, evictable
 from nokv.redis.server.sweeper import Sweeper
+from nokv.redis.storage.layout import EXPIRIES, HEADS, ID_BYTES, KEY_ROWS_BYTES, MEMBERS, SECTION_AT
+from nokv.redis.storage.positions import holds_positions
 from nokv.redis.storage.sizes import OUT_OF_MEMORY
 
 logger = logging.getLogger("nokv.redis")
@@ -45,51 +42,35 @@ logger = logging.getLogger("nokv.redis")
 DISK_FULL = "MISCONF the disk is full: only reads and commands that delete data are allowed"
 CHECKS_PER_LIMIT = 256
 CHECKED_BYTES_MAX = 256 << 10
-PACED_BYTES_MAX = 64 << 10
-"""During a round, the fast path reports its writes after this many bytes."""
-PACED_WAIT_S = 0.002
+SHARES_PER_LIMIT = 1024
+STEPS_PER_MEASUREMENT = 64
+OWNER_BYTES_MAX = 4096
+"""Keys are told apart by this many bytes, because the store cuts very long ones."""
+
+# These are shares of `maxmemory`.
+FLUSHED_MIN = 0.03  # Fewer new writes are not worth a flush.
+EVICT_FROM = 0.90  # This much live data starts the eviction,
+EVICT_UNTIL = 0.80  # which then keeps it at EVICT_TO, until it falls below this by itself.
+FULL_FROM = 1 - FLUSHED_MIN  # Writes are refused if this much cannot be evicted.
+CLEAN_UP_FROM = 1.5  # With tables of this size, the engine is asked not to put off its clean-up.
+EXCESS_MAX, EVICTING_EXCESS_MAX = 0.05, 0.2  # At this excess, writers have their lowest rate.
+PACED_PER_S = 0.4  # This is their rate just above the limit.
+
+PACED_BYTES_PER_S_MAX = 32 << 20
+PACED_FACTOR_MIN = 0.05
+PAUSE_S_MIN, PAUSE_S_MAX = 0.002, 1.0
 STALL_WAIT_S = 0.01
 """While the engine is about to stall, each writer runs one command at this interval."""
-PACED_BYTES_PER_S_MIN = 5 << 20
-"""Writers get this rate even if little room is left, so that their waits stay short."""
-ROOM_SHARE_MIN, EVICTING_ROOM_SHARE_MIN = 0.03, 0.2
-"""The share of the limit that writers may add during a round, even if less room is left."""
-EVICTED_AHEAD_SHARE_MAX = 0.15
-ROUND_S_PER_BYTE, ROUND_S_PER_KEY = 1e-8, 2e-6
-"""A guess of a round's processor time. It is corrected by what the last round took."""
 RESERVE_BYTES_MAX = 160 << 20
 """Enough for a flush of both memtables and a few log segments."""
 RESERVE_BELOW_FREE_BYTES = 8 << 30
 
 
-@dataclass(slots=True)
-class _Round:
-    """Its clock is the processor time of the process, which stands still while a busy machine holds the round up."""
-
-    room_bytes: float
-    expected_s: float
-    written_bytes: int = 0
-    began_s: float = field(default_factory=time.process_time)
-
-    def progress(self) -> float:
-        return (time.process_time() - self.began_s) / self.expected_s
-
-    def expected_bytes(self, limit: int) -> int:
-        """Return how much the next round should evict for the writes that arrive during it."""
-        return min(self.written_bytes, int(limit * EVICTED_AHEAD_SHARE_MAX))
-
-    def is_ahead(self) -> bool:
-        """Return True if writers must wait. A round that takes too long grants room more and more slowly."""
-        share = progress if (progress := self.progress()) < 1 else 1 + math.log(progress)
-        return self.written_bytes >= max(self.room_bytes * share, PACED_BYTES_PER_S_MIN * self.expected_s * progress)
-
-
-def _share_to_evict(excess_bytes: float, stored_bytes: int, counted_bytes: int, stretch: int) -> float:
-    """Return the share of the counted keys whose eviction should free `excess_bytes` of the stored ones.
-
-    Tables also compress what values have in common, so they can be much smaller than the count. It is unknown which
-    keys gain from that. The evicted keys may gain nothing, so they count at most `stretch` times the excess."""
-    return min(excess_bytes / stored_bytes, stretch * excess_bytes / max(counted_bytes, 1))
+def paced_bytes_per_s(used_bytes: int, bytes_max: int, policy: str) -> float:
+    """Return the rate that writers get above the limit."""
+    excess_max = EXCESS_MAX if policy == "noeviction" else EVICTING_EXCESS_MAX
+    factor = max(1 - (used_bytes / bytes_max - 1) / excess_max, PACED_FACTOR_MIN)
+    return factor * min(bytes_max * PACED_PER_S, PACED_BYTES_PER_S_MAX)
 
 
 class DiskSpace:
@@ -99,14 +80,19 @@ class DiskSpace:
         self._state = database.state
         self._sweeper = Sweeper(database)
         self._on_resume = on_resume
-        self._over_limit = False  # nothing more can be freed
-        self._reclaim_from = 0  # bytes
+        self._sampler = Sampler(self._state.random)
+        self._limit = 0
+        self._live_size = LiveSize(0)
+        self._live_bytes = 0  # in the tables at the last measurement, without what was evicted since
+        self._bytes_by_owner: Counter[bytes] = Counter()  # the same by key; see `_owner_of`
+        self._unmeasured_bytes = 0  # what clients have written since the flush before a measurement
+        self._measured_sequence = -1
+        self._is_at_limit = False
+        self._is_full = False  # nothing more can be freed
         self._reclaim_due = asyncio.Event()
         # Ages count up to the last time that writes ran. After a long wait, all keys would look equally old.
         self._active_ms = 0
-        self._compacted_sequence = -1
-        self._round: _Round | None = None
-        self._round_factor = 1.0
+        self._paused_until_s = 0.0
         self._granted_bytes = self._state.room_bytes
         self._timer: asyncio.TimerHandle | None = None
         self._reserve: IO[bytes] | None = None
@@ -114,6 +100,13 @@ class DiskSpace:
         database.free_space = self._release_reserve
 
     def used_bytes(self) -> int:
+        """Return an upper bound of the live data's size. It is close to that size when space is short."""
+        if not self._limit:
+            return self._stored_bytes()
+        unchecked_bytes = self._granted_bytes - self._state.room_bytes
+        return min(self._stored_bytes(), self._live_bytes + self._unmeasured_bytes + unchecked_bytes)
+
+    def _stored_bytes(self) -> int:
         """Return the size of the tables, plus that of the data which is not in a table yet."""
         view = self._db._view
         return self._db.table_bytes() + sum(table.used_bytes for table in (view.mem, *view.immutables) if len(table))
@@ -122,8 +115,16 @@ class DiskSpace:
         """Apply the current settings."""
         settings = self._state.settings
         track_uses(self._state, settings.disk_bytes_max, settings.eviction_policy)
-        self._reclaim_from = int(settings.disk_bytes_max * RECLAIM_FROM)
-        self._over_limit, self._compacted_sequence, self._active_ms = False, -1, time.time_ns() // 1_000_000
+        if settings.disk_bytes_max != self._limit:
+            self._limit = settings.disk_bytes_max
+            self._live_size = LiveSize(self._limit // SHARES_PER_LIMIT)
+            self._unmeasured_bytes += self._stored_bytes()
+            self._is_at_limit = self._is_full = False
+        if settings.eviction_policy != "noeviction":
+            self._is_full = False
+        self._active_ms = time.time_ns() // 1_000_000
+        if 0 < self._limit * RECLAIM_FROM < self.used_bytes():
+            self._reclaim_due.set()
         self._check_size()
 
     def close(self) -> None:
@@ -136,33 +137,50 @@ class DiskSpace:
             self._reserve.close()
             self._reserve = None
 
-    # -- maxmemory ----------------------------------------------------------------------------------------------------
+    # -- the writers --------------------------------------------------------------------------------------------------
     def committed(self, call: Call) -> None:
-        if call.changed and not self._state.throttled:
+        if self._state.room_bytes != self._granted_bytes:
             self._active_ms = call.now_ms
         self._check_size()
 
     def _check_size(self) -> None:
-        state, limit = self._state, self._state.settings.disk_bytes_max
+        """Count the latest writes, and decide whether writers go on, wait or are refused."""
+        state, limit = self._state, self._limit
         used = self.used_bytes() if limit else 0
-        self._over_limit &= used > limit * FULL_FROM
-        state.refusal = DISK_FULL if self._released_bytes else OUT_OF_MEMORY if self._over_limit else None
-        room, must_wait = min((limit or 1 << 62) // CHECKS_PER_LIMIT, CHECKED_BYTES_MAX), used > limit
-        if self._round is not None and limit:
-            self._round.written_bytes += self._granted_bytes - state.room_bytes
-            room, must_wait = min(room, PACED_BYTES_MAX), self._round.is_ahead()
-            if must_wait and self._timer is None:
-                self._timer = asyncio.get_running_loop().call_later(PACED_WAIT_S, self._check_again)
-        lacks_room, nears_stall = must_wait and state.refusal is None, self._db._nears_stall()
-        if nears_stall and not lacks_room and self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(STALL_WAIT_S, self._admit_a_few)
-        was_throttled, state.throttled = state.throttled, lacks_room or nears_stall
+        written_bytes = self._granted_bytes - state.room_bytes
+        self._unmeasured_bytes += written_bytes
+        self._is_full &= used > limit * FULL_FROM
+        state.refusal = DISK_FULL if self._released_bytes else OUT_OF_MEMORY if self._is_full else None
+        room = min((limit or 1 << 62) // CHECKS_PER_LIMIT, CHECKED_BYTES_MAX)
         state.room_bytes = self._granted_bytes = 0 if state.refusal else room
-        has_changed = self._db.sequence != self._compacted_sequence
-        if lacks_room or ((used > self._reclaim_from or state.refusal) and has_changed):
+
+        if state.refusal:
+            is_due = self._db.sequence != self._measured_sequence
+        else:
+            is_due = used > limit * RECLAIM_FROM and self._unmeasured_bytes >= limit * FLUSHED_MIN
+        if is_due:
             self._reclaim_due.set()
+
+        pause_s = self._pause_s(used, written_bytes)
+        nears_stall = self._db._nears_stall()
+        if self._timer is None and pause_s:
+            self._timer = asyncio.get_running_loop().call_later(min(pause_s, STALL_WAIT_S), self._check_again)
+        elif self._timer is None and nears_stall:
+            self._timer = asyncio.get_running_loop().call_later(STALL_WAIT_S, self._admit_a_few)
+        was_throttled, state.throttled = state.throttled, pause_s > 0 or nears_stall
         if was_throttled and not state.throttled:
             self._on_resume()
+
+    def _pause_s(self, used_bytes: int, written_bytes: int) -> float:
+        """Charge the writers for these bytes, and return how long they must wait."""
+        if used_bytes <= self._limit or self._state.refusal:
+            self._paused_until_s = 0.0
+            return 0.0
+        now_s = asyncio.get_running_loop().time()
+        rate = paced_bytes_per_s(used_bytes, self._limit, self._state.settings.eviction_policy)
+        pause_s = min(max(self._paused_until_s - now_s, 0) + written_bytes / rate, PAUSE_S_MAX)
+        self._paused_until_s = now_s + pause_s
+        return pause_s if pause_s >= PAUSE_S_MIN else 0.0
 
     def _check_again(self) -> None:
         self._timer = None
@@ -172,71 +190,130 @@ class DiskSpace:
         self._check_again()
         self._on_resume()
 
-    async def _begin_round(self, limit: int, policy: str) -> _Round:
-        used = self.used_bytes()
-        share_min = ROOM_SHARE_MIN if policy == "noeviction" else EVICTING_ROOM_SHARE_MIN
-        expected_s = (0.01 + used * ROUND_S_PER_BYTE) * self._round_factor
-        self._round = current = _Round(max(limit - used, limit * share_min), expected_s)
-        self._check_size()  # Writers that wait above the limit get their share from now on.
-        async with self._database.snapshot() as read:
-            keys = await read(lambda call: sum(call.counts(space)[0] for space in call.spaces))
-        current.expected_s += keys * ROUND_S_PER_KEY * self._round_factor
-        return current
-
+    # -- maxmemory ----------------------------------------------------------------------------------------------------
     async def reclaim(self) -> bool:
-        """Wait until space is short, and then compact and evict until there is enough."""
+        """Wait until space is short, and then measure the live data and evict some of it."""
         await self._reclaim_due.wait()
         settings, began_s = self._state.settings, time.monotonic()
-        limit, policy = settings.disk_bytes_max, settings.eviction_policy
+        has_more = False
         try:
-            current = await self._begin_round(limit, policy)
-            live = await self._compact()
-            evicts = needs_eviction(live, limit, policy)
-            stretch = 1
-            while evicts and settings is self._state.settings:
-                target = limit * EVICT_TO - current.expected_bytes(limit)
-                current, evicted = await self._begin_round(limit, policy), self._state.evicted_keys
-                async with self._database.snapshot() as read:
-                    eviction = Eviction(self._database, read, policy, self._active_ms)
-                    await eviction.count()
-                    stretch *= 2
-                    share = _share_to_evict(live - target, live, eviction.live_bytes, stretch)
-                    await eviction.evict(share, lambda _call: settings is self._state.settings)
-                if self._state.evicted_keys == evicted:
-                    break
-                live = await self._compact()
-                self._round_factor = min(max(self._round_factor * (1 + current.progress()) / 2, 0.1), 10)
-                is_full = live * eviction.kept_bytes > limit * FULL_FROM * eviction.live_bytes
-                evicts = not is_full and needs_eviction(live + current.expected_bytes(limit), limit, policy)
+            self._measured_sequence = self._db.sequence
+            if self._released_bytes:
+                await self._compact_on_full_disk()
+            if self._limit:
+                has_more = await self._make_room(settings)
         except Exception:
-            self._over_limit = settings is self._state.settings  # writes must not wait for space that will not come
-            self._compacted_sequence = -1  # try again: a compaction of the engine may have taken the room for a moment
+            self._is_full = settings is self._state.settings  # writes must not count on space that will not come
+            self._measured_sequence = -1  # try again: a compaction of the engine may have taken the room for a moment
             raise
-        else:
-            if settings is self._state.settings:
-                self._over_limit = bool(limit) and live > limit * FULL_FROM
-                self._reclaim_from = next_threshold(live, limit)
         finally:
-            self._round = None
-            self._reclaim_due.clear()
+            if not has_more and settings is self._state.settings:
+                self._reclaim_due.clear()
             self._check_size()
-        if self._state.refusal:  # compacting for a few deletes may take at most half of the time
+        if self._state.refusal:  # measuring for a few deletes may take at most half of the time
             await asyncio.sleep(time.monotonic() - began_s)
         return True
 
-    async def _compact(self) -> int:
-        """Drop all deleted data, and return the size of the tables afterwards."""
+    async def _empty_trash(self) -> None:
         for job in (self._sweeper.empty_trash, self._sweeper.remove_unused_parts):
             while await job():
                 await asyncio.sleep(0)
-        self._compacted_sequence = self._db.sequence
-        has_room = not self._released_bytes or shutil.disk_usage(self._db.path).free > self._db.table_bytes()
-        # On a full disk, rewriting all tables would use up the room that deletes need. The engine rewrites single ones.
-        has_keys = any(self._db.scan(prefix=SPACES, limit=1, values=False))
-        await asyncio.to_thread(self._db.compact if has_room or not has_keys else self._db.flush)
-        return self._db.table_bytes()
+
+    async def _make_room(self, settings: Settings) -> bool:
+        """Measure and evict. Return True if that has to be repeated."""
+        limit, spaces = settings.disk_bytes_max, self._state.spaces
+        await self._measure()
+        indexes = await self._database.run(partial(evictable, settings.eviction_policy), writes=False)
+        too_much = limit * (EVICT_FROM if indexes else FULL_FROM)
+        is_at_limit = self._is_at_limit and self._live_bytes > limit * EVICT_UNTIL
+        if not is_at_limit and self._live_bytes > too_much and settings is self._state.settings:
+            # Small tables compress worse. Before data is first given up or refused, it gets the chance to fit.
+            await asyncio.to_thread(self._db._compact_with, partial(merge_level_0, self._db._versions))
+            await self._measure()
+            indexes = await self._database.run(partial(evictable, settings.eviction_policy), writes=False)
+            is_at_limit = self._live_bytes > too_much
+        if settings is not self._state.settings:
+            return False
+        if self._state.spaces != spaces:  # The measurement may include a database that was flushed meanwhile.
+            return True
+        self._is_at_limit = is_at_limit
+        self._is_full = (self._is_full or not indexes) and self._live_bytes > limit * FULL_FROM
+        self._check_size()
+        has_more = is_at_limit and bool(indexes) and await self._evict(settings, indexes)
+        if self._db.table_bytes() > limit * CLEAN_UP_FROM:
+            await asyncio.to_thread(self._db._reclaim)
+        return has_more
+
+    async def _measure(self) -> None:
+        flushed_bytes = self._unmeasured_bytes if self._unmeasured_bytes >= self._limit * FLUSHED_MIN else 0
+        if flushed_bytes:
+            await asyncio.to_thread(self._db.flush)
+        await self._empty_trash()
+        self._bytes_by_owner = await self._database.read_on_thread(self._live_bytes_by_owner)
+        self._live_bytes = self._bytes_by_owner.total()
+        self._unmeasured_bytes -= flushed_bytes
+
+    def _live_bytes_by_owner(self) -> Counter[bytes]:
+        found: Counter[bytes] = Counter()
+        for share in self._live_size.measure(self._db, self._db._versions):
+            row = share.key[1:] if share.key.startswith(b"\0") else b""  # Other families hold no Redis data.
+            if not holds_positions(row):
+                found[self._owner_of(row)] += round(share.size)
+        return found
+
+    def _owner_of(self, row: bytes) -> bytes:
+        """Return the head with which this row is removed, or else the prefix of its collection or long string."""
+        if row.startswith(PARTS):
+            row = self._db.get(PART_OWNERS + row[len(PARTS) :][:ID_BYTES]) or b""
+        if row.startswith(MEMBERS, SECTION_AT):
+            return row[:KEY_ROWS_BYTES]
+        if row.startswith(EXPIRIES, SECTION_AT):
+            row = row[:SECTION_AT] + HEADS + row[SECTION_AT + 1 + 8 :]
+        return row[:OWNER_BYTES_MAX]
+
+    async def _evict(self, settings: Settings, indexes: list[Index]) -> bool:
+        """Evict keys while the last measurement is recent. Return True if that was not enough."""
+
+        def take_size(victim: Victim, take: Callable[[bytes, int], int]) -> int:
+            rows_bytes = take(victim.entry.rows, 0) if victim.entry.rows else 0
+            return take(victim.row[:OWNER_BYTES_MAX], 0) + rows_bytes
+
+        async def sizes_of(_read: SnapshotReader, victims: list[Victim]) -> list[int]:
+            return [take_size(victim, self._bytes_by_owner.get) for victim in victims]
+
+        eviction = Eviction(
+            database=self._database,
+            sampler=self._sampler,
+            indexes=indexes,
+            policy=settings.eviction_policy,
+            now_ms=self._active_ms,
+            sizes_of=sizes_of,
+            is_wanted=lambda _call: settings is self._state.settings,
+        )
+        target_bytes = settings.disk_bytes_max * EVICT_TO
+        keys_left = sum(index.keys for index in indexes)
+        for _ in range(STEPS_PER_MEASUREMENT):
+            if self._live_bytes <= target_bytes:
+                return False
+            eviction.now_ms = self._active_ms
+            if not (evicted := await eviction.step(self._live_bytes - target_bytes)):
+                break
+            self._live_bytes -= sum(take_size(victim, self._bytes_by_owner.pop) for victim in evicted)
+            keys_left -= len(evicted)
+            if keys_left <= 0 and settings.eviction_policy.startswith("volatile"):
+                # A steady supply of new keys that expire must not let the others grow beyond the limit.
+                self._is_full = self._live_bytes > settings.disk_bytes_max * FULL_FROM
+            self._check_size()
+        return True
 
     # -- a full disk --------------------------------------------------------------------------------------------------
+    async def _compact_on_full_disk(self) -> None:
+        await self._empty_trash()
+        # Rewriting all tables may use up the room that deletes need. After a flush, the engine rewrites single ones.
+        has_room = shutil.disk_usage(self._db.path).free > self._db.table_bytes()
+        has_keys = any(self._db.scan(prefix=SPACES, limit=1, values=False))
+        await asyncio.to_thread(self._db.compact if has_room or not has_keys else self._db.flush)
+
     async def keep_reserve(self) -> bool:
         """On a disk with little free space, hold some in a file without a name. Deleting needs room for its log."""
         if not os.path.isdir(self._db.path) or not hasattr(os, "posix_fallocate"):

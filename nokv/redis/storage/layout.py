@@ -24,6 +24,9 @@ DATABASES = 16
 ID_BYTES = 12
 SECTION_AT = 7
 """The length of a space's prefix. The next byte of a row names its section, such as the heads."""
+EXPIRIES, HEADS, MEMBERS = b"e", b"k", b"m"
+KEY_ROWS_BYTES = SECTION_AT + 1 + ID_BYTES
+"""The length of the prefix that the rows of one collection or long string share."""
 
 ROOT = b"\xffR"
 CATALOG = ROOT + b"!"

@@ -1,43 +1,69 @@
-"""How many bytes a key takes before compression, and the row that limits the size of a cluster's keys. Pure."""
+"""How many bytes keys take before compression, and the rows that record and limit that on a cluster. Pure.
+
+While a cluster has `maxmemory`, each transaction adds its growth to a *size row* of the database. Each lane has its own
+slot, as for the count of keys. The row without a slot holds the size of what was written before.
+"""
 
 from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
 
 import msgspec
 from msgspec import msgpack
 
 from nokv._ext.redis.containers import FIELDS, MESSAGES
-from nokv._ext.redis.keyspace import Entry, Keyspace
+from nokv._ext.redis.keyspace import SPACES, Entry, Keyspace, Space
 from nokv._ext.redis.ranks import ITEMS
-from nokv.redis.storage.layout import HASH, LIST, SET, STREAM, STRING, ZSET, span, unpack
+from nokv._ext.redis.step import Step
+from nokv.redis.storage.layout import (
+    HASH,
+    HEADS,
+    KEY_ROWS_BYTES,
+    LIST,
+    MEMBERS,
+    SECTION_AT,
+    SET,
+    SHORT_STRING,
+    STREAM,
+    STRING,
+    ZSET,
+    Pair,
+    span,
+    unpack,
+)
 
 OUT_OF_MEMORY = "OOM command not allowed when used memory > 'maxmemory'."
 HEAD_BYTES = 32
 ROW_BYTES = 12
+COMPARED_AT_ONCE_MAX = 4096
+PIECE_BYTES_MAX = 1 << 20
+_HEAD_HEADER_BYTES = 13
+_SIZES = b"b"
 _TAGS = {HASH: FIELDS, SET: ITEMS, ZSET: ITEMS, LIST: b"", STREAM: MESSAGES}
 
 
 class Quota(msgspec.Struct, array_like=True, frozen=True):
-    """`maxmemory` of a cluster, and how much of it is used. `nokv/redis/server/quota.py` maintains it."""
+    """`maxmemory` of a cluster. `nokv/redis/server/quota.py` maintains it.
+
+    Releases up to 0.5.0 record no sizes, and drop the last two fields when they write the row."""
 
     bytes_max: int = 0
     policy: str = "noeviction"
     live_bytes: int = 0
-    """The size of the keys at the last count."""
+    """Only earlier releases use this field and the next two, for their estimate of the size."""
     written_bytes: int = 0
-    """The total that gateways have reported so far."""
     counted_bytes: int = 0
-    """The value of `written_bytes` when the last count began."""
     requests: int = 0
-    """How often a count was requested, regardless of what was written."""
+    """It grows with each change of the settings. Earlier releases count the keys while it exceeds the next field."""
     counted_requests: int = 0
-    """The value of `requests` when the last count began."""
     is_full: bool = False
     leased_until_ms: int = 0
-    """No gateway begins to count before this time."""
-
-    @property
-    def used_bytes(self) -> int:
-        return self.live_bytes + self.written_bytes - self.counted_bytes
+    """No other gateway begins to count or to evict before this time."""
+    counted_ms: int = 0
+    """The time of the count since which the size rows have been complete, or 0."""
+    recording_gateways: int = 0
+    """All gateways up to this number record sizes, or had stopped before that count."""
 
 
 NO_QUOTA = Quota()
@@ -46,6 +72,67 @@ _QUOTA = msgpack.Decoder(Quota)
 
 def decode_quota(row: bytes | None) -> Quota:
     return NO_QUOTA if row is None else unpack(_QUOTA, row)
+
+
+def row_bytes(row: bytes, value: bytes | None) -> int:
+    """Return what a head, or another row of a key, counts towards the limit."""
+    if value is None:
+        return 0
+    if row.startswith(MEMBERS, SECTION_AT):
+        return ROW_BYTES + len(row) - KEY_ROWS_BYTES + len(value)
+    string_bytes = len(value) - _HEAD_HEADER_BYTES if value and value[0] == SHORT_STRING else 0
+    return HEAD_BYTES + len(row) - SECTION_AT - 1 + string_bytes
+
+
+def total_bytes(rows: Iterable[Pair]) -> int:
+    return sum(row_bytes(row, value) for row, value in rows)
+
+
+def belongs_to_key(row: bytes) -> bool:
+    return row.startswith(SPACES) and row.startswith((HEADS, MEMBERS), SECTION_AT)
+
+
+def size_row(row: bytes, slot: bytes = b"") -> bytes:
+    """Return a size row of the space that has this row or prefix."""
+    return row[:SECTION_AT] + _SIZES + slot
+
+
+def encode_size(size: int) -> bytes:
+    return size.to_bytes(8, signed=True)
+
+
+def decode_size(value: bytes | None) -> int:
+    return int.from_bytes((value or b"")[:8], signed=True)
+
+
+def recorded_bytes(space: Space, keyspace: Keyspace) -> int:
+    return sum(decode_size(value) for _, value in keyspace.step.scan(*span(size_row(space.prefix))))
+
+
+def record_growth(before: Step, writes: Mapping[bytes, bytes | None], slot: bytes) -> tuple[int, list[Pair]]:
+    """Return how much these writes add to the keys, and the size rows that record it. `before` does not see them."""
+    growth: Counter[bytes] = Counter()
+    written = list(filter(belongs_to_key, writes))
+    for first in range(0, len(written), COMPARED_AT_ONCE_MAX):
+        rows = written[first : first + COMPARED_AT_ONCE_MAX]
+        before.prefetch(rows)
+        for row in rows:
+            before.moved_bytes = 0
+            growth[row[:SECTION_AT]] += row_bytes(row, writes[row]) - row_bytes(row, before.get(row))
+    changes = {size_row(prefix, slot): change for prefix, change in growth.items() if change}
+    return growth.total(), [(row, encode_size(decode_size(before.get(row)) + changes[row])) for row in changes]
+
+
+def read_piece(start: bytes, end: bytes, rows_max: int, keyspace: Keyspace) -> tuple[list[Pair], bytes | None]:
+    """Return the first rows of a range, and where the rest begins unless there is none. Large rows end it early."""
+    rows: list[Pair] = []
+    size = 0
+    for row, value in keyspace.step.walk(start, end):
+        rows.append((row, value))
+        size += len(row) + len(value)
+        if len(rows) >= rows_max or size >= PIECE_BYTES_MAX:
+            return rows, row + b"\0"
+    return rows, None
 
 
 def estimated_bytes(keyspace: Keyspace, entry: Entry, samples: int) -> int:

@@ -30,8 +30,11 @@ from nokv.redis.rdb.keys import Key
 from nokv.redis.rdb.reader import PIECE_BYTES, RdbReader
 from nokv.redis.rdb.remote import Remote
 from nokv.redis.rdb.writer import DISPUTED_BYTES, write_rdb
+from nokv.redis.server.cluster import ClusterDatabase
 from nokv.redis.server.database import Database, DirectoryDatabase
+from nokv.redis.server.quota import read_usage
 from nokv.redis.storage.layout import STREAM, TYPE_NAMES
+from nokv.redis.storage.sizes import Quota
 from nokv.redis.storage.stream import show
 from nokv.transfer.destination import check_format, writing
 from nokv.transfer.directory import is_private, open_directory, require_readable
@@ -211,6 +214,7 @@ def _load(target: Target, steps: Iterator[list[loading.Part]], confirm: str) -> 
         if there := runner.run(database.run(lambda call: sum(call.counts(s)[0] for s in call.spaces), writes=False)):
             name = name_of(target.workdir or target.directory or "cluster")
             ask_name(name, confirm, f"{name} has {counted(there, 'Redis key')}: those of the same name are replaced.")
+        before = runner.run(database.run(read_usage, writes=False)) if database.state.has_peers else None
         done = 0
         try:
             for parts in steps:
@@ -219,6 +223,18 @@ def _load(target: Target, steps: Iterator[list[loading.Part]], confirm: str) -> 
         except BaseException:
             note(f"stopped after {counted(done, 'key')}, each of them whole; the import can be repeated")
             raise
+        if before is not None and isinstance(database, ClusterDatabase):
+            _warn_if_full(before.quota, before.used_bytes + database.grown_bytes)
+
+
+def _warn_if_full(quota: Quota, expected_bytes: int) -> None:
+    """Warn about a cluster's limit. `expected_bytes` is the size that its keys would have without an eviction."""
+    if 0 < quota.bytes_max * NEARLY_FULL < expected_bytes:
+        effect = "refuse writes" if quota.policy == "noeviction" else "evict keys, which may include imported ones"
+        note(
+            f"warning  the keys take {expected_bytes / quota.bytes_max:.0%} of the cluster's maxmemory. "
+            f"At that limit, its gateways {effect}"
+        )
 
 
 def _check_receiver(remote: Remote, info: dict[str, str], force: bool) -> None:
