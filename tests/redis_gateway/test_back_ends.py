@@ -26,7 +26,7 @@ from nokv.cli.main import run
 from nokv.histories import list_append, read_records
 from nokv.local.cluster import LocalCluster
 from nokv.redis.core.table import UNSUPPORTED
-from tests.counts import count
+from tests.counts import count, sampled
 from tests.redis_gateway import differential, load
 from tests.redis_gateway.programs import PROGRAMS
 from tests.redis_gateway.wire import Wire
@@ -121,9 +121,10 @@ def blocked(port, clients):
 
 # -- beside Redis -----------------------------------------------------------------------------------------------------
 @pytest.mark.counted
+@pytest.mark.parametrize("first_seed", sampled(range(4), 4))
 @pytest.mark.parametrize(("name", "commands"), [("directory", 2000), pytest.param("cluster", 150, marks=IN_GATE)])
-def test_random_commands_get_the_answers_of_redis(ports, name, commands):
-    for seed in range(count(4, 16, 128)):
+def test_random_commands_get_the_answers_of_redis(ports, name, commands, first_seed):
+    for seed in range(first_seed, count(4, 16, 128), 4):
         other = ports("two gateways") if name == "cluster" else None
         differential.run(ports(name), ports("real"), seed, commands * count(1, 2, 2), other)
 
@@ -567,12 +568,14 @@ def test_names_and_elements_may_be_longer_than_a_row(port):
 
 # -- crashes and clusters ---------------------------------------------------------------------------------------------
 @pytest.mark.counted
-@pytest.mark.parametrize("name", ["directory", CLUSTER])
-def test_kill_9_of_the_gateway_loses_nothing_and_tears_nothing(request, tmp_path, name):
+@pytest.mark.parametrize(
+    ("name", "kills"), [("directory", 1), *(pytest.param(name, 2, marks=IN_GATE) for name in ("directory", "cluster"))]
+)
+def test_kill_9_of_the_gateway_loses_nothing_and_tears_nothing(request, tmp_path, name, kills):
     options = ["--workdir", tmp_path]
     if name == "cluster":
         options = ["--coordinator", request.getfixturevalue("cluster").coordinator_addresses[0]]
-    loads = [load.Load(f"kill{number}") for number in range(count(2, 12, 100))]
+    loads = [load.Load(f"kill{number}") for number in range(kills * count(1, 6, 50))]
     for each in loads:
         with Gateway(*options) as gateway:
             each.run(gateway.port, gateway.kill)
@@ -614,6 +617,7 @@ def test_the_time_spent_waiting_for_the_coordinator_does_not_make_keys_expire_ea
         assert list(map(int, wire.read())) <= list(map(int, wire("TIME")))
 
 
+@IN_GATE
 def test_a_promoted_directory_keeps_all_its_types(ports):
     expected = {
         "SELECT 7": "+OK",

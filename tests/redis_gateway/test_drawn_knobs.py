@@ -9,7 +9,7 @@ import pytest
 from bench.redis_servers import Gateway, RealRedis
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
-from tests.counts import count, sampled
+from tests.counts import count
 from tests.redis_gateway import differential
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import CLIENT, ENGINE, REDIS
@@ -25,7 +25,8 @@ def real_port(tmp_path_factory):
         yield server.port
 
 
-@pytest.mark.parametrize("seed", sampled([2, *range(9, count(13, 30, 300))], 5))
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("seed", [2, *range(9, count(13, 30, 300))])
 @drawn_from(ENGINE, REDIS)
 def test_on_a_directory(real_port, tmp_path, seed):
     with Gateway("--workdir", tmp_path) as gateway:

@@ -83,3 +83,19 @@ def test_refused_logins_are_logged_at_a_limited_rate(caplog):
     now_s += PERIOD_S
     logins.wrong_password("host:1", "ann\n")
     assert caplog.messages[-1].endswith(r"'ann\n' (70 earlier refusals were not logged)")
+
+
+async def test_users_survive_a_restart(tmp_path):
+    def create():
+        with redis.Redis("127.0.0.1", server.settings.port) as client:
+            client.acl_setuser("ann", True, passwords=["+secret"], categories=["+@read"], keys=["*"])
+
+    def use():
+        with redis.Redis("127.0.0.1", server.settings.port, username="ann", password="secret") as ann:
+            assert ann.get("k") is None
+            with pytest.raises(redis.exceptions.NoPermissionError):
+                ann.set("k", 1)
+
+    for step in (create, use):
+        async with serving(tmp_path, Settings()) as server:
+            await asyncio.to_thread(step)

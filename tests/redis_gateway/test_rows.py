@@ -96,7 +96,9 @@ async def filled(steps, size):
     return database
 
 
-@pytest.mark.parametrize(("seed", "common"), [(0, 0), (1, 0), (2, 0), (0, 56_062), (1, 56_063)])
+@pytest.mark.parametrize(
+    ("seed", "common"), [(0, 0), (1, 0), (2, 0), pytest.param(0, 56_062, marks=pytest.mark.long(ci=True)), (1, 56_063)]
+)
 def test_a_step_reads_like_a_dict_with_its_own_writes(steps, seed, common):
     """With a common prefix, key lengths are just below, at and above the length from which keys are
     stored by digest.

@@ -10,6 +10,7 @@ from nokv.redis.commands.cursors import CURSOR_PERIOD_MS, PERIODS
 from nokv.redis.core.settings import Settings
 from nokv.redis.storage import layout
 from nokv.redis.storage.positions import RecentPositions, holds_positions
+from tests.counts import sampled
 from tests.redis_gateway.test_logins import replies, serving
 from tests.redis_gateway.test_rows import CountedSteps, command
 from tests.support.knobs import knobs
@@ -83,7 +84,7 @@ async def test_other_scans_neither_fill_the_store_nor_displace_a_paused_one(scan
     assert (await command(scanned, f"SCAN {cursor.decode()}"))[1][0].decode() == NAMES[102]
 
 
-@pytest.mark.parametrize("scan", ["SCAN", "SSCAN set"])
+@pytest.mark.parametrize("scan", sampled(["SCAN", "SSCAN set"], 2))
 async def test_a_lost_position_is_searched_for(scanned, scan):
     found = await walk(scanned, scan)
     assert len(found) == len(set(found)) >= 150

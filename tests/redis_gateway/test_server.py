@@ -20,6 +20,7 @@ from nokv._platform import LINUX
 from nokv.cli.main import run
 from nokv.redis.core.table import COMMANDS, UNSUPPORTED
 from nokv.redis.storage import layout
+from tests.counts import sampled
 from tests.redis_gateway.wire import Wire, request
 from tests.support.waiting import until
 
@@ -156,7 +157,7 @@ def test_info_client_list_and_the_slow_log_count_what_has_run(wire):
     assert info["errorstat_ERR"] == "count=2" and 200 < int(info["total_net_input_bytes"]) < 1000
 
 
-@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "volatile-ttl", "noeviction"])
+@pytest.mark.parametrize("policy", sampled(["allkeys-lru", "allkeys-lfu", "volatile-ttl", "noeviction"], 3))
 def test_maxmemory_evicts_by_the_policy_or_refuses(wire, policy):
     random, limit = Random(1), 4 << 20
     wire.many("CONFIG RESETSTAT", f"CONFIG SET maxmemory {limit} maxmemory-policy {policy}", "SET kept 1")
@@ -207,6 +208,7 @@ def test_an_operator_sees_limits_and_ends_clients(gateway, wire):
     assert wire("COMMAND DOCS get")[1][:2] == [b"summary", b"GET key"] and len(wire("COMMAND DOCS")) > 300
 
 
+@pytest.mark.long(ci=True)
 def test_tls_takes_writers_of_its_authority_or_a_password(tmp_path):
     ca = tmp_path / "ca"
     assert run(["cert", "init", str(ca)]) == 0
@@ -260,15 +262,3 @@ def test_the_manual_and_the_printed_list_name_every_command(capsys):
     for text, name in ((capsys.readouterr().out, rb"(?m)^  (\S+)"), (manual, rb"[A-Z][A-Z_-]+")):
         listed = [set(map(bytes.lower, re.findall(name, part))) for part in text.encode().split(b"refused")]
         assert listed == [COMMANDS.keys(), UNSUPPORTED]
-
-
-def test_users_survive_a_restart(tmp_path):
-    with Gateway("--workdir", tmp_path) as gateway, redis.Redis("127.0.0.1", gateway.port) as client:
-        client.acl_setuser("ann", True, passwords=["+secret"], categories=["+@read"], keys=["*"])
-    with (
-        Gateway("--workdir", tmp_path) as gateway,
-        redis.Redis("127.0.0.1", gateway.port, username="ann", password="secret") as ann,
-    ):
-        assert ann.get("k") is None
-        with pytest.raises(redis.exceptions.NoPermissionError):
-            ann.set("k", 1)

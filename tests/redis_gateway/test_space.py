@@ -167,6 +167,7 @@ async def test_data_fits_if_it_does_so_after_a_compaction(db, memory_path, polic
     assert not directory.state.evicted_keys and not directory.state.refusal
 
 
+@pytest.mark.long(ci=True)
 async def test_keys_that_compress_well_do_not_make_an_eviction_take_all_others(db):
     directory = Directory(db, "allkeys-lru")
     await directory.set_all(b"old", random_values(700))

@@ -57,6 +57,7 @@ NUMBERS = " ".join(map(str, range(300)))
 FILL = [f"{name} {NUMBERS}" for name in ("HSET h", "SADD t", "ZADD z", "RPUSH l")] + ["SET s 1", "XADD x 1 a b"]
 
 
+@pytest.mark.long(ci=True)
 async def test_no_read_but_a_scan_stores_a_row():
     """Each read is tried with every type of key, and with the shapes of arguments that reach stored data."""
 
