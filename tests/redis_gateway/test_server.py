@@ -17,6 +17,7 @@ from redis.retry import Retry
 import nokv
 from bench.redis_servers import Gateway
 from nokv._platform import LINUX
+from nokv.cli.commands.servers.redis import _target
 from nokv.cli.main import run
 from nokv.redis.core.table import COMMANDS, UNSUPPORTED
 from nokv.redis.storage import layout
@@ -262,3 +263,8 @@ def test_the_manual_and_the_printed_list_name_every_command(capsys):
     for text, name in ((capsys.readouterr().out, rb"(?m)^  (\S+)"), (manual, rb"[A-Z][A-Z_-]+")):
         listed = [set(map(bytes.lower, re.findall(name, part))) for part in text.encode().split(b"refused")]
         assert listed == [COMMANDS.keys(), UNSUPPORTED]
+
+
+def test_a_coordinator_on_the_command_line_wins_over_the_topology_file():
+    example = str(Path(__file__).parents[2] / "raft_config.example.json")
+    assert _target(None, ("127.0.0.1:7",), None, example, "host").coordinators == ["127.0.0.1:7"]

@@ -257,11 +257,11 @@ def open_database(target: Target, *, tls_dir: str | None = None, cache_mib: int 
 def _target(
     workdir: str | None, coordinators: tuple[str, ...], directory: str | None, config: str | None, scope: str
 ) -> Target:
-    if sum(map(bool, (workdir, coordinators, directory, config))) > 1:
+    if sum(map(bool, (workdir, coordinators or config, directory))) > 1:
         raise UsageError("--db and --raft-config exclude each other", hint="give one of them")
     if workdir:
         return Target(workdir, [])
-    if config:
+    if config and not coordinators:  # An address on the command line wins over that of the file.
         from nokv.local.topology import load_scoped
 
         coordinators = (load_scoped(config, scope).coordinator.addr,)
