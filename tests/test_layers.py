@@ -105,6 +105,7 @@ NETWORK_FILES = frozenset(
         "nokv/client/txn/readpoint.py",
         "nokv/client/txn/steps.py",
         "nokv/client/txn/timestamps.py",
+        "nokv/coordinator/introductions.py",
         "nokv/coordinator/node.py",
         "nokv/coordinator/service.py",
         "nokv/dashboard/client.py",

@@ -15,12 +15,13 @@ from functools import partial
 from typing import Any
 
 from nokv.admin.dating import DatingStream
+from nokv.admin.learning import LearnedCoordinators, follows_same_log
 from nokv.admin.reach import ReachedCoordinators
 from nokv.control import LeaderReport, ReplicaProblem, StoreOperation, StoreRecord, StoreReport
 from nokv.coordinator.node import Freshness
 from nokv.coordinator.view import Route
 from nokv.coordinator.wire import operation_from_pb, report_to_pb, route_from_pb, transition_from_pb
-from nokv.errors import MemberRefused, NoKVError, NotFound, Unavailable, WrongCluster
+from nokv.errors import MemberRefused, NoKVError, NotFound, PreconditionFailed, Unavailable, WrongCluster
 from nokv.metaroot.changes import Transition
 from nokv.metaroot.events import NO_TOKEN, RootEvent, RootToken, TransitionPhase
 from nokv.metaroot.wire import Assessment, assessment_from_pb, event_to_pb, token_from_pb, token_to_pb
@@ -114,6 +115,12 @@ class CoordinatorCalls:
         self._coordinators = dispatcher
         self._dating = DatingStream()
         self._reached = ReachedCoordinators(dispatcher)
+        self._learned = LearnedCoordinators(dispatcher.addresses)
+
+    @property
+    def coordinators(self) -> Sequence[str]:
+        """The addresses of the coordinators. The same list changes when one is learned or forgotten."""
+        return self._coordinators.addresses
 
     async def close(self) -> None:
         self._dating.close()
@@ -135,16 +142,35 @@ class CoordinatorCalls:
             return None
         return store_from_pb(response.store)
 
+    async def meet_coordinator(self, coordinator_id: str, address: str) -> None:
+        """Use this coordinator too, if it answers at `address` and follows the same rooted log as the others."""
+        if not self._learned.is_new(coordinator_id, address):
+            return
+        new, known = await asyncio.gather(self.status_message(address, timeout_s=1.0), self._known_statuses())
+        if new.coordinator_id != coordinator_id:
+            raise PreconditionFailed(f"another coordinator answers at {address}")
+        if not follows_same_log(new, known):
+            raise PreconditionFailed("the other coordinators of this store see a different lease")
+        self._learned.add(coordinator_id, address)
+
+    async def _known_statuses(self) -> list[pb.CoordinatorStatusResponse]:
+        try:
+            return list((await self._everywhere("Status", pb.CoordinatorStatusRequest())).values())
+        except Unavailable:
+            return []
+
     async def store_heartbeat(self, report: StoreReport) -> tuple[int, list[StoreOperation]]:
         """Send a heartbeat to all coordinators, and return (a recent timestamp or 0, the operations to run).
 
         Raises MemberRefused if any coordinator knows of a later start of this store, even if the others do not yet.
         """
+        self._learned.before_heartbeat()
         request = report_to_pb(report, self._membership_epoch)
         request.standbys, request.missed_holder = self._standbys, self._missed_holder
         request.reached.CopyFrom(self._reached.take_report())
         self._missed_holder = True  # unless the holder answers
         found: dict[str, pb.StoreHeartbeatResponse] = await self._everywhere("StoreHeartbeat", request)
+        self._learned.answered(found)
         self._reached.answered(found)
         answers = list(found.values())
         self._standbys = sum(not answer.timestamp for answer in answers) if len(self._coordinators.addresses) > 1 else 0
@@ -426,6 +452,9 @@ class CoordinatorCalls:
             try:
                 return await self._coordinators.at(address, send, limit_s)
             except NoKVError as error:
+                if isinstance(error, WrongCluster) and address in self._learned:
+                    self._learned.forget(address)
+                    return Unavailable(f"{address} now belongs to another cluster")
                 return error
 
         addresses = list(self._coordinators.addresses)

@@ -14,7 +14,7 @@ import copy
 import itertools
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -498,6 +498,10 @@ class Coordinators:
         self._addresses = list(addresses)
         self._cluster = cluster
         self._channels = Channels(ClusterDialer(Dialer(tls, message_bytes_max=MESSAGE_BYTES_MAX), cluster))
+
+    def include(self, addresses: Sequence[str]) -> None:
+        """Also call the coordinators at these addresses."""
+        self._addresses += [address for address in addresses if address not in self._addresses]
 
     async def route(self, key: bytes, timeout_s: float) -> Route | None:
         """Return the route of the key, or None if no region covers it yet."""

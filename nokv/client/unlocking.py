@@ -21,7 +21,7 @@ __all__ = ["Unlocker"]
 class Unlocker:
     """Finishes locks for a store, on one event loop.
 
-    The client is loaded on first use, as most stores never need it.
+    The client is loaded on first use, as most stores never need it. The caller may add to `coordinators` later.
     """
 
     def __init__(self, coordinators: Sequence[str], tls: Tls | None) -> None:
@@ -76,6 +76,7 @@ class Unlocker:
             from nokv.client.cluster import ClusterBackend
 
             self._client = ClusterBackend(self._coordinators, tls_dir=self._tls)
+        self._client.sender.control.include(self._coordinators)
         return self._client
 
     async def close(self) -> None:

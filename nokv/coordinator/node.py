@@ -214,6 +214,10 @@ class CoordinatorNode:
         loop = asyncio.get_running_loop()
         self._tasks = [loop.create_task(self._run(work)) for work in (self._follow, self._compete, self._watch_fitness)]
 
+    def run_beside(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run one more endless task, which ends with the coordinator's own. Call this after `start`."""
+        self._tasks.append(asyncio.create_task(self._run(work)))
+
     async def stop(self) -> None:
         """Stop serving at once, and release the lease in the log so that a successor does not have to wait."""
         step = self.lease.release()
@@ -325,9 +329,14 @@ class CoordinatorNode:
             logged = problem
             self._log_silent_stores(now)
 
+    def silent_stores(self, for_ns: int) -> set[int]:
+        """Return the ids of the cluster's stores that have sent no heartbeat for this long."""
+        now_ns = self._clock.monotonic_ns()
+        return {store_id for store_id in self._started_stores() if self._silent_ns(store_id, now_ns) >= for_ns}
+
     def _log_silent_stores(self, now_ns: int) -> None:
         started = self._started_stores()
-        silent = {store_id for store_id in started if self._silent_ns(store_id, now_ns) >= STORE_SILENCE_NS}
+        silent = self.silent_stores(STORE_SILENCE_NS)
         for store_id in sorted(silent - self._silent_stores):
             address = self.view.truth.stores[store_id].address
             seconds = self._silent_ns(store_id, now_ns) // 1_000_000_000

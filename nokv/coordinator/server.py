@@ -11,8 +11,10 @@ from __future__ import annotations
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from nokv.coordinator.introductions import introduce_forever
 from nokv.coordinator.lease import LeaseTerms
 from nokv.coordinator.node import CoordinatorNode
 from nokv.coordinator.safepoint import WATCH_RETENTION_S, WATCH_RETENTION_S_MAX
@@ -65,6 +67,8 @@ class CoordinatorConfig:
     """The address that is advertised to other processes, if it differs from `address`."""
     replicas_up_to: bool = False
     """If True, the status does not miss replicas in a cluster that has never had `replicas` stores."""
+    introduces_itself: bool = False
+    """Call the stores that send no heartbeats, so that they learn this address. `nokv coordinator` always does."""
 
     def validate(self) -> None:
         if not self.coordinator_id:
@@ -152,6 +156,8 @@ class CoordinatorServer:
         await add_common_services(self._server, *names)
         await self._server.start()
         self.node.start()
+        if config.introduces_itself:
+            self.node.run_beside(partial(introduce_forever, self.node, ports.dial))
 
     async def stop(self) -> None:
         """Release the lease, so that a successor need not wait, and stop the server. It is safe to call this again."""

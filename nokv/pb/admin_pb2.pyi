@@ -452,3 +452,19 @@ class ExplainGetResponse(_message.Message):
     value_bytes: int
     elapsed_ns: int
     def __init__(self, steps: _Optional[_Iterable[_Union[ExplainedStep, _Mapping]]] = ..., found: bool = ..., value_bytes: _Optional[int] = ..., elapsed_ns: _Optional[int] = ...) -> None: ...
+
+class MeetCoordinatorRequest(_message.Message):
+    __slots__ = ("address", "coordinator_id", "cluster_id", "store_incarnation")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    COORDINATOR_ID_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    STORE_INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    coordinator_id: str
+    cluster_id: str
+    store_incarnation: int
+    def __init__(self, address: _Optional[str] = ..., coordinator_id: _Optional[str] = ..., cluster_id: _Optional[str] = ..., store_incarnation: _Optional[int] = ...) -> None: ...
+
+class MeetCoordinatorResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

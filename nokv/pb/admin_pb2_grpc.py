@@ -86,6 +86,11 @@ class AdminStub(object):
                 request_serializer=nokv_dot_pb_dot_admin__pb2.PrepareTargetRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_admin__pb2.PrepareTargetResponse.FromString,
                 _registered_method=True)
+        self.MeetCoordinator = channel.unary_unary(
+                '/nokv.v1.Admin/MeetCoordinator',
+                request_serializer=nokv_dot_pb_dot_admin__pb2.MeetCoordinatorRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_admin__pb2.MeetCoordinatorResponse.FromString,
+                _registered_method=True)
         self.ExportSnapshot = channel.unary_stream(
                 '/nokv.v1.Admin/ExportSnapshot',
                 request_serializer=nokv_dot_pb_dot_admin__pb2.ExportSnapshotRequest.SerializeToString,
@@ -201,6 +206,12 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PrepareTarget(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MeetCoordinator(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -324,6 +335,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.PrepareTarget,
                     request_deserializer=nokv_dot_pb_dot_admin__pb2.PrepareTargetRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_admin__pb2.PrepareTargetResponse.SerializeToString,
+            ),
+            'MeetCoordinator': grpc.unary_unary_rpc_method_handler(
+                    servicer.MeetCoordinator,
+                    request_deserializer=nokv_dot_pb_dot_admin__pb2.MeetCoordinatorRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_admin__pb2.MeetCoordinatorResponse.SerializeToString,
             ),
             'ExportSnapshot': grpc.unary_stream_rpc_method_handler(
                     servicer.ExportSnapshot,
@@ -651,6 +667,33 @@ class Admin(object):
             '/nokv.v1.Admin/PrepareTarget',
             nokv_dot_pb_dot_admin__pb2.PrepareTargetRequest.SerializeToString,
             nokv_dot_pb_dot_admin__pb2.PrepareTargetResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MeetCoordinator(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Admin/MeetCoordinator',
+            nokv_dot_pb_dot_admin__pb2.MeetCoordinatorRequest.SerializeToString,
+            nokv_dot_pb_dot_admin__pb2.MeetCoordinatorResponse.FromString,
             options,
             channel_credentials,
             insecure,

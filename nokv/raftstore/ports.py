@@ -39,6 +39,9 @@ class ControlPort(OraclePort, Protocol):
 
     async def get_store(self, store_id: int) -> Store | None: ...
 
+    async def meet_coordinator(self, coordinator_id: str, address: str) -> None:
+        """Use this coordinator too, for as long as it answers. This is idempotent."""
+
     async def store_heartbeat(self, report: StoreReport) -> tuple[int, list[StoreOperation]]:
         """Send a heartbeat. Return a recent timestamp of the TSO, or 0, and the operations to execute."""
 

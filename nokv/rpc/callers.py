@@ -115,7 +115,8 @@ class Redirector(Generic[S]):
         self._stubs: dict[str, tuple[Any, S]] = {}
         self._preferred = ""
         self._last_logged = ""
-        self._rotation = itertools.cycle(self.addresses)
+        # The owner may change `addresses`, so each turn of the rotation reads the list again.
+        self._rotation = itertools.chain.from_iterable(itertools.repeat(self.addresses))
         self._silence_s = silence_s
         self._silent: dict[str, float] = {}  # the time until which each address is avoided
         self._leader = ""  # the leader that the servers named last

@@ -95,6 +95,7 @@ RULES: Mapping[str, Rule] = {
     "Admin/ExportSnapshot": _ACT,
     "Admin/Measure": _ACT,
     "Admin/PrepareTarget": _PEER,
+    "Admin/MeetCoordinator": _PEER,
     "RaftTransport/Step": _PEER,
     "RaftTransport/InstallSnapshot": _PEER,
     "Coordinator/GetRegionByKey": _READ,

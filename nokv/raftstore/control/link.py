@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from nokv.control import ReplicaProblem, StoreReport
 from nokv.env.files import disk_space
-from nokv.errors import NoKVError
+from nokv.errors import NoKVError, PreconditionFailed, WrongCluster
 from nokv.multiraft.transport import RaftTransport
 from nokv.raftstore.control.cut_off import CutOffLeaders
 from nokv.raftstore.control.heartbeats import Heartbeats
@@ -59,6 +59,7 @@ class ControlLink:
         refused: Callable[[NoKVError], None],
     ) -> None:
         self._store = store
+        self._control = control
         self._cluster = cluster
         self._operations = operations
         self._labels = labels
@@ -101,6 +102,14 @@ class ControlLink:
     def cluster_id(self) -> str:
         """The cluster's id. Until a coordinator has answered, it comes from the store's directory."""
         return self._cluster.value or self.claim.identity.cluster_id
+
+    async def meet_coordinator(self, coordinator_id: str, address: str, cluster_id: str, incarnation: int) -> None:
+        """Accept a coordinator that introduces itself. `incarnation` is the last start of this store that it knows."""
+        if not cluster_id or cluster_id != self.cluster_id:
+            raise WrongCluster("this store does not belong to the coordinator's cluster")
+        if incarnation < self.incarnation:
+            raise PreconditionFailed("the coordinator's rooted log does not have the latest start of this store")
+        await self._control.meet_coordinator(coordinator_id, address)
 
     def _report(self) -> StoreReport:
         """Build the store report for the next heartbeat."""

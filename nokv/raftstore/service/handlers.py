@@ -388,6 +388,14 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             region = await self._node.merger.merge(request.target_id, request.source_id, _timeout_s(context))
         return _membership(region)
 
+    async def MeetCoordinator(
+        self, request: admin_pb2.MeetCoordinatorRequest, context: Any
+    ) -> admin_pb2.MeetCoordinatorResponse:
+        await self._node.link.meet_coordinator(
+            request.coordinator_id, request.address, request.cluster_id, request.store_incarnation
+        )
+        return admin_pb2.MeetCoordinatorResponse()
+
     async def PrepareTarget(
         self, request: admin_pb2.PrepareTargetRequest, context: Any
     ) -> admin_pb2.PrepareTargetResponse:

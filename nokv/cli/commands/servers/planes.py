@@ -354,6 +354,7 @@ def coordinator(
     options |= {"replicas": replicas, "store_grace_s": store_grace_s, "spread_leaders": spread_leaders}
     options["replicas_up_to"] = bool(os.environ.get(LOCAL_VARIABLE))  # `cluster up` asks for 3 even with one store.
     options["watch_retention_s"] = watch_retention_s
+    options["introduces_itself"] = True
     daemon = settle(addr, workdir)
     address = {"advertise_address": advertised_address(addr, advertise_addr, roots.values())}
     with ExitStack() as stack:
@@ -594,7 +595,7 @@ async def _serve(
     cluster = ClusterId()
     dial = with_cluster(dial_with(daemon.tls), cluster)
     client = CoordinatorClient(coordinators, dial=dial)
-    unlocker = Unlocker(coordinators, daemon.tls)
+    unlocker = Unlocker(client.coordinators, daemon.tls)
     ports = StorePorts(
         server=partial(open_server, limits=daemon.limits),
         finish_lock=unlocker.finish,
@@ -608,7 +609,7 @@ async def _serve(
             click.echo(line)
         return f"store id={store_id} addr={addr} regions={len(node.regions())}"
 
-    report = partial(report_stall, coordinators, dial, store_id)
+    report = partial(report_stall, client.coordinators, dial, store_id)
     directory = os.path.abspath(workdir)
     reporter = reporter_command(coordinators, daemon.tls, store_id, directory)
     try:
