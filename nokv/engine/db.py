@@ -469,15 +469,17 @@ class DB(Core, DirectoryMapping):
         """Return the size on disk of the tables and value files."""
         return self._versions.current.stored_bytes()
 
-    def _outline(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]], pieces: int = 1) -> list[Piece]:
+    def _outline(
+        self, ranges: Sequence[tuple[str, bytes | None, bytes | None]], pieces: int = 1, *, quick: bool = False
+    ) -> list[Piece]:
         """Estimate the size and key distribution of the tables in each (family, start, end).
 
-        Their data is not read. Each table contributes at most `pieces` + 1 points.
+        Only tables that refer to value files may be read, and with `quick` only small ones.
         """
         self._check_open()
         from nokv.engine.tree.size_estimates import outline
 
-        return outline(self._versions, ranges, pieces)
+        return outline(self._versions, ranges, pieces, quick=quick)
 
     # -- exporting and ingesting tables -------------------------------------------------------------------------------
     def export_sst(

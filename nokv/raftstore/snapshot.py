@@ -378,7 +378,7 @@ class RegionSnapshots:
             ready.ticks_left = EXPORT_TICKS_MAX
             return ready.snapshot
         waits = len(peer.region.peers) == 2 and self._waited.setdefault(peer.region_id, 0) < SECOND_LEARNER_TICKS
-        due = not waits or region_size(self._store.db, peer.region).used_bytes < SECOND_LEARNER_BYTES
+        due = not waits or region_size(self._store.db, peer.region, quick=True).used_bytes < SECOND_LEARNER_BYTES
         if due and peer.applier.frozen is None:  # a frozen region sends no snapshot; a lagging replica blocks its merge
             self.start_export(peer)
         raise SnapshotTemporarilyUnavailable

@@ -1,4 +1,5 @@
 from nokv._ext.base.arena import ArenaPool
+from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.base.ranges import Ranges
 
 class MemTable:
@@ -11,6 +12,7 @@ class MemTable:
     slots: int
     largest_sequence: int
     def __init__(self, seed: int = 1, slots: int = 1024, pool: ArenaPool | None = None) -> None: ...
+    def owned_cursor(self) -> OwnedCursor: ...
     def insert(self, sequence: int, kind: int, prefix: bytes, value: bytes, newest_snapshot: int = 0) -> None: ...
     def find(self, prefix: bytes, sequence: int) -> tuple[int, bytes] | None: ...
     def walk(

@@ -47,6 +47,7 @@ from nokv._ext.base.cursor cimport (
 )
 from nokv._ext.base.skipcache cimport skip_cache_record, skip_cache_put, skip_cache_release
 from nokv._ext.base.filter cimport filter_hash
+from nokv._ext.base.merge cimport OwnedCursor
 from nokv._ext.memtable.hashindex cimport POINTER_MASK, crowded, find_node, slot_put
 from nokv._ext.memtable.snapshotlist cimport SnapshotList, snapshots_between, snapshots_release
 from nokv._ext.base.ranges cimport RangeItem, RangeList, Ranges, ranges_build, ranges_cover, ranges_merge, ranges_release, ranges_retain
@@ -578,6 +579,11 @@ cdef class MemTable:
 
         The caller must keep this MemTable alive and destroy the cursor."""
         return new_cursor(&self.t)
+
+    def owned_cursor(self):
+        """Return a cursor over the entries so far. Beside a writer, the caller must hold a snapshot while it reads."""
+        self.settle()
+        return OwnedCursor.make(self.cursor(), self)
 
     def insert(self, uint64_t sequence, int kind, bytes prefix not None, bytes value not None, uint64_t newest_snapshot=0):
         if sequence <= self.t.largest_sequence:

@@ -1,4 +1,4 @@
-"""Reads a sample of a table's entries without the GIL, for the estimate of garbage (nokv/engine/compaction/survey.py).
+"""Reads a sample of a table's entries without the GIL, for the estimates of garbage and of sizes.
 
 An entry is returned as (family || user key, sequence, expiry in Unix ms or 0).
 """
@@ -10,6 +10,7 @@ from nokv._ext.base.buffer cimport Buffer, append
 from nokv._ext.base.codec cimport get_fixed32, get_fixed64, put_fixed32, put_fixed64
 from nokv._ext.base.cursor cimport (
     EXPIRY_SIZE,
+    KIND_DELETE,
     TRAILER_SIZE,
     Cursor,
     Slice,
@@ -21,8 +22,12 @@ from nokv._ext.base.cursor cimport (
     read_trailer,
 )
 from nokv._ext.base.merge cimport OwnedCursor
-from nokv._ext.sst.valuefile cimport Reference, read_reference
+from nokv._ext.sst.valuefile cimport FORM_PLAIN, Reference, ValueFile, read_reference
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
+
+from nokv.errors import Corruption
+
+cdef double GOLDEN_RATIO = 0.6180339887498949
 
 cdef enum:
     HEAD = 20                   # of a recorded entry: sequence (8) | expiry (8) | size of the key (4)
@@ -59,8 +64,7 @@ def sample_ranges(OwnedCursor source not None, list places not None):
     cdef Buffer out = Buffer(NULL, 0, 0)
     cdef bint enough_memory = True
     cdef bytes targets = b"".join(
-        [counted(low + bytes(TRAILER_SIZE)) + counted(high + bytes(TRAILER_SIZE)) + int(share * PARTS).to_bytes(4, "little")
-         for low, high, share in places]
+        [bounds(low, high) + int(share * PARTS).to_bytes(4, "little") for low, high, share in places]
     )
     cdef const uint8_t* at = <const uint8_t*><const char*>targets
     cdef const uint8_t* end = at + len(targets)
@@ -98,6 +102,122 @@ def seek_each(OwnedCursor source not None, list keys not None, uint64_t sequence
             enough_memory = record(&out, c)
         gil_back()
     return finish(source, &out, enough_memory)
+
+
+def list_references(OwnedCursor source not None, uint64_t bytes_max):
+    """Return the first entries that refer to `bytes_max` of value files, each with its stored size in place of its expiry."""
+    cdef Cursor* c = source.c
+    cdef Buffer out = Buffer(NULL, 0, 0)
+    cdef uint64_t size, passed = 0
+    cdef bint enough_memory = True
+    source.check()
+    with nogil:
+        gil_away()
+        c.ops.seek_first(c)
+        while c.valid and enough_memory and passed < bytes_max:
+            size = referenced_bytes(c)
+            if size:
+                passed += size
+                enough_memory = record_sized(&out, c, size)
+            c.ops.next(c)
+        gil_back()
+    return finish(source, &out, enough_memory)
+
+
+def measure_ranges(OwnedCursor source not None, list ranges not None):
+    """Return for each (low, high) the bytes of the entries with low <= key < high, as `sample_bytes` counts them."""
+    cdef Cursor* c = source.c
+    cdef bytes targets = b"".join([bounds(low, high) for low, high in ranges])
+    cdef bytearray sizes = bytearray(8 * len(ranges))
+    cdef const uint8_t* at = <const uint8_t*><const char*>targets
+    cdef const uint8_t* end = at + len(targets)
+    cdef uint8_t* out = <uint8_t*><char*>sizes
+    cdef uint64_t size
+    cdef Slice first, last
+    source.check()
+    with nogil:
+        gil_away()
+        while at < end and not c.status:
+            at = take(take(at, &first), &last)
+            size = 0
+            c.ops.seek(c, first)
+            while c.valid and compare_internal(c.key, last) < 0:
+                size += inline_bytes(c)
+                c.ops.next(c)
+            put_fixed64(out, size)
+            out += 8
+        gil_back()
+    source.check()
+    return [int.from_bytes(sizes[offset:offset + 8], "little") for offset in range(0, len(sizes), 8)]
+
+
+def sample_bytes(OwnedCursor source not None, list places not None, uint64_t sequence, double phase):
+    """Return for each (low, high, step) one entry for every `step` bytes of keys and values with low <= key < high.
+
+    Each entry has the size of its value in place of its expiry. Deletes, references to value files and entries
+    after `sequence` are left out.
+    The position within each step varies, from `phase` (0 to 1) on, because equal distances could meet a period of the data."""
+    cdef Cursor* c = source.c
+    cdef Buffer out = Buffer(NULL, 0, 0)
+    cdef bint enough_memory = True
+    cdef bytes targets = b"".join(
+        [bounds(low, high) + max(int(size * PARTS), 1).to_bytes(8, "little") for low, high, size in places]
+    )
+    cdef const uint8_t* at = <const uint8_t*><const char*>targets
+    cdef const uint8_t* end = at + len(targets)
+    cdef double step
+    cdef double passed = 0      # in steps, since the beginning of the step of the next sample
+    cdef Slice first, last
+    source.check()
+    with nogil:
+        gil_away()
+        while at < end and enough_memory and not c.status:
+            at = take(take(at, &first), &last)
+            step = <double>get_fixed64(at) / <double>PARTS
+            at += 8
+            c.ops.seek(c, first)
+            while c.valid and enough_memory and compare_internal(c.key, last) < 0:
+                if read_trailer(c.key.data + c.key.size - TRAILER_SIZE) >> 8 <= sequence:
+                    passed += inline_bytes(c) / step
+                while passed > phase and enough_memory:
+                    passed -= 1
+                    phase += GOLDEN_RATIO
+                    phase -= <int>phase
+                    enough_memory = record_sized(&out, c, inline_bytes(c) - (c.key.size - TRAILER_SIZE))
+                c.ops.next(c)
+        gil_back()
+    return finish(source, &out, enough_memory)
+
+
+def referenced_size(dict values not None, int kind, bytes stored not None):
+    """Return the uncompressed size of the value that an entry refers to, without reading the value."""
+    cdef bytes encoded = stored[EXPIRY_SIZE:] if kind_expires(kind) else stored
+    cdef Slice data = Slice(<const uint8_t*><const char*>encoded, len(encoded))
+    cdef Reference ref
+    cdef uint32_t size
+    if not read_reference(&data, &ref):
+        raise Corruption("a reference to a value file is malformed")
+    if ref.form == FORM_PLAIN:
+        return ref.size
+    cdef ValueFile file = values.get(ref.number)
+    if file is None or ref.offset > file.size or file.size - ref.offset < 4:
+        raise Corruption("a reference points outside its value file")
+    with nogil:
+        size = get_fixed32(file.base + ref.offset)
+    return size
+
+
+cdef uint64_t inline_bytes(Cursor* c) noexcept nogil:
+    """Return the size of the current entry's family, key and value, or 0 if it is a delete or a reference."""
+    cdef int kind = <int>(read_trailer(c.key.data + c.key.size - TRAILER_SIZE) & 255)
+    cdef size_t head = EXPIRY_SIZE if kind_expires(kind) else 0
+    if kind == KIND_DELETE or kind_is_reference(kind) or c.value.size < head:
+        return 0
+    return c.key.size - TRAILER_SIZE + c.value.size - head
+
+
+cdef bytes bounds(bytes low, bytes high):
+    return counted(low + bytes(TRAILER_SIZE)) + counted(high + bytes(TRAILER_SIZE))
 
 
 cdef bytes counted(bytes key):
@@ -146,6 +266,15 @@ cdef bint record(Buffer* out, Cursor* c) noexcept nogil:
     put_fixed64(&head[8], read_expiry(c.value.data) if expires else 0)
     put_fixed32(&head[16], <uint32_t>size)
     return append(out, head, HEAD) and append(out, c.key.data, size)
+
+
+cdef bint record_sized(Buffer* out, Cursor* c, uint64_t size) noexcept nogil:
+    """Like `record`, with `size` in place of the expiry."""
+    cdef size_t head = out.size
+    if not record(out, c):
+        return False
+    put_fixed64(out.data + head + 8, size)
+    return True
 
 
 cdef list finish(OwnedCursor source, Buffer* out, bint enough_memory):

@@ -1,29 +1,54 @@
-"""Estimates how data is distributed over key ranges, mostly from only the indexes and properties of the tables."""
+"""Estimates how data is distributed over key ranges, mostly from only the indexes and properties of the tables.
+
+An index does not show which keys have their values in value files, although those may be nearly all of the bytes. A
+table with such values is therefore read once, when an estimate first depends on where they are.
+"""
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from random import Random
 from typing import TYPE_CHECKING, NamedTuple
+from weakref import WeakKeyDictionary
 
+from nokv._ext.sst.sample import list_references
 from nokv.engine.compaction.picker import overlapping
+from nokv.errors import Corruption
 
 if TYPE_CHECKING:
     from nokv._ext.sst.table import Table
     from nokv.engine.tree.versions import VersionSet
 
-__all__ = ["Piece", "outline"]
+__all__ = ["Piece", "Reference", "engine_bounds", "outline", "referenced_bytes", "references_between", "thinned"]
 
 READ_ENTRIES_MAX = 2048
-"""The keys of a table up to this size are read if it refers to value files. One of its few blocks can stand for many
-megabytes, so its index is too coarse."""
-_FIRST_TRAILER = b"\xff" * 8
+"""A table up to this size that refers to value files is always read. It has so few blocks that its index is too coarse
+for counting its keys."""
+REFERENCES_MAX = 4096
+"""The keys of about this many large values are remembered for one table."""
+_WEIGHT_MIN = 64 << 10  # A value that is stored in fewer bytes is compressed, and may be much larger.
+_FIRST_TRAILER = bytes(8)
+
+
+class Reference(NamedTuple):
+    """An entry with `size` bytes in a value file, which stands for `copies` such entries."""
+
+    key: bytes  # after the id of its family
+    sequence: int
+    size: int
+    copies: float = 1
+
+
+_references: WeakKeyDictionary[Table, list[Reference]] = WeakKeyDictionary()
 
 
 class Piece(NamedTuple):
-    """Consecutive blocks of one table.
+    """Consecutive blocks of one table, or values that it refers to.
 
-    `key` is at or after their last key, and may be shortened. `size` includes their share of the value files. An
-    `edge` has no size. It is the first key of a table, and no deeper table spans that key."""
+    `key` is at or after their last key, and may be shortened. An `edge` has no size. It is the first key of a table,
+    and no deeper table spans that key."""
 
     family: str
     key: bytes
@@ -32,30 +57,90 @@ class Piece(NamedTuple):
     edge: bool = False
 
 
-def outline(versions: VersionSet, ranges: Sequence[tuple[str, bytes | None, bytes | None]], pieces: int) -> list[Piece]:
+def engine_bounds(family: int, start: bytes | None, end: bytes | None) -> tuple[bytes, bytes]:
+    """Return the bounds of a range as tables store them, after the id of the family."""
+    head = bytes((family,))
+    return head + (start or b""), head + end if end else bytes((family + 1,))
+
+
+def outline(
+    versions: VersionSet, ranges: Sequence[tuple[str, bytes | None, bytes | None]], pieces: int, *, quick: bool
+) -> list[Piece]:
+    """Divide each table's part of each (family, start, end) into about `pieces`, and add its large values.
+
+    With `quick`, no large table is read. Unless an earlier call has located its values, they count as evenly spread."""
     found: list[Piece] = []
     version = versions.current
     tables, metas = [table for level in version.levels for table in level], version.files()
     for name, start, end in ranges:
-        family = versions.families[name]
-        low = bytes((family,)) + (start or b"")
-        high = bytes((family,)) + end if end else bytes((family + 1,))
-        for table in tables:
-            if table.meta.largest < low or table.meta.smallest >= high:
-                continue
+        low, high = engine_bounds(versions.families[name], start, end)
+        near = [table for table in tables if table.meta.largest >= low and table.meta.smallest < high]
+        inside = {table for table in near if low <= table.meta.smallest and table.meta.largest < high}
+        piece_bytes = sum(table.meta.size + referenced_bytes(table) for table in inside) / pieces
+        for table in near:
             first, deeper = table.meta.smallest, metas[table.meta.level + 1 :]
             if pieces > 1 and first > low and not any(overlapping(files, first, first) for files in deeper):
                 found.append(Piece(name, first[1:], 0, 0, edge=True))
-            values = sum(table.properties["value_files"].values())
-            if values and table.meta.entries <= READ_ENTRIES_MAX:
-                share = (table.meta.size + values) // table.meta.entries
-                found += (Piece(name, key, share, 1) for key in _keys(table, low, high))
-                continue
-            weight = 1 + values / table.meta.size
-            density = table.meta.entries / table.meta.size
-            for prefix, size in table.outline(low, high, pieces):
-                found.append(Piece(name, prefix[1:], int(size * weight), size * density))
+            # Tables of level 0 overlap, so their errors would add up.
+            is_minor = pieces == 1 or (table.meta.level > 0 and referenced_bytes(table) <= piece_bytes)
+            skips = quick or (table in inside and is_minor)
+            found += _table_pieces(table, name, low, high, pieces, reads=not skips)
     return found
+
+
+def _table_pieces(table: Table, name: str, low: bytes, high: bytes, pieces: int, *, reads: bool) -> list[Piece]:
+    meta, spread = table.meta, referenced_bytes(table)
+    is_small = meta.entries <= READ_ENTRIES_MAX
+    found: list[Piece] = []
+    if spread and (reads or is_small or table in _references):
+        with suppress(Corruption):  # Reads of the damaged block report it. The index still gives an estimate.
+            found = [
+                Piece(name, one.key[1:], int(one.size * one.copies), 0) for one in references_between(table, low, high)
+            ]
+            spread = 0
+            if is_small:
+                return found + [Piece(name, key, meta.size // meta.entries, 1) for key in _keys(table, low, high)]
+    weight = 1 + spread / sum(size for _, size in table.outline(b"", b"", 1)) if spread else 1
+    density = meta.entries / meta.size
+    for key, size in table.outline(low, high, pieces):
+        found.append(Piece(name, key[1:], int(size * weight), size * density))
+    return found
+
+
+def referenced_bytes(table: Table) -> int:
+    """Return the stored size of the table's values that are in value files."""
+    return int(sum(table.properties["value_files"].values()))
+
+
+def references_between(table: Table, low: bytes, high: bytes) -> list[Reference]:
+    """Return the table's large values in [low, high), in order. The first call for a table reads all of its keys."""
+    total = referenced_bytes(table)
+    if not total:
+        return []
+    located = _references.get(table)
+    if located is None:
+        located = thinned([Reference(*entry) for entry in list_references(table.cursor(), total)], REFERENCES_MAX)
+        _references[table] = located
+    return located[bisect_left(located, (low,)) : bisect_left(located, (high,))]
+
+
+def thinned(references: list[Reference], count: int) -> list[Reference]:
+    """Return about `count` references that stand for all, in their order. Larger values are more likely to be kept."""
+    if len(references) <= count:
+        return references
+    weights = [max(one.size, _WEIGHT_MIN) * one.copies for one in references]
+    step = sum(weights) / count
+    rng = Random(0)  # Equal distances could meet a period of the data.
+    kept, passed, due = [], 0.0, rng.random()
+    for one, weight in zip(references, weights, strict=True):
+        passed += weight / step
+        times = 0
+        while due < passed:
+            times += 1
+            due = int(due) + 1 + rng.random()
+        if times:
+            kept.append(one._replace(copies=one.copies * times * step / weight))
+    return kept
 
 
 def _keys(table: Table, low: bytes, high: bytes) -> Iterator[bytes]:

@@ -85,7 +85,7 @@ class Splitter:
     async def shrink(self, region_id: int, above_bytes: int) -> None:
         """Halve a region until it has at most `above_bytes`, so that a new replica gets its data in parts."""
         store = self._store
-        while region_size(store.db, store.router.hosted(region_id).region).used_bytes > above_bytes:
+        while region_size(store.db, store.router.hosted(region_id).region, quick=True).used_bytes > above_bytes:
             try:
                 async with self._one:
                     await self.split(region_id, b"")

@@ -1,4 +1,4 @@
-"""Estimates the size and the middle key of a region from the indexes of tables, without reading their data.
+"""Estimates the size and the middle key of a region from the indexes of tables and the places of their large values.
 
 Unflushed data is not counted, while old versions and deletes are. The estimates therefore measure how much work a
 region causes, not how much data a reader sees.
@@ -18,14 +18,15 @@ from nokv.region import Region
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
-    from nokv.engine.tree.size_estimates import Piece
     from nokv.raftstore.context import StoreContext
 
-__all__ = ["RegionSize", "RegionSizes", "middle_key", "region_size"]
+__all__ = ["RegionSize", "RegionSizes", "middle_key", "region_size", "user_key"]
 
 PIECES = 64
 SMALL_BYTES = 1 << 20
 """To find the middle of a region that is smaller than this, its keys are read."""
+WHOLE_KEY_BYTES_MAX = 128
+"""A longer key becomes the bound of a region in its shortened form."""
 EDGE_OFFSET_MAX = 0.09
 """A split moves by up to this share of the region to the edge of a promoted table, which can then be sent as it is."""
 
@@ -98,9 +99,11 @@ class RegionSizes:
         store.background(lambda: [region_size(store.db, region) for region in due], done)
 
 
-def region_size(db: DB, region: Region) -> RegionSize:
-    """Estimate the size of a region. Any thread may call this."""
-    pieces = _outline(db, region, 1)
+def region_size(db: DB, region: Region, *, quick: bool = False) -> RegionSize:
+    """Estimate the size of a region. Any thread may call this, but the event loop only with `quick`.
+
+    A quick estimate relies on the other calls, such as those of `RegionSizes`, to have located the large values."""
+    pieces = db._outline(region_ranges(db, region), quick=quick)
     return RegionSize(sum(piece.size for piece in pieces), round(sum(piece.entries for piece in pieces)))
 
 
@@ -110,32 +113,34 @@ def middle_key(db: DB, region: Region) -> bytes:
     It flushes the engine, and may run on any thread.
     """
     db.flush()
-    pieces = _outline(db, region, PIECES)
+    pieces = db._outline(region_ranges(db, region), PIECES)
     total = sum(piece.size for piece in pieces)
     if total >= SMALL_BYTES:
         passed, promoted, choices = 0, promoted_data(db), []
-        for key, piece in sorted((_user_key(piece, promoted), piece) for piece in pieces):
+        for key, piece in sorted((user_key(piece.family, piece.key, promoted), piece) for piece in pieces):
             passed += piece.size
             off = abs(passed / total - 0.5)
             at_edge = piece.edge and piece.family not in MVCC_FAMILIES and off < EDGE_OFFSET_MAX
             if (at_edge or 2 * passed >= total) and divides(region, key):
-                choices.append((not at_edge, off, key))
+                choices.append((not at_edge, off, key, piece))
         if choices:
-            return min(choices)[-1]
+            _, _, key, piece = min(choices)
+            # An index shortens its keys, and a part of a typed key could not be shown as a value.
+            for stored in db.family(piece.family).scan(prefix=piece.key, limit=1, values=False):
+                whole = user_key(piece.family, stored, promoted)
+                if len(whole) <= WHOLE_KEY_BYTES_MAX and divides(region, whole):
+                    return whole
+            return key
     return _middle_of_all(db, region)
 
 
-def _outline(db: DB, region: Region, pieces: int) -> list[Piece]:
-    return db._outline(region_ranges(db, region), pieces)
-
-
-def _user_key(piece: Piece, promoted: PromotedData) -> bytes:
-    """Return the user key at which a piece is located. Index keys may be truncated, so they are decoded leniently."""
-    if piece.family not in MVCC_FAMILIES:
-        return promoted.raw_key(piece.family, piece.key)
+def user_key(family: str, stored: bytes, promoted: PromotedData) -> bytes:
+    """Return the raw key for a key of an engine family. Index keys may be truncated, so it is decoded leniently."""
+    if family not in MVCC_FAMILIES:
+        return promoted.raw_key(family, stored)
     key = b""
-    for at in range(0, len(piece.key), 9):
-        group = piece.key[at : at + 9]
+    for at in range(0, len(stored), 9):
+        group = stored[at : at + 9]
         used = group[8] - 247 if len(group) == 9 else 8
         key += group[: max(0, min(8, used))]
         if used < 8:

@@ -77,3 +77,19 @@ def test_heartbeats_tell_sizes(sim: Sim) -> None:
     assert store.store.sizes.of(7) == (0, 0)
     sim.loop.run_until(lambda: store.store.sizes.of(1).keys > 0, timeout_s=20)
     assert store.store.sizes.of(1) == region_size(store.db, Region(1))
+
+
+@pytest.mark.parametrize("promoted", [True, False])
+def test_large_values_count_where_their_keys_are(sim: Sim, promoted: bool) -> None:
+    """A few photos share a table with thousands of small rows."""
+    value = Random(1).randbytes(100_000)
+    photos = {b"image-%02d.jpg" % number: value for number in range(20)}
+    pairs = dict.fromkeys(KEYS, b"small") | photos
+    store = sim.seed(pairs if promoted else {})
+    if not promoted:
+        sim.put(pairs)
+    store.db.flush()
+    for quick in (False, True):
+        assert region_size(store.db, Region(1, b"", b"j"), quick=quick).used_bytes == pytest.approx(2e6, rel=0.05)
+        assert region_size(store.db, Region(2, b"j"), quick=quick).used_bytes < 200_000
+    assert middle_key(store.db, Region(1)) in list(photos)[9:12]
