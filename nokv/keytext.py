@@ -24,7 +24,17 @@ from nokv.errors import UsageError
 from nokv.keyspace import CATALOG_KEY, PLAIN, PREFIX_BYTES, RESERVED, in_area
 from nokv.literal import format_literal, parse_literal, printable, quote_bytes, quote_text
 
-__all__ = ["format_key", "format_raw_key", "is_uuid", "next_prefix", "parse_typed", "typed_end", "typed_text"]
+__all__ = [
+    "begins_typed",
+    "format_key",
+    "format_raw_key",
+    "is_uuid",
+    "next_prefix",
+    "parse_typed",
+    "typed_end",
+    "typed_text",
+    "unfinished_prefix",
+]
 
 CACHE_MARK = b"\xffcache\xc1\x02"
 REDIS_MARK = b"\xffR"
@@ -130,6 +140,11 @@ def is_uuid(text: str) -> bool:
     return len(text) == 36 and re.fullmatch(_UUID, text) is not None
 
 
+def begins_typed(text: str) -> bool:
+    """Return True if `text` begins as a typed key does."""
+    return text.startswith(_BEGINNINGS)
+
+
 def typed_end(line: str, start: int = 0) -> int | None:
     """Return the end of the typed key that begins at `start`, or None if none begins there."""
     match = re.compile(_TYPED).match(line, start) if line.startswith(_BEGINNINGS, start) else None
@@ -146,6 +161,23 @@ def parse_typed(text: str) -> bytes | None:
         return _encode(text.partition("(")[0], [_parse_part(part) for part in re.findall(_PART, text)])
     except (ValueError, OverflowError) as error:
         raise UsageError(f"{text[:80]!r} is not a valid key: {error}") from None
+
+
+def unfinished_prefix(text: str) -> bytes:
+    """Return a prefix of all keys that begin with this unfinished notation, such as `("ada", UUID("6f`."""
+    name = text.partition("(")[0]
+    if name in ("cache", "redis"):
+        endings = ('")', ")") if "," in text else ()
+        whole = next((text + end for end in endings if typed_end(text + end) and text[-1] not in ", "), "")
+        return parse_typed(whole) or (CACHE_MARK if name == "cache" else REDIS_MARK)
+    finished = re.match(rf"\((?:\s*{_PART}\s*,)*\s*|", text)
+    assert finished is not None, "the pattern matches the empty string"
+    prefix, rest = parse_typed(finished[0] + ")") or b"", text[finished.end() :]
+    if digits := re.match(r'UUID\("?((?:[0-9a-f]{2}-?)*)', rest):
+        return prefix + b"u" + bytes.fromhex(digits[1].replace("-", ""))
+    if letters := re.match(r'"([^"\\]*)', rest):
+        return prefix + b"s" + letters[1].encode("utf-8", "surrogateescape")
+    return prefix
 
 
 def _encode(name: str, parts: list[Any]) -> bytes:

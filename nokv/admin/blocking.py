@@ -187,6 +187,7 @@ class AdminClient(_BlockingClient[StoreCalls]):
     split_region = _blocking(StoreCalls.split_region)
     merge_regions = _blocking(StoreCalls.merge_regions)
     transfer_leader = _blocking(StoreCalls.transfer_leader)
+    usage = _blocking(StoreCalls.usage)
     expiries = _blocking(StoreCalls.expiries)
     explain_get = _blocking(StoreCalls.explain_get)
     measure = _blocking(StoreCalls.measure)

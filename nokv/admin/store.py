@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -191,6 +191,17 @@ class StoreCalls:
         """Make the leader read `key` at a timestamp, as a transaction does. Raises the errors of that read."""
         request = admin_pb2.ExpiriesRequest(region_id=region_id, start_key=key, end_key=key + b"\0", read_ts=read_ts)
         await self._call("Expiries", request)
+
+    async def usage(
+        self, region_ids: Sequence[int], spans: Sequence[tuple[bytes, bytes]], prefix_bytes: int
+    ) -> admin_pb2.UsageResponse:
+        """Estimate the data of regions by prefix. A store of an earlier release raises NotSupported."""
+        request = admin_pb2.UsageRequest(region_ids=region_ids, prefix_bytes=prefix_bytes)
+        for low, high in spans:
+            request.spans.add(low=low, high=high)
+        answer = await self._call("Usage", request)
+        assert isinstance(answer, admin_pb2.UsageResponse)
+        return answer
 
     async def explain_get(self, region_id: int, key: bytes) -> admin_pb2.ExplainGetResponse:
         """Run a get and return the time of each stage. A store of an earlier release raises NotSupported."""

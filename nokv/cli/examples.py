@@ -8,7 +8,12 @@ from __future__ import annotations
 __all__ = ["epilog_of"]
 
 EXAMPLES = {
-    "keys:get": ["get user:1 --db data"],
+    "keys:get": ["get user:1 --db data", "get user:1 user:2 --db c"],
+    "keys:exists": ["exists user:1 --db data"],
+    "keys:expire": ["expire otp:1 5m --db data", "expire otp:1 never --db data"],
+    "tail:tail": ["tail user: --db c", "tail --family orders --json --db data"],
+    "space:families": ["families --db c"],
+    "space:du": ["du --db c", "du photo: --exact --db data"],
     "keys:put": ["put user:1 Ada --db c", "put photo @photo.jpg --db data", "put otp:1 123456 --ttl 30s --db data"],
     "keys:delete": ["del user:1 user:2 --db data", "del --prefix session: --db c"],
     "keys:ttl": ["ttl otp:1 --db data"],

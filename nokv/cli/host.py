@@ -11,20 +11,23 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 import click
 
 if TYPE_CHECKING:
-    from nokv.api import Keyspace, Transaction
+    from nokv.api import Keyspace, Store, Transaction
 
 __all__ = ["Data", "Host", "current_host"]
 
 
 Data: TypeAlias = "Keyspace | Transaction"
-"""The object on which the commands in `keys.py` work: a database, a client, a family or an open transaction."""
+"""An object with keys: a database, a client, a family or an open transaction."""
 
 
 class Host(Protocol):
     """The program that runs a command. It is passed to the command as `obj={"host": host}`."""
 
-    data: Data | None
+    store: Store | None
     """If set, the command uses this instead of opening its target, and does not close it."""
+
+    transaction: Transaction | None
+    """If set, the command reads and writes within this transaction of `store`."""
 
     def show(self, kind: str, payload: Mapping[str, object], output: str) -> bool:
         """Print one result and return True, or return False to let the command print it."""

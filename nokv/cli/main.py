@@ -131,13 +131,17 @@ _DATA, _CLUSTER, _DIRECTORY, _SERVERS = (
 SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Read and write": {
         "shell": ("nokv.cli.shell_options:shell", "Open an interactive prompt."),
-        "get": (f"{_DATA}.keys:get", "Print the value of a key."),
+        "get": (f"{_DATA}.keys:get", "Print the values of keys."),
+        "exists": (f"{_DATA}.keys:exists", "Say whether keys exist."),
         "put": (f"{_DATA}.keys:put", "Store a value, optionally with a time to live."),
         "del": (f"{_DATA}.keys:delete", "Delete keys, by name or by prefix."),
         "ttl": (f"{_DATA}.keys:ttl", "Print the time until a key expires."),
+        "expire": (f"{_DATA}.keys:expire", "Set or remove the time to live of a key."),
         "scan": (f"{_DATA}.keys:scan", "List keys and values in order."),
         "keys": (f"{_DATA}.keys:keys", "List the keys that match a pattern."),
         "count": (f"{_DATA}.keys:count", "Count the keys in a range."),
+        "tail": (f"{_DATA}.tail:tail", "Print changes as they happen."),
+        "families": (f"{_DATA}.space:families", "List the column families with their keys and bytes."),
         "txn": (f"{_DATA}.txn:txn", "Run several reads and writes as one transaction."),
     },
     "Move data": {
@@ -163,6 +167,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "bench": (f"{_DATA}.bench:bench", "Measure the speed of this machine or of a cluster."),
     },
     "Maintain storage": {
+        "du": (f"{_DATA}.space:du", "Show the space by family and by prefix."),
         "compact": (f"{_DATA}.keys:compact", "Free the disk space of deleted and expired data."),
         "check": (f"{_DIRECTORY}.repair:check", "Verify every checksum in a directory."),
         "repair": (f"{_DIRECTORY}.repair:repair", "Salvage a damaged directory."),

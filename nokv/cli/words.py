@@ -1,6 +1,6 @@
 """Splits a line into words, for the shell and for the operations of `nokv txn`.
 
-    word := --option | 'any text' | {JSON} | [JSON] | a literal of `nokv.literal`
+    word := --option | 'any text' | {JSON} | [JSON] | a typed key of `nokv.keytext` | a literal of `nokv.literal`
 
 JSON is a single word, including its spaces and quotes, exactly as it was typed. A `|`, `>` or `>>` between spaces
 starts a redirection, which takes the rest of the line.
@@ -15,9 +15,10 @@ from typing import NamedTuple
 
 from nokv.cli.target import parse_bytes
 from nokv.errors import UsageError
-from nokv.literal import has_form, parse_literal
+from nokv.keytext import is_uuid, parse_typed, typed_end
+from nokv.literal import format_literal, has_form, parse_literal
 
-__all__ = ["Token", "commands_of", "is_complete", "require_closed", "tokenize"]
+__all__ = ["Token", "commands_of", "is_complete", "readable", "require_closed", "tokenize"]
 
 _TOKEN = re.compile(
     r"""(?P<blank>\s+)|(?P<option>--[a-z][a-z0-9-]*=?)|(?P<single>'[^']*'(?=\s|\Z))
@@ -34,7 +35,7 @@ JSON_TRIES_MAX = 16
 
 
 class Token(NamedTuple):
-    kind: str  # option, bare, quoted, single, json, onward (| or >), open (a quote), unfinished (JSON)
+    kind: str  # option, bare, quoted, single, json, typed, onward (| or >), open (a quote), unfinished (JSON)
     text: str
     start: int
 
@@ -51,6 +52,19 @@ class Token(NamedTuple):
             if text.startswith("@") and "\0" not in text and os.path.isfile(path := os.path.expanduser(text[1:])):
                 return parse_bytes("@" + path, "value")
         return parse_literal(text)
+
+    def is_ambiguous(self, *, prompt: bool = False) -> bool:
+        """Return True if only the stored keys can tell whether this word is a typed key or text.
+
+        Except at a `prompt`, that includes typed keys without spaces and double quotes, which scripts use as text."""
+        if self.kind == "typed":
+            return not prompt and re.search(r'[\s"]', self.text) is None
+        return self.kind == "bare" and is_uuid(self.text)
+
+    def key(self, *, forms: bool = True) -> bytes:
+        """Return the word as a key. Unlike a value, a key may be typed."""
+        typed = parse_typed(self.text) if self.kind == "typed" else None
+        return self.value(forms=forms) if typed is None else typed
 
     def word(self) -> str:
         """Return the word as a string, for a path, an address or a number."""
@@ -71,6 +85,8 @@ def tokenize(line: str) -> list[Token]:
         if kind == "bare" and tokens:
             if _ONWARD.match(line, position) and (tokens[0].text.lower() not in _PUT or len(tokens) > 2):
                 kind, end = "onward", len(line)
+            elif (typed := typed_end(line, position)) and not line[typed : typed + 1].strip():
+                kind, end = "typed", typed
             elif tries < JSON_TRIES_MAX and _JSON_BEGINS.match(line, position):
                 tries += 1
                 kind, end = _json_word(line, position) or (kind, end)
@@ -136,3 +152,18 @@ def require_closed(tokens: list[Token]) -> None:
     if last.kind == "open":
         hint = 'put text that contains a \' in "..."' if last.text[0] == "'" else ""
         raise UsageError(f"a quote opened at column {last.start + 1} is not closed", hint=hint)
+
+
+def readable(value: bytes, limit: int = 0, *, lines: bool = False) -> str:
+    """Like `format_literal`, but return JSON unquoted, because the shell can parse that too.
+
+    With `lines`, the JSON may span several lines.
+    """
+    if value[:1] in (b"{", b"[") and len(value) <= 1 << 16:
+        text = value.decode("utf-8", "surrogateescape")
+        if (text.replace("\n", "") if lines else text).isprintable() and tokenize(f"put {text}")[1][:2] == (
+            "json",
+            text,
+        ):
+            return text
+    return format_literal(value, limit=limit)

@@ -11,7 +11,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol, Self
+from typing import Any, Protocol, Self
 
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.shared.db import read_changes
@@ -19,15 +19,17 @@ from nokv._ext.wal.segment import LiveSegmentReader
 from nokv.api.arguments import successor
 from nokv.api.changes import Change
 from nokv.engine.background.signal import Signal
+from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.wal import Wal
 from nokv.engine.wal.follow import Follower
 from nokv.engine.write.writer import Writer
 from nokv.env.ports import Files
 from nokv.errors import Corruption, FellBehind, NotFound
 
-__all__ = ["Change", "OwnLog", "Source", "Watcher"]
+__all__ = ["Change", "OwnLog", "Source", "Watcher", "watch_read_only"]
 
 WAIT_S = 1.0  # after this time a waiting watcher notices a closed database, or a writer that died before its wake-up
+POLL_S = 0.02  # the pause between two looks at a log that another process writes
 ATTEMPTS = 3  # attempts to list the log while its files are being replaced
 _RESUME_HINT = "watch again, then scan for the current state"
 
@@ -192,3 +194,31 @@ class OwnLog:
 
     def close(self) -> None:
         self._watchers.discard(self._reference)
+
+
+def watch_read_only(db: Any, family: str | None, prefix: bytes) -> Watcher:
+    """Watch a database that was opened with `read_only=True`, and refresh it while doing so.
+
+    The writer does not know of this watcher and keeps no log for it, so a flush can make it fall behind."""
+    check = partial(db._family_number, None if family is None else db.family(family))
+    return Watcher(_PolledLog(db), db._files, f"{db.path}/{WAL_DIRECTORY}", check(), prefix, check)
+
+
+class _PolledLog:
+    """The `Source` of a directory that another process writes."""
+
+    def __init__(self, db: Any) -> None:
+        self._db = db
+
+    def position(self) -> tuple[int, int]:
+        self._db.refresh()
+        return 0, self._db.sequence  # The watcher searches the log from its oldest segment.
+
+    def wait(self, ready: Callable[[], bool], timeout_s: float) -> None:
+        time.sleep(min(timeout_s, POLL_S))
+
+    def wake(self) -> None:
+        """Do nothing, because every wait is short."""
+
+    def close(self) -> None:
+        """Do nothing, because no log is kept."""

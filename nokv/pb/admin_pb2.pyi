@@ -468,3 +468,36 @@ class MeetCoordinatorRequest(_message.Message):
 class MeetCoordinatorResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class UsageRequest(_message.Message):
+    __slots__ = ("region_ids", "spans", "prefix_bytes")
+    class Span(_message.Message):
+        __slots__ = ("low", "high")
+        LOW_FIELD_NUMBER: _ClassVar[int]
+        HIGH_FIELD_NUMBER: _ClassVar[int]
+        low: bytes
+        high: bytes
+        def __init__(self, low: _Optional[bytes] = ..., high: _Optional[bytes] = ...) -> None: ...
+    REGION_IDS_FIELD_NUMBER: _ClassVar[int]
+    SPANS_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_BYTES_FIELD_NUMBER: _ClassVar[int]
+    region_ids: _containers.RepeatedScalarFieldContainer[int]
+    spans: _containers.RepeatedCompositeFieldContainer[UsageRequest.Span]
+    prefix_bytes: int
+    def __init__(self, region_ids: _Optional[_Iterable[int]] = ..., spans: _Optional[_Iterable[_Union[UsageRequest.Span, _Mapping]]] = ..., prefix_bytes: _Optional[int] = ...) -> None: ...
+
+class PrefixUsage(_message.Message):
+    __slots__ = ("prefix", "keys", "bytes")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    prefix: bytes
+    keys: float
+    bytes: float
+    def __init__(self, prefix: _Optional[bytes] = ..., keys: _Optional[float] = ..., bytes: _Optional[float] = ...) -> None: ...
+
+class UsageResponse(_message.Message):
+    __slots__ = ("prefixes",)
+    PREFIXES_FIELD_NUMBER: _ClassVar[int]
+    prefixes: _containers.RepeatedCompositeFieldContainer[PrefixUsage]
+    def __init__(self, prefixes: _Optional[_Iterable[_Union[PrefixUsage, _Mapping]]] = ...) -> None: ...

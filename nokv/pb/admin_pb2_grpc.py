@@ -81,6 +81,11 @@ class AdminStub(object):
                 request_serializer=nokv_dot_pb_dot_admin__pb2.RegionDigestRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_admin__pb2.RegionDigestResponse.FromString,
                 _registered_method=True)
+        self.Usage = channel.unary_unary(
+                '/nokv.v1.Admin/Usage',
+                request_serializer=nokv_dot_pb_dot_admin__pb2.UsageRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_admin__pb2.UsageResponse.FromString,
+                _registered_method=True)
         self.PrepareTarget = channel.unary_unary(
                 '/nokv.v1.Admin/PrepareTarget',
                 request_serializer=nokv_dot_pb_dot_admin__pb2.PrepareTargetRequest.SerializeToString,
@@ -201,6 +206,13 @@ class AdminServicer(object):
 
     def RegionDigest(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Usage(self, request, context):
+        """not implemented up to release 0.5.0
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -330,6 +342,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RegionDigest,
                     request_deserializer=nokv_dot_pb_dot_admin__pb2.RegionDigestRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_admin__pb2.RegionDigestResponse.SerializeToString,
+            ),
+            'Usage': grpc.unary_unary_rpc_method_handler(
+                    servicer.Usage,
+                    request_deserializer=nokv_dot_pb_dot_admin__pb2.UsageRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_admin__pb2.UsageResponse.SerializeToString,
             ),
             'PrepareTarget': grpc.unary_unary_rpc_method_handler(
                     servicer.PrepareTarget,
@@ -640,6 +657,33 @@ class Admin(object):
             '/nokv.v1.Admin/RegionDigest',
             nokv_dot_pb_dot_admin__pb2.RegionDigestRequest.SerializeToString,
             nokv_dot_pb_dot_admin__pb2.RegionDigestResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Usage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Admin/Usage',
+            nokv_dot_pb_dot_admin__pb2.UsageRequest.SerializeToString,
+            nokv_dot_pb_dot_admin__pb2.UsageResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -76,6 +76,7 @@ RULES: Mapping[str, Rule] = {
     "TxnKv/KvTxnHeartBeat": _WRITE,
     "Admin/RegionStatus": _READ,
     "Admin/RegionDigest": _READ,
+    "Admin/Usage": _READ,
     "Admin/Expiries": _READ,
     "Admin/Changes": _READ,
     "Admin/ExplainGet": _READ,

@@ -11,12 +11,22 @@ from nokv.cli.main import cli
 from nokv.cli.output import output_option
 from nokv.cli.tree import summaries
 
-__all__ = ["ALIASES", "DATA", "OWN", "QUICK", "all_commands", "is_read_only"]
+__all__ = ["ALIASES", "DATA", "IN_FAMILY", "OWN", "QUICK", "WRITES", "all_commands", "is_read_only"]
 
-DATA = frozenset({"get", "put", "del", "ttl", "scan", "keys", "count"})
+DATA = frozenset({"get", "exists", "put", "del", "ttl", "expire", "scan", "keys", "count"})
 """Commands that use the session's open database, or its transaction."""
 
+WRITES = frozenset({"put", "del", "expire"})
+"""The commands of `DATA` that change keys."""
+
+IN_FAMILY = DATA | {
+    *("txn", "tail", "du", "compact", "import", "export", "explain get"),
+    *("regions", "region list", "region split", "region merge"),
+}
+"""Commands that work on the family that `use` has selected."""
+
 QUICK = DATA | {
+    *("families", "du"),
     *("status", "stats", "regions", "stores", "lease", "execution", "explain get", "version", "cluster status"),
     *("region list", "region show", "store list", "root log", "root status", "root snapshot", "root transitions"),
     *("hot", "slow", "blockers", "elections"),
@@ -25,7 +35,7 @@ QUICK = DATA | {
 
 _READ_ONLY = frozenset(
     {
-        *("status", "list", "show", "dump", "check", "verify", "audit", "plan", "report", "digest", "export"),
+        *("status", "list", "show", "dump", "check", "verify", "audit", "plan", "report", "digest", "export", "tail"),
         *("check-history", "doctor", "top", "watch", "man", "completion", "collapse", "mark", "locks", "commands"),
     }
 )
@@ -34,6 +44,7 @@ ALIASES = {
     **dict.fromkeys(("quit", "\\quit", "\\q"), "exit"),
     **dict.fromkeys(("?", "\\?", "\\help"), "help"),
     "set": "put",
+    "mget": "get",
     "delete": "del",
     "\\top": "top",
     "\\watch": "watch",
@@ -43,7 +54,7 @@ ALIASES = {
 
 def is_read_only(name: str) -> bool:
     """Return True if the command does not change its target."""
-    return name in QUICK - {"put", "del"} or name == "backup create" or name.rpartition(" ")[2] in _READ_ONLY
+    return name in QUICK - WRITES or name == "backup create" or name.rpartition(" ")[2] in _READ_ONLY
 
 
 def _own(example: str, text: str, *parameters: click.Parameter) -> tuple[str, click.Command]:
@@ -58,6 +69,11 @@ def _optional(name: str, *choices: str) -> click.Argument:
 
 OWN = dict(
     [
+        _own(
+            "use orders",
+            "Select the column family for the next commands. Without FAMILY, return to the plain one.",
+            _optional("family"),
+        ),
         _own("begin", "Begin a transaction. Until commit, only this session sees what put and del write."),
         _own("commit", "Commit the transaction: either all of its writes take effect, or none."),
         _own("rollback", "Discard the transaction."),

@@ -9,15 +9,16 @@ import click
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion, PathCompleter
 from prompt_toolkit.document import Document
 
-from nokv.cli.output import bound
+from nokv.cli.selection import Selection, families_of
 from nokv.cli.tree import summaries
-from nokv.cli.words import Token, tokenize
+from nokv.cli.words import Token, readable, tokenize
 from nokv.errors import UsageError
+from nokv.keyspace import in_area
+from nokv.keytext import begins_typed, format_key, format_raw_key, unfinished_prefix
 from nokv.literal import format_literal
 from nokv_shell.commands import all_commands
 from nokv_shell.grammar import Command, read, takes_bytes
 from nokv_shell.lookup import Offers
-from nokv_shell.results import readable
 from nokv_shell.session import SETTINGS, Session
 
 __all__ = ["ShellCompleter"]
@@ -40,7 +41,11 @@ class ShellCompleter(Completer):
         if not tokens and not complete_event.completion_requested:
             return []
         typing = Token("bare", "", len(line))
-        if tokens and tokens[-1].start + len(tokens[-1].text) == len(line):
+        opened = next((one for one in tokens[1:] if one.kind == "bare" and begins_typed(one.text)), None)
+        if opened is not None and line.count("(", opened.start) > line.count(")", opened.start):
+            typing = Token("unfinished", line[opened.start :], opened.start)  # a typed key, which may contain spaces
+            del tokens[tokens.index(opened) :]
+        elif tokens and tokens[-1].start + len(tokens[-1].text) == len(line):
             typing = tokens.pop()
         try:
             command = read(tokens[1:] if tokens and tokens[0].text.lower() == "help" else tokens)
@@ -70,18 +75,31 @@ class ShellCompleter(Completer):
             found = dict.fromkeys(map(str, expected.type.choices), "")
         elif command.name == "\\set":
             found = dict.fromkeys(SETTINGS.get(command.parts[0][0].text, ()), "")
+        elif name == "family":
+            found = self._lookup((target, name), self._families)
         elif takes_bytes(expected) and name != "value":
-            closed = tokenize(word + ("'" if word[0] == "'" else '"'))[0] if typing.kind == "open" else typing
-            prefix = closed.value()
-            return self._lookup((target, prefix), lambda: self._keys(prefix))
+            family = command.option("--family") or self._session.family
+            return self._lookup((target, family, word), lambda: self._keys(family, typing))
         elif name in OF_THE_CLUSTER and (name != "name" or command.path[0] == "cluster"):
             found = self._lookup((target, name), lambda: self._members(name))
         start = word if command.path else word.lower()
         return {text: meta for text, meta in found.items() if text.startswith(start)}
 
-    def _keys(self, prefix: bytes) -> Offers:
-        pairs = self._session.target.data().scan(prefix=prefix, limit=KEYS_MAX)
-        return {format_literal(key): readable(value, 40)[:40] for key, value in pairs}
+    def _families(self) -> Offers:
+        return {format_literal(name.encode()): "" for name in families_of(self._session.target.data())}
+
+    def _keys(self, family: str | None, typing: Token) -> Offers:
+        data, word = Selection(self._session.target.data(), family).data, typing.text
+
+        def starting(prefix: bytes) -> Offers:
+            pairs = data.scan(prefix=prefix, limit=KEYS_MAX)
+            return {format_key(key): readable(value, 40)[:40] for key, value in pairs}
+
+        closed = tokenize(word + ("'" if word[0] == "'" else '"'))[0] if typing.kind == "open" else typing
+        found = starting(closed.key())
+        if not found and begins_typed(word):
+            return {text: meta for text, meta in starting(unfinished_prefix(word)).items() if text.startswith(word)}
+        return found
 
     def _members(self, name: str) -> Offers:
         view = self._session.target.view()
@@ -94,4 +112,12 @@ class ShellCompleter(Completer):
         if name == "peer_id":
             peers = [(region, peer) for region in view["regions"] for peer in region["peers"]]
             return {str(peer["peer_id"]): f"region {region['id']}, store {peer['store_id']}" for region, peer in peers}
-        return {str(r["id"]): f"[{bound(r['start_key'])}, {bound(r['end_key'])})" for r in view["regions"]}
+        regions = view["regions"]
+        has_families = view["healthy"] and any(in_area(region["start_key"]) for region in regions)
+        families = families_of(self._session.target.data()) if has_families else {}
+        names = {number: family for family, number in families.items()}
+
+        def bound(key: bytes) -> str:
+            return format_raw_key(key, names, limit=30) if key else "-"
+
+        return {str(r["id"]): f"[{bound(r['start_key'])}, {bound(r['end_key'])})" for r in regions}

@@ -12,6 +12,7 @@ import difflib
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 import click
 
@@ -19,6 +20,7 @@ from nokv.cli.main import cli
 from nokv.cli.tree import subcommand, summaries
 from nokv.cli.words import Token, require_closed, tokenize
 from nokv.errors import UsageError
+from nokv.keytext import is_uuid
 from nokv_shell.commands import ALIASES, DATA, OWN, all_commands
 
 __all__ = ["Command", "intended_command", "parse", "read", "takes_bytes"]
@@ -68,16 +70,28 @@ class Command:
         token = self.given.get(name)
         return default if token is None else token.word()
 
-    def words(self, *, forms: bool = True) -> list[str]:
-        """Return the options and arguments in the form that `nokv` accepts on its command line."""
+    def words(self, *, forms: bool = True, prompt: bool = False) -> list[str]:
+        """Return the options and arguments in the form that `nokv` accepts on its command line.
+
+        `prompt` says that a user has typed the line, so that no script can depend on `int(5)` being text."""
         words = []
         for token, parameter in self.parts:
-            if takes_bytes(parameter):
-                value = token.value(forms=forms)
-                words.append(value.decode() if _PLAIN.fullmatch(value) else f"hex:{value.hex()}")
+            if parameter is not None and takes_bytes(parameter):
+                words.append(self._bytes_word(token, parameter, forms=forms, prompt=prompt))
             else:
                 words.append(token.text.rstrip("=") if token.kind == "option" else token.word())
         return words
+
+    def _bytes_word(self, token: Token, parameter: click.Parameter, *, forms: bool, prompt: bool) -> str:
+        if parameter.name == "value":
+            is_typed = prompt and token.text.startswith("int(")
+        elif token.is_ambiguous(prompt=prompt) or (token.kind == "typed" and parameter.name == "pattern"):
+            return token.text  # The command decides.
+        else:
+            is_typed = True
+        refused = any(part.text == "--no-typed" for part, _ in self.parts)
+        value = token.key(forms=forms) if is_typed and not refused else token.value(forms=forms)
+        return value.decode() if _PLAIN.fullmatch(value) and not is_uuid(value.decode()) else f"hex:{value.hex()}"
 
 
 def read(tokens: list[Token]) -> Command:
@@ -176,6 +190,12 @@ def intended_command(line: str) -> str:
 
 
 def _check_arguments(command: Command) -> None:
+    words = [token for token, _ in command.parts]
+    for token, following in pairwise(words):
+        # Otherwise `del ("ada", 45o)` would delete four keys, among them `ada`.
+        touches = token.start + len(token.text) == following.start
+        if touches and token.kind == "bare" and token.text.endswith("(") and following.kind == "quoted":
+            raise UsageError(f"the typed key at column {token.start + 1} is malformed", hint="help values")
     wanted = [p for p in command.definition.params if isinstance(p, click.Argument)]
     least = sum(p.required for p in wanted)
     if least <= command.arguments and (command.arguments <= len(wanted) or wanted[-1].nargs < 0):

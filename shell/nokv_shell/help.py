@@ -16,11 +16,12 @@ from nokv_shell.target import target_options
 __all__ = ["help_text"]
 
 TOPICS = {
-    "data": "get put del ttl scan keys count",
+    "data": "get exists put del ttl expire scan keys count tail",
+    "families": "families use",
     "transaction": "begin commit rollback txn",
     "move data": "import export copy backup digest migrate",
     "diagnose": "status \\top watch hot slow blockers elections explain stats doctor",
-    "storage": "compact check repair",
+    "storage": "du compact check repair",
     "cluster": "regions region stores store lease execution root cluster",
     "session": "\\writemode \\why \\set \\connect help exit",
 }
@@ -31,6 +32,9 @@ VALUES = """user:1           text
 {"json": 1}      JSON, stored exactly as typed
 b"\\x00\\xff"      bytes; also 0x00ff, hex:00ff, b64:AP8=
 @photo.jpg       the contents of the file
+
+("ada", 450)     a typed key; ("ada",) is a prefix of it
+UUID("6f1c...")  also int(450), date("2026-03-01"), datetime("...")
 
 scan | wc -l     output goes to a program
 scan > all.txt   or to a file"""

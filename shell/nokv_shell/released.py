@@ -10,7 +10,7 @@ from typing import Any
 __all__ = ["ROW_KINDS", "released_document", "released_row"]
 
 Row = dict[str, Any]
-ROW_KINDS = {"entries": "scan", "root-log": "root-log"}
+ROW_KINDS = {"entries": "scan", "root-log": "root-log", "values": "values", "exists": "exists"}
 
 
 def released_document(kind: str, payload: Row) -> tuple[str, Row]:

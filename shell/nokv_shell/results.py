@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from nokv.cli.host import Data
+from nokv.api import Store, Transaction
 from nokv.cli.layout import columns, cut, padded, width_of
+from nokv.cli.notation import key_formatter
 from nokv.cli.output import json_text, to_json
 from nokv.cli.theme import paint
-from nokv.cli.words import tokenize
+from nokv.cli.words import readable
+from nokv.keytext import format_key
 from nokv.literal import format_literal
 from nokv.transfer.bulk import is_full
 from nokv_shell.released import ROW_KINDS, released_document, released_row
@@ -21,26 +23,14 @@ __all__ = ["Results", "readable"]
 Row = dict[str, Any]
 
 
-def readable(value: bytes, limit: int = 0, *, lines: bool = False) -> str:
-    """Like `format_literal`, but return JSON unquoted, because the shell can parse that too.
-
-    With `lines`, the JSON may span several lines.
-    """
-    if value[:1] in (b"{", b"[") and len(value) <= 1 << 16:
-        text = value.decode("utf-8", "surrogateescape")
-        if (text.replace("\n", "") if lines else text).isprintable() and tokenize(f"put {text}")[1][:2] == (
-            "json",
-            text,
-        ):
-            return text
-    return format_literal(value, limit=limit)
-
-
 class Results:
     """Prints the results of one command. With `released`, it prints the shell's `--output json` format."""
 
-    def __init__(self, sink: Sink, target: Target | None, data: Data | None, *, released: bool) -> None:
-        self.data = data
+    def __init__(
+        self, sink: Sink, target: Target | None, store: Store | None, transaction: Transaction | None, *, released: bool
+    ) -> None:
+        self.store = store
+        self.transaction = transaction
         self._sink = sink
         self._target = target
         self._released = released
@@ -58,7 +48,7 @@ class Results:
         elif self._piped:
             text = payload["value"].decode("utf-8", "surrogateescape")
         else:
-            text = readable(payload["value"], lines=True) if self._sink.terminal else format_literal(payload["value"])
+            text = _on_screen(payload["value"], lines=True) if self._sink.terminal else format_literal(payload["value"])
         self._sink.write(text + "\n")
         return True
 
@@ -86,7 +76,8 @@ class Results:
         self._sink.write(head + "]" + (", " + to_json(tail)[1:] if tail else "}") + "\n")
 
     def _lines(self, page: list[Row]) -> Iterable[str]:
-        keys = [format_literal(row["key"], limit=0 if self._sink.whole else 60) for row in page]
+        formatted = key_formatter()
+        keys = [formatted(row["key"], limit=0 if self._sink.whole else 60) for row in page]
         if "value" not in page[0]:
             return keys
         pairs = zip(keys, (row["value"] for row in page), strict=True)
@@ -100,10 +91,17 @@ class Results:
         return (_fitted(padded(key, width), value, screen) for key, value in pairs)
 
 
+def _on_screen(value: bytes, limit: int = 0, *, lines: bool = False) -> str:
+    """Format a value for a terminal. One that looks like that of `typed(value=int)` is shown as that number."""
+    if value.startswith(b"int(") or (len(value) == 8 and format_key(value).startswith("int(")):
+        return format_key(value, limit=limit)
+    return readable(value, limit, lines=lines)
+
+
 def _fitted(key: str, value: bytes, screen: int) -> str:
     """Format a row for the screen. Only the value is truncated, so that the key can be copied."""
     room = max(screen - width_of(key) - 2, 8)
-    return f"{paint(key, 'accent')}  {cut(readable(value, 4 * room), room)}"
+    return f"{paint(key, 'accent')}  {cut(_on_screen(value, 4 * room), room)}"
 
 
 def _pages(rows: Iterable[Row]) -> Iterator[list[Row]]:

@@ -46,7 +46,7 @@ def run_lines(session: Session, lines: Iterable[str], *, stop_on_error: bool = T
         except NoKVError as error:
             report(error, f"{name}:{number}: " if name else "", session.failure.cause if session.failure else "")
             code = code or error.exit_code
-            if stop_on_error or intended_command(line) == "\\connect":  # the next lines are for another target
+            if stop_on_error or intended_command(line) in ("\\connect", "use"):  # the next lines are for other data
                 break
     if session.transaction is not None:
         report(PreconditionFailed("the transaction was not committed: nothing of it was written"))

@@ -11,13 +11,15 @@ from typing import Any, TypeVar
 import click
 
 from nokv.api import Transaction
-from nokv.cli.commands.data.keys import required
 from nokv.cli.host import Data
 from nokv.cli.main import explained
 from nokv.cli.output import counted, fitted, note
+from nokv.cli.selection import Selection
 from nokv.cli.theme import THEMES, current_theme
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
-from nokv_shell.commands import DATA, OWN, QUICK, is_read_only
+from nokv.keyspace import PLAIN_NAME
+from nokv.literal import format_literal
+from nokv_shell.commands import DATA, IN_FAMILY, OWN, QUICK, WRITES, is_read_only
 from nokv_shell.grammar import Command, intended_command, parse, takes_bytes
 from nokv_shell.help import help_text
 from nokv_shell.opening import open_target
@@ -52,6 +54,7 @@ class Session:
         self.interactive = False  # the user sees each result before typing the next line
         self.reads_input = False  # standard input is free for commands, because it is not the script
         self.forms = True  # interpret hex:, b64:, text: and @file
+        self.family: str | None = None  # selected by `use`; None is the plain one
         self.transaction: Transaction | None = None
         self.writes = 0  # number of writes in the open transaction
         self.failure: Failure | None = None
@@ -59,6 +62,7 @@ class Session:
         self._spoiled = False  # a line of a script's transaction has failed
         self._write = write
         self._own: dict[str, Callable[..., str]] = {
+            "use": self._use,
             "begin": self._begin,
             "commit": self._commit,
             "rollback": self._rollback,
@@ -91,7 +95,7 @@ class Session:
             name = intended_command(line) if command is None else command.name
             within = self.transaction is not None and not (name == "get" and isinstance(error, NotFound))
             self._spoiled |= not self.interactive and (within or name == "begin")
-            self.failure, self.just_failed = Failure(line, command, error, why), True
+            self.failure, self.just_failed = Failure(line, command, error, why, self.family), True
             raise error from error.__cause__
         if self.settings["timing"] == "on":
             note(f"({(time.perf_counter() - began) * 1000:,.1f} ms)")
@@ -188,32 +192,36 @@ class Session:
     # -- commands of nokv ---------------------------------------------------------------------------------------------
     def _words(self, command: Command) -> list[str]:
         """Return the command's arguments, with the session's target and output format added."""
-        words = command.words(forms=self.forms)
+        words = command.words(forms=self.forms, prompt=self.interactive)
         if command.inner is not None:
             if command.inner.name in OWN:
                 raise UsageError(f"{command.inner.name} cannot be watched")
             return [*words, *command.inner.path, *self._words(command.inner)]
         if command.path and not names_target(command):
             words += self.target.naming(command)
-        chosen = command.given.keys() & {"--json", "--output"}
+            if self.family is not None and command.name in IN_FAMILY and "--family" not in command.given:
+                words += ["--family", self.family]
+        chosen = command.given.keys() & {"--json", "--output"} or command.name == "del"  # scripts expect its "ok"
         if self.settings["output"] != "table" and "--json" in command.options and not chosen:
             words += ["--output", "jsonl"]
         return words
 
     def _lends(self, command: Command) -> bool:
-        return not names_target(command) and not command.given.keys() & {"--family", "--timeout"}
+        return not names_target(command) and "--timeout" not in command.given
 
     def _quick(self, command: Command, sink: Sink) -> None:
-        data = None
-        writes = command.name in ("put", "del") and "--dry-run" not in command.given
+        store = None
+        writes = command.name in WRITES and "--dry-run" not in command.given
         if command.name in DATA and self._lends(command):
-            data = self.transaction if self.transaction is not None else self.target.data()
+            store = self.target.data()
             self._check_data(command, writes=writes)
         elif writes:
             self.target.release()
         released = "--json" not in command.given and command.option("--output", self.settings["output"]) == "json"
-        host = Results(sink, None if names_target(command) else self.target, data, released=released)
-        if data is not None and _is_point(command) and self.settings["output"] != "jsonl":
+        host = Results(sink, None if names_target(command) else self.target, store, self.transaction, released=released)
+        plain_script = self.family is None and not (self.interactive or sink.terminal)
+        if store is not None and plain_script and _is_point(command) and self.settings["output"] != "jsonl":
+            data = store if self.transaction is None else self.transaction
             _point(command.name, data, host, *(token.value(forms=self.forms) for token, _ in command.parts))
         else:
             defaults = {"limit": 0 if sink.whole else SCAN_LIMIT} if command.name in ("scan", "keys") else None
@@ -224,7 +232,9 @@ class Session:
                 _check_code(command, command.definition.invoke(context))
         if writes:
             self.writes += max(command.arguments, 1) if command.name == "del" else 1
-            sink.write("ok\n")
+            reported = sink.terminal or "--json" in command.given or command.option("--output", "table") != "table"
+            if command.name == "put" or (command.name == "del" and not reported):
+                sink.write("ok\n")
 
     def _check_data(self, command: Command, *, writes: bool) -> None:
         name, mode = self.target.name, self.target.mode
@@ -255,14 +265,18 @@ class Session:
         if command.name == "migrate guide" and "--dry-run" not in command.given and not names_target(command):
             from nokv.cli.commands.directory.migrate_guide import cluster_beside
 
-            writable = self.writable  # it is the same data
+            writable, family = self.writable, self.family  # it is the same data
             note(self.connect(command.option("--dir", cluster_beside(self.target.name))))
-            self.writable = writable
+            self.writable, self.family = writable, family
 
     # -- the session's own commands ------------------------------------------------------------------------------------
     def _own_command(self, command: Command) -> None:
         with command.definition.make_context(command.name, command.words()) as context:
             _print(self._own[command.name](**context.params))
+
+    def _use(self, family: str | None) -> str:
+        self.family = Selection(self.target.data(), family).family
+        return f"using the family {self.family or PLAIN_NAME}"
 
     def _begin(self) -> str:
         self.transaction, self.writes = self.target.begin(), 0
@@ -308,16 +322,20 @@ class Session:
         return f"{setting} {self.settings[setting]}"
 
     def connect(self, name: str) -> str:
-        """Switch to another target. The session becomes read-only again."""
+        """Switch to another target. The session becomes read-only again, and returns to the plain family."""
         target = open_target(name, os.environ.get("NOKV_TLS_DIR") or None)
         before, self.target, self.writable = self.target, target, False
+        self.family = None
         before.close()
         return f"connected to {target.label}"
 
 
 def _is_point(command: Command) -> bool:
-    """Return True for a get, put or del of exactly one key, without options."""
-    return POINTS.get(command.name) == command.arguments and not command.given
+    """Return True for a get, put or del of exactly one key, without options. The key is neither typed nor a pattern."""
+    if POINTS.get(command.name) != command.arguments or command.given:
+        return False
+    key = command.parts[0][0]
+    return key.kind != "typed" and "*" not in key.text
 
 
 def _point(name: str, data: Data, host: Results, key: bytes, value: bytes = b"") -> None:
@@ -326,8 +344,10 @@ def _point(name: str, data: Data, host: Results, key: bytes, value: bytes = b"")
         data.put(key, value)
     elif name == "del":
         data.delete(key)
+    elif (found := data.get(key)) is None:
+        raise NotFound(f"no key {format_literal(key, limit=80)}")
     else:
-        host.show("value", {"key": key, "value": required(key, data.get(key))}, "table")
+        host.show("value", {"key": key, "value": found}, "table")
 
 
 def _print(text: str) -> None:

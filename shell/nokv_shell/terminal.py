@@ -119,7 +119,9 @@ def make_prompt(session: Session, **overrides: Any) -> PromptSession[str]:
                 loop.call_soon_threadsafe(offer)
 
     def message() -> StyleAndTextTuples:
-        text = "nokv*# " if session.transaction is not None else "nokv# " if session.writable else "nokv> "
+        family = "" if session.family is None else f":{cut(printable(session.family), 30)}"
+        sign = "*#" if session.transaction is not None else "#" if session.writable else ">"
+        text = f"nokv{family}{sign} "
         return [("class:writes" if session.writable else "class:reads", text)]
 
     bindings = KeyBindings()

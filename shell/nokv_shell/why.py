@@ -7,7 +7,9 @@ from typing import NamedTuple
 
 from nokv import errors
 from nokv.cli.layout import cut
-from nokv.literal import format_literal, printable
+from nokv.cli.selection import Selection
+from nokv.keytext import format_key
+from nokv.literal import printable
 from nokv_shell.grammar import Command
 from nokv_shell.target import Target, names_target
 
@@ -46,6 +48,7 @@ class Failure(NamedTuple):
     command: Command | None
     error: errors.NoKVError
     cause: str
+    family: str | None  # the one that `use` had selected
 
 
 def why_text(failure: Failure | None, target: Target) -> str:
@@ -58,7 +61,7 @@ def why_text(failure: Failure | None, target: Target) -> str:
     lines = [("line", cut(failure.line, 200)), ("error", str(error)), ("cause", failure.cause), ("means", meaning)]
     if failure.command is not None and not names_target(failure.command):
         try:
-            lines += _findings(failure.command, error, target)
+            lines += _findings(failure.command, failure.family, error, target)
         except errors.NoKVError as another:
             lines.append(("now", str(another)))
     if lines[-1][0] != "next":
@@ -66,13 +69,17 @@ def why_text(failure: Failure | None, target: Target) -> str:
     return "\n".join(f"{label:<5}  {printable(text)}" for label, text in lines if text)
 
 
-def _findings(command: Command, error: errors.NoKVError, target: Target) -> Iterator[tuple[str, str]]:
-    if isinstance(error, errors.NotFound) and command.name == "get" and "--family" not in command.given:
-        key = next(token.value() for token, parameter in command.parts if parameter and parameter.name == "key")
-        data = target.data()
+def _findings(
+    command: Command, family: str | None, error: errors.NoKVError, target: Target
+) -> Iterator[tuple[str, str]]:
+    if isinstance(error, errors.NotFound) and command.name == "get" and command.arguments == 1:
+        word = next(token for token, parameter in command.parts if parameter and parameter.name == "key")
+        selection = Selection(target.data(), command.option("--family") or family)
+        data = selection.data
+        key = selection.key(word.text) if word.is_ambiguous() else word.key()
         near = [*(data.scan(None, key, reverse=True, limit=2) if key else ()), *data.scan(key, limit=2)]
-        names = ", ".join(format_literal(found, limit=60) for found, _ in sorted(near))
-        yield "now", f"the nearest keys are {names}" if near else "there are no keys at all"
+        names = ", ".join(format_key(found, limit=60) for found, _ in sorted(near))
+        yield "now", f"the nearest keys are {names}" if near else "this family has no keys at all"
     elif isinstance(error, errors.Unavailable | errors.RetryError) and not isinstance(error, errors.Conflict):
         view = target.view()
         if view is None:

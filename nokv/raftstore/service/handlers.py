@@ -47,6 +47,7 @@ from nokv.raftstore.service.spanning import SpanningRead
 from nokv.raftstore.service.spanning_steps import SpanningSteps
 from nokv.raftstore.service.stages import StageClock
 from nokv.raftstore.service.stats import store_metrics
+from nokv.raftstore.service.usage import estimate_usage
 from nokv.raftstore.snapshot import encode_manifest, export_region
 from nokv.raftstore.split.sizes import region_size
 from nokv.raftstore.tasks import outcome_of
@@ -415,7 +416,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 answer.merged_into = end[1]
             return answer
         status = peer.raw.status()
-        size = region_size(self._store.db, peer.region)
+        size = region_size(self._store.db, peer.region, quick=True)
         leader = peer.leader
         response = admin_pb2.RegionStatusResponse(
             hosted=True,
@@ -465,6 +466,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return admin_pb2.RegionDigestResponse(
             digest=digest.digest, keys=digest.keys, bytes=digest.bytes, applied_index=applied.index
         )
+
+    async def Usage(self, request: admin_pb2.UsageRequest, context: Any) -> admin_pb2.UsageResponse:
+        regions = [self._store.router.hosted(region_id).region for region_id in request.region_ids]
+        now_ms = self._store.time_ms()
+        return await self._node.in_thread(lambda: estimate_usage(self._store.db, regions, request, now_ms))
 
     async def _view_at_index(
         self, peer: StorePeer, index: int, timeout_s: float

@@ -9,13 +9,15 @@ import click
 from nokv.cli.commands.cluster.stores import progress_wait_option, replicas_option
 from nokv.cli.confirm import ask_name
 from nokv.cli.main import LazyGroup
+from nokv.cli.notation import typed_option
 from nokv.cli.output import bound, counted, emit, note, output_option
+from nokv.cli.selection import locate
 from nokv.cli.target import (
     POSITIVE,
+    Target,
     cluster_options,
     current_tls,
     db_option,
-    parse_bytes,
     tls_option,
 )
 from nokv.errors import NotFound, PreconditionFailed, UsageError
@@ -41,6 +43,9 @@ COMMANDS = {
 }
 
 
+family_option = click.option("--family", metavar="NAME", help="The column family of --key.")
+
+
 @click.group("region", cls=LazyGroup, lazy=COMMANDS, hidden=("list",))
 def region() -> None:
     """Inspect and change individual regions. `nokv regions` lists them all."""
@@ -62,20 +67,31 @@ def region() -> None:
     default=30.0,
     help="Seconds to wait until the coordinator has the new routes; 0 does not wait.",
 )
+@family_option
+@typed_option
 @output_option
-def split(coordinators: list[str], key: str | None, region_id: int | None, wait_s: float, output: str) -> None:
+def split(
+    coordinators: list[str], key: str | None, family: str | None, region_id: int | None, wait_s: float, output: str
+) -> None:
     """Split a region in two, while clients keep working.
 
     The region keeps the keys below --key, and a new region on the same stores gets the rest. No data is moved.
+    With --family, and with neither --key nor --region, the new region begins where that family begins.
     """
     from nokv.operator.leader import Waiter
     from nokv.operator.split import split_region
 
-    at = parse_bytes(key, "--key") if key is not None else b""
+    at = _raw_key(coordinators, family, key or "") if key is not None or region_id is None else b""
     if key is not None and not at:
         raise UsageError("--key is empty: no region begins before it")
     payload = split_region(coordinators, at, region_id or 0, Waiter(wait_s), current_tls())
     emit("region-split", payload, output, _split_text)
+
+
+def _raw_key(coordinators: list[str], family: str | None, text: str) -> bytes:
+    """Return the raw key for `--key`. Without a family it is a raw key already, such as a bound in JSON."""
+    space, key = locate(Target(None, coordinators, family), text)
+    return key if family is None else space.wrap(key)
 
 
 def _split_text(payload: Split) -> str:
@@ -101,12 +117,15 @@ def _split_text(payload: Split) -> str:
     default=30.0,
     help="Seconds to wait until the coordinator has the new routes; 0 does not wait.",
 )
+@family_option
+@typed_option
 @output_option
 def merge(
     coordinators: list[str],
     region_id: int | None,
     neighbour_id: int | None,
     key: str | None,
+    family: str | None,
     wait_s: float,
     output: str,
 ) -> None:
@@ -119,7 +138,7 @@ def merge(
     from nokv.operator.merge import merge_regions, regions_at
 
     if key is not None and region_id is None:
-        region_id, neighbour_id = regions_at(coordinators, parse_bytes(key, "--key"), current_tls())
+        region_id, neighbour_id = regions_at(coordinators, _raw_key(coordinators, family, key), current_tls())
     elif key is not None or region_id is None or neighbour_id is None:
         raise UsageError("name two regions, or the key at which they meet", hint="nokv region merge 1 302")
     payload = merge_regions(coordinators, region_id, neighbour_id, Waiter(wait_s), current_tls())

@@ -6,8 +6,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from nokv.cli.output import bound, emit, output_option, table
+from nokv.cli.output import bound, emit, note, output_option, table
+from nokv.cli.selection import locate
 from nokv.cli.target import Target, current_tls, target_options
+from nokv.errors import RetryError, Unavailable
+from nokv.keyspace import intersection, own_ranges
 
 if TYPE_CHECKING:
     from nokv.operator.reports import PeerRow, RegionRow, Regions
@@ -22,7 +25,7 @@ def regions(target: Target, output: str) -> None:
     """List the regions with their key ranges, load, leaders and replicas.
 
     Given the directory of a store, list the regions recorded there, without a server. `nokv region show` prints the
-    peer ids of a region.
+    peer ids of a region. On a cluster, --family lists only the regions that cover that family.
     """
     if target.workdir is not None:
         from nokv.operator.views import hosted_regions
@@ -34,7 +37,20 @@ def regions(target: Target, output: str) -> None:
         from nokv.operator import views
 
         payload = views.regions(target.coordinators, current_tls())
+        if target.family is not None:
+            payload["regions"] = _covering(target, payload["regions"])
     emit("regions", payload, output, _text)
+
+
+def _covering(target: Target, rows: list[RegionRow]) -> list[RegionRow]:
+    """Return the regions of the target's family, or all of them if an outage hides where the family is."""
+    try:
+        space, _ = locate(target, "", timeout_s=2.0)
+    except (Unavailable, RetryError) as error:
+        note(f"warning  all regions are listed, because the families cannot be read: {error}")
+        return rows
+    spans = own_ranges(*space.bounds(b"", b""))
+    return [row for row in rows if any(intersection(row["start_key"], row["end_key"], *span) for span in spans)]
 
 
 def _text(payload: Regions) -> str:

@@ -8,10 +8,11 @@ from typing import Any
 import click
 
 from nokv.cli.main import LazyGroup
+from nokv.cli.notation import typed_option
 from nokv.cli.output import counted, duration_text, emit, output_option, table
-from nokv.cli.target import Target, current_tls, parse_bytes, target_options
+from nokv.cli.selection import locate
+from nokv.cli.target import Target, current_tls, target_options
 from nokv.engine.tools.explain import ExplainedStep, Lookup
-from nokv.errors import NotSupported
 
 __all__ = ["explain", "get"]
 
@@ -25,6 +26,7 @@ def explain() -> None:
 @click.argument("key")
 @target_options
 @click.option("--timeout", "timeout_s", type=click.FloatRange(0.1), default=5.0, help="Seconds to wait for a leader.")
+@typed_option
 @output_option
 def get(key: str, target: Target, timeout_s: float, output: str) -> None:
     """Read KEY once and show how long each step took.
@@ -33,16 +35,13 @@ def get(key: str, target: Target, timeout_s: float, output: str) -> None:
     Route and leader each include a new connection, which a long-lived client opens only once. A directory is opened
     just for this read, so none of its pages are mapped yet.
     """
-    wanted = parse_bytes(key, "key")
+    space, wanted = locate(target, key, timeout_s=timeout_s)
     if target.workdir is not None:
         steps, size = _in_directory(target.workdir, target.family or "plain", wanted)
-    elif target.family not in (None, "plain"):
-        raise NotSupported("on a cluster, explain reads only the default column family", hint="leave --family out")
     else:
-        from nokv.keyspace import PLAIN
         from nokv.operator.explain import explain_get
 
-        steps, size = explain_get(target.coordinators, PLAIN.wrap(wanted), current_tls(), timeout_s)
+        steps, size = explain_get(target.coordinators, space.wrap(wanted), current_tls(), timeout_s)
     payload = {
         "key": wanted,
         "found": size is not None,

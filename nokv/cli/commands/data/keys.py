@@ -1,4 +1,4 @@
-"""`nokv get | put | del | ttl | scan | keys | count | compact`, on a directory or on a cluster."""
+"""`nokv get | exists | put | del | ttl | expire | scan | keys | count | compact`, on a directory or on a cluster."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import Any, TypeVar
 
@@ -15,70 +14,84 @@ import click
 
 from nokv.cli.confirm import dry_run_option
 from nokv.cli.host import Data, current_host
+from nokv.cli.notation import key_fields, key_formatter, key_text, may_be_typed, typed_option
 from nokv.cli.output import counted, emit, emit_rows, note, output_option, size_text
+from nokv.cli.selection import Selection, is_pattern, select
 from nokv.cli.target import (
     Target,
     current_tls,
-    open_data,
     parse_bytes,
     parse_duration_ms,
     target_options,
     timeout_option,
 )
-from nokv.errors import NotFound, UsageError
+from nokv.cli.words import readable
+from nokv.errors import Corruption, NotFound, UsageError
+from nokv.keytext import typed_text
 from nokv.literal import format_literal
 
-__all__ = ["compact", "count", "delete", "get", "keys", "put", "required", "scan", "ttl"]
+__all__ = ["compact", "count", "delete", "exists", "expire", "get", "keys", "put", "scan", "ttl"]
 
+COUNTED_MAX = 100_000
+"""Maximum number of keys that `del --prefix` counts for its answer, because the deletion itself reads none."""
 _F = TypeVar("_F", bound=Callable[..., Any])
 limit_option = click.option(
     "--limit", type=click.IntRange(0), default=100, show_default=True, help="Maximum number of keys; 0 means all."
 )
 
 
-def _data(target: Target, *, write: bool, timeout_s: float) -> AbstractContextManager[Data]:
-    host = current_host()
-    if host is not None and host.data is not None:
-        return nullcontext(host.data)
-    return open_data(target, write=write, timeout_s=timeout_s)
+def _missing(selection: Selection, key: bytes) -> NotFound:
+    return NotFound(f"no key {key_text(key, limit=80)}", hint=selection.hint(key))
 
 
-def required(key: bytes, value: bytes | None) -> bytes:
-    """Return `value`. Raise NotFound, naming `key`, if it is None."""
-    if value is None:
-        raise NotFound(f"no key {format_literal(key, limit=80)}")
-    return value
+def _note_hint(selection: Selection, key: bytes, command: str = "keys") -> None:
+    if hint := selection.hint(key, command):
+        note(f"hint: {hint}")
 
 
-def _read(target: Target, key: bytes, timeout_s: float) -> bytes | None:
+def _read(target: Target, text: str, timeout_s: float) -> tuple[bytes, bytes]:
+    """Return the key that `text` names, and its value. Raise NotFound."""
+    key = None if may_be_typed(text, target.family) else parse_bytes(text, "key")
     plain_cluster = target.coordinators and "://" not in target.coordinators[0] and target.family is None
-    if plain_cluster and timeout_s > 0 and current_host() is None:
+    if key is not None and plain_cluster and timeout_s > 0 and current_host() is None:
         from nokv.client.once import get_once
 
         began = time.monotonic()
         answered, value = get_once(target.coordinators[0], key, current_tls(), timeout_s)
-        if answered:
-            return value
+        if value is not None:
+            return key, value
+        if answered and not sys.stderr.isatty():  # A hint needs the full client, for which a script should not wait.
+            raise NotFound(f"no key {key_text(key, limit=80)}")
         timeout_s = max(timeout_s - round(time.monotonic() - began, 1), timeout_s / 2)
-    with _data(target, write=False, timeout_s=timeout_s) as db:
-        return db.get(key)
+    with select(target, write=False, timeout_s=timeout_s) as selection:
+        key = selection.key(text) if key is None else key
+        value = selection.data.get(key)
+        if value is None:
+            raise _missing(selection, key)
+        return key, value
 
 
 @click.command()
-@click.argument("key")
+@click.argument("key", nargs=-1, required=True)
 @target_options
 @click.option("--raw", is_flag=True, help="Write the exact bytes of the value, without a trailing newline.")
+@typed_option
 @timeout_option
 @output_option
-def get(key: str, target: Target, raw: bool, timeout_s: float, output: str) -> None:
+def get(key: tuple[str, ...], target: Target, raw: bool, timeout_s: float, output: str) -> None:
     """Print the value of KEY. The exit code is 3 if the key does not exist.
 
-    KEY may be text, hex:..., 0x..., b64:... or @file.
+    KEY may be text, hex:..., 0x..., b64:..., @file, or a typed key such as ("ada", 450). Several keys are read from one
+    snapshot, and each is printed with its value.
     """
-    wanted = parse_bytes(key, "key")
-    value = required(wanted, _read(target, wanted, timeout_s))
+    if len(key) > 1:
+        if raw:
+            raise UsageError("--raw takes one key", hint="use --json for the exact bytes of several values")
+        _get_several(key, target, timeout_s, output)
+        return
+    wanted, value = _read(target, key[0], timeout_s)
     if output != "table" or (current_host() is not None and not raw):
-        emit("value", {"key": wanted, "value": value}, output, str)
+        emit("value", {**key_fields()(wanted), "value": value}, output, str)
         return
     out = sys.stdout.buffer
     if sys.stdout.isatty() and not raw:
@@ -87,6 +100,37 @@ def get(key: str, target: Target, raw: bool, timeout_s: float, output: str) -> N
         return
     out.write(value if raw else value + b"\n")
     out.flush()
+
+
+def _get_several(texts: tuple[str, ...], target: Target, timeout_s: float, output: str) -> None:
+    def human(row: dict[str, Any]) -> str:
+        return f"{key_text(row['key'])}  {'(not there)' if row['value'] is None else readable(row['value'])}"
+
+    with select(target, write=False, timeout_s=timeout_s) as selection:
+        wanted = list(map(selection.key, texts))
+        values = selection.data.get_many(wanted)
+        rows = [{**key_fields()(key), "value": value} for key, value in zip(wanted, values, strict=True)]
+        emit_rows("values", rows, output, human)
+        if None in values:
+            raise _missing(selection, wanted[values.index(None)])
+
+
+@click.command()
+@click.argument("key", nargs=-1, required=True)
+@target_options
+@typed_option
+@timeout_option
+@output_option
+def exists(key: tuple[str, ...], target: Target, timeout_s: float, output: str) -> int:
+    """Print "yes" or "no" for each KEY. Outside the shell, the exit code is 3 if a key does not exist."""
+    with select(target, write=False, timeout_s=timeout_s) as selection:
+        wanted = list(map(selection.key, key))
+        found = [value is not None for value in selection.data.get_many(wanted)]
+        rows = [{**key_fields()(one), "exists": there} for one, there in zip(wanted, found, strict=True)]
+        emit_rows("exists", rows, output, lambda row: "yes" if row["exists"] else "no")
+        if not any(found) and output == "table":
+            _note_hint(selection, wanted[0])
+    return 0 if all(found) or current_host() is not None else NotFound.exit_code
 
 
 @click.command()
@@ -100,6 +144,7 @@ def get(key: str, target: Target, raw: bool, timeout_s: float, output: str) -> N
     help="Expire the key after this time: 500ms, 90s, 1h30m, 7d. A number without a unit means seconds.",
 )
 @dry_run_option
+@typed_option
 @timeout_option
 def put(key: str, value: str, target: Target, lifetime: str | None, dry_run: bool, timeout_s: float) -> None:
     """Store VALUE under KEY. The write is durable when the command returns.
@@ -108,8 +153,9 @@ def put(key: str, value: str, target: Target, lifetime: str | None, dry_run: boo
     never expires, even if its previous value had a time to live.
     """
     ttl_ms = None if lifetime is None else parse_duration_ms(lifetime, "--ttl")
-    wanted, content = parse_bytes(key, "key"), parse_bytes(value, "value", stdin=True)
-    with _data(target, write=not dry_run, timeout_s=timeout_s) as db:
+    content = parse_bytes(value, "value", stdin=True)
+    with select(target, write=not dry_run, timeout_s=timeout_s) as selection:
+        db, wanted = selection.data, selection.key(key, warns=True)
         if not dry_run:
             db.put(wanted, content, ttl=ttl_ms)
         elif (old := db.get(wanted)) is None:
@@ -123,62 +169,125 @@ def put(key: str, value: str, target: Target, lifetime: str | None, dry_run: boo
 @target_options
 @click.option("--prefix", help="Delete every key that starts with this prefix, instead of the named keys.")
 @dry_run_option
+@typed_option
 @timeout_option
-def delete(key: tuple[str, ...], target: Target, prefix: str | None, dry_run: bool, timeout_s: float) -> None:
+@output_option
+def delete(
+    key: tuple[str, ...], target: Target, prefix: str | None, dry_run: bool, timeout_s: float, output: str
+) -> None:
     """Delete one or more keys, or all keys with a prefix. The deletion is durable when the command returns.
 
-    Several keys are deleted in one transaction. Deleting a key that does not exist is not an error.
+    Several keys are deleted in one transaction. Deleting a key that does not exist is not an error. On a terminal and
+    in JSON, the answer says how many keys were there. * is not a wildcard.
     """
     if bool(key) == (prefix is not None):
         raise UsageError("del takes either keys or --prefix", hint="del KEY..., or del --prefix PREFIX")
-    wanted = [parse_bytes(text, "key") for text in key]
-    start = b"" if prefix is None else parse_bytes(prefix, "prefix")
-    if not wanted and not start:  # usually an unset shell variable
-        raise UsageError("--prefix is empty, so it would delete every key", hint="give a prefix of at least one byte")
-    if dry_run:
-        with _data(target, write=False, timeout_s=timeout_s) as db:
+    reports = output != "table" or sys.stdout.isatty()
+    with select(target, write=not dry_run, timeout_s=timeout_s) as selection:
+        db = selection.data
+        wanted = list(map(selection.key, key))
+        start = b"" if prefix is None else selection.key(prefix, "prefix")
+        if not wanted and not start:  # usually an unset shell variable
+            raise UsageError(
+                "--prefix is empty, so it would delete every key", hint="give a prefix of at least one byte"
+            )
+        if dry_run and output == "table":
             click.echo(f"would delete {counted(db.count(prefix=start), 'key')}" if start else _deletions(db, wanted))
-    elif len(wanted) > 1:
-        _delete_together(target, wanted, timeout_s)
-    else:
-        with _data(target, write=True, timeout_s=timeout_s) as db:
-            if start:
-                db.delete_range(prefix=start)
-            else:
-                db.delete(wanted[0])
+            return
+        starred = [one for one in wanted or [start] if is_pattern(one)]
+        found, missing = _present(db, wanted, start) if reports or starred else (None, [])
+        if start and not dry_run:
+            db.delete_range(prefix=start)
+        elif not dry_run:
+            selection.delete(wanted)
+        if reports:
+            more = found is not None and bool(start) and found > COUNTED_MAX
+            payload = {"deleted": COUNTED_MAX if more else found, "more": more, "missing": missing, "dry_run": dry_run}
+            emit("del", payload, output, _deleted_text)
+        unmatched = [one for one in starred if one in missing] or (missing if found == 0 else [])
+        if unmatched and output == "table":
+            _note_hint(selection, unmatched[0], "del --prefix")
+
+
+def _present(db: Any, wanted: list[bytes], prefix: bytes) -> tuple[int | None, list[bytes]]:
+    """Return the number of keys that a deletion will remove, and the given keys or the prefix that match nothing."""
+    try:
+        if prefix:
+            found = sum(1 for _ in db.scan(prefix=prefix, limit=COUNTED_MAX + 1, values=False))
+            return found, [] if found else [prefix]
+        values = dict(zip(wanted, db.get_many(wanted), strict=True))
+    except Corruption:  # Damaged keys can still be deleted. Their number is unknown.
+        return None, []
+    missing = [key for key, value in values.items() if value is None]
+    return len(values) - len(missing), missing
+
+
+def _deleted_text(payload: dict[str, Any]) -> str:
+    if payload["deleted"] is None:
+        return "deleted keys that could not be read"
+    text = f"deleted {'more than ' * payload['more']}{counted(payload['deleted'], 'key')}"
+    missing = ", ".join(key_text(key, limit=80) for key in payload["missing"])
+    return f"{text}; not found: {missing}" if missing else text
 
 
 def _deletions(db: Data, wanted: list[bytes]) -> str:
     lines = []
     for key in wanted:
-        label, old = f"{format_literal(key, limit=80)}: " * (len(wanted) > 1), db.get(key)
+        label, old = f"{key_text(key, limit=80)}: " * (len(wanted) > 1), db.get(key)
         effect = "do nothing: the key is not there" if old is None else f"delete {format_literal(old, limit=80)}"
         lines.append(f"{label}would {effect}")
     return "\n".join(lines)
 
 
-def _delete_together(target: Target, wanted: list[bytes], timeout_s: float) -> None:
-    family = {} if target.family is None else {"family": target.family}
-    db: Any
-    with _data(Target(target.workdir, target.coordinators), write=True, timeout_s=timeout_s) as db:
-        # The shell may lend its open transaction, which has no batches and is atomic already.
-        with db.write_batch() if hasattr(db, "write_batch") else nullcontext(db) as batch:
-            for key in wanted:
-                batch.delete(key, **family)
-
-
 @click.command()
 @click.argument("key")
 @target_options
+@typed_option
 @timeout_option
 @output_option
 def ttl(key: str, target: Target, timeout_s: float, output: str) -> None:
     """Print the time until KEY expires, or "no expiry". The exit code is 3 if the key does not exist."""
-    wanted = parse_bytes(key, "key")
-    with _data(target, write=False, timeout_s=timeout_s) as db:
-        left_ms = db.ttl(wanted)
+    with select(target, write=False, timeout_s=timeout_s) as selection:
+        wanted = selection.key(key)
+        try:
+            left_ms = selection.data.ttl(wanted)
+        except NotFound as error:
+            error.hint = error.hint or selection.hint(wanted)
+            raise
+    _print_ttl(wanted, left_ms, output)
+
+
+@click.command()
+@click.argument("key")
+@click.argument("duration")
+@target_options
+@typed_option
+@timeout_option
+@output_option
+def expire(key: str, duration: str, target: Target, timeout_s: float, output: str) -> None:
+    """Make KEY expire after DURATION, and keep its value. The exit code is 3 if the key does not exist.
+
+    DURATION is a time such as 500ms, 90s, 1h30m or 7d, a number of seconds, or "never". The value is written again in a
+    transaction, so watchers see a put.
+    """
+    ttl_ms = None if duration.lower() == "never" else parse_duration_ms(duration, "DURATION")
+    with select(target, write=True, timeout_s=timeout_s) as selection:
+        wanted = selection.key(key)
+
+        def change(data: Data) -> bool:
+            value = data.get(wanted)
+            if value is not None:
+                data.put(wanted, value, ttl=ttl_ms)
+            return value is not None
+
+        if not selection.run(change):
+            raise _missing(selection, wanted)
+    _print_ttl(wanted, ttl_ms, output)
+
+
+def _print_ttl(key: bytes, left_ms: int | None, output: str) -> None:
     expires_at_ms = None if left_ms is None else time.time_ns() // 1_000_000 + left_ms
-    emit("ttl", {"key": wanted, "ttl_ms": left_ms, "expires_at_ms": expires_at_ms}, output, _ttl_text)
+    emit("ttl", {**key_fields()(key), "ttl_ms": left_ms, "expires_at_ms": expires_at_ms}, output, _ttl_text)
 
 
 def _ttl_text(payload: dict[str, Any]) -> str:
@@ -202,11 +311,13 @@ def range_options(function: _F) -> _F:
     return function
 
 
-def _bounds(key: str | None, prefix: str | None, start: str | None, end: str | None) -> dict[str, Any]:
+def _bounds(
+    selection: Selection, key: str | None, prefix: str | None, start: str | None, end: str | None
+) -> dict[str, Any]:
     given = {"prefix": prefix if key is None else key, "start": start, "end": end}
     if given["prefix"] is not None and (start is not None or end is not None):
         raise UsageError("a prefix and --start/--end exclude each other")
-    return {name: parse_bytes(text, name) for name, text in given.items() if text is not None}
+    return {name: selection.key(text, name) for name, text in given.items() if text is not None}
 
 
 @click.command()
@@ -215,67 +326,83 @@ def _bounds(key: str | None, prefix: str | None, start: str | None, end: str | N
 @click.option("--reverse", is_flag=True, help="List in descending order.")
 @limit_option
 @click.option("--keys-only", "--keys", is_flag=True, help="Print the keys without their values.")
+@typed_option
 @timeout_option
 @output_option
 def scan(
     target: Target, reverse: bool, limit: int, keys_only: bool, timeout_s: float, output: str, **where: str | None
 ) -> None:
     """List keys and values in key order: all of them, those that start with PREFIX, or a range."""
-    bounds = _bounds(**where)
-    with _data(target, write=False, timeout_s=timeout_s) as db:
-        pairs = db.scan(**bounds, reverse=reverse, limit=limit + 1 if limit else None)
-        _print_entries(pairs, limit, output, keys_only=keys_only)
+    with select(target, write=False, timeout_s=timeout_s) as selection:
+        bounds = _bounds(selection, **where)
+        pairs = selection.data.scan(**bounds, reverse=reverse, limit=limit + 1 if limit else None)
+        if not _print_entries(pairs, limit, output, keys_only=keys_only) and output == "table":
+            _note_hint(selection, bounds.get("prefix", b""), "scan")
 
 
 @click.command()
 @click.argument("pattern", default="*", metavar="[PATTERN]")
 @target_options
 @limit_option
+@typed_option
 @timeout_option
 @output_option
 def keys(pattern: str, target: Target, limit: int, timeout_s: float, output: str) -> None:
     """List the keys that match PATTERN, in key order. Without PATTERN, list all keys.
 
     * matches any bytes, ? one byte, [abc] one of these bytes and [!abc] any other. The command reads every key that
-    starts with the text before the first wildcard.
+    starts with the text before the first wildcard. A typed key matches the keys that begin with it.
     """
-    glob = parse_bytes(pattern, "pattern").replace(b"[^", b"[!")  # Redis negates a set with ^
-    prefix = re.split(rb"[*?\[]", glob)[0]
-    with _data(target, write=False, timeout_s=timeout_s) as db:
-        pairs = (pair for pair in db.scan(prefix=prefix or None) if fnmatch.fnmatchcase(pair[0], glob))
-        _print_entries(pairs, limit, output, keys_only=True)
+    with select(target, write=False, timeout_s=timeout_s) as selection:
+        wanted = selection.key(pattern, "pattern")
+        if may_be_typed(pattern, target.family) and typed_text(wanted):
+            pairs = selection.data.scan(prefix=wanted)
+        else:
+            glob = wanted.replace(b"[^", b"[!")  # Redis negates a set with ^
+            prefix = re.split(rb"[*?\[]", glob)[0]
+            pairs = (pair for pair in selection.data.scan(prefix=prefix or None) if fnmatch.fnmatchcase(pair[0], glob))
+        if not _print_entries(pairs, limit, output, keys_only=True) and output == "table":
+            _note_hint(selection, wanted.partition(b"*")[0])
 
 
-def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str, *, keys_only: bool) -> None:
-    """Print up to `limit` pairs (all of them if it is 0), and report whether more follow."""
+def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str, *, keys_only: bool) -> bool:
+    """Print up to `limit` pairs (all of them if it is 0), and whether more follow. Return False if there are none."""
     tail = {"more": False}
+    fields, formatted = key_fields(), key_formatter()
+    found = False
 
     def rows() -> Iterator[dict[str, Any]]:
+        nonlocal found
         for number, (key, value) in enumerate(pairs):
+            found = True
             if limit and number == limit:
                 tail["more"] = True
                 return
-            yield {"key": key} if keys_only else {"key": key, "value": value}
+            yield fields(key) if keys_only else {**fields(key), "value": value}
 
     def human(row: dict[str, Any]) -> str:
-        shown = format_literal(row["key"])
+        shown = formatted(row["key"])
         return shown if keys_only else f"{shown}  {format_literal(row['value'], limit=100)}"
 
     if emit_rows("entries", rows(), output, human, tail) and tail["more"] and sys.stdout.isatty():
         note(f"({limit:,} shown, more follow: --limit 0 shows all)")
+    return found
 
 
 @click.command()
 @target_options
 @range_options
+@typed_option
 @timeout_option
 @output_option
 def count(target: Target, timeout_s: float, output: str, **where: str | None) -> None:
     """Count keys: all of them, those that start with PREFIX, or a range."""
-    bounds = _bounds(**where)
-    with _data(target, write=False, timeout_s=timeout_s) as db:
-        found = db.count(**bounds)
-    emit("count", {"count": found}, output, lambda _: f"{found:,}")
+    with select(target, write=False, timeout_s=timeout_s) as selection:
+        bounds = _bounds(selection, **where)
+        found = selection.data.count(**bounds)
+        emit("count", {"count": found}, output, lambda _: f"{found:,}")
+        if not found and output == "table":
+            _note_hint(selection, bounds.get("prefix", b""), "count")
 
 
 @click.command()
@@ -291,8 +418,8 @@ def compact(target: Target, start: str | None, end: str | None, timeout_s: float
 
     Compaction also runs in the background, so this is only needed to get the space back now, after a large deletion.
     """
-    bounds = _bounds(None, None, start, end)
-    with open_data(target, write=True, timeout_s=timeout_s) as db:
+    with select(target, write=True, timeout_s=timeout_s) as selection:
+        db, bounds = selection.data, _bounds(selection, None, None, start, end)
         measured = target.workdir is not None and target.family is None
         if measured:
             db.flush()

@@ -11,9 +11,11 @@ import click
 import nokv
 from nokv.cli.confirm import dry_run_option
 from nokv.cli.host import Data
+from nokv.cli.notation import key_text
 from nokv.cli.output import counted, emit, output_option
+from nokv.cli.selection import Selection
 from nokv.cli.target import Target, current_tls_dir, target_options, timeout_option
-from nokv.cli.words import require_closed, tokenize
+from nokv.cli.words import Token, require_closed, tokenize
 from nokv.env.text import decode_text
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.literal import format_literal
@@ -25,7 +27,7 @@ STEPS = {"get": "KEY", "put": "KEY VALUE", "del": "KEY", "expect": "KEY VALUE", 
 
 class TxnOperation(NamedTuple):
     action: str
-    key: bytes
+    key: Token
     value: bytes | None = None
 
 
@@ -42,8 +44,6 @@ def txn(lines: tuple[str, ...], target: Target, dry_run: bool, timeout_s: float,
     and the exit code is 4 if one does not hold. Without arguments, the steps are read from standard input, one per
     line. After a conflict with another writer, the transaction is retried.
     """
-    if target.family is not None:
-        raise UsageError("txn works on the default column family", hint="leave --family out")
     if not lines and not sys.stdin.isatty():
         lines = tuple(decode_text(sys.stdin.buffer.read(), "standard input").split("\n"))
     steps = [_step(line) for line in lines if line.strip() and not line.lstrip().startswith("#")]
@@ -51,12 +51,17 @@ def txn(lines: tuple[str, ...], target: Target, dry_run: bool, timeout_s: float,
         raise UsageError("the transaction has no steps", hint="nokv txn 'expect a 1' 'put a 2'")
 
     def attempt(transaction: Any) -> list[dict[str, Any]]:
-        reads = _run(steps, transaction)
+        reads = _run(steps, keys, selection.within(transaction))
         if dry_run:
             transaction.rollback()
         return reads
 
     with _database(target, timeout_s) as db:
+        selection = Selection(db, target.family)
+        keys = [
+            selection.key(key.text, warns=action == "put") if key.is_ambiguous() else key.key()
+            for action, key, _ in steps
+        ]
         reads = db.run(attempt, sync=True)
     writes = sum(step.action in ("put", "del") for step in steps)
     emit("txn", {"committed": not dry_run, "writes": writes, "reads": reads}, output, _text)
@@ -77,12 +82,12 @@ def _step(line: str) -> TxnOperation:
     if operation not in STEPS or len(rest) != len(STEPS[operation].split()):
         known = ", ".join(f"'{name} {words}'" for name, words in STEPS.items())
         raise UsageError(f"{line.strip()[:80]!r} is not a step", hint=f"steps are {known}")
-    return TxnOperation(operation, *(token.value() for token in rest))
+    return TxnOperation(operation, rest[0], *(token.value() for token in rest[1:]))
 
 
-def _run(steps: list[TxnOperation], data: Data) -> list[dict[str, Any]]:
+def _run(steps: list[TxnOperation], keys: list[bytes], data: Data) -> list[dict[str, Any]]:
     reads = []
-    for action, key, value in steps:
+    for (action, _, value), key in zip(steps, keys, strict=True):
         if action == "put":
             data.put(key, value or b"")
         elif action == "del":
@@ -91,7 +96,7 @@ def _run(steps: list[TxnOperation], data: Data) -> list[dict[str, Any]]:
             reads.append({"key": key, "value": data.get(key)})
         elif (found := data.get(key)) != value:
             raise PreconditionFailed(
-                f"{_shown(key, 80)} is {_shown(found, 80)}, not {_shown(value, 80)}: nothing was written"
+                f"{key_text(key, limit=80)} is {_shown(found, 80)}, not {_shown(value, 80)}: nothing was written"
             )
     return reads
 
@@ -102,4 +107,4 @@ def _shown(value: bytes | None, limit: int = 0) -> str:
 
 def _text(payload: dict[str, Any]) -> str:
     end = f"{'committed' if payload['committed'] else 'would commit'} {counted(payload['writes'], 'write')}"
-    return "\n".join([*(f"{_shown(read['key'])}  {_shown(read['value'])}" for read in payload["reads"]), end])
+    return "\n".join([*(f"{key_text(read['key'])}  {_shown(read['value'])}" for read in payload["reads"]), end])

@@ -1,0 +1,179 @@
+"""`nokv families | du`: the keys and bytes of each family, and of the prefixes in it."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import click
+
+from nokv.cli.layout import columns, width_of
+from nokv.cli.notation import key_formatter, may_be_typed, typed_option
+from nokv.cli.output import emit, note, output_option, size_text, table
+from nokv.cli.selection import Selection, families_of, select
+from nokv.cli.target import Target, target_options, timeout_option
+from nokv.cli.usage import FamilyUsage, estimate, refine, scan_usage
+from nokv.errors import NotSupported
+
+__all__ = ["du", "families"]
+
+BAR_WIDTH = 20
+SHARE_MIN = 0.005
+"""An estimated prefix with less than this share of its family rests on too few samples to be listed."""
+ESTIMATED = "~ marks an estimate; --exact reads all keys"
+Row = dict[str, Any]
+exact_option = click.option("--exact", is_flag=True, help="Read all keys and values instead of estimating.")
+
+
+@click.command()
+@target_options
+@exact_option
+@timeout_option
+@output_option
+def families(target: Target, exact: bool, timeout_s: float, output: str) -> None:
+    """List the column families, each with its number of keys and the bytes of its keys and values.
+
+    Small families are counted, and large ones are estimated. The family "plain" is the default one.
+    """
+    with select(target, write=False, timeout_s=timeout_s) as selection:
+        found = _measure(target, selection, b"", 0, timeout_s, exact=exact)
+    emit("families", {"families": list(map(_family_row, found))}, output, _families_text)
+
+
+@click.command()
+@click.argument("prefix", metavar="[PREFIX]", default="")
+@target_options
+@exact_option
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 10_000),
+    default=10,
+    show_default=True,
+    help="Maximum number of prefixes for each family, and of largest keys.",
+)
+@typed_option
+@timeout_option
+@output_option
+def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, output: str) -> None:
+    """Show which families and key prefixes take the space. With PREFIX, show the next level below it.
+
+    A prefix ends at a separator such as : or /, or after a part of a typed key. Sizes are those of the present keys and
+    values, before compression and replication. They are estimated from a sample, unless there are few keys. --exact
+    also lists the largest keys.
+    """
+    with select(target, write=False, timeout_s=timeout_s) as selection:
+        wanted = selection.key(prefix, "prefix")
+        if target.family is None and may_be_typed(prefix, None):  # It is typed if it is typed in any family.
+            meanings = (Selection(selection.store, name).key(prefix) for name in families_of(selection.store))
+            wanted = next((key for key in meanings if key != prefix.encode()), wanted)
+        found = _measure(target, selection, wanted, limit, timeout_s, exact=exact)
+        filled = sorted((usage for usage in found if usage.keys), key=lambda usage: -usage.size)
+        if not filled and output == "table" and (hint := selection.hint(wanted, "du")):
+            note(f"hint: {hint}")
+    rows = [{**_family_row(usage), "prefixes": _prefix_rows(usage, limit)} for usage in filled]
+    payload: Row = {
+        "prefix": wanted,
+        "exact": all(usage.exact for usage in found),
+        "keys": sum(row["keys"] for row in rows),
+        "bytes": sum(row["bytes"] for row in rows),
+        "families": rows,
+    }
+    if exact:
+        largest: list[Row] = [
+            {"family": one.name, "key": key, "bytes": size} for one in found for size, key in one.largest
+        ]
+        payload["largest"] = sorted(largest, key=lambda row: (-row["bytes"], row["key"]))[:limit]
+    emit("du", payload, output, _du_text)
+
+
+def _measure(
+    target: Target, selection: Selection, prefix: bytes, largest: int, timeout_s: float, *, exact: bool
+) -> list[FamilyUsage]:
+    store = selection.store
+    chosen = {name: number for name, number in families_of(store).items() if target.family in (None, name)}
+    try:
+        estimates = estimate(target, store, chosen, prefix, timeout_s)
+    except NotSupported:
+        estimates = []
+        note("these servers do not estimate sizes, so all keys are read")
+    if estimates and not exact:
+        return refine(store, estimates, prefix)
+    expected = round(sum(usage.size for usage in estimates))
+    hidden = not expected or not sys.stderr.isatty()
+    with click.progressbar(length=expected, label="reading", file=sys.stderr, hidden=hidden, width=BAR_WIDTH) as bar:
+
+        def advance(_keys: int, size: int) -> bool:
+            bar.update(size)
+            return True
+
+        found = [scan_usage(store, name, prefix, largest, advance) for name in chosen]
+        bar.update(expected)  # The estimate may have been too high.
+    return found
+
+
+def _family_row(usage: FamilyUsage) -> Row:
+    return {"name": usage.name, "keys": round(usage.keys), "bytes": round(usage.size), "exact": usage.exact}
+
+
+def _prefix_rows(usage: FamilyUsage, limit: int) -> list[Row]:
+    """Return the largest prefixes. Single keys that do not stand out, as in a family keyed by UUID, are left out."""
+    rows: list[Row] = []
+    for prefix, (size, keys) in sorted(usage.prefixes.items(), key=lambda item: (-item[1][0], item[0])):
+        if len(rows) == limit or (not usage.exact and size < SHARE_MIN * usage.size):
+            break
+        if keys > 1 or len(usage.prefixes) <= limit or size > 2 * usage.size / usage.keys:
+            rows.append({"prefix": prefix, "keys": round(keys), "bytes": round(size)})
+    return rows
+
+
+def _numbers(row: Row, *, exact: bool) -> list[str]:
+    if exact:
+        return [f"{row['keys']:,}", size_text(row["bytes"])]
+    return [f"~{round(row['keys'], 3 - len(str(row['keys']))):,}", f"~{size_text(row['bytes'])}"]
+
+
+def _aligned(cells: list[list[str]]) -> list[list[str]]:
+    """Align all columns but the first to the right."""
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    return [[row[0], *map(str.rjust, row[1:], widths[1:])] for row in cells]
+
+
+def _families_text(payload: Row) -> str:
+    listed = payload["families"]
+    cells = [[row["name"], *_numbers(row, exact=row["exact"])] for row in listed]
+    head, *rows = _aligned([["family", "keys", "size"], *cells])
+    return table(head, rows) + ("" if all(row["exact"] for row in listed) else f"\n{ESTIMATED}")
+
+
+def _du_text(payload: Row) -> str:
+    if not payload["families"]:
+        return "no keys"
+    parts = [(label, row, family["exact"]) for family in payload["families"] for label, row in _parts(family)]
+    shares = [row["bytes"] / max(payload["bytes"], 1) for _, row, _ in parts]
+    cells = [["family, prefix", "keys", "size", "share"]]
+    for (label, row, exact), share in zip(parts, shares, strict=True):
+        cells.append([label, *_numbers(row, exact=exact), f"{share:.0%}"])
+    head, *rows, total = cells = _aligned([*cells, ["total", *_numbers(payload, exact=payload["exact"]), ""]])
+    room = columns() - max(width_of("  ".join(row)) for row in cells) - 3 if sys.stdout.isatty() else BAR_WIDTH
+    block = "█" if (sys.stdout.encoding or "utf-8").lower().startswith("utf") else "#"
+    barred = [[*row, block * round(share * min(room, BAR_WIDTH))] for row, share in zip(rows, shares, strict=True)]
+    text = table([*head, ""], [*barred, [*total, ""]])
+    if "largest" in payload:
+        largest = [(_shown(row["key"]), row["family"], size_text(row["bytes"])) for row in payload["largest"]]
+        text += "\n\n" + table(["largest keys", "family", "size"], largest)
+    return text if payload["exact"] else f"{text}\n{ESTIMATED}"
+
+
+def _parts(family: Row) -> list[tuple[str, Row]]:
+    """Return the label and the numbers of a family, of each listed prefix, and of the remaining keys."""
+    prefixes = family["prefixes"]
+    parts = [(family["name"], family), *((f"  {_shown(row['prefix'])}", row) for row in prefixes)]
+    rest = {name: family[name] - sum(row[name] for row in prefixes) for name in ("keys", "bytes")}
+    rounding = 0 if family["exact"] else len(prefixes)
+    if prefixes and rest["keys"] > 0 and rest["bytes"] > rounding:
+        parts.append(("  (the rest)", rest))
+    return parts
+
+
+def _shown(key: bytes) -> str:
+    return key_formatter(in_pipes=True)(key, limit=60)

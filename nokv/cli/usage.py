@@ -1,0 +1,112 @@
+"""Measures the keys and bytes of families by prefix, for `du` and `families`: from samples, or by a scan."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from operator import itemgetter
+from typing import Any
+
+from nokv.api.arguments import successor
+from nokv.cli.target import Target, current_tls
+from nokv.errors import NotSupported
+from nokv.keyspace import PLAIN, PREFIX_BYTES, Keyspace, in_area, own_ranges
+from nokv.keytext import next_prefix
+
+__all__ = ["FamilyUsage", "estimate", "refine", "scan_usage"]
+
+SCANNED_KEYS_MAX = 20_000
+SCANNED_BYTES_MAX = 16 << 20
+"""The smallest families are scanned instead of estimated, as long as they stay within these limits together."""
+PREFIXES_MAX = 100_000
+"""A scan that has met this many prefixes forgets the smaller half."""
+_PAGE_KEYS = 1000
+_PAGE_BYTES = 1 << 20
+
+
+@dataclass(slots=True)
+class FamilyUsage:
+    """The keys of a family, and the bytes of its keys and values, in total and as (bytes, keys) by prefix."""
+
+    name: str
+    exact: bool = False
+    keys: float = 0
+    size: float = 0
+    prefixes: dict[bytes, tuple[float, float]] = field(default_factory=dict)
+    largest: list[tuple[int, bytes]] = field(default_factory=list)  # a heap of (bytes, key), after a scan
+
+    def add(self, prefix: bytes, keys: float, size: float) -> None:
+        self.keys += keys
+        self.size += size
+        size_before, keys_before = self.prefixes.get(prefix, (0, 0))
+        self.prefixes[prefix] = size_before + size, keys_before + keys
+
+
+def estimate(
+    target: Target, store: Any, families: dict[str, int], prefix: bytes, timeout_s: float
+) -> list[FamilyUsage]:
+    """Estimate the keys with this prefix in each family. Raise NotSupported if the target has no estimates."""
+    found = {name: FamilyUsage(name) for name in families}
+    if target.workdir is not None:
+        from nokv.engine.tree.live_sample import sample_live
+
+        ranges = [(name, prefix, successor(prefix)) for name in families]
+        for name, key, value_bytes, copies in sample_live(store, ranges, lambda _, key: next_prefix(key, len(prefix))):
+            found[name].add(next_prefix(key, len(prefix)), copies, copies * (len(key) + value_bytes))
+        return list(found.values())
+    if store.mode != "cluster":
+        raise NotSupported(f"{store.mode} does not estimate sizes")
+    from nokv.operator.usage import cluster_usage
+
+    spaces = {space.prefix: space for space in map(Keyspace, families, families.values())}
+    spans = [span for space in spaces.values() for span in own_ranges(*space.bounds(prefix, successor(prefix) or b""))]
+    for one in cluster_usage(target.coordinators, spans, len(prefix), current_tls(), timeout_s):
+        space = spaces[one.prefix[:PREFIX_BYTES]] if in_area(one.prefix) else PLAIN
+        found[space.name].add(space.unwrap(one.prefix), one.keys, one.bytes)
+    return list(found.values())
+
+
+def refine(store: Any, estimates: list[FamilyUsage], prefix: bytes) -> list[FamilyUsage]:
+    """Replace the estimates of small families with exact numbers."""
+    keys_left, bytes_left = SCANNED_KEYS_MAX, SCANNED_BYTES_MAX
+
+    def spend(keys: int, size: int) -> bool:
+        nonlocal keys_left, bytes_left
+        keys_left -= keys
+        bytes_left -= size
+        return keys_left >= 0 and bytes_left >= 0
+
+    found = {usage.name: usage for usage in estimates}
+    for usage in sorted(estimates, key=lambda usage: usage.size):
+        if usage.keys <= keys_left and usage.size <= bytes_left:
+            scanned = scan_usage(store, usage.name, prefix, 0, spend)
+            if scanned.exact or scanned.size > usage.size:
+                found[usage.name] = scanned
+    return list(found.values())
+
+
+def scan_usage(store: Any, name: str, prefix: bytes, largest: int, advance: Callable[[int, int], bool]) -> FamilyUsage:
+    """Read a family's keys with this prefix, and keep the `largest` ones.
+
+    `advance` receives the keys and bytes of each page. If it returns False, the scan ends with an inexact result."""
+    usage = FamilyUsage(name)
+    with store.snapshot() as snapshot:
+        reader = snapshot if name == PLAIN.name else snapshot.family(name)
+        page_keys = page_bytes = 0
+        for key, value in reader.scan(prefix=prefix):
+            size = len(key) + len(value)
+            group = next_prefix(key, len(prefix))
+            if len(usage.prefixes) >= PREFIXES_MAX and group not in usage.prefixes:
+                usage.prefixes = dict(heapq.nlargest(PREFIXES_MAX // 2, usage.prefixes.items(), key=itemgetter(1)))
+            usage.add(group, 1, size)
+            (heapq.heappush if len(usage.largest) < largest else heapq.heappushpop)(usage.largest, (size, key))
+            page_keys += 1
+            page_bytes += size
+            if page_keys >= _PAGE_KEYS or page_bytes >= _PAGE_BYTES:
+                if not advance(page_keys, page_bytes):
+                    return usage
+                page_keys = page_bytes = 0
+    advance(page_keys, page_bytes)
+    usage.exact = True
+    return usage

@@ -1,0 +1,81 @@
+"""`nokv du` on a directory: its estimates are compared with a scan."""
+
+import json
+from collections import Counter
+from random import Random
+
+import pytest
+
+import nokv
+from tests.e2e.commands import ok
+from tests.support.knobs import knobs
+
+SAMPLED = {"cli.usage.SCANNED_KEYS_MAX": 0, "engine.tree.live_sample.BLOCKS": 200}
+
+
+def sizes(*words):
+    document = json.loads(ok("du", "--json", *words))
+    return {row["prefix"]["text"]: row["bytes"] for family in document["families"] for row in family["prefixes"]}
+
+
+def fill(db, rng, flush):
+    """Write small, compressible and large values, and old versions and deleted keys. Return the bytes by prefix."""
+    other = db.family("other", create=True)
+    for turn in range(4):
+        db.put_many((b"user:%05d" % n, rng.randbytes(100)) for n in range(turn, 8000, 4))
+        db.put_many((b"again:%d" % n, rng.randbytes(2000)) for n in range(400))
+        db.put_many((b"gone:%d" % n, rng.randbytes(2000)) for n in range(turn, 400, 4))
+        other.put_many((b"log/%05d" % n, b"nothing new " * 30) for n in range(turn, 4000, 4))
+        db.put_many((b"photo:%d" % n, rng.randbytes(100_000)) for n in range(turn, 20, 4))
+        db.put(b"zeros:%d" % turn, bytes(300_000))
+        if turn < 3:
+            flush()
+    db.delete_range(prefix=b"gone:")
+    db.delete(b"photo:0")
+    truth = Counter()
+    for key, value in (*db.scan(), *other.scan()):
+        truth[key.decode().rstrip("0123456789")] += len(key) + len(value)
+    return truth
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        *(pytest.param(one, marks=pytest.mark.long(ci=True)) for one in ({"table_format": 2}, {"compression": "zstd"})),
+    ],
+)
+def test_estimates_are_within_a_fifth(tmp_path, options):
+    with nokv.open(tmp_path, **options) as db, knobs(SAMPLED):
+        truth = fill(db, Random(1), db.flush)
+        assert sizes("--db", tmp_path) == pytest.approx(truth, rel=0.2)
+        db.compact()
+        assert sizes("--db", tmp_path) == pytest.approx(truth, rel=0.2)
+        assert sizes("--db", tmp_path, "--exact") == truth
+
+
+def test_a_few_large_values_stand_for_many(tmp_path):
+    with nokv.open(tmp_path, value_file_threshold=100) as db:
+        db.put_many((b"%c:%d" % (b"aab"[n % 3], n), Random(n).randbytes(200)) for n in range(900))
+        db.flush()
+    with knobs({**SAMPLED, "engine.tree.size_estimates.REFERENCES_MAX": 300}):
+        assert sizes("--db", tmp_path) == pytest.approx({"a:": 123_000, "b:": 61_500}, rel=0.05)
+
+
+def test_a_table_within_one_prefix_is_read_only_in_part(tmp_path):
+    with nokv.open(tmp_path) as db, knobs({**SAMPLED, "engine.tree.live_sample.SEARCHED_ENTRIES_MAX": 0}):
+        db.put_many((b"photo:%d" % n, Random(n).randbytes(70_000)) for n in range(40))
+        db.flush()
+        assert sizes("--db", tmp_path) == pytest.approx({"photo:": 2_800_000}, rel=0.05)
+
+
+def test_the_next_level_and_the_largest_keys(tmp_path):
+    with nokv.open(tmp_path) as db:
+        assert ok("du", "--db", tmp_path) == "no keys\n"
+        db.put_many({b"a:x:1": bytes(95), b"a:x:2": bytes(195), b"a:\x1b": bytes(97), b"b": bytes(999)})
+        db.put_many({b"a:z%d:" % n: b"" for n in range(9)})
+    with knobs({"cli.usage.PREFIXES_MAX": 4}):
+        shown = [line.split() for line in ok("du", "a:", "--exact", "--limit", 2, "--db", tmp_path).splitlines()]
+    assert shown[2][:5] == ["a:x:", "2", "300", "B", "67%"] and len(shown[2][5]) == 13
+    assert shown[3][0] == '"a:\\x1b"' and shown[4][:4] == ["(the", "rest)", "9", "45"]
+    assert shown[-2] == ["a:x:2", "plain", "200", "B"]
