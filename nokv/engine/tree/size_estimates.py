@@ -94,15 +94,18 @@ def _table_pieces(table: Table, name: str, low: bytes, high: bytes, pieces: int,
     found: list[Piece] = []
     if spread and (reads or is_small or table in _references):
         with suppress(Corruption):  # Reads of the damaged block report it. The index still gives an estimate.
-            found = [
-                Piece(name, one.key[1:], int(one.size * one.copies), 0) for one in references_between(table, low, high)
-            ]
+            references = references_between(table, low, high)
+            found = [Piece(name, one.key[1:], int(one.size * one.copies), one.copies) for one in references]
             spread = 0
             if is_small:
-                return found + [Piece(name, key, meta.size // meta.entries, 1) for key in _keys(table, low, high)]
+                own = [Piece(name, key, meta.size // meta.entries, 1) for key in _keys(table, low, high)]
+                return own + [piece._replace(entries=0) for piece in found]
     weight = 1 + spread / sum(size for _, size in table.outline(b"", b"", 1)) if spread else 1
-    density = meta.entries / meta.size
-    for key, size in table.outline(low, high, pieces):
+    blocks = table.outline(low, high, pieces)
+    block_bytes = sum(size for _, size in blocks)
+    located = sum(piece.entries for piece in found)  # These entries must not count again in their blocks.
+    density = max(meta.entries / meta.size - located / max(block_bytes, 1), 0)
+    for key, size in blocks:
         found.append(Piece(name, key[1:], int(size * weight), size * density))
     return found
 

@@ -79,3 +79,9 @@ def test_the_next_level_and_the_largest_keys(tmp_path):
     assert shown[2][:5] == ["a:x:", "2", "300", "B", "67%"] and len(shown[2][5]) == 13
     assert shown[3][0] == '"a:\\x1b"' and shown[4][:4] == ["(the", "rest)", "9", "45"]
     assert shown[-2] == ["a:x:2", "plain", "200", "B"]
+
+
+def test_many_numbered_prefixes_are_joined(tmp_path):
+    with nokv.open(tmp_path) as db:
+        db.put_many({b"user%03d:name" % n: b"" for n in range(100)} | {b"v1:a": bytes(96), b"v2:a": bytes(96)})
+    assert sizes("--db", tmp_path) == {"user": 1200, "v1:": 100, "v2:": 100}

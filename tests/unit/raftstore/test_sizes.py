@@ -92,4 +92,5 @@ def test_large_values_count_where_their_keys_are(sim: Sim, promoted: bool) -> No
     for quick in (False, True):
         assert region_size(store.db, Region(1, b"", b"j"), quick=quick).used_bytes == pytest.approx(2e6, rel=0.05)
         assert region_size(store.db, Region(2, b"j"), quick=quick).used_bytes < 200_000
+    assert region_size(store.db, Region(1, b"", b"j")).keys >= len(photos)
     assert middle_key(store.db, Region(1)) in list(photos)[9:12]

@@ -11,10 +11,9 @@ from typing import Any, TypeVar, cast
 import click
 
 from nokv.cli.main import LazyGroup
-from nokv.cli.output import counted, emit, emit_rows, output_option, table
+from nokv.cli.output import counted, emit, emit_rows, output_option, raw_key_text, table
 from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluster, tls_option
 from nokv.errors import InvariantError, PreconditionFailed, UsageError
-from nokv.literal import format_literal
 from nokv.operator.messages import message_values
 from nokv.operator.reports import RootEventRow, RootStatus
 from nokv.operator.truth import Truth, members, read_stopped_truth, read_truth, root_events, root_state
@@ -89,7 +88,7 @@ def _compact(value: Any) -> str:
     if isinstance(value, list):
         return ",".join(_compact(part) for part in value) or "-"
     if isinstance(value, bytes):
-        return format_literal(value)
+        return raw_key_text(value)
     if not isinstance(value, dict):
         return str(value)
     if "peer_id" in value and set(value) <= {"peer_id", "store_id", "role"}:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import sys
+from collections import Counter
 from typing import Any
 
 import click
@@ -14,6 +16,7 @@ from nokv.cli.selection import Selection, families_of, select
 from nokv.cli.target import Target, target_options, timeout_option
 from nokv.cli.usage import FamilyUsage, estimate, refine, scan_usage
 from nokv.errors import NotSupported
+from nokv.keytext import typed_text
 
 __all__ = ["du", "families"]
 
@@ -70,7 +73,7 @@ def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, o
         filled = sorted((usage for usage in found if usage.keys), key=lambda usage: -usage.size)
         if not filled and output == "table" and (hint := selection.hint(wanted, "du")):
             note(f"hint: {hint}")
-    rows = [{**_family_row(usage), "prefixes": _prefix_rows(usage, limit)} for usage in filled]
+    rows = [{**_family_row(usage), "prefixes": _prefix_rows(usage, len(wanted), limit)} for usage in filled]
     payload: Row = {
         "prefix": wanted,
         "exact": all(usage.exact for usage in found),
@@ -115,15 +118,28 @@ def _family_row(usage: FamilyUsage) -> Row:
     return {"name": usage.name, "keys": round(usage.keys), "bytes": round(usage.size), "exact": usage.exact}
 
 
-def _prefix_rows(usage: FamilyUsage, limit: int) -> list[Row]:
+def _prefix_rows(usage: FamilyUsage, known: int, limit: int) -> list[Row]:
     """Return the largest prefixes. Single keys that do not stand out, as in a family keyed by UUID, are left out."""
     rows: list[Row] = []
-    for prefix, (size, keys) in sorted(usage.prefixes.items(), key=lambda item: (-item[1][0], item[0])):
+    for prefix, (size, keys) in sorted(_joined(usage, known).items(), key=lambda item: (-item[1][0], item[0])):
         if len(rows) == limit or (not usage.exact and size < SHARE_MIN * usage.size):
             break
         if keys > 1 or len(usage.prefixes) <= limit or size > 2 * usage.size / usage.keys:
             rows.append({"prefix": prefix, "keys": round(keys), "bytes": round(size)})
     return rows
+
+
+def _joined(usage: FamilyUsage, known: int) -> dict[bytes, tuple[float, float]]:
+    """Return the prefixes with `user1:`, `user2:` and so on joined to `user`, unless one of them stands out."""
+    word = re.compile(rb"[A-Za-z][-_.A-Za-z]*+(?=[0-9])")
+    stems = {one: one[: found.end()] if (found := word.match(one, known)) else one for one in usage.prefixes}
+    members = Counter(stems.values())
+    apart = {stems[one] for one, (size, _) in usage.prefixes.items() if size >= 4 * SHARE_MIN * usage.size}
+    joined = FamilyUsage(usage.name)
+    for prefix, (size, keys) in usage.prefixes.items():
+        stem = stems[prefix]
+        joined.add(prefix if stem in apart or members[stem] == 1 or typed_text(prefix) else stem, keys, size)
+    return joined.prefixes
 
 
 def _numbers(row: Row, *, exact: bool) -> list[str]:
