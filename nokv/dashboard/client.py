@@ -18,7 +18,7 @@ from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.client.once import get_raw_once
 from nokv.dashboard.responses import Process, Responses, Route
 from nokv.errors import NoKVError, Unavailable
-from nokv.keyspace import CATALOG_KEY, decode_catalog, in_area
+from nokv.keyspace import CATALOG_KEY, PREFIX_BYTES, decode_catalog, in_area
 from nokv.keytext import format_raw_key
 from nokv.operator.connections import TIMEOUT_S, connected
 from nokv.operator.facts import coverage_problems, lease_witness
@@ -35,8 +35,6 @@ SILENT_S = 1.0
 """A process that takes longer to answer is shown as silent."""
 PROBE_S = 2.0
 """The pause between two attempts to take a timestamp and to read, while they succeed."""
-NAMES_S = 10.0
-"""The pause between two reads of the names of the families."""
 PAGE = 500
 PAUSE_FACTOR = 10
 """After reading many regions, pause this many times as long as the read took, to bound the coordinator's load."""
@@ -56,7 +54,7 @@ class Watcher:
         self._tls = tls
         self._revision = 0
         self._family_names: dict[int, str] = {}
-        self._needs_names = False  # a region begins within a family
+        self._family_prefixes: set[bytes] = set()  # of the families in which a region begins
 
     def expect(self, role: str, number: int, address: str, name: str = "") -> None:
         """Start polling a process, or update its address if it is known."""
@@ -178,7 +176,7 @@ class Watcher:
             routes.update((route.region.region_id, _route(route, self._family_names)) for route in page)
             for region in (route.region for route in page):
                 ranges[region.start_key] = Region(region.region_id, region.start_key, region.end_key)
-            self._needs_names |= any(in_area(route.region.start_key) for route in page)
+            self._family_prefixes.update(filter(in_area, (route.region.start_key[:PREFIX_BYTES] for route in page)))
             if not page or page[-1].region.end_key <= start:
                 break
             start = page[-1].region.end_key
@@ -188,17 +186,20 @@ class Watcher:
         responses.routes_ms = self._now_ms()
 
     async def _read_family_names(self) -> None:
-        """Keep the names up to date. During an outage, the last known ones are shown."""
+        """Read the catalog whenever a bound lies in a new family. The name that belongs to an id never changes."""
+        looked_up: set[bytes] = set()
         while True:
-            source, answered = self._source(), False
-            if self._needs_names and source is not None:
+            source, wanted = self._source(), self._family_prefixes - looked_up
+            if wanted and source is not None:
                 read = partial(get_raw_once, source.address, CATALOG_KEY, self._tls, SILENT_S)
                 try:
                     answered, catalog = await asyncio.to_thread(read)
                     self._family_names.update((number, name) for name, number in decode_catalog(catalog).ids.items())
+                    if answered:
+                        looked_up |= wanted
                 except NoKVError as error:  # the page shows the ids instead
                     logger.debug("%s", error)
-            await asyncio.sleep(NAMES_S if answered else POLL_S)
+            await asyncio.sleep(POLL_S)
 
     async def _read_log(self, connection: _Connection) -> None:
         leader = self._responses.root_leader()
