@@ -127,7 +127,7 @@ async def test_one_call_to_a_cluster_loads_the_client_alone() -> None:
                 assert "asyncio" not in modules and "engine" not in folders
                 continue
             light = {"_ext", "_platform", "_source", "_version", "cli", "engine", "errors", "literal", "timestamps"}
-            assert folders == light | {"api", "client", "env", "keyspace", "pb", "region", "rpc"}, arguments
+            assert folders == light | {"api", "client", "env", "keyspace", "keytext", "pb", "region", "rpc"}, arguments
     finally:
         await cluster.stop()
 

@@ -91,22 +91,21 @@ def scan_usage(store: Any, name: str, prefix: bytes, largest: int, advance: Call
 
     `advance` receives the keys and bytes of each page. If it returns False, the scan ends with an inexact result."""
     usage = FamilyUsage(name)
-    with store.snapshot() as snapshot:
-        reader = snapshot if name == PLAIN.name else snapshot.family(name)
-        page_keys = page_bytes = 0
-        for key, value in reader.scan(prefix=prefix):
-            size = len(key) + len(value)
-            group = next_prefix(key, len(prefix))
-            if len(usage.prefixes) >= PREFIXES_MAX and group not in usage.prefixes:
-                usage.prefixes = dict(heapq.nlargest(PREFIXES_MAX // 2, usage.prefixes.items(), key=itemgetter(1)))
-            usage.add(group, 1, size)
-            (heapq.heappush if len(usage.largest) < largest else heapq.heappushpop)(usage.largest, (size, key))
-            page_keys += 1
-            page_bytes += size
-            if page_keys >= _PAGE_KEYS or page_bytes >= _PAGE_BYTES:
-                if not advance(page_keys, page_bytes):
-                    return usage
-                page_keys = page_bytes = 0
+    reader = store if name == PLAIN.name else store.family(name)
+    page_keys = page_bytes = 0
+    for key, value in reader.scan(prefix=prefix):
+        size = len(key) + len(value)
+        group = next_prefix(key, len(prefix))
+        if len(usage.prefixes) >= PREFIXES_MAX and group not in usage.prefixes:
+            usage.prefixes = dict(heapq.nlargest(PREFIXES_MAX // 2, usage.prefixes.items(), key=itemgetter(1)))
+        usage.add(group, 1, size)
+        (heapq.heappush if len(usage.largest) < largest else heapq.heappushpop)(usage.largest, (size, key))
+        page_keys += 1
+        page_bytes += size
+        if page_keys >= _PAGE_KEYS or page_bytes >= _PAGE_BYTES:
+            if not advance(page_keys, page_bytes):
+                return usage
+            page_keys = page_bytes = 0
     advance(page_keys, page_bytes)
     usage.exact = True
     return usage

@@ -72,4 +72,5 @@ def _report(error: errors.NoKVError, why: str) -> None:
 
 
 if __name__ == "__main__":
+    sys.argv[0] = "nokv-shell"  # The diagnostics of a cluster name a client by this.
     sys.exit(run_command(cli, sys.argv[2:], "nokv", report=_report))

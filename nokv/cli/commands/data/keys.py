@@ -40,6 +40,15 @@ limit_option = click.option(
 )
 
 
+def _no_pasted_option(ctx: click.Context, _param: click.Parameter, words: tuple[str, ...]) -> tuple[str, ...]:
+    """Refuse an option whose dashes have become typographic, instead of reading it as one more key."""
+    options = {name for parameter in ctx.command.params for name in parameter.opts}
+    for word in words if len(words) > 1 else ():
+        if word.startswith(("–", "—")) and "--" + word.lstrip("–—-").partition("=")[0] in options:
+            raise click.UsageError(f"{word} is not an option", ctx)
+    return words
+
+
 def _missing(selection: Selection, key: bytes) -> NotFound:
     return NotFound(f"no key {key_text(key, limit=80)}", hint=selection.hint(key))
 
@@ -72,7 +81,7 @@ def _read(target: Target, text: str, timeout_s: float) -> tuple[bytes, bytes]:
 
 
 @click.command()
-@click.argument("key", nargs=-1, required=True)
+@click.argument("key", nargs=-1, required=True, callback=_no_pasted_option)
 @target_options
 @click.option("--raw", is_flag=True, help="Write the exact bytes of the value, without a trailing newline.")
 @typed_option
@@ -116,7 +125,7 @@ def _get_several(texts: tuple[str, ...], target: Target, timeout_s: float, outpu
 
 
 @click.command()
-@click.argument("key", nargs=-1, required=True)
+@click.argument("key", nargs=-1, required=True, callback=_no_pasted_option)
 @target_options
 @typed_option
 @timeout_option
