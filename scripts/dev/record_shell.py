@@ -1,4 +1,4 @@
-"""Record the session in docs/shell.md: type into `nokv-shell` on a terminal, and keep what its screen shows.
+"""Record the sessions in docs/shell.md: type into `nokv-shell` on a terminal, and keep what its screen shows.
 
 python -m scripts.dev.record_shell            print the session
 python -m scripts.dev.record_shell --write    and put it into the page
@@ -16,6 +16,7 @@ from pathlib import Path
 
 import nokv
 from nokv.local.cluster import LocalCluster
+from scripts.dev.record_shop import record_shop, shop_cluster
 from tests.terminal import PROMPT, ROOT, Terminal
 
 PAGE = ROOT / "docs" / "shell.md"
@@ -83,7 +84,9 @@ def main() -> None:
     parser.add_argument("--columns", type=int, default=80)
     wishes = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="") as folder, shell_on_data(Path(folder), wishes.columns) as terminal:
-        blocks = record(terminal)
+        blocks = record(terminal)[:4]
+    with tempfile.TemporaryDirectory(prefix="") as folder, shop_cluster(Path(folder)) as address:
+        blocks += record_shop(Path(folder), address)
     print("\n\n".join(blocks))
     if wishes.write:
         PAGE.write_text(BLOCK.sub(lambda _: blocks.pop(0), PAGE.read_text("utf-8")), "utf-8")

@@ -25,7 +25,7 @@ def typed(text: str) -> list[str]:
 def test_the_recorded_session(tmp_path: Path) -> None:
     with shell_on_data(tmp_path, 60) as terminal:
         _, promotion, split, loss, recovery, top = blocks = record(terminal)
-        assert list(map(typed, blocks[:4])) == list(map(typed, BLOCK.findall(PAGE.read_text("utf-8"))))
+        assert list(map(typed, blocks[:4])) == list(map(typed, BLOCK.findall(PAGE.read_text("utf-8"))[:4]))
         assert not re.search("error:|uncertain:|…", "\n".join(blocks[1:])), blocks
         assert "a client reads exactly what the directory held" in promotion
         for step in ("route", "leader", "read index", "apply", r"level \d", "block"):
