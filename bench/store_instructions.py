@@ -62,6 +62,8 @@ def serve(scratch: Path) -> None:
         sim.put({b"get %d" % number: bytes(100) for number in range(REQUESTS * TOGETHER)})
         sim.put({b"watched": bytes(100)})
         service = KvService(node.store)
+        if hasattr(node.store.meter, "on_slow"):  # Under valgrind, ordinary requests would be recorded as slow ones.
+            node.store.meter.on_slow = None
 
         def run(workload: str, together: int, numbers: range) -> None:
             groups, outbox = [], Outbox()

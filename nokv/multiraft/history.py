@@ -62,7 +62,7 @@ class LeaderHistory:
         """Record that the member with this `state` no longer has `peer_id` as its leader."""
         because = ""
         if peer_id == state.id and state.lost_quorum_term == state.term:
-            _, _, process = self._last[group_id]
+            _, _, process = self._last.get(group_id, (0, 0, 0))
             reason = f"no majority answered {self._noun} {process}"
             self.changes.append(LeaderChange(self._time_ms(), group_id, state.term, process, 0, reason))
             because = f", because {reason}"

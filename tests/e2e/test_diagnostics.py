@@ -25,7 +25,9 @@ from nokv.client.unlocking import Unlocker
 from nokv.errors import Conflict, NoKVError, PreconditionFailed, UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.mvcc.requests import Prewrite, RollBack, Step
+from nokv.pb import txn_pb2
 from nokv.raftstore.control.stalls import reporter_command
+from nokv.rpc.blocking import open_blocking_channel
 from nokv.rpc.tls import load_tls
 from tests.e2e.commands import ok
 from tests.support.addresses import free_addresses
@@ -138,6 +140,21 @@ def test_hot_keys_are_named_with_their_client_and_stay_out_of_logs_and_metrics(o
     for record in operator.cluster.records:
         with direct.open(f"http://{record.metrics_address}/metrics", timeout=30) as page:
             assert b"canary" not in page.read()
+
+
+def test_the_unary_calls_of_other_grpc_clients_are_counted_too(operator: Operator) -> None:
+    def get() -> None:
+        with CoordinatorAdmin(operator.address, tls=operator.admin, timeout_s=30) as coordinator:
+            route = coordinator.routes().routes[0]
+        store_id = route.leader.store_id or 1
+        context = {"region_id": route.region.region_id, "epoch": route.region.epoch, "store_id": store_id}
+        request = txn_pb2.KvGetRequest(context=context, key=b"by-grpc").SerializeToString()
+        with open_blocking_channel(operator.cluster.get(f"store-{store_id}").address, [], operator.admin) as channel:
+            channel.unary_unary("/nokv.v1.TxnKv/KvGet")(request, timeout=30)
+
+    with repeating(get):
+        (row,) = until(lambda: operator.json("hot", "--seconds", 0.5)["reads"])
+    assert row["key"]["text"] == "by-grpc" and row["client"].startswith("admin/grpc-python@127.0.0.1:")
 
 
 def test_a_store_refuses_an_endless_sample(operator: Operator) -> None:
