@@ -9,13 +9,14 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.utils.safestring import SafeString
 
 from nokv.cache.cache import Cache
+from nokv.env.locks import interrupt_safe
 from nokv.errors import NotFound
 
 __all__ = ["Backend"]
 
 # Django makes a backend for each thread or task, and closes it after each request. All of them share one open cache.
 _caches: dict[tuple[str, str], Cache] = {}
-_opening = threading.Lock()
+_opening = interrupt_safe(threading.Lock())
 
 
 class Backend(BaseCache):  # type: ignore[misc]

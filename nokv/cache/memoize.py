@@ -24,6 +24,7 @@ from nokv.cache.codec import SCALARS, Serializer, stable_repr
 from nokv.cache.objects import Use
 from nokv.cache.store import Store, log
 from nokv.env.hosts import threads_are_safe
+from nokv.env.locks import interrupt_safe
 from nokv.errors import NoKVError, Unavailable, UsageError
 
 __all__ = ["MISSING", "Leases", "Memo", "memoized"]
@@ -54,7 +55,7 @@ class Leases:
 
     def forked(self) -> None:
         self._held: dict[bytes, bytes] = {}
-        self._mutex = threading.RLock()  # a finalizer may call a memoized function
+        self._mutex = interrupt_safe(threading.RLock())  # a finalizer may call a memoized function
         self._renewing = False
 
     def take(self, name: str) -> bytes | None:

@@ -31,6 +31,7 @@ from nokv.cache.settings import (
 )
 from nokv.cache.sweeper import Sweeper
 from nokv.env.exit import after_atexit
+from nokv.env.locks import interrupt_safe
 from nokv.errors import Closed, Indeterminate, NoKVError, NotFound, ReadOnly, Unavailable, UsageError
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ class Store(StoreCore):
         self.read = set()  # the entries that were read, and have not been noted yet
         self.due = 0.0
         self.closed = False
-        self.mutex = threading.RLock()  # held while `db` is replaced
+        self.mutex = interrupt_safe(threading.RLock())  # held while `db` is replaced
         self.pending = changes  # the constructor's settings, until they are stored
         self._loaded = False
         self._stored: bytes | None = None
@@ -287,7 +288,7 @@ class Store(StoreCore):
                 db.close()
 
     def forked(self) -> None:
-        self.mutex, self.read = threading.RLock(), set()
+        self.mutex, self.read = interrupt_safe(threading.RLock()), set()
         if self.sweeper is not None:
             self.sweeper.restart()
 

@@ -10,6 +10,7 @@ from nokv._ext.base.batch import ForeignFamily
 from nokv.api.arguments import is_empty
 from nokv.api.types import FamilyLike, Range
 from nokv.client.backend import Backend
+from nokv.env.locks import interrupt_safe
 from nokv.errors import Conflict, NotFound, UsageError
 from nokv.keyspace import (
     FIRST_PROMOTED_ID,
@@ -48,7 +49,7 @@ class BatchFamily(ForeignFamily):
 
 
 _in_batches: WeakValueDictionary[int, BatchFamily] = WeakValueDictionary()
-_batch_mutex = threading.Lock()
+_batch_mutex = interrupt_safe(threading.Lock())
 
 
 def family_of(backend: Backend, family: FamilyLike) -> Family:
@@ -115,7 +116,7 @@ def family_of_batch_id(number: int) -> Family:
 
 def _after_fork_in_child() -> None:
     global _batch_mutex
-    _batch_mutex = threading.Lock()  # another thread of the parent may have held it
+    _batch_mutex = interrupt_safe(threading.Lock())  # another thread of the parent may have held it
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

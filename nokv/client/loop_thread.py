@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from nokv.client.forks import register
 from nokv.env.descriptors import fill_standard_descriptors
+from nokv.env.locks import interrupt_safe
 from nokv.errors import Closed, Forked, UsageError
 
 __all__ = ["LoopThread"]
@@ -22,7 +23,7 @@ class LoopThread:
     """An event loop on a thread. Any other thread may call `run`. A forked child cannot use its parent's instance."""
 
     _shared: LoopThread | None = None
-    _making = threading.Lock()
+    _making = interrupt_safe(threading.Lock())
 
     @classmethod
     def shared(cls) -> LoopThread:
@@ -100,7 +101,7 @@ class LoopThread:
 
 
 def _new_lock() -> None:
-    LoopThread._making = threading.Lock()  # the parent's may have been held
+    LoopThread._making = interrupt_safe(threading.Lock())  # the parent's may have been held
 
 
 os.register_at_fork(after_in_child=_new_lock)

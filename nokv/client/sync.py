@@ -30,6 +30,7 @@ from nokv.client.opening import connect_async
 from nokv.client.txn.snapshot import AsyncClusterSnapshot
 from nokv.client.txn.transaction import AsyncClusterTransaction
 from nokv.engine.copies import Ticket, is_last_copy, shared_copy, ticket_of, withdraw
+from nokv.env.locks import interrupt_safe
 from nokv.errors import Closed
 
 if TYPE_CHECKING:
@@ -226,7 +227,7 @@ def _abandon(thread: LoopThread, client: AsyncClient, direct: DirectCalls | None
 
 def _attaching() -> threading.RLock:
     """Return the lock under which clients get or lose their event loop. Each process has its own."""
-    return _locks.setdefault(os.getpid(), threading.RLock())
+    return _locks.setdefault(os.getpid(), interrupt_safe(threading.RLock()))
 
 
 def _unpickled(ticket: Ticket, url: str, options: dict[str, Any]) -> ClusterClient:

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.db.db import Snapshot
 from nokv.engine.db import DB
+from nokv.env.locks import interrupt_safe
 from nokv.errors import Corruption, NotSupported, UsageError
 
 __all__ = ["ComparatorFailed", "Order", "OrderPosition", "OrderSnapshot", "decode_entry", "decode_name"]
@@ -337,7 +338,7 @@ class Order:
         self._db = db
         self._family = db.family(family)
         self._function = compare
-        self._lock = threading.Lock()
+        self._lock = interrupt_safe(threading.Lock())
         self._writer = 0  # the thread that holds it
         self._latest = -1, 0
         with self._family.iterator(VALUES) as it:

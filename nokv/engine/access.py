@@ -25,9 +25,10 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from nokv._ext.db.apply import WritableStore
-from nokv._ext.threads.process import QuietLock, collector_paused
+from nokv._ext.threads.process import QuietLock
 from nokv.engine.events import ERROR, Repeated, report
 from nokv.env.executor import DaemonThread, Undisturbed
+from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.errors import Closed, Forked, ReadOnly, UsageError
 
 __all__ = ["Access", "is_held", "lacks_space", "may_pass", "without_tracebacks"]
@@ -55,10 +56,11 @@ class Access:
         self._make_locks()
 
     def _make_locks(self) -> None:
-        self.write, self.view = threading.RLock(), threading.RLock()
-        self.flush, self.compaction = threading.RLock(), threading.RLock()
-        self.manifest = threading.RLock()
-        self.handles = QuietLock()  # held to register a family's handle; no other lock is acquired inside
+        self.write, self.view = interrupt_safe(threading.RLock()), interrupt_safe(threading.RLock())
+        self.flush, self.compaction = interrupt_safe(threading.RLock()), interrupt_safe(threading.RLock())
+        self.manifest = interrupt_safe(threading.RLock())
+        # held to register a family's handle; no other lock is acquired inside
+        self.handles = interrupt_safe(QuietLock())
 
     def forked(self) -> None:
         """Replace the locks in the child of a fork, where the threads that held them do not exist."""

@@ -16,6 +16,8 @@ import weakref
 from collections.abc import Callable, Hashable
 from typing import Any, TypeVar
 
+from nokv.env.locks import interrupt_safe
+
 __all__ = [
     "Ticket",
     "directory_identity",
@@ -35,7 +37,7 @@ H = TypeVar("H")
 Ticket = tuple[bytes, bytes]  # of the sending process, and of its handle
 
 _process = os.urandom(8)
-_mutex = threading.RLock()
+_mutex = interrupt_safe(threading.RLock())
 _kept: dict[Hashable, tuple[Ticket, object, Any]] = {}  # by place: the ticket, the place's identity and the handle
 _open_tickets: set[Ticket] = set()  # of this process's handles
 
@@ -116,7 +118,7 @@ def directory_identity(path: str) -> object:
 
 def _after_fork_in_child() -> None:
     global _process, _mutex
-    _process, _mutex = os.urandom(8), threading.RLock()
+    _process, _mutex = os.urandom(8), interrupt_safe(threading.RLock())
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

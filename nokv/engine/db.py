@@ -43,6 +43,7 @@ from nokv.engine.wal import Wal
 from nokv.env.executor import Undisturbed
 from nokv.env.exit import after_atexit
 from nokv.env.files import absolute
+from nokv.env.locks import interrupt_safe
 from nokv.env.paths import expand_home
 from nokv.env.ports import Buffer, Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
@@ -156,7 +157,7 @@ class DB(Core, DirectoryMapping):
         self._closed_synced = False
         self._family_handles: weakref.WeakValueDictionary[str, Family] = weakref.WeakValueDictionary()
         self._on_flush: list[Callable[[], None]] = []
-        self._let_go_mutex = threading.RLock()
+        self._let_go_mutex = interrupt_safe(threading.RLock())
         self._has_let_go = False
         self.durability = durability
         self._room_bytes = options.write_buffer_bytes

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Generic, TypeVar
 
 from nokv._ext.threads import gilhandoff
-from nokv._ext.threads.process import collector_paused
+from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.errors import Closed
 
 __all__ = ["DaemonThread", "ThreadExecutor", "Undisturbed"]
@@ -80,7 +80,7 @@ class ThreadExecutor:
     def __init__(self, name: str = "nokv-background", *, aside: bool = True) -> None:
         """`aside` is accepted for older callers, and has no effect."""
         self._steps: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
-        self._mutex = threading.Lock()
+        self._mutex = interrupt_safe(threading.Lock())
         self._thread = DaemonThread(name, self._run)
         self._idle = False  # the thread is waiting for a task
         self._expected = False  # the thread has been woken, and writers have been told

@@ -11,6 +11,8 @@ import threading
 from collections import deque
 from typing import Protocol
 
+from nokv.env.locks import interrupt_safe
+
 __all__ = ["STALL_S", "KeyQueues", "Signal"]
 
 STALL_S = 0.25
@@ -29,7 +31,7 @@ class KeyQueues:
     def __init__(self) -> None:
         self.queues: dict[bytes, deque[Signal]] = {}
         """Maps a raw key to the calls that wait for it. Empty queues are removed."""
-        self._mutex = threading.RLock()  # a signal handler may call `run` too
+        self._mutex = interrupt_safe(threading.RLock())  # a signal handler may call `run` too
 
     def join(self, key: bytes, signal: Signal) -> bool:
         """Add a call to the queue of `key`. Return True if it is the first."""

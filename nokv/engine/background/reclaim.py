@@ -15,6 +15,7 @@ from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.signal import Wakeup
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.executor import DaemonThread
+from nokv.env.locks import interrupt_safe
 
 __all__ = ["Reclaimer"]
 
@@ -31,7 +32,7 @@ class Reclaimer:
         self._store = weakref.ref(store)
         self._versions = versions
         self._compactor = compactor
-        self._mutex = QuietLock()
+        self._mutex = interrupt_safe(QuietLock())
         self._ends = Wakeup()
         self._stopping = False
         self.enabled = enabled

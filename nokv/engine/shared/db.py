@@ -31,7 +31,6 @@ from nokv._ext.read.version import Version
 from nokv._ext.read.view import View
 from nokv._ext.shared.controlpage import ControlPage
 from nokv._ext.shared.db import SharedCore
-from nokv._ext.threads.process import collector_paused
 from nokv._ext.wal.segment import TYPE_SYNCED, SegmentWriter
 from nokv.api.arguments import check_isolation
 from nokv.api.types import Isolation
@@ -51,6 +50,7 @@ from nokv.engine.shared.tail import Tail, Tails
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal.recovery import segment_name
 from nokv.env.exit import after_atexit
+from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.env.ports import Buffer, Files
 from nokv.errors import Busy, Closed, Forked, Indeterminate, NoKVError, NotSupported, ReadOnly
 
@@ -98,7 +98,7 @@ class SharedDB(SharedCore, DB):
         self._family_handles = weakref.WeakValueDictionary()
         self._families: dict[str, int] = {}
         self._family_id = partial(_family_id, weakref.ref(self))
-        self._mutex = threading.RLock()  # guards joining and catching up
+        self._mutex = interrupt_safe(threading.RLock())  # guards joining and catching up
         self._tails = Tails(setup, partial(_family_number, weakref.ref(self)))
         self._reads = {"gets": 0, "scans": 0}  # counted by earlier tails
         self._caught_up = 0.0
@@ -600,7 +600,7 @@ class SharedDB(SharedCore, DB):
         member, self._member, self._page = self._member, None, None
         if not self._mutex.acquire(blocking=False):  # another thread of the parent was moving the tail
             self._set_tail(None)
-        self._mutex = threading.RLock()
+        self._mutex = interrupt_safe(threading.RLock())
         self._access = Access(self.path, read_only=False, calls=None)
         self._forget_page()
         self._tails.forked()

@@ -21,12 +21,12 @@ from collections.abc import Callable, Iterator
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.disk import Directory, LogMap, inherit, may_chown
 from nokv._ext.shared.controlpage import ControlPage, Descriptor
-from nokv._ext.threads.process import collector_paused
 from nokv.engine.directory.checks import LOCK_FILE
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES, SHARED_MAGIC, SHARED_MODES, own_shared_files
 from nokv.engine.directory.holder import refusal
 from nokv.engine.shared.orphans import reap_helpers
 from nokv.env.files import OsFiles, is_linked_lock
+from nokv.env.locks import collector_paused
 from nokv.env.ownership import in_the_way
 from nokv.env.signals import finish_first
 from nokv.errors import Busy, Closed, Corruption, Locked, NoKVError, NotSupported, ReadOnly, UsageError

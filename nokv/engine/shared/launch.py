@@ -23,6 +23,7 @@ from nokv.engine.shared.folder import TIMEOUT_S
 from nokv.engine.shared.orphans import reap_helpers
 from nokv.engine.shared.requests import BEAT_S, outcome, read_message
 from nokv.env.descriptors import fill_standard_descriptors
+from nokv.env.locks import interrupt_safe
 
 __all__ = ["LIMITS", "is_limited", "spawn_helper", "start_helper"]
 
@@ -37,7 +38,7 @@ PROGRAM = (
 )
 
 # The child of another thread's fork must not inherit the helper's ends of our pipes, or we would wait for that child.
-_spawning = threading.RLock()
+_spawning = interrupt_safe(threading.RLock())
 os.register_at_fork(before=_spawning.acquire, after_in_parent=_spawning.release, after_in_child=_spawning.release)
 
 

@@ -18,13 +18,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from nokv._ext.shared.controlpage import ControlPage
-from nokv._ext.threads.process import collector_paused
 from nokv.engine.background.signal import Signal, Wakeup
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.shared.arguments import HolderKind, Setup
 from nokv.engine.shared.folder import Folder, Word
 from nokv.engine.shared.resume import resume_log
 from nokv.env.hosts import threads_are_safe
+from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.env.signals import finish_first
 from nokv.errors import Busy, Closed, NoKVError, ReadOnly
 
@@ -63,7 +63,8 @@ class Member:
         self._refusal: Exception | None = None  # the error of the last takeover
         self._stepped, self._left = Signal(), Signal()
         self._thread: threading.Thread | None = None
-        self._mutex = threading.RLock()  # held while the thread is started, and while a member without one leaves
+        # held while the thread is started, and while a member without one leaves
+        self._mutex = interrupt_safe(threading.RLock())
 
     def join(self) -> ControlPage:
         """Join, and return the control page once the directory can be read. After an error or an interrupt, no lock is

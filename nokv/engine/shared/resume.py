@@ -20,6 +20,7 @@ from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.folder import Word
 from nokv.engine.shared.log import LentWal, check_end
 from nokv.engine.tree.versions import VersionSet
+from nokv.env.locks import interrupt_safe
 from nokv.errors import ReadOnly
 
 __all__ = ["resume_log"]
@@ -37,7 +38,7 @@ def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool
     size. Raises the errors of an open."""
     check_end(setup.files, setup.path, page)
     if room is not None:
-        with page:  # as at a takeover, so members wait for a holder if this process dies
+        with interrupt_safe(page):  # as at a takeover, so members wait for a holder if this process dies
             page[Word.OPEN] = 0
             page.count(Word.EPOCH)
     if not setup.files.exists(f"{setup.path}/CURRENT"):
@@ -51,7 +52,7 @@ def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool
             # Always, because the recovery may have replaced the last segment by a copy, and readers map the original.
             wal.add_segment(room)
         assert wal.active is not None
-        with page:
+        with interrupt_safe(page):
             page[Word.SEQUENCE] = sequence
             page[Word.END] = page[Word.PENDING] = wal.active.end
             page[Word.CAPACITY], page[Word.OPEN] = wal.active.capacity, wal.active.fits(0)

@@ -26,6 +26,7 @@ from nokv.engine.shared.folder import Word
 from nokv.engine.sst.table import open_table
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal.follow import Follower
+from nokv.env.locks import interrupt_safe
 from nokv.errors import Busy, Corruption, InvariantError, NoKVError, NotFound
 
 __all__ = ["Tail", "Tails"]
@@ -198,7 +199,7 @@ class Tails:
 
     def forked(self) -> None:
         for versions in (self.manifest.versions, *(tail.versions for tail in self.live)):
-            versions.lock = threading.RLock()
+            versions.lock = interrupt_safe(threading.RLock())
 
     def close(self) -> None:
         for tail in list(self.live):

@@ -54,6 +54,7 @@ from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import join, open_table, table_name, table_number
 from nokv.engine.tree.values import ValueFiles
 from nokv.engine.wal.found import NO_SPACE, store_again
+from nokv.env.locks import interrupt_safe
 from nokv.env.ports import Clock, Files
 from nokv.errors import Corruption, InvariantError, NotFound, ReadOnly, UsageError
 
@@ -119,7 +120,7 @@ class VersionSet:
         self.sinking: set[int] = set()  # the ingested tables that may leave level 0 without a merge
         self.avoids_damage = False  # background compactions go around a damaged table, instead of failing
         self._damaged: dict[int, str] = {}  # such tables by number, each with its error
-        self.lock = lock if lock is not None else threading.RLock()
+        self.lock = lock if lock is not None else interrupt_safe(threading.RLock())
         self.failure = ""  # a failed manifest write, or "closed"; no edit is applied afterwards
 
     @property

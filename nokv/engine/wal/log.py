@@ -21,7 +21,7 @@ from typing import Protocol
 
 from nokv._ext.base.prefault import Prefaulter
 from nokv._ext.threads.groupcommit import GroupCommit
-from nokv._ext.threads.process import QuietLock, collector_paused
+from nokv._ext.threads.process import QuietLock
 from nokv._ext.wal.segment import (
     DATA_START,
     HEADER_SIZE,
@@ -53,6 +53,7 @@ from nokv.engine.wal.recovery import (
 )
 from nokv.engine.wal.replay import LogPosition, replay_segments
 from nokv.env.files import file_mode, free_bytes
+from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.env.ports import Files
 from nokv.errors import Closed, Corruption, InvariantError, ReadOnly, UsageError
 
@@ -129,9 +130,10 @@ class Wal(WalCore):
         self._files = files
         self._directory = directory
         self._segment_bytes = segment_bytes
-        self._freeing = QuietLock()  # held while segments are removed; taken before the other two
-        self._making = QuietLock()  # held while a segment is made, taken or dropped; taken before `_lock`
-        self._lock = self._end_lock = QuietLock()  # a subclass may wrap `_lock`
+        self._freeing = interrupt_safe(QuietLock())  # held while segments are removed; taken before the other two
+        # held while a segment is made, taken or dropped; taken before `_lock`
+        self._making = interrupt_safe(QuietLock())
+        self._lock = self._end_lock = interrupt_safe(QuietLock())  # a subclass may wrap `_lock`
         # Its `covered` is `appended` at the start of the last sync, or negative if the existing records are not synced.
         self._group_commit = GroupCommit(-1)
         self._sync_count = 0
@@ -739,7 +741,7 @@ class Wal(WalCore):
     def forked(self) -> None:
         """Replace the lock in the child of a fork, where the thread that held it does not exist. The log stays
         readable."""
-        self._lock = self._end_lock = QuietLock()
+        self._lock = self._end_lock = interrupt_safe(QuietLock())
 
     # -- closing ------------------------------------------------------------------------------------------------------
     def close(self, *, sync: bool = True) -> None:

@@ -13,6 +13,7 @@ from nokv._ext.threads import gilhandoff
 from nokv.engine.background.signal import Wakeup
 from nokv.engine.wal import Wal
 from nokv.env.executor import DaemonThread
+from nokv.env.locks import interrupt_safe
 from nokv.errors import Closed, ReadOnly
 
 __all__ = ["IntervalSyncer", "sync_interval"]
@@ -41,7 +42,7 @@ class IntervalSyncer:
         self._arena = arena
         self._idle_s = idle_s
         self._interval_s = interval_s
-        self._mutex = threading.Lock()
+        self._mutex = interrupt_safe(threading.Lock())
         self._wakes = Wakeup()
         self._ends = Wakeup()
         self._stopping = False

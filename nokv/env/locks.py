@@ -1,0 +1,61 @@
+"""Keeps Ctrl-C from leaving a lock held.
+
+Python 3.14 may run a signal handler after a compiled `__enter__` has returned, but before the `with` block has begun.
+If the handler raises, `__exit__` is never called. Earlier versions have no such gap.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import AbstractContextManager
+from operator import attrgetter, methodcaller
+from typing import Any, TypeVar, cast
+
+from nokv._ext.threads import process
+
+__all__ = ["collector_paused", "interrupt_safe"]
+
+_Lock = TypeVar("_Lock", bound=AbstractContextManager[Any])
+
+
+def interrupt_safe(lock: _Lock) -> _Lock:
+    """Return `lock` in a form that `with` always releases. Use it for each lock that the main thread may take."""
+    if sys.version_info >= (3, 14):
+        return cast(_Lock, _SafeLock(lock))
+    return lock
+
+
+class _Method(property):
+    """A property that returns a bound method, and can also be called through its class, as `ExitStack` does."""
+
+    def __call__(self, instance: object, *arguments: object) -> Any:
+        return self.__get__(instance)(*arguments)
+
+
+class _SafeLock:
+    """A proxy of a lock that gives the interpreter no occasion to run a signal handler at either end of a block.
+
+    Handlers run after a call of compiled code and at the start of a Python function. They do not run after an attribute
+    is read or when a Python function returns. So `__enter__` is a Python function that takes the lock by reading a
+    property, and `__exit__` is the lock's own compiled method.
+    """
+
+    __slots__ = ("_lock", "_take")
+
+    def __init__(self, lock: AbstractContextManager[Any]) -> None:
+        self._lock = lock
+        self._take = lock.__enter__
+
+    _taken = property(methodcaller("_take"))
+
+    def __enter__(self) -> Any:
+        return self._taken
+
+    __exit__ = _Method(attrgetter("_lock.__exit__"))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._lock, name)
+
+
+collector_paused = interrupt_safe(process.collector_paused)
+"""Suspends automatic garbage collection in all threads during a `with` block."""
