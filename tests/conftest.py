@@ -37,7 +37,7 @@ settings.register_profile("nokv", deadline=None, print_blob=True, derandomize=SI
 settings.load_profile("nokv")
 
 # Other people's clients, such as grpcio, urllib and curl, would send even requests for this machine to a proxy.
-os.environ["no_proxy"] = ",".join(filter(None, ["127.0.0.1,localhost,::1", os.environ.get("no_proxy")]))
+os.environ["no_proxy"] = ",".join(filter(None, ["127.0.0.1,localhost,::1,[::1]", os.environ.get("no_proxy")]))
 
 # A non-interactive shell starts background jobs with SIGINT ignored, and their children inherit that. Restore the
 # default handler, because some tests interrupt themselves.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from nokv._platform import LINUX
 from nokv.local.cluster import LocalCluster
 from tests.e2e.commands import ok
 from tests.support.addresses import free_address, free_addresses
@@ -70,6 +71,7 @@ def test_the_library(tmp_path):
     assert sandboxed(LIBRARY, tmp_path) == 0
 
 
+@pytest.mark.skipif(not LINUX, reason="only the code for Linux makes such calls")
 def test_all_calls_can_be_allowed_and_this_filter_kills_for_them(tmp_path):
     program = "from nokv.local import checkup; list(checkup.clock())"
     assert sandboxed(program, tmp_path, NOKV_ALL_SYSCALLS="1") == -signal.SIGSYS

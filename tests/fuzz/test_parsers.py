@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from nokv._platform import LINUX
 from tests.counts import SIZE, SIZES, sampled
 from tests.fuzz.cluster_parsers import CLUSTER
 from tests.fuzz.engine_parsers import ENGINE
@@ -74,6 +75,8 @@ def test_the_counts_are_those_of_the_plan() -> None:
     assert totals[0] >= 50_000 and totals[1] >= 1_000_000 and totals[2] >= 40_000_000, totals
 
 
+@pytest.mark.long(ci=True)
+@pytest.mark.skipif(not LINUX, reason="reads /proc")
 def test_the_fuzzers_memory_is_its_own() -> None:
     """The memory of the parent process must not hide the fuzzer's growth."""
     ours = bytearray(b"\1") * (256 << 20)
