@@ -22,7 +22,7 @@ import pytest
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
 from nokv.env.collector import begin_startup, end_startup
-from tests.counts import SIZE, count
+from tests.counts import SIZE, count, leave_unsampled_cases_to_the_gate
 
 if importlib.util.find_spec("grpc"):  # the library's tests also run without the extras
     import nokv.rpc.forks  # noqa: F401  (before a test module imports grpc, whose fork handlers crash some children)
@@ -56,6 +56,7 @@ os.register_at_fork(before=_collect_dead_grpcio_objects)
 
 @pytest.hookimpl(tryfirst=True)  # before -m looks at the marks
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    leave_unsampled_cases_to_the_gate(items)
     adjusted = set()  # The items of a parametrized test share one function.
     for item in items:
         test = getattr(item, "obj", None)

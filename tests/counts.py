@@ -27,3 +27,20 @@ def sampled(cases: Iterable[object], every: int, *, ci: bool = True) -> list[obj
     """
     long = pytest.mark.long(ci=ci)
     return [case if number % every == 0 else pytest.param(case, marks=long) for number, case in enumerate(cases)]
+
+
+def leave_unsampled_cases_to_the_gate(items: list[pytest.Item]) -> None:
+    """Apply `@pytest.mark.sample(count)`, which is like `sampled` for all parameters of a test and of its fixtures.
+
+    Of the cases that are not long already, `count` evenly spaced ones stay in `make test`.
+    """
+    tests: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        if item.get_closest_marker("sample") and not item.get_closest_marker("long"):
+            tests.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    for cases in tests.values():
+        (wanted,) = cases[0].get_closest_marker("sample").args
+        kept = {number * len(cases) // wanted for number in range(wanted)}
+        for number, case in enumerate(cases):
+            if number not in kept:
+                case.add_marker(pytest.mark.long(ci=True))

@@ -3,6 +3,9 @@
 Each worker collects all tests. In a fresh checkout each would therefore compile every file and rewrite its assertions,
 which takes longer than the rest of the collection. Pytest has no public way to fill its cache, so only the commands
 that use the pinned pytest load this plugin (`-p tests.precompile`).
+
+With fixed seeds, the plugin also keeps Hypothesis from parsing every module of the project for constants. That takes
+each worker several seconds, and would make the examples depend on unrelated code.
 """
 
 from __future__ import annotations
@@ -12,6 +15,14 @@ from pathlib import Path
 
 import pytest
 from _pytest.assertion import rewrite
+from hypothesis.internal.conjecture import providers
+
+from tests.counts import SIZE
+
+
+def pytest_configure() -> None:
+    if SIZE == "few":
+        providers.is_local_module_file = lambda _path: False
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -31,6 +31,7 @@ def child_values():
     return json.loads(subprocess.run([sys.executable, "-c", CHILD], stdout=subprocess.PIPE, check=True).stdout)
 
 
+@pytest.mark.long(ci=True)
 def test_each_entry_of_the_table_takes_effect():
     assert {name: found for name in KNOBS if (found := obstacles(name))} == {}
 
@@ -64,6 +65,7 @@ def test_a_constant_that_would_not_take_effect_is_refused(name, reason):
         pass
 
 
+@pytest.mark.long(ci=True)
 def test_knobs_are_set_and_restored_here_and_in_children():
     before, environment = [MemTable().slots, launch.BEAT_S], dict(os.environ)
     with knobs({SLOTS: 4, BEAT: 7}):

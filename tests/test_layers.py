@@ -345,9 +345,11 @@ def test_nothing_but_tests_uses_nokv_testing() -> None:
 
 @functools.cache
 def _says_pure(path: Path) -> bool:
-    return path.exists() and SAYS_PURE.search(ast.get_docstring(ast.parse(path.read_text())) or "") is not None
+    text = path.read_text() if path.exists() else ""
+    return "pure" in text.lower() and SAYS_PURE.search(ast.get_docstring(ast.parse(text)) or "") is not None
 
 
+@functools.cache
 def _is_pure(path: str) -> bool:
     source = ROOT / path
     return source.suffix == ".py" and (_says_pure(source) or _says_pure(source.with_name("__init__.py")))

@@ -27,6 +27,7 @@ def start(clone: Path, code: str, installed: Path | None) -> subprocess.Complete
     return subprocess.run(command, cwd=clone, env=environment, capture_output=True, text=True)
 
 
+@pytest.mark.long(ci=True)
 def test_the_installed_package_takes_the_place_of_a_source_folder_that_is_not_built(clone: Path) -> None:
     done = start(clone, "import nokv; nokv.open('data').close(); print(nokv.open.__code__.co_filename)", ROOT)
     assert done.stdout.strip() == str(ROOT / "nokv" / "engine" / "opening.py"), done.stderr

@@ -7,7 +7,7 @@ A mutant that no test notices needs a test, or shows code that can be deleted. T
 
 The tests are collected once, and run once to learn which statements each of them executes. For each mutant a forked
 child replaces the code of one function in memory, and runs the tests that execute the changed statement.
-No file is changed. Tests that start servers do not see a mutant, so the result is a lower bound for `make test`.
+No file is changed. Tests that start servers do not see a mutant, so the result is a lower bound for the gate.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ from _pytest.runner import runtestprotocol
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("nokv/client/txn", "nokv/mvcc", "nokv/raftstore/kv")
 TESTS = ("tests/unit/client", "tests/unit/mvcc", "tests/unit/raftstore", "tests/sim", "tests/fuzz")
+MARKS = "(not long or (sample and long(ci=True))) and not e2e"
 OTHER_SIMULATORS = ("raft_sim", "control_sim", "etcd_sim", "lease_exploration")
 SWAPS: dict[type, type] = {
     ast.Lt: ast.LtE, ast.LtE: ast.Lt, ast.Gt: ast.GtE, ast.GtE: ast.Gt, ast.Eq: ast.NotEq, ast.NotEq: ast.Eq,
@@ -316,9 +317,7 @@ def main() -> int:
     os.environ["NOKV_TEST_COUNTS"] = "few"  # The tests, and their counts, are a part of those of `make test`.
     sys.path.insert(0, str(ROOT))
     ignored = [f"--ignore=tests/sim/test_{name}.py" for name in OTHER_SIMULATORS]
-    code = pytest.main(
-        [*TESTS, *ignored, "-qq", "--tb=no", "-m", "not long and not e2e", "-p", "no:cacheprovider"], [run]
-    )
+    code = pytest.main([*TESTS, *ignored, "-qq", "--tb=no", "-m", MARKS, "-p", "no:cacheprovider"], [run])
     return int(code) or int(run.caught * 100 < run.tried * run.options.percent)
 
 

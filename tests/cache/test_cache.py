@@ -133,6 +133,7 @@ def test_the_size_limit_is_stored_and_running_processes_follow_it(tmp_path):
         assert cache.size_limit is copy.size_limit is None
 
 
+@pytest.mark.sample(1)
 @pytest.mark.e2e
 @pytest.mark.parametrize("ending", ["cache.close()", "del cache", "pass"])
 def test_the_reads_of_a_short_program_count_as_uses(cache, ending):

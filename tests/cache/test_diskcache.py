@@ -63,6 +63,7 @@ def test_random_calls_agree_with_diskcache(tmp_path, seed):
             assert outcome(call, cache, key, number) == outcome(call, theirs, key, number)
 
 
+@pytest.mark.long(ci=True)
 def test_a_deque_and_an_index_agree_with_their_models(tmp_path):
     rng = random.Random(1)
     deque, index = diskcache.Deque(directory=tmp_path / "deque", maxlen=7), diskcache.Index(str(tmp_path / "index"))
@@ -289,6 +290,7 @@ def test_other_sql_is_refused(cache, statement):
         cache._sql(statement, ["a"] * statement.count("?"))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(2))
 def test_handles_of_a_deque_with_maxlen_agree_with_a_model(memory_path, seed):
     rng, model = random.Random(seed), collections.deque(maxlen=12)

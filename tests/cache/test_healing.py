@@ -73,6 +73,7 @@ def path(filled, tmp_path):
     return shutil.copytree(filled, tmp_path / "cache")
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("harm", HARMS)
 @pytest.mark.parametrize("pattern", ["*.sst", "*.val", "MANIFEST-*", "CURRENT", "wal/*.wal", "NOKV-CACHE"])
 def test_harm_to_a_closed_cache_causes_misses(filled, tmp_path, pattern, harm, caplog):
@@ -156,6 +157,7 @@ def test_all_handles_meet_again_after_the_directory_was_removed(path, remove, fi
         assert idle.incr("a") == 2 and member.incr("a") == newcomer["a"] == 3 and not hits(idle)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("forget", [False, True])
 @pytest.mark.parametrize("kind", ["unlimited", "neighbour", "database", "mixed", "family"])
 def test_data_that_may_not_be_lost_is_left_alone(tmp_path, kind, forget):
@@ -219,6 +221,7 @@ def test_the_directory_is_removed_during_the_open(path, monkeypatch):
         assert cache.incr("n") == 1 and not removals
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("failure", [nokv.ReadOnly, nokv.NotFound, nokv.Unavailable, nokv.Corruption])
 @pytest.mark.parametrize("step", ["load_settings", "replace_generation"])
 def test_files_vanish_during_an_open_or_a_repair(path, monkeypatch, step, failure):

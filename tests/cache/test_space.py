@@ -61,6 +61,7 @@ def test_space_follows_a_mix_of_writes(memory_path, seed):
         assert stats["compaction"]["bytes_written"] < 15 * written
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("before", ["nothing", "other entries", "data of the program"])
 def test_entries_that_fit_the_limit_stay(memory_path, before):
     path, size, rng = memory_path / "cache", 20_000, Random(0)
@@ -160,6 +161,7 @@ def test_a_cache_evicts_before_the_first_flush_of_a_program_with_default_options
         assert 0 not in cache and 149 in cache and 20 < len(cache) < 55
 
 
+@pytest.mark.long(ci=True)
 def test_each_write_to_a_full_cache_evicts_about_its_size(tmp_path):
     with nokv.open(tmp_path) as db:
         sweeper, rng, counts = Sweeper(b"cache/", 1 << 20), Random(0), []

@@ -54,6 +54,7 @@ def unpack(release: Path, name: str, into: Path) -> Path:
     return into / name
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("release", "name", "want"), DIRECTORIES)
 def test_a_directory_opens_whole_and_again_after_a_write(
     release: Path, name: str, want: dict[str, Any], tmp_path: Path
@@ -83,6 +84,7 @@ def test_every_name_parameter_and_flag_is_still_there(release: Path) -> None:
     assert broken(json.loads((release / "surface.json").read_text()), surface()) == []
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_a_promotion_of_an_earlier_release_is_undone(release: Path, tmp_path: Path) -> None:
     want = json.loads((release / "expected.json").read_text())["directories"]["seeded"]
@@ -95,6 +97,7 @@ def test_a_promotion_of_an_earlier_release_is_undone(release: Path, tmp_path: Pa
             rollback(str(cluster / part))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("release", "name", "want"), BACKUPS)
 def test_a_backup_is_verified_and_restored(release: Path, name: str, want: dict[str, Any], tmp_path: Path) -> None:
     path = unpack(release, name, tmp_path)

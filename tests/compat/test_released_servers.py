@@ -100,6 +100,7 @@ def test_every_type_and_command_of_redis(release: Path, name: str, want: dict[st
             connection.disconnect()
 
 
+@pytest.mark.long(ci=True)
 @cases("etcd")
 def test_the_revisions_and_leases_of_etcd(release: Path, name: str, want: dict[str, Any], tmp_path: Path) -> None:
     def ask(route: str, **request: object) -> Any:

@@ -124,6 +124,7 @@ def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
     print(f"{acknowledged} acknowledged writes")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("plant", ["no log", "halves"])
 def test_planted_bugs_are_found(tmp_path: Path, plant: str) -> None:
     """The bugs are an unlogged batch, and a batch that is written in two parts with a kill between them."""

@@ -213,6 +213,7 @@ def test_a_segment_that_cannot_be_removed_is_synced_later() -> None:
     assert contents(Wal(below.crash_clone("drop"), "wal", 1024)) == everything
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("mode", CRASH_MODES)
 @pytest.mark.parametrize("durability", ["process", "sync"])
 def test_a_log_that_ends_before_the_segment_that_the_manifest_names(durability: str, mode: CrashMode) -> None:

@@ -55,6 +55,7 @@ def test_our_own_allocations(shim: Path, operation: str) -> None:
         assert "MemoryError" in out
 
 
+@pytest.mark.sample(1)
 @pytest.mark.counted
 @pytest.mark.parametrize("operation", sampled(OPERATIONS, 10))
 def test_the_interpreters_allocations(operation: str) -> None:

@@ -133,6 +133,7 @@ LONG_READS: dict[str, Callable[[nokv.DB], object]] = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [*LONG_READS, "compact", "checkpoint"])
 def test_a_long_value_of_a_block_in_the_cache(path: Path, name: str) -> None:
     """A long value is copied from the file on every read, so an earlier checksum does not prove it readable."""

@@ -66,6 +66,7 @@ def test_serve_needs_a_coordinator(workdir: Path) -> None:
     one_error(command("serve", "--workdir", str(workdir), "--store-id", "1"), 2, "serve needs a coordinator")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -80,6 +81,7 @@ def test_listening_beyond_loopback_is_refused(tmp_path: Path, arguments: list[st
     assert not (tmp_path / "d").exists()
 
 
+@pytest.mark.long(ci=True)
 def test_serve_refuses_a_standalone_directory(workdir: Path) -> None:
     before = names(workdir)
     done = command(
@@ -91,6 +93,7 @@ def test_serve_refuses_a_standalone_directory(workdir: Path) -> None:
         assert len(db) == 200
 
 
+@pytest.mark.long(ci=True)
 def test_serve_refuses_another_store_id(workdir: Path) -> None:
     init(str(workdir))
     done = command(
@@ -100,11 +103,13 @@ def test_serve_refuses_another_store_id(workdir: Path) -> None:
     assert status(str(workdir)).mode == "seeded"
 
 
+@pytest.mark.long(ci=True)
 def test_a_meta_root_refuses_a_stores_directory(workdir: Path) -> None:
     init(str(workdir))
     one_error(command("meta-root", "--workdir", str(workdir), "--addr", address()), 4, "store")
 
 
+@pytest.mark.long(ci=True)
 def test_a_port_in_use(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -133,6 +138,7 @@ def test_wrong_options(arguments: list[str], says: str) -> None:
     one_error(call(*arguments), 2, says)
 
 
+@pytest.mark.long(ci=True)
 def test_sigterm_is_an_orderly_stop(tmp_path: Path) -> None:
     arguments = ["meta-root", "--workdir", str(tmp_path / "r"), "--addr", address(), "--metrics-addr", "127.0.0.1:0"]
     process = subprocess.Popen(
@@ -225,6 +231,7 @@ def test_a_corrupt_directory(workdir: Path) -> None:
     assert names(workdir) == before
 
 
+@pytest.mark.long(ci=True)
 def test_a_dead_coordinator(tmp_path: Path) -> None:
     where = address()
     for arguments in (["put", "k", "v"], ["get", "k"], ["scan"]):

@@ -41,6 +41,7 @@ def test_the_stages_of_an_operation(cluster: LocalCluster) -> None:
     assert ok("scan", "--keys-only", "--dir", cluster.directory).split() == ["mine"]
 
 
+@pytest.mark.long(ci=True)
 def test_an_interrupt_leaves_no_key(cluster: LocalCluster) -> None:
     command = [sys.executable, "-m", "nokv.cli", "bench", "--dir", str(cluster.directory), "--seconds", "30"]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env={"PYTHONPATH": str(ROOT)}) as bench:

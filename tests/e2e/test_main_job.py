@@ -197,6 +197,7 @@ def test_migrate_cluster_script(tmp_path: Path) -> None:
     assert "mode" in done.stderr
 
 
+@pytest.mark.long(ci=True)
 def test_cluster_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = str(tmp_path / "c")
     try:

@@ -34,6 +34,7 @@ def test_the_example_of_the_page(tmp_path: Path) -> None:
     assert "3 passed" in found.stdout
 
 
+@pytest.mark.long(ci=True)
 def test_the_plugin_loads_nothing_of_nokv_before_it_is_used() -> None:
     program = (
         "import sys, nokv.local.pytest_plugin; print([m for m in sys.modules if m.startswith(('grpc', 'asyncio'))])"

@@ -81,6 +81,7 @@ def in_threads(count: int, work: Callable[[int], None]) -> None:
     assert not failed, failed
 
 
+@pytest.mark.long(ci=True)
 # -- programs ---------------------------------------------------------------------------------------------------------
 async def test_composite_keys_and_dataclasses(coordinators: tuple[str, ...]) -> None:
     with nokv.connect(coordinators, timeout_s=30.0) as db:
@@ -378,6 +379,7 @@ async def test_families_and_typed_views_are_watched_with_asyncio(adb: Any) -> No
     await adb.drop_family("notes")
 
 
+@pytest.mark.sample(1)
 # -- random programs -------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["blocking", "asyncio"])
 @pytest.mark.parametrize("place", ["directory", "shared", "cluster"])

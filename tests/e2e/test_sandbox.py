@@ -67,16 +67,19 @@ def sandboxed(program, cwd, **environment):
     return subprocess.run(command, cwd=cwd, env=os.environ | environment).returncode
 
 
+@pytest.mark.long(ci=True)
 def test_the_library(tmp_path):
     assert sandboxed(LIBRARY, tmp_path) == 0
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.skipif(not LINUX, reason="only the code for Linux makes such calls")
 def test_all_calls_can_be_allowed_and_this_filter_kills_for_them(tmp_path):
     program = "from nokv.local import checkup; list(checkup.clock())"
     assert sandboxed(program, tmp_path, NOKV_ALL_SYSCALLS="1") == -signal.SIGSYS
 
 
+@pytest.mark.long(ci=True)
 def test_the_doctor(tmp_path):
     done = subprocess.run([*NOKV, "doctor"], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode >= 0 and "synchronisation unknown" in done.stdout
@@ -119,6 +122,7 @@ def serves(words, client):
             server.kill()
 
 
+@pytest.mark.long(ci=True)
 def test_the_redis_server(tmp_path):
     import redis
 

@@ -169,6 +169,7 @@ def test_families_and_slips(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
         assert dict(db.family("f")) == {b"k": b"v"} and dict(db) == {}
 
 
+@pytest.mark.long(ci=True)
 def test_a_copy_sees_that_a_refused_value_was_removed(cluster: str, etcd: str) -> None:
     with connect(cluster) as db:
         db.put_many({b"a": b"", b"large": bytes(1_600_000)})

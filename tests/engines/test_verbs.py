@@ -26,6 +26,7 @@ SERVERS = pytest.mark.parametrize("address", ["cluster", "etcd", "tikv"], indire
 KEYS = [b"\0", b"\0\0", b"a", b"a\0", b"a\xff", b"b", b"m", b"n", b"\xff", b"\xff\xff"]
 
 
+@pytest.mark.sample(1)
 def test_the_program_of_the_docs(address: str) -> None:
     page = (ROOT / "docs/engines.md").read_text()
     program = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0]
@@ -64,6 +65,7 @@ def compare(store: Any, model: dict[bytes, bytes], rng: random.Random) -> None:
         assert list(store.scan(**bounds, reverse=reverse, limit=limit)) == wanted[:limit], bounds
 
 
+@pytest.mark.sample(1)
 def test_random_verbs_agree_with_a_dict(db: Any) -> None:
     seed = int(os.environ.get("NOKV_TEST_SEED", "1"))
     print(f"seed {seed}")
@@ -142,6 +144,7 @@ def test_no_increment_is_lost(db: Any) -> None:
     assert db[b"n"] == b"24"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("address", ["directory", "cluster", "etcd"], indirect=True)
 def test_values_expire_and_never_early(db: Any) -> None:
     began = time.time()

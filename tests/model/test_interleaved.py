@@ -202,6 +202,7 @@ class Program:
             yield True
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", sampled(range(8), 4))
 @drawn_from(ENGINE)
 def test_open_readers_among_writes(seed):

@@ -175,6 +175,7 @@ class Queue:
             assert list(target.scan(reverse=True)) == pairs[::-1]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", sampled(range(count(20, 150, 20_000)), 4))
 @drawn_from(ENGINE)

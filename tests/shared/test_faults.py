@@ -84,6 +84,7 @@ with page:
 """
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("holds", [False, True])
 @pytest.mark.parametrize("whole", [False, True])
 @both_holders

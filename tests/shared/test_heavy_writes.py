@@ -112,6 +112,7 @@ def leave_a_long_log(start, kib):
     dead.kill()
 
 
+@pytest.mark.long(ci=True)
 def test_a_new_holder_lends_the_log_first_and_flushes_it_in_pieces(start, join, monkeypatch):
     leave_a_long_log(start, 1000)
     flushes = Gate(monkeypatch, "write_level0", passes=2)
@@ -126,6 +127,7 @@ def test_a_new_holder_lends_the_log_first_and_flushes_it_in_pieces(start, join, 
     assert len(db) == 1001 and db.stats()["wal"]["segments"] <= 2
 
 
+@pytest.mark.long(ci=True)
 def test_the_first_segment_after_a_takeover_does_not_wait_for_the_replay(start, join, monkeypatch):
     """Otherwise a writer's wait could last across several holders, if each is killed before its replay ends."""
     leave_a_long_log(start, 1000)

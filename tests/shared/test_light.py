@@ -40,6 +40,7 @@ UNNEEDED |= {"dataclasses", "inspect"}
 UNNEEDED |= {"nokv.engine.background.compactor", "nokv.engine.sst.external", "nokv.engine.tree.verify"}
 
 
+@pytest.mark.long(ci=True)
 def test_a_short_program_needs_no_process_no_thread_and_few_modules(memory_path):
     """A member starts a helper if its own syncs take long, as they do on a disk that other tests use."""
     path = memory_path / "data"
@@ -80,6 +81,7 @@ def test_many_writes_start_a_helper_and_replace_one_that_was_killed(join):
     assert threading.active_count() <= threads
 
 
+@pytest.mark.long(ci=True)
 def test_the_first_member_recovers_what_killed_processes_left(start, join):
     for number in range(2):
         other = start(helper=True, durability="process")
@@ -106,6 +108,7 @@ def test_a_member_that_maps_much_lets_go_of_removed_files(start, join, path, mon
     )
 
 
+@pytest.mark.long(ci=True)
 def test_a_helper_ends_on_sigterm_and_so_does_one_that_the_stopping_service_starts(start, join):
     stopping, db = start(helper=True), join(helper=True)
     ask = "db[b'a'] = b'1'; answer = db.stats()['shared']['holder_pid']"
@@ -137,6 +140,7 @@ def test_members_add_small_segments_themselves_until_the_log_is_long(join, path)
     assert db._page.has_holder() and len(db) == 60
 
 
+@pytest.mark.long(ci=True)
 def test_processes_that_add_segments_at_once_lose_no_write(start, join):
     others = [start(helper=True, durability="process") for _ in range(3)]
     write = "for n in range(8): db.put(b'%d-%%d' %% n, bytes(150_000)); assert db[b'%d-0']"

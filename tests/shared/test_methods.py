@@ -24,6 +24,7 @@ from tests.support.knobs.table import ENGINE, SHARED
 KEYS = [b"%d" % n for n in range(8)]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(2, 20, 400)))
 @both_holders
@@ -206,6 +207,7 @@ async def test_asyncio(join, path):
         assert [pair async for pair in (await db.family("f")).scan()] == [(b"k", b"10")]
 
 
+@pytest.mark.long(ci=True)
 def test_the_examples_of_the_manual_work(tmp_path):
     page = (Path(__file__).parents[2] / "docs" / "shared.md").read_text()
     program = "\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))

@@ -69,6 +69,7 @@ async def test_asyncio_loses_nothing_to_a_cancelled_wait(path):
         assert [(await anext(watcher)).key for _ in range(2)] == [b"a", b"b"]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("lags", [False, True])
 @pytest.mark.parametrize("named", [lambda family: family, lambda family: family.name, lambda family: family.id])
 def test_a_watcher_ends_with_its_family_and_sees_nothing_of_the_next_one(handles, named, lags):

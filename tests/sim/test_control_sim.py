@@ -44,6 +44,7 @@ def play(seed: int) -> None:
     assert report.events > 1000 and report.operations > 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(2))
 def test_seeds(seed: int) -> None:
     play(seed)
@@ -70,6 +71,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert len(set(traces[0])) == 2
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", sampled(SLICE, 4, ci=False))
 def test_planted_bugs_are_found_at_once(name: str) -> None:
     for seed in SLICE[name]:

@@ -153,6 +153,7 @@ async def test_strangers_and_twins_are_refused(world: World) -> None:
         assert text in str(one.refusal) and world.is_whole()
 
 
+@pytest.mark.long(ci=True)
 @scenario()
 async def test_an_old_copy_and_a_lagging_member_do_not_outvote_a_write(world: World) -> None:
     old = copied(world.members[2].files, 1)
@@ -170,6 +171,7 @@ async def test_an_old_copy_and_a_lagging_member_do_not_outvote_a_write(world: Wo
     assert [await value(world, node_id) for node_id in world.ids] == [b"new"] * 3
 
 
+@pytest.mark.long(ci=True)
 def test_the_old_copy_does_harm_if_incarnations_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MembershipDriver, "met", lambda *arguments: None)
     with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
@@ -287,6 +289,7 @@ async def test_a_leader_that_cannot_commit_yet_expires_nothing(world: World) -> 
     assert await value(world, old % 3 + 1) == b"held"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("at_leader", [True, False])
 @pytest.mark.parametrize("seconds", [8, pytest.param(24, marks=pytest.mark.long(ci=True))])
 def test_a_renewal_behind_a_backlog_keeps_its_lease(at_leader: bool, seconds: int) -> None:
@@ -302,6 +305,7 @@ def test_a_renewal_behind_a_backlog_keeps_its_lease(at_leader: bool, seconds: in
     scenario(apply_slice_cost=1)(steps)()
 
 
+@pytest.mark.long(ci=True)
 @scenario(1, apply_slice_cost=1)
 async def test_a_backlog_costs_no_lease_of_a_stream_that_has_many(world: World) -> None:
     async def at_once() -> Any:

@@ -75,6 +75,7 @@ def test_old_and_new_clients_get_past_a_frozen_coordinator(timeout_s: float) -> 
     in_cluster(script)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("call", ["get", "put", "transaction"])
 def test_a_frozen_leader_costs_a_client_only_the_election(call: str) -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
@@ -115,6 +116,7 @@ def test_a_client_that_cannot_reach_the_leader_has_the_leadership_moved(call: st
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_a_client_that_cannot_reach_the_lease_holder_gets_timestamps_through_the_standby() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
@@ -130,6 +132,7 @@ def test_a_client_that_cannot_reach_the_lease_holder_gets_timestamps_through_the
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_a_write_waits_for_a_silent_store_that_still_leads() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         for store in sim.stores:
@@ -144,6 +147,7 @@ def test_a_write_waits_for_a_silent_store_that_still_leads() -> None:
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_a_client_waits_for_a_distant_coordinator_beside_a_frozen_one() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
@@ -186,6 +190,7 @@ def test_no_leader_moves_while_no_store_has_a_coordinator() -> None:
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_no_leader_moves_while_its_store_reconnects_after_an_outage() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         before = {(peer.region_id, peer.term) for _, peer in sim.operator.leaders()}
@@ -213,6 +218,7 @@ def test_no_leader_moves_while_its_store_reconnects_after_an_outage() -> None:
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_a_coordinator_that_cannot_reach_the_leading_meta_root_gets_the_lease() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         cut(sim, [root for root in sim.roots if root.leads], sim.coordinators)
@@ -242,6 +248,7 @@ def test_a_lease_holder_that_can_only_renew_is_replaced(trouble: str) -> None:
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_a_lease_holder_that_sees_its_renewals_but_gets_no_answer_is_replaced() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
@@ -275,6 +282,7 @@ def test_a_coordinator_leaves_a_meta_root_that_hears_the_leader_but_no_commit() 
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_a_coordinator_without_a_standby_keeps_its_lease() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         holder, standby = sorted(sim.coordinators, key=lambda each: not each.serving())
@@ -299,6 +307,7 @@ async def restart(sim: LivenessSim, process: Any) -> None:
     process.start()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("way", ["firewall", "answers lost", "wrong address"])
 def test_a_standby_that_the_stores_do_not_reach_leaves_the_lease_to_the_other(way: str, monkeypatch: Any) -> None:
     warnings: list[str] = []
@@ -366,6 +375,7 @@ def test_after_a_restart_of_all_the_lease_leaves_a_coordinator_that_started_firs
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_the_status_is_not_healthy_if_clients_get_timestamps_but_the_stores_do_not() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         cut(sim, sim.stores, sim.coordinators)
@@ -443,6 +453,7 @@ def test_a_store_that_missed_a_split_and_its_removal_keeps_its_vote_in_the_other
     in_cluster(script)
 
 
+@pytest.mark.long(ci=True)
 def test_a_store_that_missed_a_split_and_its_removal_helps_to_elect_a_leader_for_the_other_half() -> None:
     """It returns after that leader has failed, so only a candidate can tell it about its replica."""
 
@@ -513,6 +524,7 @@ async def stop(world: World, *node_ids: int) -> None:
         await world.until(lambda node_id=node_id: not world.members[node_id].up)
 
 
+@pytest.mark.long(ci=True)
 def test_a_member_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_before() -> None:
     async def script(world: World) -> None:
         leader = world.leader()
@@ -530,6 +542,7 @@ def test_a_member_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_be
     in_etcd(script, log_bytes_max=10_000)
 
 
+@pytest.mark.long(ci=True)
 def test_the_log_that_is_kept_for_a_member_has_a_bound() -> None:
     async def script(world: World) -> None:
         leader = world.leader()
@@ -558,6 +571,7 @@ def test_a_member_that_was_moved_file_by_file_keeps_its_vote(others_run: int, cl
     in_etcd(script)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("age", ["a restart", "a minute"])
 def test_a_disk_that_was_rolled_back_as_a_whole_does_not_outvote_a_write(age: str) -> None:
     """Only the memory of member 3 reveals the copy."""

@@ -59,10 +59,9 @@ def play(seed: int) -> None:
     assert report.events > 100
 
 
-@pytest.mark.parametrize("first", range(0, SLICE, 20))
-def test_seeds(first: int) -> None:
-    for seed in range(first, first + 20):
-        play(seed)
+@pytest.mark.parametrize("seed", sampled(range(SLICE), 4))
+def test_seeds(seed: int) -> None:
+    play(seed)
 
 
 @pytest.mark.parametrize(
@@ -80,6 +79,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert len(set(traces[0])) == 5
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", sampled(MUTANTS, 6, ci=False))
 def test_planted_bugs_are_found(name: str) -> None:  # `--mutants` prints this as a table
     hint = FIRST_SEED.get(name, 0)

@@ -122,6 +122,7 @@ async def topology(stage: Stage, db: Any) -> None:
     assert operator.done["move"] >= 3
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("rewritten", [3, ranges.REWRITES_MAX + 1])
 def test_a_scan_jumps_over_a_deleted_range(rewritten: int, monkeypatch: pytest.MonkeyPatch) -> None:
     meter = Meter(monkeypatch)
@@ -143,6 +144,7 @@ def test_a_scan_jumps_over_a_deleted_range(rewritten: int, monkeypatch: pytest.M
     play(script)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "script", [range_delete, point_deletes, newer_than_a_snapshot, many_versions, whole_scans, topology]
 )

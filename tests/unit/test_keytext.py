@@ -48,6 +48,7 @@ PARTS = st.one_of(TEXT, st.binary(), st.integers(), st.floats(allow_nan=False), 
 HEADS = st.sampled_from([b"", b"s", b"i", b"d\x88", b"t", b"\x80", CACHE_MARK + b"n/es", REDIS_MARK])
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=150)
 @given(st.lists(PARTS, min_size=1, max_size=3), HEADS, st.binary(max_size=9))
 def test_every_key_comes_back(parts, head, rest):

@@ -151,6 +151,7 @@ AWKWARD = (
 EXPIRIES = st.none() | st.integers(10**11, 1 << 53)
 
 
+@pytest.mark.long(ci=True)
 @given(written=st.lists(st.tuples(AWKWARD, AWKWARD, EXPIRIES)), kind=st.sampled_from(KINDS))
 def test_any_rows_there_and_back(written: list[Row], kind: str) -> None:
     stream = io.StringIO(newline="")
@@ -189,6 +190,7 @@ def test_how_a_file_is_cut_into_batches_changes_nothing(lines: list[str], kind: 
         assert outcome(data, f"x.{kind}") == one_by_one
 
 
+@pytest.mark.long(ci=True)
 @given(written=st.lists(st.tuples(AWKWARD, AWKWARD, st.none())))
 def test_a_spreadsheet_calculates_no_cell(written: list[Row]) -> None:
     stream = io.StringIO(newline="")
@@ -216,6 +218,7 @@ def test_any_file_is_read_or_refused(data: bytes, ending: str, mark: bytes) -> N
         assert all(isinstance(key, bytes) and isinstance(value, bytes) for key, value, _ in found)
 
 
+@pytest.mark.long(ci=True)
 def test_an_unclosed_quote_does_not_take_the_file_into_memory() -> None:
     text = io.StringIO('key,value\na,"open\n' + "b,value value value\n" * 1_000_000, newline="")
     tracemalloc.start()

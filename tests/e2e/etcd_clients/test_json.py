@@ -109,6 +109,7 @@ def tokens(address: str) -> Iterator[Any]:
     yield ask(address, "/v3/auth/disable", {}, Authorization=token)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("session", [keys, leases, watch, lock, election, tokens])
 def test_session(both: tuple[str, str], session: Callable[[str], Iterator[Any]]) -> None:
     ours, theirs = (list(session(address)) for address in both)

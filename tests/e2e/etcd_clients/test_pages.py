@@ -103,6 +103,7 @@ def test_a_waiter_whose_lease_has_ended_does_not_win(address: str) -> None:
         assert waiter.details() == "mutex: session is expired"
 
 
+@pytest.mark.long(ci=True)
 def test_a_waiter_gets_only_the_answer_to_its_own_call(address: str) -> None:
     with connected(address) as stub:
         held = stub.Lock(pb.LockRequest(name=b"gate"))
@@ -116,6 +117,7 @@ def test_a_waiter_gets_only_the_answer_to_its_own_call(address: str) -> None:
             assert held.key.startswith(b"gate/")
 
 
+@pytest.mark.long(ci=True)
 async def test_the_role_of_a_certificate_holds_over_https(tmp_path: Path) -> None:
     now = datetime.datetime.now(datetime.UTC)
     init_ca(tmp_path / "ca", now=now)

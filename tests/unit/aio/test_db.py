@@ -350,6 +350,7 @@ async def test_errors_of_opening_come_out(tmp_path: Path) -> None:
             await nokv.aio.open(tmp_path / "db")
 
 
+@pytest.mark.long(ci=True)
 def test_nokv_names_it_and_does_not_load_it() -> None:
     code = "import sys, nokv; assert 'asyncio' not in sys.modules; print(nokv.aio.open.__module__)"
     done = subprocess.run(

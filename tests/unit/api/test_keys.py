@@ -32,6 +32,7 @@ def keys(draw):
     return Parts([kind for kind, _ in chosen]), [*found, found[0][:1] + found[1][1:]]
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=200)
 @given(keys())
 def test_bytes_sort_as_tuples_and_leading_parts_are_prefixes(drawn):
@@ -45,6 +46,7 @@ def test_bytes_sort_as_tuples_and_leading_parts_are_prefixes(drawn):
                 assert data.startswith(parts.encode_leading(other[:n])) == (key[:n] == other[:n])
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=200)
 @given(keys(), st.integers(0, 40), st.binary(max_size=2))
 def test_damaged_bytes_are_refused_or_are_exactly_another_key(drawn, at, noise):

@@ -41,6 +41,7 @@ def test_the_public_names(tmp_path, shared):
         assert all(hasattr(db, name) for name in INTERNALS)
 
 
+@pytest.mark.long(ci=True)
 def test_our_own_code_does_not_use_the_released_names_of_internals():
     """mypy finds most such uses. Cython would compile one into a slow lookup."""
     used = re.compile(rf"(?<![a-z.])(?:self\.)?_?(?:db|core)\.({'|'.join(INTERNALS)})\b(?!\(\*)")

@@ -99,6 +99,7 @@ def test_a_restored_directory_is_backed_up_to_the_same_repository(db: nokv.DB, t
         assert contents(tmp_path / backup.id)[b"who"] == expected
 
 
+@pytest.mark.long(ci=True)
 def test_every_changed_file_is_found(db: nokv.DB, tmp_path: Path) -> None:
     to = str(tmp_path / "place")
     backup = create_from_database(db, to).backup
@@ -186,6 +187,7 @@ def has_changed(reader: nokv.DB, before: bytes) -> bool:
     return reader[b"0"] != before
 
 
+@pytest.mark.long(ci=True)
 def test_one_moment_of_a_directory_that_a_program_writes(tmp_path: Path) -> None:
     """Each of the writer's batches is in the backup entirely or not at all, while tables are created and removed."""
     data, to = tmp_path / "data", str(tmp_path / "place")

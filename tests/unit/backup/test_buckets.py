@@ -73,6 +73,7 @@ def test_every_request_is_repeated(bucket, data, fault):
     check_restore(bucket.url, data)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("method", "ending"), [("PUT", "COMMITTED"), ("GET", ".sst"), ("GET", "/backups")])
 def test_a_request_without_an_answer_is_repeated(bucket, data, monkeypatch, method, ending):
     monkeypatch.setattr(objects, "TIMEOUTS_S", (0.3, 30.0))
@@ -240,6 +241,7 @@ def test_a_private_authority(bucket, data, tmp_path, monkeypatch):
         check_restore(server.url, data)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("status", "code", "says"),
     [

@@ -157,6 +157,7 @@ def test_no_backup_is_wrong_because_of_a_damaged_earlier_one(db, tmp_path, monke
         assert restored(place, backup) == rows_of(db)
 
 
+@pytest.mark.long(ci=True)
 def test_the_largest_keys_and_values_in_value_files(tmp_path):
     place, top = tmp_path / "place", b"\xff" * 65535
     with nokv.open(tmp_path / "db") as db:

@@ -91,11 +91,13 @@ def check(tmp_path, monkeypatch, rng, steps):
     return costs
 
 
+@pytest.mark.long(ci=True)
 def test_deleted_keys_are_read_once(tmp_path, monkeypatch):
     costs = check(tmp_path, monkeypatch, random.Random(1), [("oldest", 0.4), ("oldest", 0.001)])
     assert costs["fingerprints"] < ROWS / 10
 
 
+@pytest.mark.long(ci=True)
 def test_a_new_key_among_many_deleted_ones(tmp_path, monkeypatch):
     check(tmp_path, monkeypatch, random.Random(3), [("oldest", 0.4), ("one below all", 0)])
 

@@ -74,6 +74,7 @@ def test_every_copy_of_a_readable_directory_is_the_users_data(tmp_path, monkeypa
         assert init(directory).outcome == "promoted"
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("state", REFUSED)
 def test_a_directory_that_is_not_a_whole_database_is_refused(tmp_path, monkeypatch, state):
     monkeypatch.chdir(tmp_path)

@@ -28,6 +28,7 @@ def unpacked(release, into):
     return into / "backup"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("release", ["48beb85", "a534cec", "df4a954", "f9b6f63a"])
 def test_new_backups_join_the_old_ones_and_replace_them(tmp_path, release):
     place = unpacked(release, tmp_path)
@@ -40,6 +41,7 @@ def test_new_backups_join_the_old_ones_and_replace_them(tmp_path, release):
     assert ok("digest", "--workdir", tmp_path / "again") == ok("digest", "--workdir", tmp_path / "data")
 
 
+@pytest.mark.long(ci=True)
 def test_the_core_install_backs_up_and_restores(tmp_path):
     program = (
         "import sys; sys.modules.update(dict.fromkeys(['grpc', 'google.protobuf', 'click', 'obstore']))\n"

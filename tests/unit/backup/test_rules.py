@@ -156,6 +156,7 @@ def test_an_unmounted_repository_is_refused_on_request(tmp_path):
     )
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("lost", ["*.sst", "BACKUP.json", "[!C]*"])
 @pytest.mark.parametrize("days_ahead", [0, 30])
 def test_a_committed_backup_is_passed_over_only_on_request(tmp_path, monkeypatch, lost, days_ahead):

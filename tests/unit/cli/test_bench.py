@@ -36,6 +36,7 @@ def test_bench_in_a_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     assert sorted(p.name for p in path.iterdir()) == before
 
 
+@pytest.mark.long(ci=True)
 async def test_a_cluster_whose_stores_have_no_clocks(capsys: pytest.CaptureFixture[str]) -> None:
     """The stores run an earlier release, and the table must say so."""
     cluster = FakeCluster()

@@ -41,6 +41,7 @@ def test_the_summary_of_a_run_that_fails_before_its_first_stage_has_the_error(tm
     assert not summary["ok"] and "missing" in summary["error"]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "line",
     [
@@ -167,6 +168,7 @@ def test_a_long_line_that_is_no_row_is_refused_before_its_end(kind, start, piece
     assert stream.tell() < 2 * LONG_LINE_CHARACTERS
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_long_row_is_read_whole(kind):
     stream, written = io.StringIO(newline=""), [(b"k", b"v," * LONG_LINE_CHARACTERS, None), (b"l", b"w", None)]

@@ -96,6 +96,7 @@ def test_compact_frees_the_space_of_deleted_keys():
     assert done["bytes_after"] < 20_000 and ok("count", *AT) == "4\n"
 
 
+@pytest.mark.long(ci=True)
 def test_nokv_shell_is_the_shell():
     done = call_alone("nokv.cli", "shell", *AT, "-c", "get a", "-c", "get missing")
     assert (done.stdout, done.returncode) == ("1\n", 3)

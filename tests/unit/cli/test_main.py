@@ -58,6 +58,7 @@ def test_every_command_has_help(
             )
 
 
+@pytest.mark.sample(26)
 @pytest.mark.parametrize("path", [path for path, _ in LEAVES], ids=[" ".join(path) for path, _ in LEAVES])
 def test_an_unknown_option_is_one_error(path: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     assert run([*path, "--no-such-option"]) == 2
@@ -137,6 +138,7 @@ def test_a_group_without_a_command_shows_its_help(arguments: list[str], capsys: 
     assert found.startswith("Usage: ") and ("\nCommands:\n" if arguments else "\nRead and write:\n") in found
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("program", ["nokv.cli.main", "nokv.cli.config_query"])
 def test_without_its_extra_a_program_says_what_to_install(program: str) -> None:
     script = f"import sys; sys.modules['click'] = None; from {program} import main; main()"
@@ -148,6 +150,7 @@ def test_without_its_extra_a_program_says_what_to_install(program: str) -> None:
         assert done.stdout.startswith(shown) and "pip install 'nokv[server]'" in done.stdout + done.stderr
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("output", ["table", "json", "jsonl"])
 def test_a_terminal_of_another_encoding_shows_what_it_can(tmp_path: Path, output: str) -> None:
     with nokv.open(tmp_path / "db") as db:

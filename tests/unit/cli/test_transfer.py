@@ -163,6 +163,7 @@ def test_an_error_says_what_is_stored(tmp_path: Path, capsys: pytest.CaptureFixt
         assert len(db) == int(found[1].replace(",", "")) > 1000
 
 
+@pytest.mark.long(ci=True)
 def test_an_interrupt_says_how_far_it_came(tmp_path: Path) -> None:
     """Run the real command, and feed it rows through a pipe until the interrupt."""
     nokv.open(tmp_path / "db").close()

@@ -95,6 +95,7 @@ async def test_calls_span_regions(cluster: Any, db: AsyncClusterClient) -> None:
     assert await db.get_many(keys) == [pairs[key] for key in keys]
 
 
+@pytest.mark.long(ci=True)
 async def test_a_big_batch_travels_in_parts(cluster: Any, db: AsyncClusterClient) -> None:
     cluster.split(b"000001")
     pairs = {b"%06d" % i: b"x" * 1000 for i in range(5000)}
@@ -104,6 +105,7 @@ async def test_a_big_batch_travels_in_parts(cluster: Any, db: AsyncClusterClient
     assert cluster.stores[1].groups >= 5
 
 
+@pytest.mark.sample(1)
 # -- scans ------------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("splits", [[], [b"k3"], [b"k2", b"k5", b"k55", b"z"]])
 async def test_scan_walks_regions(cluster: Any, db: AsyncClusterClient, splits: list[bytes]) -> None:

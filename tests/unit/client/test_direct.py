@@ -166,6 +166,7 @@ async def test_a_store_that_restarts_costs_no_write(cluster: Any, db: ClusterCli
     assert cluster.data() == {b"k": b"2"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("wave_bytes_max", [direct.WAVE_BYTES_MAX, 1])
 async def test_threads_share_the_client(cluster: Any, db: ClusterClient, wave_bytes_max: int) -> None:
     def work(name: int) -> None:

@@ -44,6 +44,7 @@ def move(keys, calls):
     return function
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("isolation", [None, "snapshot"])
 @pytest.mark.parametrize("keys", [[A, B], [A, Z]], ids=["one region", "two regions"])
 def test_a_commit_whose_records_were_collected_is_indeterminate(keys, isolation):
@@ -68,6 +69,7 @@ def test_a_commit_whose_records_were_collected_is_indeterminate(keys, isolation)
     play(script)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("keys", "kind"), [([A, B], StepKind.ROLL_BACK), ([A, Z], StepKind.CHECK_KEYS)])
 def test_records_that_are_collected_during_the_recovery_prove_nothing(keys, kind):
     """The first attempt is delayed, and the second one conflicts. The first commits before the client withdraws it."""
@@ -126,6 +128,7 @@ def test_a_delayed_write_that_expects_no_value_does_not_follow_its_conflict():
     play(script)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("value", [b"mine", None])
 def test_a_delayed_write_that_arrives_before_it_is_withdrawn_has_succeeded(value):
     async def script(stage):
@@ -182,6 +185,7 @@ def test_the_outcome_stays_while_a_key_of_the_transaction_is_locked():
     play(script)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ["conflict", "error in the block", "failed expect"])
 def test_an_error_that_the_program_keeps_does_not_keep_old_versions(ending):
     async def script(stage):

@@ -21,6 +21,7 @@ def some_routes(rng):
     return [Route(Region(number, *ends)) for number, ends in enumerate(pairwise(bounds), 1)]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("changing", [False, True], ids=["fixed routes", "changing routes"])
 def test_every_item_is_in_one_group_of_its_region(changing):
     for seed in range(300):

@@ -150,20 +150,24 @@ async def run(program: str, *arguments: str) -> None:
     assert (done.returncode, done.stderr) == (0, ""), done.stderr
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["among busy threads", "in C"])
 async def test_a_forked_child_uses_the_client_and_leaves_its_parent_alone(cluster: Any, how: str) -> None:
     await run(FORKED, cluster.coordinator_address, how)
 
 
+@pytest.mark.long(ci=True)
 async def test_an_asyncio_handle_survives_a_fork_and_pickling(cluster: Any, tmp_path: Path) -> None:
     for address in (cluster.coordinator_address, str(tmp_path / "data")):
         await run(FORKED_ASYNC, address)
 
 
+@pytest.mark.long(ci=True)
 async def test_a_child_does_not_free_the_tasks_of_its_parent(cluster: Any) -> None:
     await run(EXITING, cluster.coordinator_address)
 
 
+@pytest.mark.long(ci=True)
 async def test_the_modules_that_calls_import_are_loaded_before_a_fork() -> None:
     """The modules that only create a client, or that a client's calls do not reach, are left out."""
     skipped = {"__init__.py", "address.py", "description.py", "forks.py", "opening.py", "unlocking.py", "tikv.py"}
@@ -191,10 +195,12 @@ async def test_a_pickled_client_keeps_its_options_and_its_copies_share_connectio
     await asyncio.to_thread(work)
 
 
+@pytest.mark.long(ci=True)
 async def test_closing_is_silent_whatever_becomes_of_the_loop(cluster: Any) -> None:
     await run(LOOPS, cluster.coordinator_address)
 
 
+@pytest.mark.long(ci=True)
 async def test_clients_share_a_thread_and_forgotten_ones_close(cluster: Any) -> None:
     def work() -> list[Any]:
         first = ClusterClient(cluster.coordinator_address)

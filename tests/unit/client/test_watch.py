@@ -274,6 +274,7 @@ async def a_split_during_the_listing_does_not_fail_an_export(stage, patch):
     assert row[0] == B and row[2] is not None and next(calls) == 3
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "script",
     [

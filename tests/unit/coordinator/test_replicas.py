@@ -383,6 +383,7 @@ def test_a_cluster_comes_to_rest_with_everything_in_its_place(seed: int) -> None
     assert world.moves <= (events + 1) * world.wanted * len(world.sizes)
 
 
+@pytest.mark.long(ci=True)
 def test_a_fourth_store_gets_its_share_and_no_replica_moves_twice() -> None:
     world = World(random.Random(1))
     for _ in range(3):
@@ -397,6 +398,7 @@ def test_a_fourth_store_gets_its_share_and_no_replica_moves_twice() -> None:
     assert world.scheduler.ended.keys() <= {"done", "expired"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("zones", [(), ("a", "b", "c")])
 def test_small_idle_neighbours_come_together_and_stay(zones: tuple[str, ...]) -> None:
     def homes() -> set[frozenset[int]]:
@@ -414,6 +416,7 @@ def test_small_idle_neighbours_come_together_and_stay(zones: tuple[str, ...]) ->
     assert not zones or {world.stores[store] for store in stores} == set(zones)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_a_small_disk_takes_what_fits_and_gives_it_away_when_the_data_grows(seed):
     rng = random.Random(seed)
@@ -435,6 +438,7 @@ def test_a_small_disk_takes_what_fits_and_gives_it_away_when_the_data_grows(seed
     assert all(len(region.peers) == 3 for region in world.regions())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("hosts", ["aab", "aabbcc"])
 def test_stores_that_share_machines_are_spread_and_still_balanced(hosts):
     world = World(random.Random(1), hosts=tuple(hosts))

@@ -191,6 +191,7 @@ def test_a_new_era_starts_from_nothing() -> None:
     assert all(o.era == 8 and o.operation_id not in before for o in after)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(5))
 def test_random_placements_settle(seed: int) -> None:
     rng = random.Random(seed)

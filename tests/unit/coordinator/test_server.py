@@ -245,6 +245,7 @@ async def test_a_restarted_coordinator_knows_the_same(tmp_path: Path) -> None:
         await client.close()
 
 
+@pytest.mark.long(ci=True)
 async def test_a_standby_takes_over_and_answers_before(tmp_path: Path) -> None:
     lease = {"lease_ttl_s": 3.0, "lease_renew_before_s": 2.0}  # The holder keeps its lease through a slow sync.
     async with Roots(tmp_path, 3) as roots, Coordinators(roots, 3, **lease) as coordinators:
@@ -294,6 +295,7 @@ async def test_a_graceful_stop_hands_over_at_once(tmp_path: Path) -> None:
         await coordinators.holder(but=holder)  # well before half a minute is over
 
 
+@pytest.mark.long(ci=True)
 async def test_at_most_one_serves_while_roots_and_coordinators_come_and_go(tmp_path: Path) -> None:
     async with Roots(tmp_path, 3) as roots, Coordinators(roots, 2) as coordinators:
         client = coordinators.client(timeout_s=20.0)

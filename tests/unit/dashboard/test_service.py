@@ -48,6 +48,7 @@ def test_every_route_is_documented() -> None:
     assert {(method, path) for method, path, _ in DOCUMENTED} == ROUTES.keys()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("method", "path", "lowest"), DOCUMENTED)
 def test_a_route_needs_its_role_its_host_and_its_origin(url: str, method: str, path: str, lowest: str) -> None:
     served = {role for role in Role if ask(url, method, path, role)[0] not in (401, 403)}
@@ -89,6 +90,7 @@ def damaged(data: bytes, count: int) -> Iterator[bytes]:
         yield data[:at] + rng.randbytes(rng.randrange(3)) + data[at + rng.randrange(3) :]
 
 
+@pytest.mark.long(ci=True)
 def test_damaged_requests_are_refused(url: str) -> None:
     for body in (b"", b"[" * 1000, DRILL.replace(b"1}", b"1e999}"), DRILL.replace(b"1}", b"-1}"), DRILL + b" " * 2000):
         assert ask(url, "POST", "/api/drill/start", body=body)[0] == 400, body

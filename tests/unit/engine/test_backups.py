@@ -46,6 +46,7 @@ def test_a_backup_of_hard_links_and_its_original_go_their_own_ways(tmp_path: Pat
     assert content(tmp_path / "again") == first
 
 
+@pytest.mark.long(ci=True)
 def test_a_backup_of_hard_links_after_a_kill(tmp_path: Path) -> None:
     """The killed process's writes are only in the log, which the backup shares."""
     pid = os.fork()

@@ -349,6 +349,7 @@ MISUSES: dict[str, Callable[[nokv.DB], Any]] = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", MISUSES)
 def test_a_wrong_argument(path: Path, name: str) -> None:
     with nokv.open(path, durability="process") as db:
@@ -382,6 +383,7 @@ def test_a_closed_handle(path: Path, read_only: bool) -> None:
         assert state(path) == before, number
 
 
+@pytest.mark.long(ci=True)
 def test_the_command_line_says_it_in_one_line(path: Path) -> None:
     """A real process must print no Python traceback."""
     for arguments, code in (

@@ -48,6 +48,7 @@ def opened(path, kind):
         wait(db.close())
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("kind", KINDS + TRANSACTIONS)
 def test_the_same_calls_give_the_same_answers(tmp_path, kind):
     with opened(tmp_path, kind) as handle:

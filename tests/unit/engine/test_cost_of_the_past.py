@@ -127,6 +127,7 @@ def test_counting_and_listing(db: nokv.DB) -> None:
     assert passed(db, list) <= A_FEW
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("order", ["queue", "stack", "by priority"])
 def test_a_worker_pays_for_its_own_jobs_only(db: nokv.DB, order: str) -> None:
     """Each round finds a job, deletes it and puts a new one."""
@@ -219,6 +220,7 @@ def test_closing_views_in_any_order(db: nokv.DB) -> None:
         assert db.snapshot_sequences() == []
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("seed", range(20))
 def test_what_is_held(db: nokv.DB, seed: int) -> None:
     """Compare the snapshot list with a Counter, opening and closing snapshots in random order."""

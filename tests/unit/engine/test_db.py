@@ -479,6 +479,7 @@ def test_scans_and_snapshots_outlive_flush_compaction_and_the_names_of_their_fil
         assert set(db.scan(keys=False)) == {b"new"} and not db.snapshot_sequences()
 
 
+@pytest.mark.long(ci=True)
 def test_a_dropped_database_gives_its_lock_back(path: str) -> None:
     db = nokv.open(path)
     db.put(b"k", b"v")
@@ -578,6 +579,7 @@ db.close()
     subprocess.run([sys.executable, "-c", code], env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True, timeout=60)
 
 
+@pytest.mark.long(ci=True)
 def test_a_close_leaves_no_large_log(tmp_path: Path) -> None:
     """This includes a log that has nothing left to replay."""
     with nokv.open(tmp_path / "db") as db:

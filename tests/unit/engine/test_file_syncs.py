@@ -59,6 +59,7 @@ def test_a_file_is_synced_in_pieces(tmp_path, size, suffix, compression, table_f
     assert max(after - before for before, after in zip([0, *disk.sizes], disk.sizes, strict=False)) < 4.5 * MIB
 
 
+@pytest.mark.sample(1)
 @KINDS
 def test_by_default_a_file_is_synced_once(tmp_path, size, suffix):
     with nokv.open(tmp_path, files=(disk := Disk(suffix))) as db:
@@ -67,6 +68,7 @@ def test_by_default_a_file_is_synced_once(tmp_path, size, suffix):
     assert len(disk.sizes) == 1
 
 
+@pytest.mark.sample(1)
 @KINDS
 def test_a_failed_sync_of_a_piece_fails_the_flush(tmp_path, size, suffix):
     """The kernel reports an error once, so the sync at the end of the file would succeed."""

@@ -56,6 +56,7 @@ def together(*works):
         return list(pool.map(lambda number: (start.wait(), works[number](number))[1], range(len(works))))
 
 
+@pytest.mark.long(ci=True)
 def test_the_library_leaves_the_gil_as_it_is(tmp_path):
     environment = {name: value for name, value in without_leaks().items() if name != "PYTHON_GIL"}
     environment["PYTHONPATH"] = os.path.dirname(nokv.__path__[0])
@@ -104,6 +105,7 @@ def value_of(key, version=0):
     return b"%s is %04d, " % (key, version) * (400 if int(key) % 50 == 0 else 1 + int(key) % 9)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("table_format", "compression"), [(2, "zstd"), (3, "lz4"), (4, "lz4"), (4, "zstd")])
 def test_readers_share_tables(tmp_path, table_format, compression):
     keys = [b"%06d" % n for n in range(3000)]

@@ -253,6 +253,7 @@ def test_space_of_deleted_keys_comes_back_by_itself() -> None:
     assert store.settle() == 0  # nothing is picked twice
 
 
+@pytest.mark.long(ci=True)
 def test_garbage_is_surveyed_less_often_under_heavy_writing_and_at_once_after_it() -> None:
     store = Store(table_garbage_percent=100)  # no clean-up, which would make surveys of its own
     fill(store.db)

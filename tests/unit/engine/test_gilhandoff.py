@@ -169,6 +169,7 @@ def test_an_end_without_a_beginning_changes_nothing() -> None:
     assert gilhandoff.needed() == 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("compression", ["none", "lz4", "zstd"])
 def test_all_kinds_of_work_leave_nothing_behind(tmp_path: Path, compression: str) -> None:
     with nokv.open(

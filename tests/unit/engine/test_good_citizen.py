@@ -28,6 +28,7 @@ late = sys.argv[2] == "False" and Late()
 """
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, True])
 def test_late_writes_and_a_signal_handler_of_c_code_are_kept(tmp_path, shared):
     subprocess.run([sys.executable, "-c", PROGRAM, tmp_path, str(shared)], check=True, timeout=120)
@@ -35,6 +36,7 @@ def test_late_writes_and_a_signal_handler_of_c_code_are_kept(tmp_path, shared):
         assert list(db) == ([b"atexit"] if shared else [b"atexit", b"late"])
 
 
+@pytest.mark.long(ci=True)
 def test_finalizers_write_wherever_the_collector_runs(tmp_path):
     class Upload:
         def __init__(self, key, remove):
@@ -70,6 +72,7 @@ def modes(path):
     return {mode for is_dir, mode in found if not is_dir}, {mode for is_dir, mode in found if is_dir}
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize(
     ("directory", "umask", "file", "folder"),
@@ -96,6 +99,7 @@ def test_a_new_database_follows_the_umask(tmp_path, directory, umask, file, fold
     assert {(each.stat().st_uid, each.stat().st_gid) for each in tmp_path.rglob("*")} == {owner}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("mode", "umask"), [(0o600, 0), (0o660, 0o077), (0o644, 0o077)], ids=oct)
 def test_new_files_have_the_mode_of_the_existing_ones(tmp_path, mode, umask):
     path = tmp_path / "db"

@@ -88,6 +88,7 @@ def link_elsewhere(path: Path) -> Path:
     return target
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("change", [move_aside, link_elsewhere])
 def test_another_directory_gets_the_name(tmp_path: Path, change: Callable[[Path], Path]) -> None:
     path = tmp_path / "data"

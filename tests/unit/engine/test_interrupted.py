@@ -96,6 +96,7 @@ INNER: dict[str, Callable[[nokv.DB, Path], Any]] = {
 }
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("inner", INNER)
 @pytest.mark.parametrize("outer", OUTER)
 def test_a_handler_is_refused_what_it_interrupts(

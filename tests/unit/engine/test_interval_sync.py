@@ -14,6 +14,7 @@ from nokv.engine.background.signal import Wakeup
 from nokv.engine.write.syncer import IntervalSyncer
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.timeout(60)
 def test_close_never_waits_for_a_sync_thread_that_missed_its_end(tmp_path: Path) -> None:
     """Regression: the thread cleared its wake-up after close had set it, and slept forever in about one open in ten."""

@@ -47,6 +47,7 @@ class _Model:
         return self.keys[self.at], self.pairs[self.keys[self.at]]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("seed", range(12))
 def test_moves_agree_with_a_sorted_list(db: nokv.DB, seed: int) -> None:
     print(f"seed {seed}")

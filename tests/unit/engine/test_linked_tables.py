@@ -54,6 +54,7 @@ def export(folder: Path, rng: random.Random):
     return [linked, rest], expected
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_the_receiver_sees_what_the_snapshot_saw(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
@@ -75,6 +76,7 @@ def test_the_receiver_sees_what_the_snapshot_saw(tmp_path: Path, seed: int) -> N
         assert dict(db.scan()) == expected
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_the_tables_sink_without_being_rewritten(tmp_path: Path, seed: int) -> None:
     (linked, rest), expected = export(tmp_path, random.Random(seed))

@@ -73,6 +73,7 @@ def test_a_load_is_merged_once_into_the_level_that_has_room(loader):
     assert dict(loader.db) == loader.model
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("cause", ["gets", "scans", "overwrites", "delete", "range delete", "full disk", "small flush"])
 def test_a_load_ends(loader, monkeypatch, cause):
     db, keys = loader.db, None

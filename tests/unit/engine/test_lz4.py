@@ -18,6 +18,7 @@ PIECES = st.one_of(
 DATA = st.lists(PIECES, max_size=20).map(b"".join)
 
 
+@pytest.mark.long(ci=True)
 @given(data=DATA)
 @settings(max_examples=300, deadline=None)
 def test_what_goes_in_comes_out(data: bytes) -> None:
@@ -75,6 +76,7 @@ def long_value(rng: random.Random) -> bytes:
     return bytes(value)
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("seed", range(30))
 def test_long_values_come_back_and_damage_is_judged_like_the_reference(seed: int) -> None:
     rng = random.Random(seed)
@@ -96,6 +98,7 @@ def test_long_values_come_back_and_damage_is_judged_like_the_reference(seed: int
             assert decompress(bytes(damaged), len(value), lz77=True) == expected
 
 
+@pytest.mark.long(ci=True)
 @given(data=DATA)
 @settings(max_examples=200, deadline=None)
 def test_short_inputs_of_lz77(data: bytes) -> None:

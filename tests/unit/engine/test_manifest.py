@@ -78,6 +78,7 @@ def some_edits() -> list[VersionEdit]:
     ]
 
 
+@pytest.mark.long(ci=True)
 @given(EDITS)
 def test_edit_round_trip(edit: VersionEdit) -> None:
     assert decode_edit(encode_edit(edit)) == edit
@@ -94,6 +95,7 @@ def test_edit_parser_takes_anything(data: bytes) -> None:
             assert payload[0] != 1
 
 
+@pytest.mark.long(ci=True)
 @given(EDITS, st.data())
 def test_damaged_edits_do_not_crash_the_parser(edit: VersionEdit, data: st.DataObject) -> None:
     payload = bytearray(encode_edit(edit))
@@ -104,6 +106,7 @@ def test_damaged_edits_do_not_crash_the_parser(edit: VersionEdit, data: st.DataO
         pass
 
 
+@pytest.mark.long(ci=True)
 @given(st.lists(EDITS, min_size=1, max_size=5))
 def test_file_round_trip(edits: list[VersionEdit]) -> None:
     assert read_manifest(written(edits), "m", 7) == (edits, None)

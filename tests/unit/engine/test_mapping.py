@@ -43,6 +43,7 @@ WHOLE: dict[str, Callable[[Any], object]] = {
 }
 
 
+@pytest.mark.sample(16)
 @pytest.mark.parametrize("what", WHOLE)
 @pytest.mark.parametrize("kind", ["database", "family", "snapshot", "family of a snapshot"])
 def test_one_scan_answers_as_a_dict_does(db: nokv.DB, what: str, kind: str) -> None:

@@ -104,6 +104,7 @@ HARM = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("harm", HARM)
 @pytest.mark.parametrize("options", [{}, {"create": False}, {"read_only": True}])
 def test_harm_is_an_error_with_a_next_step(
@@ -145,6 +146,7 @@ def test_a_backup_that_came_back_in_part_is_refused(tmp_path: Path, older: str) 
     assert "repair" in caught.value.hint or "restore" in caught.value.hint
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kind", ["create", "open_log", "write", "sync", "makedirs", "rename", "link", "sync_dir"])
 def test_a_repair_on_a_full_disk_can_be_done_again(kind: str) -> None:
     disk = CrashFiles()

@@ -45,6 +45,7 @@ SHAPES: dict[str, Callable[[Pairs], Iterable[Any]]] = {
 }
 
 
+@pytest.mark.long(ci=True)
 @given(batches=st.lists(PAIRS, max_size=4), shape=st.sampled_from(sorted(SHAPES)))
 @settings(max_examples=60, deadline=None)
 def test_every_shape_logs_and_stores_the_same(
@@ -177,6 +178,7 @@ def test_the_same_key_twice_and_other_families(db: nokv.DB) -> None:
     assert db.puts == 6
 
 
+@pytest.mark.long(ci=True)
 def test_a_list_that_others_change_while_we_wait_for_room(tmp_path: Path) -> None:
     """Waiting for room lets other threads run. The write must still use one consistent state of the list."""
     path = str(tmp_path / "db")

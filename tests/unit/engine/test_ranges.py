@@ -49,6 +49,7 @@ def test_agrees_with_the_ranges(items: list[tuple[bytes, bytes, int]], snapshots
     assert decode_ranges(ranges.encode()).fragments() == ranges.fragments()
 
 
+@pytest.mark.long(ci=True)
 @given(st.lists(RANGES, max_size=4), st.none() | KEYS, st.none() | KEYS)
 def test_merge_and_cut(parts: list[list[tuple[bytes, bytes, int]]], lower: bytes | None, upper: bytes | None) -> None:
     merged = Ranges.merged((Ranges.of(part, range(20)) for part in parts), range(20))
@@ -95,6 +96,7 @@ def test_hostile_bytes(payload: bytes) -> None:
     assert decode_ranges(ranges.encode()).fragments() == ranges.fragments()
 
 
+@pytest.mark.long(ci=True)
 @given(RANGES.filter(bool), st.data())
 def test_damaged_bytes(items: list[tuple[bytes, bytes, int]], data: st.DataObject) -> None:
     """A flipped bit or a cut is refused, or reads as other ranges that are in order."""

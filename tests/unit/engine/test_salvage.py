@@ -151,6 +151,7 @@ def test_without_a_manifest_a_damaged_table_is_salvaged_too():
         assert all(db.get(key) == want.get(key) for key in KEYS if not lost.start <= key < lost.end)
 
 
+@pytest.mark.long(ci=True)
 def test_a_crash_during_a_salvage_loses_no_more():
     files, path = make("records")
     files.rot(path, flipped(files.read_file(path), 2000))
@@ -171,6 +172,7 @@ def test_a_crash_during_a_salvage_loses_no_more():
     assert 5 < operation < 999
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("level", [0, 1])
 def test_a_store_stays_writable_when_a_compaction_meets_damage(level):
     files, options, rng = CrashFiles(seed=1), {"l0_files_trigger": 4, "l0_files_slow": 8}, random.Random(4)

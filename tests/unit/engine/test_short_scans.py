@@ -43,6 +43,7 @@ def starts_around(keys: list[bytes]) -> list[bytes]:
     return found
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=60, deadline=None)
 @given(
     rounds,
@@ -126,6 +127,7 @@ def batches(rng: random.Random) -> Iterator[list[bytes]]:
             yield [rng.randbytes(2) for _ in range(3)]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("seed", range(12))
 def test_a_search_in_a_memtable_that_grows_where_it_likes(seed: int) -> None:
     rng = random.Random(seed)

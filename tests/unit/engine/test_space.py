@@ -76,6 +76,7 @@ def test_the_space_of_a_few_large_values_comes_back(how, share, size):
     assert at_rest <= 1.3 * store.size()
 
 
+@pytest.mark.long(ci=True)
 @pytest.mark.usefixtures("small_surveys")
 def test_overwritten_small_values_go():
     store, rng = Store(write_buffer_bytes=200_000, level_base_bytes=MB, table_bytes=200_000), random.Random(1)
@@ -400,6 +401,7 @@ def test_value_files_are_collected_together_and_each_table_is_rewritten_once():
     assert written < 2 * sum(level["bytes"] for level in before["lsm"]["levels"])
 
 
+@pytest.mark.long(ci=True)
 def test_a_family_is_dropped_on_a_full_disk(tmp_path):
     with nokv.open(
         tmp_path, files=SmallDisk(tmp_path, 50 * MB), write_buffer_bytes=6 * MB, wal_segment_bytes=4 * MB

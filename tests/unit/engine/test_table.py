@@ -123,6 +123,7 @@ def test_table_agrees_with_the_model(codec: str, entries: list[Entry], extra: by
     assert (p["entries"], p["deletes"]) == (len(entries), sum(not e[2] for e in entries))
 
 
+@pytest.mark.long(ci=True)
 @given(
     entries=ENTRIES,
     steps=st.lists(st.one_of(st.sampled_from(["next", "prev", "first", "last"]), KEYS), max_size=40),
@@ -205,6 +206,7 @@ def test_overlapping_tables_below_level_0_are_our_bug() -> None:
         Version([[], [a, b]])
 
 
+@pytest.mark.long(ci=True)
 @given(entries=ENTRIES, snapshots=st.sets(st.integers(0, 31), max_size=4), bottom=st.booleans())
 def test_filter_keeps_what_any_snapshot_sees(entries: list[Entry], snapshots: set[int], bottom: bool) -> None:
     cursor = opened(build(entries)).cursor()
@@ -271,6 +273,7 @@ def test_large_keys_and_values(codec: str) -> None:
         builder.add(bytes(1 << 17), b"")
 
 
+@pytest.mark.long(ci=True)
 def test_long_keys_that_share_nearly_all() -> None:
     """Each key takes a few bytes in the file but 100 KB in memory, so a block must not hold many of them."""
     entries = [(b"\0" + bytes(100_000) + b"%04d" % i, 5, 1, b"value") for i in range(800)]
@@ -317,6 +320,7 @@ def test_a_cache_without_room_still_reads(codec: str) -> None:
         assert cache.stats()["used_bytes"] == 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("codec", ["none", "lz4", "zstd"])
 @pytest.mark.parametrize("tail", [b"", b"in common with every other key"])
 def test_a_point_read_is_right_however_often_it_is_made(codec: str, tail: bytes) -> None:
@@ -431,6 +435,7 @@ def test_cut_zeroed_and_swapped(codec: str) -> None:
     assert examine(good + b"\0") == "Corruption"
 
 
+@pytest.mark.long(ci=True)
 def test_fuzz_of_the_opening() -> None:
     @given(st.binary(max_size=300), st.integers(0, 6))
     @settings(max_examples=300)
@@ -752,6 +757,7 @@ def test_a_write_without_the_gil_that_fails_says_which_file_and_why(tmp_path: Pa
         file.close()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("compression", ["none", "lz4", "zstd"])
 def test_a_table_is_the_same_with_and_without_a_descriptor(tmp_path: Path, compression: str) -> None:
     real = OsFiles().create(str(tmp_path / "real.sst"))

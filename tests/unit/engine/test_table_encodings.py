@@ -172,6 +172,7 @@ def size_after_compaction(path, pairs, **options):
     return sum(file.stat().st_size for file in [*path.glob("*.sst"), *path.glob("*.val")])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("shape", "share"), [("counters", 0.5), ("records", 1.01), ("large values", 0.6)])
 def test_the_encoding_fits_the_data(tmp_path, shape, share):
     old, new = (size_after_compaction(tmp_path / str(n), SHAPES[shape], table_format=n) for n in (3, 4))
@@ -185,6 +186,7 @@ def test_zstd_is_smaller_than_the_default(tmp_path, shape):
     assert size_after_compaction(tmp_path / "zstd", SHAPES[shape], compression="zstd") < 0.95 * default
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shape", ["counters", "records"])
 def test_each_view_gets_its_own_version_from_overlapping_tables(tmp_path, shape):
     """Scans unpack only the values that they return, and gets follow what their prefetching has found."""
@@ -238,6 +240,7 @@ def test_a_value_that_cannot_be_unpacked_fails_only_the_reads_that_need_it(tmp_p
         assert dict(db.scan(reverse=reverse))[b"a"] == b"newer"
 
 
+@pytest.mark.long(ci=True)
 def test_a_compaction_converts_between_all_encodings(tmp_path):
     """Each encoding is converted to each other one, including the value files, which releases up to 0.3.0 must read."""
     choices = [{"table_format": 2}, {"table_format": 3}, {}, {"compression": "zstd", "upper_compression": "zstd"}]
@@ -280,6 +283,7 @@ def test_a_shared_directory_writes_format_4_unless_it_is_given_another(tmp_path)
     assert [flushed_version(), flushed_version(table_format=3), flushed_version()] == [(4, 2), (3, 1), (4, 2)]
 
 
+@pytest.mark.long(ci=True)
 def test_zstd_is_loaded_only_on_demand_and_its_absence_is_a_clear_error(tmp_path):
     size_after_compaction(tmp_path / "zstd", SHAPES["records"], compression="zstd")
     program = """

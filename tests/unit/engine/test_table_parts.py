@@ -53,6 +53,7 @@ def everywhere(db: nokv.DB) -> tuple[set[bytes], nokv.Corruption | None]:
     return lost, last
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("part", ["filter", "index"])
 @pytest.mark.parametrize("read_only", [False, True])
 def test_damage_is_found_only_by_reads_that_need_the_part(path: Path, part: str, read_only: bool) -> None:

@@ -272,6 +272,7 @@ def fill(db, model, rng, vocabulary=WORDS, count=800):
     db.flush()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("table_format", "compression"), [(4, "auto"), (4, "zstd"), (4, "none"), (3, "auto")])
 def test_a_value_file_is_the_same_if_a_writer_has_packed_its_values(tmp_path, monkeypatch, table_format, compression):
     rng, queues, files = random.Random(5), [], []

@@ -124,6 +124,7 @@ def test_indexes_take_an_eighth_of_the_cache_until_their_tables_are_closed():
     assert cache.stats()["used_bytes"] == size
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("cache_bytes", [0, 1 << 20])
 def test_threads_read_tables_that_are_being_indexed_and_replaced(tmp_path, cache_bytes):
     pairs = {b"%06d" % number: b"%d" % number for number in range(0, 8000, 2)}

@@ -114,6 +114,7 @@ def test_values_that_expire(path: str) -> None:
         check(db, {b"long": b"l" * 200, b"another": b"a"})
 
 
+@pytest.mark.long(ci=True)
 def test_garbage_goes_and_nothing_else(path: str) -> None:
     with nokv.open(path, **SMALL, l0_files_trigger=2, executor=StepExecutor(inline=True)) as db:
         expected: dict[bytes, bytes] = {}
@@ -292,6 +293,7 @@ def test_every_flipped_bit_is_found_or_harmless(path: str) -> None:
         assert caught.value.path == str(file)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("harm", ["flip", "missing", "cut", "header"])
 @pytest.mark.parametrize("manifest", [True, False])
 def test_repair_keeps_what_can_be_read(path: str, harm: str, manifest: bool) -> None:

@@ -430,6 +430,7 @@ def test_no_space_in_a_flush_or_compaction_leaves_nothing_behind() -> None:
     assert contents(versions) == before
 
 
+@pytest.mark.long(ci=True)
 def test_readers_while_tables_come_and_go() -> None:
     """Threads read versions while flushes and compactions replace them, and blocks compete for a small cache."""
     versions = fresh(options=SMALL._replace(block_cache_bytes=4000))

@@ -109,6 +109,7 @@ def with_bytes(files: CrashFiles, path: str, change: Callable[[bytearray], None]
     return clone
 
 
+@pytest.mark.long(ci=True)
 def test_a_flipped_bit_anywhere_is_found() -> None:
     """A read returns the right data or raises Corruption with file and offset. Synced data is never lost silently."""
     files, records, paths = small_log()
@@ -360,6 +361,7 @@ def test_no_space_for_a_segment_changes_nothing() -> None:
         wal.append(16, b"z")
 
 
+@pytest.mark.sample(1)
 def test_a_background_step_keeps_ahead_of_the_writer(place: tuple[Files, str]) -> None:
     files, directory = place
     wal = Wal(files, directory, 16 << 20)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from random import Random
 
+import pytest
+
 import nokv
 from nokv.engine.access import is_held
 from nokv.env.files import OsFiles
@@ -137,6 +139,7 @@ def test_level_0_is_merged_for_scans_that_outnumber_the_writes(tmp_path, monkeyp
         assert len(db) == 301
 
 
+@pytest.mark.long(ci=True)
 def test_for_scans_level_0_becomes_one_table_above_a_larger_level_1(tmp_path):
     """The merge is not at the bottom, so it must keep the deletes, and the versions that a snapshot sees."""
 

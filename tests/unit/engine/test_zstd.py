@@ -80,6 +80,7 @@ def written(tmp_path_factory):
     return folder
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("host", HOSTS)
 def test_every_process_reads_all_data(written, host):
     setup, uses_package = HOSTS[host]

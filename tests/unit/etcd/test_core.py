@@ -87,6 +87,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
         yield made
 
 
+@pytest.mark.long(ci=True)
 def test_batches_and_sweeps_change_no_answer_and_leave_no_row(store: Store, tmp_path: Path) -> None:
     rng = random.Random(0)
 
@@ -123,6 +124,7 @@ def test_batches_and_sweeps_change_no_answer_and_leave_no_row(store: Store, tmp_
     assert rows == [(b"k", 36), (b"r", store.keyspace.size_bytes)] and store.keyspace.key_count == 1
 
 
+@pytest.mark.long(ci=True)
 def test_pages_of_the_past_equal_a_model(store: Store) -> None:
     rng, keys = random.Random(1), [b"%03d" % number for number in range(400)]
     store.apply(*map(put, keys[::2]))
@@ -147,6 +149,7 @@ def test_pages_of_the_past_equal_a_model(store: Store) -> None:
             start, left = page.kvs[-1].key + b"\0", left[limit:]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "fields", [{}, {"count_only": True}, {"sort_target": "MOD", "sort_order": "DESCEND"}, {"sort_target": "VALUE"}]
 )
@@ -190,6 +193,7 @@ def test_resuming_watchers_share_one_reading_of_the_history(store: Store, monkey
     assert len(read) < 3200
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fragment", [False, True])
 def test_a_huge_revision_reaches_watchers_whole(store: Store, fragment: bool) -> None:
     keys = [b"%04d" % number for number in range(limits.PUBLISHED_EVENTS_MAX + 1)]

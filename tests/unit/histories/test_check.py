@@ -61,6 +61,7 @@ def slow_registers(operations: list[dict[str, Any]]) -> bool:
     return False
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_registers_agree_with_a_search_of_all_orders(seed: int) -> None:
     rng, possible = random.Random(seed), 0

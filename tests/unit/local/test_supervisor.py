@@ -71,6 +71,7 @@ def test_waiting_ends_at_a_restart(tmp_path: Path) -> None:
             supervisor.sleep(0.0)
 
 
+@pytest.mark.long(ci=True)
 def test_a_process_that_always_dies_is_given_up(tmp_path: Path) -> None:
     cluster = FakeCluster(tmp_path / "c")
     supervisor = Supervisor(cluster)

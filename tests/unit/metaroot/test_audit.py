@@ -123,6 +123,7 @@ async def test_the_commands_over_a_real_meta_root(tmp_path: Path, capsys: pytest
             await client.close()
 
 
+@pytest.mark.long(ci=True)
 async def test_a_log_with_folds_is_verified_and_audited_like_any(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

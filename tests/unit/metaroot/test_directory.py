@@ -117,6 +117,7 @@ async def test_what_a_quorum_may_not_have_is_not_truth(tmp_path: Path) -> None:
         await client.close()
 
 
+@pytest.mark.long(ci=True)
 async def test_a_replica_with_a_hole_in_its_log_refuses_to_vote(tmp_path: Path) -> None:
     async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
         client = roots.client()

@@ -154,6 +154,7 @@ def all_vote(roots: Roots) -> bool:
     )
 
 
+@pytest.mark.long(ci=True)
 async def test_an_empty_disk_is_filled_again_and_votes_then(tmp_path: Path) -> None:
     async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
         client = roots.client()
@@ -174,6 +175,7 @@ async def test_an_empty_disk_is_filled_again_and_votes_then(tmp_path: Path) -> N
         await client.close()
 
 
+@pytest.mark.long(ci=True)
 async def test_committed_events_survive_a_wiped_and_a_stale_member(tmp_path: Path) -> None:
     """Member 3 was offline and member 2 lost its disk. They form a majority, but know less than member 1."""
     async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
@@ -197,6 +199,7 @@ async def test_committed_events_survive_a_wiped_and_a_stale_member(tmp_path: Pat
         await client.close()
 
 
+@pytest.mark.long(ci=True)
 async def test_last_nights_copy_is_filled_again(tmp_path: Path) -> None:
     async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
         client = roots.client()
@@ -219,6 +222,7 @@ async def test_last_nights_copy_is_filled_again(tmp_path: Path) -> None:
         await client.close()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("change", [change_metadata, change_inodes])
 async def test_two_of_three_serve_after_a_change_of_metadata(tmp_path: Path, change) -> None:
     async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
@@ -235,6 +239,7 @@ async def test_two_of_three_serve_after_a_change_of_metadata(tmp_path: Path, cha
         await client.close()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("newest", [False, True])
 async def test_a_copy_beside_the_original_is_refused(tmp_path: Path, newest: bool) -> None:
     async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
@@ -259,6 +264,7 @@ async def test_a_copy_beside_the_original_is_refused(tmp_path: Path, newest: boo
         assert all_vote(roots)
 
 
+@pytest.mark.long(ci=True)
 async def test_all_directories_moved_together_go_on(tmp_path: Path) -> None:
     async with Roots(tmp_path / "a", 3) as roots, asyncio.timeout(60):
         client = roots.client()
@@ -321,6 +327,7 @@ def voters(roots: Roots) -> set[int]:
     return set()
 
 
+@pytest.mark.long(ci=True)
 # -- when no majority remembers ---------------------------------------------------------------------------------------
 async def test_one_that_is_left_becomes_the_only_member(tmp_path: Path) -> None:
     async with Roots(tmp_path, 3) as roots, asyncio.timeout(90):

@@ -191,6 +191,7 @@ async def test_tail_reloads_when_it_lags_past_retention(tmp_path: Path) -> None:
         await client.close()
 
 
+@pytest.mark.long(ci=True)
 async def test_checkpoints_compact_the_log_and_feed_a_late_follower(tmp_path: Path) -> None:
     async with Roots(tmp_path, 3, checkpoint_every=10, retain_events=30) as roots:
         client = roots.client()

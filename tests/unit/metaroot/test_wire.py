@@ -130,6 +130,7 @@ def test_limits() -> None:
     assert BATCH_BYTES_MAX <= 1 << 20
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(VALID, min_size=1, max_size=3), max_size=15))
 def test_a_checkpoint_restores_the_machine(batches: list[list[RootEvent]]) -> None:

@@ -34,6 +34,7 @@ def follow(capsys: pytest.CaptureFixture[str], *status: str) -> list[str]:
         assert run(shlex.split(command[1])[1:]) == 0, capsys.readouterr().err
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("stop", [name for m in MILESTONES for name in (f"before-{m}", m)])
 def test_init(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], stop: str) -> None:
     workdir = str(tmp_path / "my data")
@@ -48,6 +49,7 @@ def test_init(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Ca
     assert "nokv serve" in said[-1] and "--store-id 7" in said[-1]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("verb", "stages"),
     [

@@ -89,6 +89,7 @@ def test_again_is_a_no_op_and_other_ids_are_refused(workdir: str) -> None:
     check_seed(workdir, OsFiles())
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("milestone", [name for m in MILESTONES for name in (f"before-{m}", m)])
 def test_an_error_at_every_milestone(workdir: str, milestone: str) -> None:
     with pytest.raises(FailpointHit):

@@ -164,6 +164,7 @@ def test_a_learner_that_is_behind_is_waited_for(picture: Any) -> None:
     assert picture.calls == ["add 201", "promote 201", "promote 201", "add 301", "promote 301"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("fault", "side"),
     [("promotion-is-lost", "the leader does not show"), ("target-misses-promotion", "the target does")],
@@ -313,6 +314,7 @@ def test_remove(picture: Any, workdir: str) -> None:
     assert picture.calls == ["remove 301"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("fault", "says"), [("removal-is-lost", "leader still shows"), ("target-keeps-it", "still hosts")]
 )
@@ -343,6 +345,7 @@ def test_a_region_without_a_leader_says_where_to_look(picture: Any) -> None:
         run_expand(picture, dry_run=True)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("dry_run", [True, False])
 def test_a_removal_that_takes_the_majority_is_refused(picture: Any, workdir: str, dry_run: bool) -> None:
     """The dry run reports the same error as the real command, and neither changes anything."""
@@ -437,6 +440,7 @@ def test_a_store_with_data_of_its_own_is_left_as_it_is(picture: Any) -> None:
     assert picture.calls == [] and len(picture.region.peers) == 1
 
 
+@pytest.mark.long(ci=True)
 def test_a_removed_replica_that_comes_back_is_waited_for(picture: Any) -> None:
     three(picture)
     picture.faults.add("target-keeps-it")

@@ -34,6 +34,7 @@ def test_any_bytes_are_corruption(data: bytes) -> None:
         decode_seed(data, "x")
 
 
+@pytest.mark.long(ci=True)
 @given(MANIFESTS, st.data())
 def test_a_changed_byte_is_noticed(manifest: SeedManifest, data: st.DataObject) -> None:
     encoded = bytearray(encode_seed(manifest))

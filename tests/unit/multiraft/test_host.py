@@ -132,6 +132,7 @@ def test_partition_asymmetric_leader_cannot_hear() -> None:
     assert cluster.converge() == [b"a", b"b"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_message_loss_duplication_and_crashes(seed: int) -> None:
     rng = random.Random(seed)
@@ -150,6 +151,7 @@ def test_message_loss_duplication_and_crashes(seed: int) -> None:
     assert list(dict.fromkeys(applied)) == expected, f"seed {seed}"
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("step", range(0, 60, 3))
 def test_crash_between_each_pair_of_steps(step: int) -> None:
     """The leader loses power after `step` more events, and every entry that it had acknowledged survives."""

@@ -184,6 +184,7 @@ U64 = st.integers(0, (1 << 64) - 1)
 DIGESTS = st.lists(U64, min_size=BUCKETS, max_size=BUCKETS)
 
 
+@pytest.mark.long(ci=True)
 @given(DIGESTS, DIGESTS)
 def test_a_beat_survives_the_wire(leading: list[int], following: list[int]) -> None:
     data = encode_beat(Beat(leading, following))

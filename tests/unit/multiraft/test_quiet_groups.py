@@ -55,6 +55,7 @@ def record(cluster: Cluster) -> list[tuple[int, int, GroupMessage]]:
     return sent
 
 
+@pytest.mark.long(ci=True)
 def test_idle_groups_cost_no_tick_no_message_no_cycle() -> None:
     cluster = resting(groups=300)
     ticks(cluster, 20)
@@ -74,6 +75,7 @@ def test_idle_groups_cost_no_tick_no_message_no_cycle() -> None:
     assert {g: cluster.nodes[2].host.status(g).term for g in cluster.groups} == terms
 
 
+@pytest.mark.long(ci=True)
 def test_an_active_group_ticks_alone() -> None:
     cluster = resting(groups=200)
     before = cluster.nodes[1].host.group_ticks
@@ -108,6 +110,7 @@ WAKERS: dict[str, Callable[[Cluster], None]] = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("waker", WAKERS)
 def test_what_wakes_a_group_and_only_that_one(waker: str) -> None:
     cluster = resting(groups=20)
@@ -151,6 +154,7 @@ def test_a_dead_follower_process_wakes_no_group_and_catches_up_later() -> None:
     assert all(cluster.nodes[1].host.status(g).role is NodeRole.LEADER for g in cluster.groups)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("outage", ["killed", "cut off"])
 def test_groups_come_to_rest_without_a_process_which_catches_up_later(outage: str) -> None:
     cluster = resting(groups=20)
@@ -260,6 +264,7 @@ def test_a_restart_of_all_comes_to_rest_again() -> None:
     cluster.check()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_loss_and_crashes_with_quiet_groups(seed: int) -> None:
     import random

@@ -94,6 +94,7 @@ MESSAGES = st.builds(
 BATCHES = st.lists(st.tuples(NUMBERS, MESSAGES), max_size=6)
 
 
+@pytest.mark.long(ci=True)
 @given(BATCHES)
 def test_messages_are_as_the_model_says_and_come_back(batch: list[tuple[int, Message]]) -> None:
     payload = encode_messages(batch)
@@ -102,6 +103,7 @@ def test_messages_are_as_the_model_says_and_come_back(batch: list[tuple[int, Mes
         assert decode_messages(form) == batch
 
 
+@pytest.mark.long(ci=True)
 @given(NUMBERS, st.none() | HARD_STATES, st.lists(ENTRIES, max_size=6))
 def test_log_entries_are_as_the_model_says(group_id: int, state: HardState | None, entries: list[Entry]) -> None:
     records = CODEC.encode_entries(group_id, state, entries)
@@ -212,6 +214,7 @@ def test_noise_is_refused_or_decodes_to_itself(noise: bytes) -> None:
         assert decode_messages(encode_messages(batch)) == batch
 
 
+@pytest.mark.long(ci=True)
 @settings(max_examples=300, deadline=None)
 @given(st.integers(0, 255), st.binary(max_size=100), st.booleans())
 def test_noise_in_the_log_is_refused_or_decodes(record_type: int, noise: bytes, versioned: bool) -> None:

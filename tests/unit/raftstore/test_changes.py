@@ -69,6 +69,7 @@ async def done(cluster: Cluster, kind: str, store_id: int, peer_id: int = 0) -> 
     return control.ended[-1].outcome
 
 
+@pytest.mark.long(ci=True)
 async def test_a_replica_comes_and_goes(cluster: Cluster) -> None:
     first = cluster.nodes[1]
     for store_id in (2, 3):

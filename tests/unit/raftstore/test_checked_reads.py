@@ -16,6 +16,7 @@ from tests.support.knobs import knobs
 from tests.unit.raftstore.sim import submit
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("then", ["confirmed", "unanswered", "closed"])
 def test_the_answer_is_held_and_counted_until_the_check_ends(then):
     sim = ClusterSim(3)  # this seed has no read leases

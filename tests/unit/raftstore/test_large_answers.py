@@ -79,6 +79,7 @@ async def locks(db):
     assert await db.get(B) is None
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("requests", [values, locks])
 def test_a_request_is_refused_or_answered_in_parts(requests, monkeypatch) -> None:
     async def script(stage):

@@ -145,6 +145,7 @@ STEPS: dict[str, Callable[[Sim, SimStore, int], bool]] = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("flushed", sampled(["never", "before", "then"], 3))
 @pytest.mark.parametrize("who", ["leader", "follower", "all"])
 @pytest.mark.parametrize("step", list(STEPS))
@@ -196,6 +197,7 @@ def test_a_store_dies_after_each_step(sim: Sim, step: str, who: str, flushed: st
         agree(sim, 1, values)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("left", [True, False])
 def test_a_replica_that_is_behind_gets_a_snapshot_of_both_parts(sim: Sim, left: bool) -> None:
     """The store's replica of the source is removed in the same step, even if the region has been split again since."""

@@ -71,6 +71,7 @@ async def test_the_truth_hears_the_plan_and_the_end(cluster: Cluster) -> None:
     assert (status.hosted, status.merged_into, status.region.start_key) == (False, 1, MIDDLE)
 
 
+@pytest.mark.long(ci=True)
 async def test_it_can_be_split_again(cluster: Cluster) -> None:
     await merge(cluster.clients[1], 1, CHILD)
     again = await split(cluster.clients[1])
@@ -79,6 +80,7 @@ async def test_it_can_be_split_again(cluster: Cluster) -> None:
     assert len(cluster.nodes[1].regions()) == 1
 
 
+@pytest.mark.long(ci=True)
 async def test_a_publication_that_fails_stays_visible_and_is_repeated(cluster: Cluster) -> None:
     cluster.control.refuses = RegionMergeCommitted  # type: ignore[attr-defined]
     await merge(cluster.clients[1])
@@ -98,6 +100,7 @@ async def test_without_a_coordinator_nothing_happens(cluster: Cluster) -> None:
     assert len(cluster.nodes[1].regions()) == 2
 
 
+@pytest.mark.long(ci=True)
 async def test_a_merge_that_comes_to_nothing_is_taken_back(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The source is already frozen. It must serve again, and the root state must drop the plan."""
     first = cluster.nodes[1]
@@ -121,6 +124,7 @@ async def test_a_merge_that_comes_to_nothing_is_taken_back(cluster: Cluster, mon
     assert len(first.regions()) == 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("side", [1, CHILD])
 async def test_a_plan_whose_maker_has_died_is_taken_back(cluster: Cluster, side: int) -> None:
     """The plan names two regions, and the next change of either one cancels it."""

@@ -348,6 +348,7 @@ async def test_the_whole_life_of_a_region(cluster: Cluster) -> None:
     assert (await cluster.clients[3].status()).hosted is False
 
 
+@pytest.mark.long(ci=True)
 async def test_two_operators_at_once_and_a_plan_that_nobody_carried_out(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -392,6 +393,7 @@ async def test_a_store_tells_when_promoted_values_expire(cluster: Cluster, monke
     assert await expiries(b"", b"") == ([0], b"otp-1")
 
 
+@pytest.mark.long(ci=True)
 async def test_a_peer_removed_while_it_was_away_finds_out(cluster: Cluster) -> None:
     seed(cluster.directory / "store-1", {b"k": b"v"})
     await cluster.start(1)
@@ -537,6 +539,7 @@ async def test_a_snapshot_is_sent_again_after_too_many_were_waiting(
     assert refusals and len(second.regions()) == 1
 
 
+@pytest.mark.long(ci=True)
 async def test_a_peer_that_never_answers_does_not_stop_the_ticks(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,6 +29,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     await cluster.close()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("grown", [False, True])
 async def test_a_second_directory_that_was_promoted_is_refused_as_it_is(cluster: Cluster, grown: bool) -> None:
     """Both directories have a region 1, so clients would read sometimes from one and sometimes from the other."""
@@ -77,6 +78,7 @@ async def test_a_copy_from_before_the_cluster_grew_does_not_serve(cluster: Clust
     assert first.regions() == [] and "older copy" in first.link.problems()[0]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("rolled_back", [False, True])
 async def test_a_copy_of_the_running_store_does_not_vote_after_one_more_heartbeat(cluster, rolled_back):
     second = await cluster.start(2)

@@ -74,6 +74,7 @@ def test_every_store_restarts_from_before_the_split(sim: Sim) -> None:
         assert store.digest(child.region_id) == sim.leader(child.region_id).digest(child.region_id)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("introduces", [False, True])
 @pytest.mark.parametrize("by_snapshot", [False, True])
 def test_a_replica_that_was_away(sim: Sim, introduces: bool, by_snapshot: bool) -> None:

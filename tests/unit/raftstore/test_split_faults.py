@@ -279,6 +279,7 @@ def test_seed(tmp_path: Path, seed: int) -> None:
     assert run(tmp_path, seed) > 2
 
 
+@pytest.mark.long(ci=True)
 def test_a_seed_whose_faults_let_few_splits_through(tmp_path: Path) -> None:
     assert run(tmp_path, 1) > 1
 

@@ -138,6 +138,7 @@ async def ask(cluster: Cluster, keys: Callable[[], list[bytes]], until: Callable
             assert not reply.HasField("error") or until(), reply.error
 
 
+@pytest.mark.long(ci=True)
 async def test_a_busy_region_is_split_in_the_middle_of_its_load(
     cluster: Cluster, hurried: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,6 +42,7 @@ async def dial(request: pytest.FixtureRequest, identities: Path) -> AsyncIterato
     await server.stop(None)
 
 
+@pytest.mark.sample(1)
 async def test_messages_of_any_size(dial: Dial) -> None:
     def work() -> None:
         line = dial()

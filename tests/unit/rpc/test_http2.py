@@ -124,6 +124,7 @@ async def stub(request: pytest.FixtureRequest, port: int) -> AsyncIterator[Stub]
         yield Stub(channel)
 
 
+@pytest.mark.sample(1)
 async def test_one_answer(stub: Stub) -> None:
     assert await stub.Echo(b"hello") == b"hello"
     assert await stub.Echo(b"") == b""
@@ -150,6 +151,7 @@ async def test_a_message_over_the_limit(stub: Stub) -> None:
     assert await stub.Echo(b"again") == b"again"
 
 
+@pytest.mark.sample(1)
 async def test_streams(stub: Stub) -> None:
     call = stub.Count(b"1000")
     assert [answer async for answer in call] == [b"%d" % i for i in range(1000)]

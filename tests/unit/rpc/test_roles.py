@@ -122,6 +122,7 @@ def test_every_call_has_a_rule_and_a_row_in_the_docs() -> None:
     assert {call: rule.role for call, rule in RULES.items()} == DOCUMENTED
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("who", HAS)
 async def test_every_call_with_every_role(
     who: str, ca: Path, served: EveryCall, caplog: pytest.LogCaptureFixture

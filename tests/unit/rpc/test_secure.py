@@ -77,6 +77,7 @@ class Pair:
                     other.secured.data_received(data[at : at + chunk])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("chunk", [1, 1000, 1 << 20])
 async def test_what_is_written_arrives_however_it_is_cut(identities: Path, chunk: int) -> None:
     pair = Pair(identities)

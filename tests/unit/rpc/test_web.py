@@ -45,6 +45,7 @@ async def site() -> AsyncIterator[SimpleNamespace]:
     await server.stop()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
 @pytest.mark.parametrize("version", ["--http1.0", "--http1.1", "--http2-prior-knowledge"])
 async def test_curl(site: SimpleNamespace, version: str) -> None:

@@ -310,6 +310,7 @@ async def test_etcd_serves_while_a_write_a_watcher_or_a_sweep_waits(tmp_path, di
         await server.stop()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_an_etcd_command_that_is_interrupted_at_any_read_leaves_the_same_rows(tmp_path, seed):
     random = Random(seed)
@@ -387,6 +388,7 @@ async def redis(tmp_path, disk):
     await server.stop()
 
 
+@pytest.mark.long(ci=True)
 async def test_redis_serves_other_clients_while_a_command_waits(redis, disk):
     server, slow, other = redis
 

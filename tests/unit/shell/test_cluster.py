@@ -151,6 +151,7 @@ def test_data_commands(planes: FakePlanes) -> None:
     assert "\x1b" not in shown
 
 
+@pytest.mark.long(ci=True)
 def test_cluster_commands_answer_as_nokv_does(planes: FakePlanes, capsys: pytest.CaptureFixture[str]) -> None:
     verbs = {
         "status": ["status", "--coordinator", planes.address],
@@ -287,6 +288,7 @@ def test_on_a_terminal(planes: FakePlanes, tmp_path: Path) -> None:
     assert "put k v" in history and "secret" not in history
 
 
+@pytest.mark.long(ci=True)
 def test_off_a_terminal_there_is_no_prompt_and_no_colour(planes: FakePlanes, tmp_path: Path) -> None:
     import subprocess
 

@@ -50,6 +50,7 @@ def test_a_script_from_a_file_and_from_standard_input(tmp_path: Path, encoding: 
     assert shell(tmp_path / "c", file=script) == (0, "", STORED)
 
 
+@pytest.mark.long(ci=True)
 def test_an_error_names_its_line(tmp_path: Path) -> None:
     script = tmp_path / "script.nokv"
     script.write_bytes(b"put a 1\n\nput b\nput c 3\n")
@@ -60,6 +61,7 @@ def test_an_error_names_its_line(tmp_path: Path) -> None:
     assert code == 2 and stored == {b"a": b"1", b"c": b"3"}
 
 
+@pytest.mark.long(ci=True)
 def test_what_is_not_utf8_is_refused(tmp_path: Path) -> None:
     script = tmp_path / "script.nokv"
     script.write_bytes(b"put a 1\nput b J\xfcrgen\n")

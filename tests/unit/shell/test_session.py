@@ -206,6 +206,7 @@ def test_commands_answer_as_nokv_does(shell: Shell, capsys: pytest.CaptureFixtur
         shell("stores")
 
 
+@pytest.mark.long(ci=True)
 def test_a_command_of_its_own_gets_the_directory_and_gives_its_error_back(shell: Shell) -> None:
     with pytest.raises(PreconditionFailed, match="nothing was written"):
         shell("txn 'put b 1' 'expect a 1'")

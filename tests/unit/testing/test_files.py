@@ -144,6 +144,7 @@ def test_a_directory_is_no_file_to_read(disk: tuple[Files, str]) -> None:
         assert caught.value.filename == f"{root}/x", call
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("size", [0, 1, 4095, 4096, 4097, 70_000, 300_000])
 def test_all_of_a_file_is_read(disk: tuple[Files, str], size: int) -> None:
     files, root = disk

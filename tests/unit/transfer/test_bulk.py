@@ -70,6 +70,7 @@ def keys(rows: Iterable[Any]) -> list[bytes]:
     return [row[0] for row in rows]
 
 
+@pytest.mark.sample(1)
 def test_rows_are_stored_and_deleted(bulk: BulkRows) -> None:
     assert list(bulk.pairs()) == []
     bulk.put_many([(b"a", b"", None)])

@@ -96,6 +96,7 @@ def test_after_an_error_everything_is_as_before(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     "name", ["a.parquet.gz", "a.XLSX", "a.zip", "a.csv.zst", "a.tar.gz", "a.csv.gz.gz", "a.sqlite"]
 )

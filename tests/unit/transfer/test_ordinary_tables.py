@@ -94,6 +94,7 @@ def test_a_table_without_a_header():
     assert "--separator semicolon" in refused("f.csv", "--columns", "a,b", "--number-rows")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["f.csv", "f.parquet"])
 def test_the_hint_for_duplicate_names_works(name):
     Path("f.csv").write_text("id;my note;my note\n1;a;b\n")
@@ -216,6 +217,7 @@ PACKED_COLUMNS = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", PACKED_COLUMNS)
 def test_batches_are_small_however_well_the_rows_are_packed(name, monkeypatch):
     monkeypatch.setattr(parquet_sizes, "BATCH_BYTES", 100_000)

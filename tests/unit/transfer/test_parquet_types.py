@@ -218,6 +218,7 @@ def test_the_index_and_the_periods_of_pandas():
     assert "column 'month'" in call("import", "f.parquet", "--number-rows", "--workdir", "db").stderr
 
 
+@pytest.mark.long(ci=True)
 def test_nanoseconds_and_distant_years_keep_every_digit():
     columns = {
         "fine": pa.array([[1_704_067_200_123_456_789]], pa.list_(pa.timestamp("ns"))),

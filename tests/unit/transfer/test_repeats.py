@@ -51,6 +51,7 @@ def test_the_count_is_exact_however_far_apart_the_rows_are(monkeypatch, seed):
     assert Counter(keys)[found.example] > 1 if found.count else found.example is None
 
 
+@pytest.mark.long(ci=True)
 def test_memory_does_not_follow_the_number_of_keys(monkeypatch):
     monkeypatch.setattr(repeats, "MEMORY_BYTES_MAX", 1 << 20)
     tracemalloc.start()

@@ -80,6 +80,7 @@ class Sale:
 SALES = [{"shop": "a:b", "year": 2000, "share": 0.5}, {"shop": "a:b", "year": 999, "share": 1.0}]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["f.csv", "f.json", "f.jsonl", "f.parquet"])
 def test_every_format_gives_the_same_typed_keys(name):
     Path("f.csv").write_text("shop,year,share\na:b,2000,0.5\na:b,999,1.0\n")
