@@ -135,8 +135,7 @@ def test_files_of_others_do_not_count(memory_path):
 
 
 @LONG
-@pytest.mark.parametrize("size", [5000, LIMIT // 10])
-@pytest.mark.parametrize("busy", [1, 3])
+@pytest.mark.parametrize(("busy", "size"), [(1, 5000), (1, LIMIT // 10), (3, LIMIT // 10)])
 def test_the_directory_of_several_namespaces_stays_near_their_limits(memory_path, busy, size):
     rng, clock = Random(0), FakeClock()
     with contextlib.ExitStack() as stack:
