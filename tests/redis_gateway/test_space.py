@@ -215,6 +215,19 @@ async def test_a_flush_during_a_measurement_costs_no_new_key(db, monkeypatch):
     assert await command(directory.database, "KEYS *") == [b"new"]
 
 
+async def test_frequent_flushes_of_another_database_do_not_hold_up_the_eviction(db, monkeypatch):
+    async def measure_and_flush():
+        await measure()
+        await command(directory.database, "SELECT 1", "SET scratch 1", "FLUSHDB")
+
+    directory = Directory(db, "allkeys-lru")
+    measure = directory.space._measure
+    monkeypatch.setattr(directory.space, "_measure", measure_and_flush)
+    await run_all(directory.database, [[b"SET", b"large", *random_values(1, LIMIT)]])
+    await directory.space.reclaim()
+    assert directory.state.evicted_keys == 1
+
+
 async def test_writers_are_refused_when_too_little_of_their_data_can_be_evicted(db):
     directory = Directory(db, "volatile-ttl")
     await run_all(directory.database, [[b"SET", b"large", *random_values(1, LIMIT)], b"SET small 1 EX 99".split()])

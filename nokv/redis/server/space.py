@@ -221,7 +221,7 @@ class DiskSpace:
 
     async def _make_room(self, settings: Settings) -> bool:
         """Measure and evict. Return True if that has to be repeated."""
-        limit, spaces = settings.disk_bytes_max, self._state.spaces
+        limit = settings.disk_bytes_max
         await self._measure()
         indexes = await self._database.run(partial(evictable, settings.eviction_policy), writes=False)
         too_much = limit * (EVICT_FROM if indexes else FULL_FROM)
@@ -234,8 +234,7 @@ class DiskSpace:
             is_at_limit = self._live_bytes > too_much
         if settings is not self._state.settings:
             return False
-        if self._state.spaces != spaces:  # The measurement may include a database that was flushed meanwhile.
-            return True
+        self._forget_flushed_databases()
         self._is_at_limit = is_at_limit
         self._is_full = (self._is_full or not indexes) and self._live_bytes > limit * FULL_FROM
         self._check_size()
@@ -252,6 +251,13 @@ class DiskSpace:
         self._bytes_by_owner = await self._database.read_on_thread(self._live_bytes_by_owner)
         self._live_bytes = self._bytes_by_owner.total()
         self._unmeasured_bytes -= flushed_bytes
+
+    def _forget_flushed_databases(self) -> None:
+        """Take databases out of the measurement if they were flushed during it, or other keys would pay for them."""
+        prefixes = tuple(space.prefix for space in self._state.spaces)
+        for owner in list(self._bytes_by_owner):
+            if owner.startswith(SPACES) and not owner.startswith(prefixes):
+                self._live_bytes -= self._bytes_by_owner.pop(owner)
 
     def _live_bytes_by_owner(self) -> Counter[bytes]:
         found: Counter[bytes] = Counter()
