@@ -217,7 +217,7 @@ def logs() -> list[bytes]:
             if n % 5 == 0:
                 wal.sync()
         wal.close()
-        whole = b"".join(files.read_file(f"wal/{name}") for name in files.listdir("wal"))
+        whole = b"".join(files.read_file(f"wal/{name}") for name in files.listdir("wal") if name.endswith(".wal"))
         assert len(whole) >= 2 * SEGMENT_BYTES and whole[SEGMENT_BYTES + 16 :].startswith(b"NoKVWAL\0")
         found.append(whole[: 4 * SEGMENT_BYTES])
     return found

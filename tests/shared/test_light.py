@@ -124,7 +124,7 @@ def test_a_helper_ends_on_sigterm_and_so_does_one_that_the_stopping_service_star
 
 
 def log_bytes(path):
-    return sum(file.stat().st_size for file in (path / "wal").iterdir())
+    return sum(file.stat().st_size for file in path.glob("wal/*.wal"))
 
 
 def test_members_add_small_segments_themselves_until_the_log_is_long(join, path):

@@ -211,6 +211,7 @@ class Background:
         self._finish(store)
         if not self.access.refusal:
             self.writer.sync_interval(store)
+            self.wal.record_end()
 
     def _finish(self, store: WritableStore) -> None:
         self.writer.finish(store)

@@ -48,6 +48,7 @@ from nokv.engine.shared.handles import SharedFamily, SharedTransaction
 from nokv.engine.shared.member import Member, sleep_on
 from nokv.engine.shared.tail import Tail, Tails
 from nokv.engine.tree.versions import VersionSet
+from nokv.engine.wal.end import NO_END, record_end
 from nokv.engine.wal.recovery import segment_name
 from nokv.env.exit import after_atexit
 from nokv.env.locks import collector_paused, interrupt_safe
@@ -106,6 +107,7 @@ class SharedDB(SharedCore, DB):
         self._closed_synced = False
         self._own_syncs_paid_at = 0.0  # the time at which this process's share has paid for its syncs
         self._start_at = 0.0  # no helper is started for syncs before this time
+        self._synced_end = NO_END  # how far this process has synced the log by itself
         self._reserved_timeout_s = TIMEOUT_S  # how long a write waits while the log is reserved
         self._state = 0
         _shared_databases.add(self)
@@ -344,6 +346,8 @@ class SharedDB(SharedCore, DB):
             page[Word.FAILED] = 1
             message = f"{self.path} is read-only: sync failed: {error}"
             raise ReadOnly(message, cause=str(error), hint="close it in all processes and reopen") from error
+        if not page[Word.FAILED]:
+            self._synced_end = max(self._synced_end, (writer.number, end))
         if not page[Word.HOLDER]:  # without this mark, the next open would have to copy the segment
             with contextlib.suppress(Busy):
                 self._mark(epoch, TYPE_SYNCED, struct.pack("<QQ", writer.number, end))
@@ -559,6 +563,7 @@ class SharedDB(SharedCore, DB):
                         self._sync_log()
                 self._closed_synced = True
                 self._await_cleaning_helper()
+                self._record_end()
         finally:
             with self._mutex:
                 self._state = 1
@@ -586,6 +591,11 @@ class SharedDB(SharedCore, DB):
             garbage += sum(tail.versions.values.dead_bytes().values())
             if is_due_at_close(garbage, view.version.stored_bytes(), self._setup.lsm_options.table_garbage_percent):
                 member.ask("wait")
+
+    def _record_end(self) -> None:
+        """Record how far this process has synced the log, because there may be no holder that does so at its close."""
+        if self._synced_end != NO_END and self._files.exists(self._segment_path(self._synced_end[0])):
+            record_end(self._files, f"{self.path}/{WAL_DIRECTORY}", self._synced_end)
 
     def __del__(self) -> None:
         """Leave the directory if the handle was dropped without a close. Its scans and snapshots stay readable."""

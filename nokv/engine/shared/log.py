@@ -41,7 +41,7 @@ def check_end(files: Files, path: str, page: ControlPage) -> None:
         raise Corruption(
             f"WAL segment {active} has been removed while the directory was open",
             path=directory,
-            hint="close the directory in all processes; it then opens without the writes of that segment",
+            hint="close the directory in all processes; it then opens without that segment, or asks for a repair",
         )
 
 

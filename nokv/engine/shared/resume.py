@@ -51,6 +51,8 @@ def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool
         if room is not None:
             # Always, because the recovery may have replaced the last segment by a copy, and readers map the original.
             wal.add_segment(room)
+        else:
+            wal.record_end()  # the last writer may have been killed, and a member that only reads records nothing
         assert wal.active is not None
         with interrupt_safe(page):
             page[Word.SEQUENCE] = sequence

@@ -34,6 +34,7 @@ from nokv._ext.wal.segment import (
     WalCore,
 )
 from nokv.engine.events import ERROR, report
+from nokv.engine.wal.end import END_NAME, NO_END, record_end
 from nokv.engine.wal.found import NO_SPACE, FoundSegment, renew, store_again
 from nokv.engine.wal.recovery import (
     FREE_SUFFIX,
@@ -160,6 +161,7 @@ class Wal(WalCore):
         log = self._read(create, walk, first_needed)
         self._segments: list[SegmentInfo] = log.segments
         self._highest = log.highest_number
+        self._recorded_end = log.closed_at if log.segments else NO_END
         self._take_over(log, sync_found)
         self._remove_outside(log)
 
@@ -186,6 +188,8 @@ class Wal(WalCore):
         """Continue where an earlier process stopped. Its records have been read, and later ones will depend on them."""
         for path in log.free:
             self._files.remove(path)
+        if log.closed_at != self._recorded_end:  # it belongs to a log that has been removed
+            self._files.remove(f"{self._directory}/{END_NAME}")
         companion = self._companion
         # This directory may be a copy, whose sync marks refer to the original. Then no record is known to be on disk.
         self._doubtful = companion is not None and not companion.recognise(log.witness)
@@ -202,6 +206,7 @@ class Wal(WalCore):
             found = []
         # Whether everything in the log was known to be on disk at the open.
         self.settled = not found and not self._doubtful
+        self._synced_end = log.mark if self.settled else NO_END
         last = log.segments[-1] if log.segments else None
         self._unsynced = [FoundSegment(self._files, info) for info in found if info is not last or not log.may_go_on]
         if log.may_go_on and last is not None:
@@ -564,6 +569,7 @@ class Wal(WalCore):
                 active.file.sync()
             self._sync_names()
             active.synced = through[1]
+            self._synced_end = through
             active.unprotect()
             if self._prefaulter is not None:
                 self._prefaulter.synced()
@@ -744,6 +750,12 @@ class Wal(WalCore):
         self._lock = self._end_lock = interrupt_safe(QuietLock())
 
     # -- closing ------------------------------------------------------------------------------------------------------
+    def record_end(self) -> None:
+        """Record how far the log has been synced, so that an incomplete copy of the directory is refused."""
+        if self._recorded_end < self._synced_end:
+            self._recorded_end = self._synced_end
+            record_end(self._files, self._directory, self._recorded_end)
+
     def close(self, *, sync: bool = True) -> None:
         """Sync the log unless it has failed, and close its files. A second call does nothing."""
         with self._lock:
@@ -753,6 +765,7 @@ class Wal(WalCore):
         try:
             if sync and self.failure is None:
                 self.sync()
+                self.record_end()
         finally:
             self._closed = True
             self._group_commit.settle()

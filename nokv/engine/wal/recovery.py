@@ -11,6 +11,7 @@ This module only reads. docs/formats/wal.md gives the reasons for its rules:
   2. X looks like a write that never reached the disk (zeros).               -> the log ends at X
   3. A valid record follows.                                                 -> Corruption
   4. No valid record follows, so it is the torn tail of an ordinary crash.   -> the log ends at X
+- The log must reach the end that the last close has recorded (end.py).
 """
 
 import struct
@@ -18,11 +19,13 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from nokv._ext.wal.segment import DATA_START, HEADER_SIZE, TYPE_LINK, TYPE_SEGMENT, SegmentReader
+from nokv.engine.wal.end import END_NAME, MAGIC, NO_END, read_end
 from nokv.env.ownership import SECTOR_BYTES, read_part
 from nokv.env.ports import Buffer, Files
 from nokv.errors import Corruption, NotSupported
 
 __all__ = [
+    "MAGIC",
     "RecoveredLog",
     "SegmentInfo",
     "check_age",
@@ -37,7 +40,6 @@ __all__ = [
     "segment_name",
 ]
 
-MAGIC = b"NoKVWAL\0"
 FORMAT_VERSION = 1
 _HEADER = struct.Struct("<8sIIQQQ")  # magic, version, zero, capacity, previous number, zero
 _LINK = struct.Struct("<QQ")  # previous number, previous end
@@ -116,6 +118,8 @@ class RecoveredLog:
         # manifest has moved past it, and it has no other hard link, which would be a backup.
         self.may_go_on = False
         self.witness = b""  # the last witness record; see `Wal.witness`
+        self.mark = NO_END  # the position in the last sync mark
+        self.closed_at = NO_END  # the end that the last close has recorded
 
 
 def decode_segment_header(path: str, payload: bytes) -> tuple[int, int]:
@@ -169,6 +173,7 @@ def recover(
     """Find the segments of the log and its end. `walk` sees every valid record once and in order, before the log is
     known to be sound. `to_write` says that the caller wants to append to the log."""
     log = RecoveredLog()
+    log.closed_at = read_end(files, directory)  # first, because a writer may extend the log and close meanwhile
     found = _find_segments(files, directory, log)
     chain = _follow_names(found)
     _check_blank(found, chain)
@@ -198,13 +203,29 @@ def recover(
         chain = chain[: index + 1]
         break
     log.segments = chain
+    log.mark = mark
+    if chain:
+        _check_end(chain[-1], log.closed_at)
     # A sync mark is not itself synced. That matters everywhere except at the end of the last segment.
     log.unsynced = [info for info in chain[:-1] if (info.number, info.end) > mark]
     if chain and (chain[-1].number, unmarked_end) > mark:
         log.unsynced.append(chain[-1])
     elif chain and not log.may_go_on:
-        chain[-1].end = unmarked_end  # link the next segment to the part that is on disk
+        # Link the next segment to the part that is on disk.
+        _, chain[-1].end = max((chain[-1].number, unmarked_end), log.closed_at)
     return log
+
+
+def _check_end(last: SegmentInfo, closed_at: tuple[int, int]) -> None:
+    """Raise Corruption if the log, which ends in `last`, was longer when it was closed."""
+    if (last.number, last.end) < closed_at:
+        number, offset = closed_at
+        raise Corruption(
+            f"the write-ahead log is incomplete: it reached offset {offset} of {segment_name(number)} at its close",
+            path=last.path,
+            offset=last.end,
+            hint="copy or restore the whole directory again, or keep what can be read: nokv repair",
+        )
 
 
 class _FoundFiles(NamedTuple):
@@ -221,7 +242,7 @@ def _find_segments(files: Files, directory: str, log: RecoveredLog) -> _FoundFil
         number = segment_number(name)
         path = f"{directory}/{name}"
         if number is None:
-            if is_log_file(files, path):
+            if name != END_NAME and is_log_file(files, path):
                 log.free.append(path)
             continue
         log.highest_number = max(log.highest_number, number)

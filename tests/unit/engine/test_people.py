@@ -57,7 +57,7 @@ def add_a_line(path: Path) -> None:
 
 def add_copies(path: Path) -> None:
     """Add copies of files with the names that Dropbox, iCloud and file managers give them."""
-    segment = next((path / "wal").iterdir())
+    segment = next(path.glob("wal/*.wal"))
     for file in (path / "CURRENT", manifest(path), next(path.glob("*.sst")), segment):
         for name in (f"{file.stem} (conflicted copy){file.suffix}", f"{file.stem} 2{file.suffix}", f"{file.name}~"):
             shutil.copy(file, file.with_name(name))

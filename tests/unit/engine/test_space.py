@@ -186,7 +186,8 @@ def test_a_closed_database_keeps_one_small_segment(tmp_path, records):
         for number in range(records):
             db.put(b"%09d" % number, bytes(90))
         db.flush()
-    assert disk_bytes(tmp_path / "wal") == 256 << 10
+    assert [file.stat().st_size for file in tmp_path.glob("wal/*.wal")] == [256 << 10]
+    assert disk_bytes(tmp_path / "wal") < 600 << 10  # with the smallest reserve
 
 
 class SmallDisk(OsFiles):

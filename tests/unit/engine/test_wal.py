@@ -27,6 +27,7 @@ from nokv._ext.base.crc32c import crc32c
 from nokv._ext.wal.segment import DATA_START, HEADER_SIZE, TYPE_BATCH, SegmentWriter
 from nokv._platform import LINUX
 from nokv.engine.wal import Wal
+from nokv.engine.wal.end import END_NAME
 from nokv.engine.wal.recovery import recover, segment_name
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files, LogFile
@@ -96,7 +97,7 @@ def small_log() -> tuple[CrashFiles, list[tuple[int, bytes]], list[str]]:
     records = [(16 + n % 4, bytes([n]) * (n * 13 % 150)) for n in range(40)]
     wal.append_many(records)
     wal.close()
-    return files, records, [f"wal/{name}" for name in files.listdir("wal")]
+    return files, records, [f"wal/{name}" for name in files.listdir("wal") if name != END_NAME]
 
 
 def with_bytes(files: CrashFiles, path: str, change: Callable[[bytearray], None]) -> CrashFiles:
@@ -697,7 +698,7 @@ def test_a_kill_while_a_segment_is_copied_leaves_any_part_of_it(tmp_path, durabi
         with nokv.open(path, durability=durability) as db:
             db.put(b"later", b"", sync=True)
             assert db[b"key"] == value
-        assert not list(path.glob("wal/*.free"))
+        assert [file.name for file in path.glob("wal/*.free")] == [END_NAME]
 
 
 def test_a_kill_while_a_segment_is_zeroed_for_reuse_leaves_its_header(tmp_path):
