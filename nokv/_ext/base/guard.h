@@ -73,9 +73,13 @@ static void nokv_note_lost(nokv_guarded* map, uintptr_t start, uintptr_t end) {
 }
 
 /* Replace a page of a guarded mapping with an empty one, and return 1 on success. This runs in the signal handler. The
- * loss is recorded first, so a thread that sees the empty page also finds the record. */
+ * loss is recorded first, so a thread that sees the empty page also finds the record.
+ *
+ * A writable mapping loses all later pages too, and at a second fault the earlier ones. Its writer gives the file up anyway,
+ * and a full btrfs commits a transaction for each page that it refuses, which writes 50 times the page's size. */
 static int nokv_replace_page(uintptr_t address) {
     uintptr_t page = address & ~(nokv_page_size - 1);
+    uintptr_t start = page, end = page + nokv_page_size;
     nokv_guarded* map;
     int writable = 0, ours = 0;
     void* fresh;
@@ -87,11 +91,13 @@ static int nokv_replace_page(uintptr_t address) {
         map->last_page = page;
         ours = map->repeats < NOKV_REPEATS_MAX;
         writable = map->writable;
-        if (ours) nokv_note_lost(map, page, page + nokv_page_size);
+        if (writable) end = map->end;
+        if (writable && map->lost_count) start = map->start;
+        if (ours) nokv_note_lost(map, start, end);
     }
     nokv_guard_unlock();
     if (!ours) return 0;
-    fresh = mmap((void*)page, nokv_page_size, writable ? PROT_READ | PROT_WRITE : PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0);
+    fresh = mmap((void*)start, end - start, writable ? PROT_READ | PROT_WRITE : PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0);
     return fresh != MAP_FAILED;
 }
 

@@ -8,7 +8,9 @@ access continues. The code that made the access calls `is_lost` afterwards:
     reading     after a checksum mismatch, or after using bytes without a checksum; it raises Unreadable with the file and offset
     storing     before a record counts as written; it writes the record elsewhere, or raises the disk's error
 
-A page stays lost as long as its file is mapped. Any other SIGBUS goes to the handler that was installed before ours. If a handler is
+A writable mapping loses its later pages with the refused one. A page stays lost as long as its file is mapped.
+
+Any other SIGBUS goes to the handler that was installed before ours. If a handler is
 installed after ours, for example by `faulthandler.enable()`, ours moves in front of it when the next file is mapped.
 
 Any thread may call these functions. The handler takes a lock, so no thread may touch a guarded page while it holds that lock.

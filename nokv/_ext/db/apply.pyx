@@ -33,7 +33,6 @@ from nokv._ext.base.batch cimport (
     record_size,
     sequences_are_sound,
     with_expiry,
-    write_record,
 )
 from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, put_fixed32, put_fixed64, read_byte, read_bytes, read_fixed32, read_fixed64, reader
 from nokv._ext.base.cursor cimport (
@@ -53,6 +52,7 @@ from nokv._ext.base.guard cimport check_read
 from nokv._ext.memtable.hashindex cimport prefetch_node, prefetch_slot
 from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.read.view cimport STATE_OPEN, Store
+from nokv._ext.wal.pagewise cimport log_record
 from nokv._ext.wal.segment cimport RECORD_BATCH, LiveSegmentReader, SegmentReader, SegmentWriter
 from nokv._ext.threads.gilhandoff cimport gil_give_way, gil_needed
 
@@ -273,8 +273,8 @@ cdef class WritableStore(Store):
         payload = writer.reserve()
         put_fixed64(payload, self.sequence + 1)
         put_fixed32(payload + 8, 1)
-        end = write_record(payload + BATCH_HEADER_SIZE, kind, family, <const uint8_t*>PyBytes_AS_STRING(key), key_size,
-                           value_data, value_size, &prefix)
+        end = log_record(payload + BATCH_HEADER_SIZE, kind, family, <const uint8_t*>PyBytes_AS_STRING(key), key_size,
+                         value_data, value_size, &prefix)
         prefetch_node(&mem.t, hash)         # the load overlaps with the checksum of the record
         if writer.commit(RECORD_BATCH, <uint64_t>(end - payload)) < 0:
             # Write the record elsewhere, or raise the error.
@@ -468,8 +468,8 @@ cdef class WritableStore(Store):
             pair = PyList_GET_ITEM(<PyObject*>pairs, i) if is_list else PyTuple_GET_ITEM(<PyObject*>pairs, i)
             key = PyTuple_GET_ITEM(pair, 0)
             value = PyTuple_GET_ITEM(pair, 1)
-            out = write_record(out, KIND_PUT, <uint8_t>family, <const uint8_t*>PyBytes_AS_STRING(<object>key), Py_SIZE(key),
-                               <const uint8_t*>PyBytes_AS_STRING(<object>value), Py_SIZE(value), &prefix)
+            out = log_record(out, KIND_PUT, <uint8_t>family, <const uint8_t*>PyBytes_AS_STRING(<object>key), Py_SIZE(key),
+                             <const uint8_t*>PyBytes_AS_STRING(<object>value), Py_SIZE(value), &prefix)
         if self._wal.active.commit(RECORD_BATCH, size) < 0:
             return 1
         self._wal.appended += 1

@@ -26,7 +26,6 @@ from nokv._ext.base.batch cimport (
     record_is_known,
     record_size,
     sequences_are_sound,
-    write_record,
 )
 from nokv._ext.shared.controlpage cimport ControlPage, Words, load, store
 from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, put_fixed32, put_fixed64, read_byte, read_bytes, reader
@@ -38,6 +37,7 @@ from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.memtable.skiplist cimport Node
 from nokv._ext.read.scan cimport new_scan
 from nokv._ext.read.view cimport STATE_OPEN
+from nokv._ext.wal.pagewise cimport copy_pagewise, log_record
 from nokv._ext.wal.segment cimport RECORD_ALIGN, RECORD_BATCH, RECORD_HEADER_SIZE, LiveSegmentReader, SegmentWriter
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
 from nokv._ext.threads.gilhandoff cimport gil_give_way, gil_needed
@@ -391,7 +391,7 @@ cdef class SharedCore(Core):
 
     @cython.final
     cdef bint append(self, WriteBatch batch) noexcept:
-        memcpy(self.reserve(batch.size, batch.count), batch.data + BATCH_HEADER_SIZE, batch.size - BATCH_HEADER_SIZE)
+        copy_pagewise(self.reserve(batch.size, batch.count), batch.data + BATCH_HEADER_SIZE, batch.size - BATCH_HEADER_SIZE)
         if not self.publish(batch.size, batch.count):
             return False
         self._batches += 1
@@ -429,7 +429,7 @@ cdef class SharedCore(Core):
         try:
             if self._epoch == epoch and self.fits(size):
                 store(&page.words.pending, (self._writer.end + RECORD_HEADER_SIZE + size + RECORD_ALIGN - 1) & ~<uint64_t>(RECORD_ALIGN - 1))
-                memcpy(self._writer.reserve(), PyBytes_AS_STRING(payload), size)
+                copy_pagewise(self._writer.reserve(), <const uint8_t*>PyBytes_AS_STRING(payload), size)
                 if self._writer.commit(kind, size) < 0:
                     store(&page.words.pending, page.words.end)
                 else:
@@ -452,8 +452,8 @@ cdef class SharedCore(Core):
                 self.lock_room(size, kind == KIND_DELETE, None)
             else:
                 self.lock_room_in(size, kind == KIND_DELETE, handle, None)
-            write_record(self.reserve(size, 1), kind, family, <const uint8_t*>PyBytes_AS_STRING(name), key_size,
-                         <const uint8_t*>PyBytes_AS_STRING(stored), value_size, &prefix)
+            log_record(self.reserve(size, 1), kind, family, <const uint8_t*>PyBytes_AS_STRING(name), key_size,
+                       <const uint8_t*>PyBytes_AS_STRING(stored), value_size, &prefix)
             written = self.publish(size, 1)
             self._page.release()
         self._written_bytes += key_size + value_size

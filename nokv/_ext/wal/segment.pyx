@@ -17,13 +17,14 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.errno cimport ENOSPC
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, realloc
-from libc.string cimport memcmp, memcpy, memset
+from libc.string cimport memcmp, memcpy
 
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.guard cimport check_read, is_lost
 from nokv._ext.base.prefault cimport Ahead, Prefaulter, ahead_detach, ahead_wake
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
 from nokv._ext.threads.scheduling cimport nokv_pass
+from nokv._ext.wal.pagewise cimport clear_pagewise, copy_pagewise
 
 from mmap import PAGESIZE
 
@@ -163,7 +164,7 @@ cdef class SegmentWriter:
         cdef uint8_t* header = self.base + offset
         _write_header(header, self.number, offset, record_type, header + RECORD_HEADER_SIZE, payload_size)
         if is_lost(header, RECORD_HEADER_SIZE + payload_size):
-            memset(header, 0, RECORD_HEADER_SIZE + payload_size)
+            clear_pagewise(header, RECORD_HEADER_SIZE + payload_size)
             self.limit = 0
             return -1
         self.end = _align(offset + RECORD_HEADER_SIZE + payload_size)
@@ -175,7 +176,7 @@ cdef class SegmentWriter:
 
     cdef int64_t append_mapped(self, int record_type, const uint8_t* payload, uint64_t payload_size) noexcept nogil:
         if payload_size:                # an empty buffer may have no address
-            memcpy(self.base + self.end + RECORD_HEADER_SIZE, payload, payload_size)
+            copy_pagewise(self.base + self.end + RECORD_HEADER_SIZE, payload, payload_size)
         return self.commit(record_type, payload_size)
 
     cdef int64_t append_written(self, int record_type, const uint8_t* payload, uint64_t payload_size) except -1:
