@@ -125,6 +125,7 @@ def _move_up(stage: str, target: str, workdir: str, files: Files) -> None:
         mark.writelines(f"{name}\n" for name in names)
         mark.flush()
         sync_data(mark.fileno())
+    files.sync_dir(workdir)  # without the staging folder, a later command would take the moved files for a user's
     for step in (names, [CURRENT]):
         for name in step:
             files.rename(f"{target}/{name}", f"{workdir}/{name}")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from nokv.client.address import directory_of, parse_address
 from nokv.engine.directory.checks import directory_name
+from nokv.env.whole import make_private_directory
 from nokv.errors import NotFound, UsageError
 from nokv.transfer.bulk import BulkRows
 from nokv.transfer.cluster import ClusterRows
@@ -51,7 +52,7 @@ class DirectoryEnd:
     def prepare_for(self, source: End) -> None:
         """Create a missing directory, for its owner only if `source` is a server or a private directory."""
         if not os.path.lexists(self._path) and (isinstance(source, ServerEnd) or is_private(source.name)):
-            os.makedirs(self._path, 0o700)
+            make_private_directory(self._path)
 
     def check_rows(self, rows: list[Row]) -> None:
         """Accept all rows, because a directory supports expiry and takes larger values than any server."""

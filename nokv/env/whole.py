@@ -20,7 +20,7 @@ from nokv.env.files import OsFiles, file_mode
 from nokv.env.ownership import begins_with, in_the_way, partial_path
 from nokv.env.ports import Buffer, Files, WritableFile
 
-__all__ = ["json_checksum", "replace_file", "replacing", "write_all", "write_synced"]
+__all__ = ["json_checksum", "make_private_directory", "replace_file", "replacing", "write_all", "write_synced"]
 
 MAGIC_BYTES = 12  # all versions of a file begin with the same bytes, at least this many
 
@@ -62,6 +62,21 @@ def replacing(path: str, mode: int = 0o666) -> Iterator[BinaryIO]:
             os.unlink(temporary)
         raise
     OsFiles().sync_dir(os.path.dirname(path))
+
+
+def make_private_directory(path: str | os.PathLike[str]) -> None:
+    """Durably create a directory of mode 0700 and its missing parents, unless it exists.
+
+    Raises FileExistsError if a file has that name."""
+    if os.path.isdir(path):
+        return
+    missing = [os.path.abspath(path)]
+    while not os.path.exists(parent := os.path.dirname(missing[-1])):
+        missing.append(parent)
+    os.makedirs(path, 0o700, exist_ok=True)
+    for folder in missing:
+        with contextlib.suppress(PermissionError):  # a folder that may be written but not read
+            OsFiles().sync_dir(os.path.dirname(folder))
 
 
 def write_synced(path: str, data: bytes, files: Files) -> None:

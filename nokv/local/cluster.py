@@ -35,7 +35,7 @@ from nokv.client.description import CLIENT, FORMAT, client_tls_dir, read_descrip
 from nokv.env.files import OsFiles
 from nokv.env.ownership import in_the_way
 from nokv.env.paths import local_path
-from nokv.env.whole import replace_file
+from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
 from nokv.server.partition import LOCAL_VARIABLE
@@ -241,7 +241,7 @@ class LocalCluster:
                 f"{path} is a database, and a cluster needs a directory of its own",
                 hint=f"nokv migrate run --db {shlex.quote(str(path))} --dir {beside} --keep --dry-run",
             )
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_private_directory(path)
         ports = iter(free_ports(2 * len(plan)))
         ca = str(_whole(tls_dir)) if tls_dir is not None else ""
         cluster = cls(path, [], tls_dir=ca, options=options)
@@ -416,7 +416,7 @@ class LocalCluster:
         if record.state == "running":
             raise PreconditionFailed(f"{name} already runs with pid {record.pid}")
         with contextlib.suppress(FileExistsError):  # the server reports a file of this name
-            Path(record.workdir).mkdir(mode=0o700, parents=True)
+            make_private_directory(record.workdir)
         with processes.uninterrupted(), open(record.log, "ab", opener=partial(os.open, mode=0o660)) as log:
             child = subprocess.Popen(
                 [sys.executable, "-P", "-m", "nokv.cli", *record.arguments],

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from nokv.env.paths import local_path
+from nokv.env.whole import make_private_directory
 
 __all__ = ["private_directory"]
 
@@ -23,7 +24,7 @@ def private_directory(path: str | os.PathLike[str] | None) -> Iterator[None]:
         yield
         return
     with contextlib.suppress(FileExistsError):
-        Path(local_path(path)).mkdir(mode=0o700, parents=True)
+        make_private_directory(local_path(path))
     mask = os.umask(0o077)
     os.umask(mask | 0o007)
     try:

@@ -216,6 +216,7 @@ class _Repair:
         lost_ranges = self._note_lost_ranges()
 
         # 2. Switch over to them, in the order that the module's docstring explains.
+        self.files.sync_dir(self.path)  # the names of the new tables must be durable before an old one is moved
         self._replace_manifest(tables)
         if not self.found.log_ok:
             self._replace_log()
@@ -354,7 +355,6 @@ class _Repair:
                 builder.set_ranges(ranges)
         if not written.properties:
             return []
-        self.files.sync_dir(self.path)
         new_meta = written.meta(meta.level)
         return [(new_meta, open_table(self.files, path, BlockCache(0), new_meta))]
 
@@ -449,7 +449,6 @@ class _Repair:
             sink=ValueSink(healthy_values),
             ranges=ranges,
         )
-        self.files.sync_dir(self.path)
         return [table.meta(level) for table in written]
 
     def _name_families(self) -> None:

@@ -265,7 +265,9 @@ def restore(
         if chosen.source == "etcd":
             raise UsageError("this is a backup of nokv etcd", hint="restore it with --workdir, and run nokv etcd there")
         if chosen.private and not os.path.lexists(directory):
-            os.makedirs(directory, 0o700)
+            from nokv.env.whole import make_private_directory
+
+            make_private_directory(directory)
     with _reporting() as options:
         restored = read_back(
             storage, first, backup_id, source=source, at=timestamp, bump_revision=bump_revision, **options
