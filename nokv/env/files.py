@@ -1,7 +1,8 @@
 """The `Files` port on the operating system. The engine relies on these guarantees:
 
-- `open_log` allocates every block before it maps them, so a full disk raises ENOSPC there and never causes SIGBUS in
-  a put. A store into the map survives `kill -9`, because the page cache belongs to the kernel. `sync` is one fdatasync.
+- `open_log` allocates every block before it maps them, so a full disk raises ENOSPC there. A copy-on-write file system
+  may still refuse a store, which the writer is told. A store into the map survives `kill -9`, because the page cache
+  belongs to the kernel. `sync` is one fdatasync.
 - `OsFiles().hold(directory)` resolves every name below `directory` through an open descriptor. It is unaffected by a
   change of the current directory, by a rename of the directory, and by another directory taking its name.
 - A directory lock is a `flock` on an open file description. A second opener fails, even in the same process, and the
@@ -17,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import mmap
 import os
 import stat
 from collections.abc import Iterator
@@ -36,6 +38,7 @@ from nokv._ext.base.disk import (
     list_directory,
     read_file,
     remove_file,
+    reserve_blocks,
     space_of,
     sync_data,
     sync_directory,
@@ -61,6 +64,7 @@ __all__ = [
     "let_go",
     "may_link",
     "open_to_read",
+    "read_uncached",
     "write_uncached",
 ]
 
@@ -69,6 +73,7 @@ __all__ = [
 # data. The zeros are stored through the map. A large `write` would create large folios in the page cache, a store
 # dirties a whole folio, and every later sync would write up to a megabyte instead of a page.
 ZEROED_BYTES_MAX = 1 << 20
+BLOCK_BYTES = 4096
 EXTENTS_MAX = 100  # maximum number of extents that are examined to find a file's last one
 _HERE = Directory()  # always refers to the process's current directory
 
@@ -128,6 +133,17 @@ def write_uncached(file: WritableFile, data: memoryview) -> int:
         return 0
     finally:
         fcntl.fcntl(file.descriptor, fcntl.F_SETFL, flags)
+
+
+def read_uncached(files: Files, path: str, start: int, size: int) -> bytes | None:
+    """Return bytes of a file as its disk has them, or None if the system cannot read them past the page cache."""
+    if not LINUX or not isinstance(files, OsFiles):
+        return None
+    with contextlib.suppress(OSError), open(files._open(path, os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as file:
+        if files.size(path) > BLOCK_BYTES:  # a smaller file may be stored in its inode, and is then read from the cache
+            with mmap.mmap(-1, size + -size % BLOCK_BYTES) as aligned:
+                return aligned[: min(size, os.preadv(file.fileno(), [aligned], start))]
+    return None
 
 
 def file_mode(files: Files, path: str) -> int:
@@ -205,7 +221,11 @@ class MappedLogFile:
     def write(self, offset: int, data: Buffer, /) -> None:
         view = memoryview(data).cast("B")
         with memoryview(self.map) as target:
-            target[offset : offset + len(view)] = view
+            start, end = offset, offset + len(view)
+            while start < end:  # one page at a time, for the reason in nokv/_ext/wal/pagewise.pxd
+                stop = min(end, start - start % BLOCK_BYTES + BLOCK_BYTES)
+                target[start:stop] = view[start - offset : stop - offset]
+                start = stop
         self.map.check_stored(offset, len(view))
 
     def sync(self, start: int = 0, end: int | None = None, /) -> None:
@@ -263,7 +283,7 @@ def _named(path: str, other: str | None = None) -> Iterator[None]:
 class OsFiles:
     """`nokv.env.Files` over the operating system."""
 
-    __slots__ = ("_below", "_directory", "_held", "_inner", "_lock", "_outer")
+    __slots__ = ("_below", "_directory", "_held", "_inner", "_lock", "_outer", "_reserve_inode")
     _below: str  # the prefix of the paths of files in `_directory`
     _directory: str
     _lock: (
@@ -272,11 +292,12 @@ class OsFiles:
     _held: Directory | None
     _outer: OsFiles | None
     _inner: list[OsFiles]
+    _reserve_inode: int | None  # the file that `reserve` has last written
 
     def __new__(cls, *_args: object, **_options: object) -> Self:  # so that subclasses need not call __init__
         files = super().__new__(cls)
         files._directory = files._below = ""
-        files._held = files._outer = files._lock = None
+        files._held = files._outer = files._lock = files._reserve_inode = None
         files._inner = []
         return files
 
@@ -384,6 +405,39 @@ class OsFiles:
     def reopen_log(self, path: str, capacity: int) -> MappedLogFile:
         at, name = self._place(path)
         return MappedLogFile(path, capacity, fresh=False, at=at, name=name)
+
+    def reserved_bytes(self, path: str) -> int:
+        """Return the space that shortening a file of `reserve` would free: none for a sparse or hard-linked copy."""
+        try:
+            about = self._stat(path, follow=False)
+        except OSError:
+            return 0
+        # ZFS counts the blocks of a file only some seconds after they were written.
+        has_blocks = about.st_blocks * 512 >= about.st_size // 2 or self._reserve_inode == about.st_ino
+        return about.st_size if stat.S_ISREG(about.st_mode) and about.st_nlink == 1 and has_blocks else 0
+
+    def reserve(self, path: str, size: int, piece_bytes: int) -> None:
+        """Make a file without data take `size` bytes of the disk, or remove it for 0. Its first sector is zeros.
+
+        After an OSError, the file has as many whole pieces as the disk had room for. Nothing is synced."""
+        if not size:
+            self.remove(path)
+            return
+        held = self.reserved_bytes(path)
+        at, name = self._change(path)
+        fd = self._open(path, os.O_WRONLY | os.O_NOFOLLOW) if held else create_file(path, at, name)
+        try:
+            self._reserve_inode = os.fstat(fd).st_ino
+            reserve_blocks(fd, held, size, piece_bytes)
+        except OSError:
+            if size > held:
+                raise
+        else:
+            return
+        finally:
+            os.close(fd)
+        self.remove(path)  # a copy-on-write file system may need room to shorten a file, but not to remove it
+        self.reserve(path, size, piece_bytes)
 
     def data_end(self, path: str) -> int:
         if not hasattr(os, "SEEK_DATA"):

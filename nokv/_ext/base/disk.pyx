@@ -51,6 +51,7 @@ cdef extern from *:
     #include <signal.h>
     #include <stdlib.h>
     #include <string.h>
+    #include <sys/ioctl.h>
     #include <sys/mman.h>
     #include <sys/stat.h>
     #include <sys/statvfs.h>
@@ -175,12 +176,23 @@ cdef extern from *:
         return 0;
     }
 
-    /* A file system that is interrupted gives back what it has allocated: with a timer of the application it would start over forever.
-       So signals wait for the end. */
-    static int nokv_allocate(int fd, long long size) {
+    /* Extend a file to `size`, and allocate its blocks from `start` on. Return 0, or an errno. */
+    static int nokv_allocate(int fd, long long start, long long size) {
     #if !NOKV_LINUX
-        return ftruncate(fd, (off_t)size) == 0 ? 0 : errno;
+    #if NOKV_DARWIN
+        struct stat about;
+        fstore_t request = {F_ALLOCATEALL, F_PEOFPOSMODE, 0, 0, 0};
+        if (fstat(fd, &about) != 0) return errno;
+        request.fst_length = (off_t)size - about.st_size;
+        if (request.fst_length <= 0) return 0;
+        if (fcntl(fd, F_PREALLOCATE, &request) == 0) return ftruncate(fd, (off_t)size) == 0 ? 0 : errno;
+        if (errno == ENOSPC || errno == EDQUOT || errno == EINTR) return errno;
+    #endif
+        (void)start;
+        return nokv_write_zeros(fd, size);
     #else
+        /* A file system that is interrupted gives back what it has allocated: with a timer of the application it would start over
+           forever. So signals wait for the end. */
         sigset_t later, before;
         int failed, blocked;
         sigfillset(&later);
@@ -189,11 +201,61 @@ cdef extern from *:
         sigdelset(&later, SIGFPE);
         sigdelset(&later, SIGILL);
         blocked = pthread_sigmask(SIG_SETMASK, &later, &before) == 0;
-        failed = posix_fallocate(fd, 0, (off_t)size);
+        failed = posix_fallocate(fd, (off_t)start, (off_t)(size - start));
         /* Where the file system has no fallocate, glibc writes the blocks itself, and musl does not. */
         if (failed == EOPNOTSUPP || failed == ENOSYS || failed == EINVAL) failed = nokv_write_zeros(fd, size);
         if (blocked) pthread_sigmask(SIG_SETMASK, &before, NULL);
         return failed;
+    #endif
+    }
+
+    /* Overwrite a range with bytes that no file system can compress or deduplicate. Return 0, or an errno. */
+    static int nokv_write_noise(int fd, long long start, long long end, unsigned long long seed) {
+        unsigned long long noise[2048], state = (seed << 32) + (unsigned long long)start;
+        while (start < end) {
+            ssize_t n;
+            for (size_t i = 0; i < sizeof noise / sizeof *noise; i++) {
+                state = state * 6364136223846793005ULL + 1442695040888963407ULL;
+                noise[i] = state ^ state >> 32;
+            }
+            n = pwrite(fd, noise, end - start < (long long)sizeof noise ? (size_t)(end - start) : sizeof noise, (off_t)start);
+            if (n <= 0) return n < 0 ? errno : EIO;
+            start += n;
+        }
+        return 0;
+    }
+
+    /* Extend a file from `start` to `end` so that the range takes room, even where allocating reserves nothing, as on ZFS.
+       The first sector stays zero. Return 0, or an errno. */
+    static int nokv_reserve_piece(int fd, long long start, long long end) {
+        struct stat about;
+        int failed = nokv_allocate(fd, start, end);
+        if (failed) return failed;
+        if (fstat(fd, &about) != 0) return errno;
+        if ((long long)about.st_blocks * 512 >= end) return 0;
+        return nokv_write_noise(fd, start ? start : 512, end, (unsigned long long)about.st_ino);
+    }
+
+    /* See `reserve_blocks`. Return 0, or an errno. */
+    static int nokv_reserve(int fd, long long held, long long size, long long piece) {
+        int failed = 0;
+        while (held < size && !failed) {
+            do failed = nokv_reserve_piece(fd, held, held + piece); while (failed == EINTR);
+            if (!failed) held += piece;
+        }
+        if (held != size && ftruncate(fd, (off_t)(failed ? held : size)) != 0 && !failed) failed = errno;
+        return failed;
+    }
+
+    /* Set FS_NOCOW_FL. The numbers are those of linux/fs.h, which is not installed everywhere. */
+    static void nokv_overwrite_in_place(int fd) {
+    #if NOKV_LINUX
+        int flags[2] = {0, 0};
+        if (ioctl(fd, _IOR('f', 1, long), flags) != 0) return;
+        flags[0] |= 0x00800000;
+        (void)ioctl(fd, _IOW('f', 2, long), flags);
+    #else
+        (void)fd;
     #endif
     }
 
@@ -334,7 +396,7 @@ cdef extern from *:
         if (fresh) fd = nokv_open_new(at, path, O_RDWR);
         else do fd = nokv_openat(at, path, O_RDWR | O_CLOEXEC); while (fd < 0 && errno == EINTR);
         if (fd < 0) return fresh ? -fd : errno;
-        if (fresh) do failed = nokv_allocate(fd, (long long)capacity); while (failed == EINTR);
+        if (fresh) do failed = nokv_allocate(fd, 0, (long long)capacity); while (failed == EINTR);
         else if (fstat(fd, &about) != 0) failed = errno;
         else if ((unsigned long long)about.st_size < capacity) failed = EINVAL;
         if (!failed) {
@@ -364,15 +426,21 @@ cdef extern from *:
         (void)seen;
     }
 
-    /* Find out why a store to a mapped log failed, by writing the same byte with a system call. */
+    /* Find out why a store to a mapped file failed. This must not write, because the page may hold records.
+       If the page can be read and its file system is writable, the disk or the quota had no room. */
     static int nokv_store_error(int fd, long long offset) {
-        return pwrite(fd, "", 1, (off_t)offset) < 0 ? errno : ENOSPC;
+        struct statvfs about;
+        char byte;
+        if (pread(fd, &byte, 1, (off_t)offset) < 0) return errno;
+        return fstatvfs(fd, &about) == 0 && about.f_flag & ST_RDONLY ? EROFS : ENOSPC;
     }
     """
     int AT_FDCWD
     void nokv_fill_standard_descriptors() noexcept nogil
     bint nokv_may_chown() noexcept nogil
-    int nokv_allocate(int fd, long long size) noexcept nogil
+    int nokv_allocate(int fd, long long start, long long size) noexcept nogil
+    int nokv_reserve(int fd, long long held, long long size, long long piece) noexcept nogil
+    void nokv_overwrite_in_place(int fd) noexcept nogil
     void nokv_touch(const char* p, size_t size) noexcept nogil
     int nokv_has_name(int fd) noexcept nogil
     int nokv_open_directory(int at, const char* path) noexcept nogil
@@ -437,6 +505,8 @@ def sync_range(int fd, map not None, uint64_t start, uint64_t end):
             piece += PIECE
             nokv_pass()
         failed = nokv_sync_range(base + start, <size_t>(end - start))
+        if not failed and is_lost(base + start, <size_t>(end - start)):     # those pages no longer belong to the file
+            failed = nokv_sync_data(fd)
         gil_back()
     if failed:
         raise _error(failed)
@@ -576,9 +646,29 @@ def allocate(int fd, long long size):
     cdef int failed = EINTR
     while failed == EINTR:
         with nogil:
-            failed = nokv_allocate(fd, size)
+            failed = nokv_allocate(fd, 0, size)
     if failed:
         raise _error(failed)
+
+
+def reserve_blocks(int fd, long long held, long long size, long long piece):
+    """Shorten or extend a file without data from `held` to `size` bytes, all of which take room on the disk.
+
+    It grows by one `piece` at a time, because btrfs frees an allocation only as a whole. After an error it keeps the whole pieces."""
+    cdef int failed
+    if piece <= 0:
+        raise ValueError("an empty piece")
+    with nogil:
+        gil_away()
+        failed = nokv_reserve(fd, held, size, piece)
+        gil_back()
+    if failed:
+        raise _error(failed)
+
+
+def overwrite_in_place(int fd):
+    """Ask btrfs not to copy the blocks of this empty file on write, so that it can be changed on a full disk."""
+    nokv_overwrite_in_place(fd)
 
 
 def write_all(int fd, const unsigned char[::1] data):

@@ -220,49 +220,50 @@ class Compactor:
             failure = without_tracebacks(error)  # its frames would keep the dropped tables mapped
         if not self.free_space(store):
             raise failure
-        return step()
+        with self._wal.reserve.lend():
+            return step()
 
     def free_space(self, store: WritableStore) -> bool:
         """Remove garbage from a full disk, in the small steps of compaction/purge.py. Return True if there was any."""
         if len(self._wal.retainers) > 1:  # the deletes of a replicated store are not in the log that is synced here
             return False
-        with self._access.compaction:
-            versions = self._versions
+        with self._access.compaction, contextlib.ExitStack() as loans:
+            versions, reserve = self._versions, self._wal.reserve
             before = versions.compactions
-            self._drop_covered(store)
+            self._drop_covered(store, loans)
             for number in self.cleaner.cheapest_tables(store):
-                if not self._if_it_fits(store, partial(self._purge, store, number)):
+                if not self._if_it_fits(store, partial(self._purge, store, number, loans)):
                     break
-            while files := self.cleaner.cheapest_value_files(self._wal.room_bytes() // 2):
+            while files := self.cleaner.cheapest_value_files(reserve.room_bytes() // 2):
                 collect = partial(versions.collect_values, files, LiveSequences(store), store._expired_ms())
-                self._wal.release_reserve()
+                loans.enter_context(reserve.lend())
                 if not self._if_it_fits(store, partial(collect, partial(self._free_inputs, store))):
                     break
             return versions.compactions > before
 
-    def _drop_covered(self, store: WritableStore) -> None:
+    def _drop_covered(self, store: WritableStore, loans: contextlib.ExitStack) -> None:
         ranges = [part for mem in (store._view.mem, *store._view.immutables) for part in mem.ranges()]
         covered = covered_tables(self._versions.current, ranges, min(store._snapshot_sequences(), default=None))
         if covered:
-            self._prepare_removal()
+            self._prepare_removal(loans)
             self._versions.drop_tables(covered)
             del covered
             self._free_inputs(store)
 
-    def _purge(self, store: WritableStore, number: int) -> None:
+    def _purge(self, store: WritableStore, number: int, loans: contextlib.ExitStack) -> None:
         version = self._versions.current
         visible = min([store.sequence, *store._snapshot_sequences()])
         table = next(table for level in version.levels for table in level if table.meta.number == number)
         try:
             hidden = hidden_ranges(table, version, unflushed(store, self._versions), visible)
             if hidden or table.properties["expiring"]:
-                self._prepare_removal()
+                self._prepare_removal(loans)
                 self._versions.purge(table.meta, hidden, LiveSequences(store), store._expired_ms())
         except Corruption as error:
             self._access.warnings.warn("the garbage of a table cannot be removed", error)
 
-    def _prepare_removal(self) -> None:
-        self._wal.release_reserve()
+    def _prepare_removal(self, loans: contextlib.ExitStack) -> None:
+        loans.enter_context(self._wal.reserve.lend())
         self._wal.sync()  # otherwise a power loss could keep a part of the deleted keys, or older values
 
     def _if_it_fits(self, store: WritableStore, step: Callable[[], None]) -> bool:
@@ -291,4 +292,5 @@ class Compactor:
     def size_reserve(self) -> None:
         """Tell the log how much room a purge may need."""
         if len(self._wal.retainers) == 1:
-            self._wal.step_bytes = step_bytes(self._versions.current.stored_bytes(), self._versions.options.table_bytes)
+            stored = self._versions.current.stored_bytes()
+            self._wal.reserve.step_bytes = step_bytes(stored, self._versions.options.table_bytes)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 
 from nokv._ext.base.merge import OwnedCursor, merge
@@ -89,11 +90,13 @@ class Flusher:
         with self._access.flush:
             if not store._view.immutables:
                 return False
+            self._wal.reserve.fill()
             # One memtable needs the least room, and its flush frees a part of the log for the next.
             if self._try_oldest(store) is not None:
                 with self._access.compaction:  # a merge that cannot succeed would still take the room of the flush
                     self._flush_on_full_disk(store)
         self._compactor.size_reserve()
+        self._wal.reserve.fill()
         self.on_table(store)
         self._compactor.submit(store)
         for callback in list(self._on_flush):
@@ -108,11 +111,11 @@ class Flusher:
             return
         if not any(map(frees_space, (store._view.mem, *store._view.immutables))):
             raise error
-        if any(map(frees_space, store._view.immutables)):
-            self._wal.release_reserve()
+        has_deletes = any(map(frees_space, store._view.immutables))
         self._help_offered = False
         # In one table, the deletes of the newer memtables drop what they have deleted from the older ones.
-        self._write(store, len(store._view.immutables))
+        with self._wal.reserve.lend() if has_deletes else contextlib.nullcontext():
+            self._write(store, len(store._view.immutables))
 
     def _try_oldest(self, store: WritableStore) -> BaseException | None:
         """Flush the oldest memtable. Return the error if the disk is full and nothing has changed."""

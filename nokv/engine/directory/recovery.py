@@ -65,6 +65,7 @@ def recover(
         companion=versions,
     )
     store._wal = wal
+    versions.with_room = wal.reserve.spend
     arena.trim()
     if not fresh:
         wal.check_beginning(log_number)

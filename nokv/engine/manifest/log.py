@@ -75,21 +75,30 @@ class ManifestWriter:
         self._file = files.create(path)
         self.number = number
         self.size = 0
+        self.torn = False  # a write has failed, so the file may end in a part of a record
         head = HEADER.pack(MAGIC, FORMAT_VERSION, number, 0, 0)[:-4]
         self._write(head + struct.pack("<I", crc32c(head)))
 
     def append(self, edit: VersionEdit) -> None:
         """Append an edit durably. The file's name is durable only after the directory has been synced."""
+        self.write(edit)
+        self.sync()
+
+    def write(self, edit: VersionEdit) -> None:
         payload = encode_edit(edit)
         length = len(payload)
         self._write(RECORD.pack(MARK, length, _header_crc(length, self.size, self.number), crc32c(payload)) + payload)
+
+    def sync(self) -> None:
         self._file.sync()
 
     def close(self) -> None:
         self._file.close()
 
     def _write(self, data: bytes) -> None:
+        self.torn = True
         write_all(self._file, data)
+        self.torn = False
         self.size += len(data)
 
 

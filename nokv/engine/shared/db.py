@@ -354,8 +354,10 @@ class SharedDB(SharedCore, DB):
         return not page[Word.FAILED]
 
     def _sync_log(self) -> None:
-        _, page = self._membership()
+        member, page = self._membership()
         if page[Word.CLOSED] == page[Word.EPOCH] and not page[Word.FAILED]:
+            if not page[Word.EPOCH]:  # a page that has been lost reads as zeros
+                member.folder.check_page()
             return  # a holder has synced everything and closed, and nothing can be appended before the next one
         if self._writer is None and not page[Word.HOLDER]:
             self._make_room(0, False)

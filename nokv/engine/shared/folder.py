@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from nokv._ext.base.crc32c import crc32c
-from nokv._ext.base.disk import Directory, LogMap, inherit, may_chown
+from nokv._ext.base.disk import Directory, LogMap, inherit, may_chown, overwrite_in_place
 from nokv._ext.shared.controlpage import ControlPage, Descriptor
 from nokv.engine.directory.checks import LOCK_FILE
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES, SHARED_MAGIC, SHARED_MODES, own_shared_files
@@ -218,11 +218,20 @@ class Folder:
     def has_left(self) -> bool:
         return self.page.descriptor.fileno() < 0
 
+    @property
+    def has_lost_page(self) -> bool:
+        """Whether this process no longer sees the control page, because of damage or because a store was refused."""
+        return self._map[: len(HEADER)] != HEADER
+
     def check_page(self) -> None:
         """Raise ReadOnly if the database has been retired, and Corruption if the control page has been damaged. A page
         whose file was cut short reads as zeros."""
-        if self._map[: len(HEADER)] != HEADER:
-            check_header(bytes(self._map), self.path)
+        if self.has_lost_page:
+            check_header(os.pread(self.page.descriptor.fileno(), PAGE_BYTES, 0), self.path)
+            # The file is intact, so a full disk has refused a store, and this process has lost the page.
+            cause = os.strerror(errno.ENOSPC)
+            message = f"{self.path}: the control page cannot be written: {cause}"
+            raise ReadOnly(message, cause=cause, hint="close it in all processes and reopen")
         if self.page[Word.RETIRED]:
             raise ReadOnly(f"{self.path} has been replaced", hint="close it, and open it again")
 
@@ -297,6 +306,7 @@ class Folder:
             if name in SHARED_FILES:
                 raise in_the_way(f"{folder}/{name}")
         with open(os.open(PAGE_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=self.inside.fd), "wb") as file:
+            overwrite_in_place(file.fileno())
             file.write(HEADER.ljust(PAGE_BYTES, b"\0"))
         self.admit(PAGE_FILE, self.inside.fd, 0o600)
 

@@ -72,6 +72,8 @@ def _join(directory: int, path: str, options: dict[str, object]) -> Member:
     def exit_if_retired() -> bool:
         if member.folder.page[Word.RETIRED]:  # a close would write into a directory that is being removed
             os._exit(0)
+        if member.folder.has_lost_page:  # it may hold the page's lock, which only its end can release now
+            os._exit(0)
         return False
 
     os.fchdir(directory)
@@ -103,6 +105,8 @@ def _end_with_stopped_starter(member: Member, slot: int) -> None:
 
 def _end_with_members(member: Member, descriptor: Descriptor) -> None:
     outlive_members(member.folder, descriptor)
+    if member.folder.has_lost_page:  # a close would need it, to wake the holder and to find the end of the log
+        os._exit(0)
     member.leave(wait=False)
 
 

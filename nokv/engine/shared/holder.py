@@ -21,7 +21,7 @@ from nokv.engine.access import lacks_space
 from nokv.engine.background.tasks import Step, StepQueue
 from nokv.engine.db import DB, _open_databases
 from nokv.engine.directory.checks import check_new, typed_os_errors
-from nokv.engine.directory.contents import SHARED_DIRECTORY
+from nokv.engine.directory.contents import SHARED_DIRECTORY, WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.shared.arguments import HolderKind, Setup
 from nokv.engine.shared.folder import WATCHING_BYTE, Folder, Word
@@ -29,6 +29,7 @@ from nokv.engine.shared.garbage import remove_garbage
 from nokv.engine.shared.log import LentWal, check_end
 from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.shared.requests import Server
+from nokv.engine.wal.reserve import Reserve
 from nokv.env.executor import ThreadExecutor
 from nokv.errors import Corruption, NoKVError, NotSupported, ReadOnly
 
@@ -62,6 +63,7 @@ class Holder:
     def __init__(self, setup: Setup, folder: Folder, page: ControlPage, kind: HolderKind) -> None:
         self._setup = setup
         self._page = page
+        self._folder = folder
         self._member = folder.page  # the slot that this process has as a member
         self.retiring = False  # another helper should take over
         self._synced = -1  # the control page's SYNC_WANTED at the last sync
@@ -86,7 +88,8 @@ class Holder:
                 page.count(Word.EPOCH)
                 page.count(Word.TERM)
             # Early, so that members see heartbeats during the recovery.
-            self._server = Server(folder, self._answer, self._heartbeat)
+            reserve = Reserve(setup.files, f"{setup.path}/{WAL_DIRECTORY}")  # even a socket needs room
+            self._server = reserve.spend(partial(Server, folder, self._answer, self._heartbeat))
             undo.callback(self._server.stop)
             undo.callback(self._opened.set)
             self._engine = engine = _open_engine(setup)
@@ -222,8 +225,12 @@ class Holder:
         method: Callable[..., object] | None = getattr(self, f"on_{operation}", None)
         if method is None:
             raise NotSupported(f"the holder of {self._setup.path} does not know the request {operation!r}")
-        with self._admit(operation), typed_os_errors(self._setup.path, "written"):
-            return method(*arguments)
+        try:
+            with self._admit(operation), typed_os_errors(self._setup.path, "written"):
+                return method(*arguments)
+        finally:
+            if self._folder.has_lost_page:  # any other answer would be wrong, and the member might ask forever
+                self._folder.check_page()
 
     @contextlib.contextmanager
     def _admit(self, operation: str) -> Iterator[None]:

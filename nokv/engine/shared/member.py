@@ -20,9 +20,11 @@ from typing import TYPE_CHECKING, Any
 from nokv._ext.shared.controlpage import ControlPage
 from nokv.engine.background.signal import Signal, Wakeup
 from nokv.engine.directory.checks import typed_os_errors
+from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.shared.arguments import HolderKind, Setup
 from nokv.engine.shared.folder import Folder, Word
 from nokv.engine.shared.resume import resume_log
+from nokv.engine.wal.reserve import Reserve
 from nokv.env.hosts import threads_are_safe
 from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.env.signals import finish_first
@@ -95,7 +97,9 @@ class Member:
         return page
 
     def _enter(self) -> None:
-        self.folder = Folder(self._setup.files, self._setup.path, helper=bool(self._kind))
+        files, path = self._setup.files, self._setup.path
+        reserve = Reserve(files, f"{path}/{WAL_DIRECTORY}")  # the control page needs room, even on a full disk
+        self.folder = reserve.spend(lambda: Folder(files, path, helper=bool(self._kind)))
 
     def _resume(self, room: int | None = None, epoch: int = 0) -> bool | None:
         """Recover the log unless another process does so, and return True if there is work for a holder. Return None if

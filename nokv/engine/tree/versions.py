@@ -15,6 +15,7 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from nokv._ext.base.merge import OwnedCursor
@@ -108,6 +109,7 @@ class VersionSet:
         self._manifest: ManifestWriter | None = None
         self._manifest_name = ""
         self.on_durable: Callable[[bytes], None] | None = None  # see nokv.engine.wal.log.Companion
+        self.with_room: Callable[[Callable[[], None]], None] = lambda step: step()  # see `Reserve.spend`
         self._sure = False  # the manifest that was found is known to be durable
         # By path: dropped files that may still have readers, their mappings, and the mappings of the files to remove.
         # The first two are not one dict of tuples: without the GIL, only the thread that made a tuple could free it.
@@ -273,7 +275,7 @@ class VersionSet:
                     raise
                 manifest = join(self.path, self._manifest_name)
                 size = self.files.size(manifest)
-                store_again(self.files, manifest, size, size)
+                self.with_room(partial(store_again, self.files, manifest, size, size))
                 self.files.sync_dir(self.path)
             self._say_durable()
         self.remove_obsolete()
@@ -349,10 +351,9 @@ class VersionSet:
             try:
                 if edit.added or edit.values_added:
                     self.files.sync_dir(self.path)
-                if not self._may_append():
-                    self._roll()
+                self.with_room(partial(self._write_edit, edit))
                 assert self._manifest is not None
-                self._manifest.append(edit)
+                self._manifest.sync()
                 self._say_durable()
             except BaseException as error:
                 self.failure = f"{type(error).__name__}: {error}"
@@ -365,6 +366,13 @@ class VersionSet:
             del opened, tables
         self.remove_obsolete()
 
+    def _write_edit(self, edit: VersionEdit) -> None:
+        """Write an edit without syncing it. After an error this may be repeated, and then starts a new manifest."""
+        if not self._may_append():
+            self._roll()
+        assert self._manifest is not None
+        self._manifest.write(edit)
+
     def _retire(self, dropped: Mapping[str, Table | ValueFile | None]) -> None:
         for path, file in dropped.items():
             if file is None:
@@ -374,9 +382,10 @@ class VersionSet:
                 self._obsolete[path] = weakref.ref(file)
 
     def _may_append(self) -> bool:
-        """Return False if the manifest is too long, or has a second hard link, which means that a backup shares it."""
+        """Return False if the manifest is torn or too long, or has a second hard link, which a backup has made."""
         return (
             self._manifest is not None
+            and not self._manifest.torn
             and self._manifest.size <= self.options.manifest_bytes_max
             and self.files.identity(join(self.path, self._manifest_name))[2] == 1
         )

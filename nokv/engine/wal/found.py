@@ -6,17 +6,18 @@ Records that no sync mark covers are therefore copied to a new file, whose first
 then replaces the old one.
 
 On a full disk there is no room for a copy. The same bytes are then stored into the old file again, which makes its
-pages dirty.
+pages dirty. On a copy-on-write file system that needs room too, so the parts that the disk returns are left out.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+from collections.abc import Callable
 
 from nokv._ext.wal.segment import DATA_START, SegmentReader, SegmentWriter
 from nokv.engine.wal.recovery import FREE_SUFFIX, SEGMENT_SUFFIX, SegmentInfo, is_log_file
-from nokv.env.files import file_mode
+from nokv.env.files import file_mode, read_uncached
 from nokv.env.ports import Buffer, Files, LogFile
 
 __all__ = ["NO_SPACE", "FoundSegment", "renew", "store_again"]
@@ -29,15 +30,17 @@ class FoundSegment:
     """A segment of an earlier process, with the interface that a sync of the log needs. `writer` is set if this process
     has appended to it and has since moved on."""
 
-    def __init__(self, files: Files, info: SegmentInfo, writer: SegmentWriter | None = None) -> None:
-        self._files = files
+    def __init__(
+        self, renew: Callable[[SegmentInfo], None], info: SegmentInfo, writer: SegmentWriter | None = None
+    ) -> None:
+        self._renew = renew
         self._info = info
         self._writer = writer
         self.number = info.number
         self.file = self
 
     def sync(self) -> None:
-        renew(self._files, self._info)
+        self._renew(self._info)
 
     def close(self) -> None:
         if self._writer is not None:
@@ -81,7 +84,10 @@ def store_again(files: Files, path: str, size: int, end: int) -> None:
     try:
         with contextlib.suppress(OSError):  # discard the error of an earlier write, which is reported once
             file.sync()
-        _store(file, data, end)
+        for start in range(0, end, PIECE):
+            piece = data[start : start + PIECE]
+            if read_uncached(files, path, start, len(piece)) != piece:
+                file.write(start, piece)
         file.sync()
     finally:
         file.close()

@@ -14,9 +14,9 @@ while it waits for the disk.
 from __future__ import annotations
 
 import contextlib
-import errno
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Protocol
 
 from nokv._ext.base.prefault import Prefaulter
@@ -39,7 +39,6 @@ from nokv.engine.wal.found import NO_SPACE, FoundSegment, renew, store_again
 from nokv.engine.wal.recovery import (
     FREE_SUFFIX,
     LINK_RECORD_BYTES,
-    SEGMENT_SUFFIX,
     RecoveredLog,
     SegmentInfo,
     Walk,
@@ -53,7 +52,8 @@ from nokv.engine.wal.recovery import (
     skip,
 )
 from nokv.engine.wal.replay import LogPosition, replay_segments
-from nokv.env.files import file_mode, free_bytes
+from nokv.engine.wal.reserve import RESERVE_NAME, Reserve
+from nokv.env.files import file_mode
 from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.env.ports import Files
 from nokv.errors import Closed, Corruption, InvariantError, ReadOnly, UsageError
@@ -77,9 +77,8 @@ RAPID_BYTES = 1 << 20  # if this much is appended between syncs, the whole next 
 SUSTAINED_SEGMENTS = 2  # RAPID_BYTES applies once this many segments' worth has been appended in total
 LINK_SYNCS = 64  # check every this many foreground syncs whether the active segment has been hard-linked
 WATCHED_SEGMENTS = 4  # how many full-size segments a watcher may lag behind
-RESERVE_BYTES = 4 << 20  # the room for the deletes on a full disk, which is kept in addition to `Wal.step_bytes`
-RESERVE_TIMES = 4  # a file holds the reserve only if this many times as much is free
-RESERVE_NAME = segment_name(0).replace(SEGMENT_SUFFIX, FREE_SUFFIX)  # no segment has this number; an open removes it
+RESERVE_BYTES = 4 << 20  # the room for the deletes on a full disk, which is kept in addition to `Reserve.step_bytes`
+SCARCE_SEGMENT_BYTES = 64 << 10  # the size of a segment that the reserve has to pay for
 NEVER = (1 << 64) - 1
 
 _SYNCED = struct.Struct("<QQ")
@@ -152,8 +151,7 @@ class Wal(WalCore):
         self._retained: dict[str, int | None] = dict.fromkeys(retainers, 0)  # 0 means unknown, and keeps all
         self._spare: SegmentWriter | None = None
         self._free: list[str] = []
-        self.step_bytes = 0  # the room that the owner needs to free space; only segments for deletes may take it
-        self._reserved = 0  # the size of the file that holds the reserve
+        self.reserve = Reserve(files, directory, RESERVE_BYTES, segment_bytes)
         self._closed = False
         self._rotations = 0
         self._freed = 0
@@ -187,7 +185,8 @@ class Wal(WalCore):
     def _take_over(self, log: RecoveredLog, sync_found: bool) -> None:
         """Continue where an earlier process stopped. Its records have been read, and later ones will depend on them."""
         for path in log.free:
-            self._files.remove(path)
+            if not path.endswith(f"/{RESERVE_NAME}"):
+                self._files.remove(path)
         if log.closed_at != self._recorded_end:  # it belongs to a log that has been removed
             self._files.remove(f"{self._directory}/{END_NAME}")
         companion = self._companion
@@ -201,14 +200,14 @@ class Wal(WalCore):
             self._names_gone = 1  # a killed process may have removed its predecessor without a sync
         if sync_found:
             for info in found:
-                renew(self._files, info)
+                self._renew(info)
             self._sync_names()
             found = []
         # Whether everything in the log was known to be on disk at the open.
         self.settled = not found and not self._doubtful
         self._synced_end = log.mark if self.settled else NO_END
         last = log.segments[-1] if log.segments else None
-        self._unsynced = [FoundSegment(self._files, info) for info in found if info is not last or not log.may_go_on]
+        self._unsynced = [FoundSegment(self._renew, info) for info in found if info is not last or not log.may_go_on]
         if log.may_go_on and last is not None:
             if last in found:
                 self._found = last.number
@@ -216,9 +215,21 @@ class Wal(WalCore):
                 self._group_commit = GroupCommit(0)
             self._go_on(last)
             return
-        self._switch(self._create(min(self._segment_bytes, FIRST_SEGMENT_BYTES), last), last)
+        self._switch(self._create_first(last), last)
         if last is not None:
             self._sync_cut()
+
+    def _create_first(self, last: SegmentInfo | None) -> SegmentWriter:
+        """Create the segment with which this process begins. A full disk must not keep the log from opening."""
+        capacity = min(self._segment_bytes, FIRST_SEGMENT_BYTES)
+        if last is None:
+            return self._create(capacity, last)
+        with _unless_full():
+            return self._create(capacity, last)
+        return self.reserve.spend(partial(self._create, min(capacity, SCARCE_SEGMENT_BYTES), last))
+
+    def _renew(self, info: SegmentInfo) -> None:
+        self.reserve.spend(partial(renew, self._files, info))
 
     def _remove_outside(self, log: RecoveredLog) -> None:
         """Remove the segments that are not part of the log. They stay outside: a new segment's header is durable and
@@ -290,7 +301,7 @@ class Wal(WalCore):
         # It is listed already if an earlier switch failed.
         if all(other.number != current.number for other in self._unsynced):
             found = current.number == self._found
-            self._unsynced.append(FoundSegment(self._files, current, self.active) if found else self.active)
+            self._unsynced.append(FoundSegment(self._renew, current, self.active) if found else self.active)
         self._group_commit.unfinished = True
         self._switch(writer, current)
         self._rotations += 1
@@ -312,8 +323,21 @@ class Wal(WalCore):
     def _drop_spare(self) -> None:
         spare, self._spare = self._spare, None
         if spare is not None:
-            spare.close()
-            self._files.remove(f"{self._directory}/{segment_name(spare.number)}")
+            self._remove_unused(spare)
+
+    def _remove_unused(self, writer: SegmentWriter) -> None:
+        writer.close()
+        self._files.remove(f"{self._directory}/{segment_name(writer.number)}")
+
+    @contextlib.contextmanager
+    def _removed_if_full(self, writer: SegmentWriter) -> Iterator[None]:
+        """Remove a new segment if the disk has no room for its first records, although it has allocated the file."""
+        try:
+            yield
+        except OSError as error:
+            if error.errno in NO_SPACE:
+                self._remove_unused(writer)
+            raise
 
     def trim(self) -> None:
         """Remove the files that are only kept for later appends."""
@@ -321,33 +345,11 @@ class Wal(WalCore):
             self._drop_spare()
             while self._free:
                 self._files.remove(self._free.pop())
-        self.release_reserve()
 
     def keep_reserve(self) -> None:
-        """Put the reserve into a file, so that other programs cannot take it. Raises OSError."""
-        with self._making:
-            wanted = RESERVE_BYTES + self.step_bytes
-            if self._closed or self._reserved == wanted or self._segments[-1].capacity < RESERVE_BYTES:
-                return
-            # After a release, the space must not be taken back while it is still needed.
-            if self.room_bytes() >= RESERVE_TIMES * wanted:
-                self._remove_reserve()
-                self._files.open_log(f"{self._directory}/{RESERVE_NAME}", wanted).close()
-                self._reserved = wanted
-
-    def release_reserve(self) -> None:
-        """Free the space of `keep_reserve`."""
-        with self._making:
-            self._remove_reserve()
-
-    def _remove_reserve(self) -> None:
-        if self._reserved:
-            self._reserved = 0
-            self._files.remove(f"{self._directory}/{RESERVE_NAME}")
-
-    def room_bytes(self) -> int:
-        """Return the free space of the disk, including the reserve. It is 0 if it is unknown."""
-        return free_bytes(self._files, self._directory) + self._reserved
+        """Hold a reserve for a database that has no large tables yet, once its log has grown to that size."""
+        if self._segments[-1].capacity >= RESERVE_BYTES:
+            self.reserve.fill_if_spare()
 
     def attend(self) -> None:
         """Prepare the next segment. This runs in the background when the active segment has been filled up to
@@ -392,19 +394,14 @@ class Wal(WalCore):
         last = self._segments[-1]
         growth = RAPID_GROWTH if rapid and last.capacity == FIRST_SEGMENT_BYTES else GROWTH
         capacity = self._next_capacity(payload_size, growth)
-        least = min(max(FIRST_SEGMENT_BYTES, _whole_pages(OVERHEAD + payload_size)), capacity)
-        kept = RESERVE_BYTES + self.step_bytes if self.step_bytes else 0
-        room = self.room_bytes() if kept else 0
-        if not deletes and 0 < room < kept + least:
-            raise OSError(errno.ENOSPC, f"No space left on device, except {room} bytes that are kept for deleting")
-        if not deletes and capacity > least and not 0 < room < kept + capacity:
-            with _unless_full():
-                return self._create(capacity, last)
+        smallest = SCARCE_SEGMENT_BYTES if deletes else FIRST_SEGMENT_BYTES
+        least = min(max(smallest, _whole_pages(OVERHEAD + payload_size)), capacity)
         if deletes:
+            return self.reserve.spend(partial(self._create, least, last))
+        if capacity > least:
             with _unless_full():
-                return self._create(least, last)
-            self._remove_reserve()
-        return self._create(least, last)
+                return self.reserve.allocate_beside(capacity, partial(self._create, capacity, last))
+        return self.reserve.allocate_beside(least, partial(self._create, least, last))
 
     def _next_capacity(self, payload_size: int, growth: int) -> int:
         full = self._segments[-1].capacity * growth if self._segments else FIRST_SEGMENT_BYTES
@@ -425,7 +422,9 @@ class Wal(WalCore):
             self._files.sync_dir(self._directory)
         path = f"{self._directory}/{segment_name(number)}"
         writer = SegmentWriter(self._files.open_log(path, capacity, recycle=recycle), number)
-        writer.append(TYPE_SEGMENT, encode_segment_header(capacity, previous.number if previous is not None else 0))
+        header = encode_segment_header(capacity, previous.number if previous is not None else 0)
+        with self._removed_if_full(writer):
+            writer.append(TYPE_SEGMENT, header)
         if writer.end != DATA_START:
             raise InvariantError(f"the header of segment {number} has a wrong size")
         gone = self._names_gone
@@ -435,6 +434,9 @@ class Wal(WalCore):
         except OSError as error:
             raise self._sync_failed(error) from error
         self._names_synced = max(self._names_synced, gone)
+        if writer.mapped:  # after a sync, a copy-on-write file system needs new room for the page that takes the link
+            with self._removed_if_full(writer):
+                writer.file.write(DATA_START, bytes(LINK_RECORD_BYTES))
         return writer
 
     def _switch(self, writer: SegmentWriter, previous: SegmentInfo | None) -> None:
@@ -442,7 +444,8 @@ class Wal(WalCore):
         number, end = (previous.number, previous.end) if previous is not None else (0, 0)
         path = f"{self._directory}/{segment_name(writer.number)}"
         info, soft_limit = SegmentInfo(writer.number, path, writer.capacity, number), self._soft_limit(writer)
-        writer.append(TYPE_LINK, encode_link(number, end))
+        with self._removed_if_full(writer):
+            writer.append(TYPE_LINK, encode_link(number, end))
         # Nothing can fail after the append, even without memory, so the last of `_segments` is always the active one.
         self._segments.append(info)
         self.active = writer
@@ -612,7 +615,7 @@ class Wal(WalCore):
             assert self.active is not None
             end = self.active.end
         if found:
-            store_again(self._files, last.path, last.capacity, end)
+            self.reserve.spend(partial(store_again, self._files, last.path, last.capacity, end))
             self._found = 0
 
     def _sync_names(self) -> None:
@@ -629,7 +632,8 @@ class Wal(WalCore):
         only syncs that state again."""
         with self._lock:
             if self.active is not None and self.failure is None and self.active.fits(len(what)):
-                self.active.append(TYPE_WITNESS, what)
+                with _unless_full():
+                    self.active.append(TYPE_WITNESS, what)
 
     # -- reading back -------------------------------------------------------------------------------------------------
     def replay(self, types: set[int] | None) -> Iterator[tuple[LogPosition, int, bytes]]:
@@ -714,6 +718,10 @@ class Wal(WalCore):
         with self._lock:
             return [info.number for info in self._segments]
 
+    @property
+    def disk_bytes(self) -> int:
+        return sum(info.capacity for info in tuple(self._segments))
+
     def bytes_after(self, segment: int) -> int:
         """Return the disk space of the segments after this one, up to `active_segment`."""
         with self._lock:
@@ -734,7 +742,7 @@ class Wal(WalCore):
             return {
                 "segments": len(self._segments),
                 "active_segment": self._segments[-1].number,
-                "bytes": sum(info.capacity for info in self._segments),
+                "bytes": self.disk_bytes,
                 "appended_records": self.appended,
                 "appended_bytes": self.appended_bytes,
                 "syncs": self._sync_count,

@@ -165,7 +165,7 @@ class Writer(WritePort):
 
         Before that segment would take the room that a purge needs, the earlier deletes free their space."""
         try:
-            if self._wal.room_bytes() < self._wal.step_bytes + FIRST_SEGMENT_BYTES:
+            if self._wal.reserve.room_bytes() < self._wal.reserve.step_bytes + FIRST_SEGMENT_BYTES:
                 with self._access.flush:  # a flush that cannot succeed would still take the room of the purge
                     self._compactor.free_space(store)
         except OSError as error:
@@ -307,6 +307,10 @@ class Writer(WritePort):
         except (OSError, NoKVError, MemoryError) as error:
             self._access.last_error = without_tracebacks(error)
             self._access.warnings.warn("the flush at the close failed, so the data stays in the log", error)
+        finally:
+            needs_reserve = not self._options.wal_retainers
+            size = self._versions.current.stored_bytes() + self._wal.disk_bytes
+            self._wal.reserve.close(size if needs_reserve else 0)
 
     # -- the log ------------------------------------------------------------------------------------------------------
     def append_unmapped(self, store: WritableStore, batch: WriteBatch, log: bool) -> None:

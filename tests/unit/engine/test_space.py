@@ -208,6 +208,13 @@ class SmallDisk(OsFiles):
         self.take(0 if recycle else capacity)
         return super().open_log(path, capacity, recycle=recycle)
 
+    def reserve(self, path, size, piece_bytes):
+        most = self.reserved_bytes(path) + max(self.free_bytes(), 0) // piece_bytes * piece_bytes
+        if most:
+            super().reserve(path, min(size, most), piece_bytes)
+        if size > most:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
     def create(self, path):
         disk, file = self, super().create(path)
 
@@ -284,7 +291,7 @@ def test_deletes_that_need_a_new_log_segment_leave_the_reserve_to_their_flush(tm
         db._files.capacity -= db._files.free_bytes()
         while db.wal.active_segment == segment:
             db.delete(b"missing")
-        assert db._files.free_bytes() > 3 * MB
+        assert db.wal.reserve.room_bytes() > MB
         DELETES["each key"](db, keys)
         db.compact()
         assert db.table_bytes() < MB
@@ -331,7 +338,7 @@ def test_no_flush_or_merge_can_take_the_room_while_a_delete_or_a_flush_frees_spa
         db.put_many((b"%04d" % number, os.urandom(1000)) for number in range(5000))
         db.flush()
         db.delete_range(b"0100", None)
-        db.wal.release_reserve()
+        db.wal.reserve.close(0)
         disk.capacity -= disk.free_bytes() - MB // 2
         disk.create = create
         db._writable().writer.prepare_for_deletes(db)
