@@ -36,6 +36,7 @@ OPTIONS: dict[str, list[Any]] = {
     "write_buffer_bytes": [8192, 65536, 1 << 20],
     "wal_segment_bytes": [4096, 32768, 1 << 20],
     "l0_files_trigger": [2, 4],
+    "l0_load_factor": [1, 8],  # without this, a given trigger would turn bulk loads off
     "level_base_bytes": [16384, 1 << 20],
     "table_bytes": [4096, 65536],
     "block_bytes": [256, 4096],
@@ -59,7 +60,9 @@ class Plan:
 
 
 def draw_options(rng: random.Random) -> dict[str, Any]:
-    return {name: rng.choice(values) for name, values in OPTIONS.items()}
+    """Return the default configuration, or other values for some options or for all."""
+    share = rng.choice([0.0, 0.5, 1.0, 1.0])
+    return {name: rng.choice(values) for name, values in OPTIONS.items() if rng.random() < share}
 
 
 def key(me: int, number: int) -> bytes:

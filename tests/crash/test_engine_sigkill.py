@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.engine.options import EngineOptions
 from tests.counts import count
 from tests.crash.stress import FAMILIES, Plan, State, apply, command, contents, draw_options, operation
 from tests.sanitizer import without_leaks
@@ -122,6 +123,41 @@ def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
     acknowledged = stress(tmp_path, rounds=ROUNDS, seconds=SECONDS)
     assert acknowledged >= 10 * ROUNDS
     print(f"{acknowledged} acknowledged writes")
+
+
+LOADER = """
+import itertools, os, random, sys, nokv
+db = nokv.open(sys.argv[1], write_buffer_bytes=int(sys.argv[2]))
+for batch in itertools.count(int(sys.argv[3])):
+    value = random.Random(batch).randbytes(int(sys.argv[2]) // 1000)
+    db.put_many([(b"%02d:%06d" % (row, batch), value) for row in range(100)])
+    os.write(1, b"%d %d\\n" % (db._background.compactor.load.running, batch))
+"""
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize(("buffer_bytes", "rounds"), [(EngineOptions().write_buffer_bytes, 1), (1 << 16, 4)])
+def test_a_bulk_load_survives_sigkill(tmp_path: Path, buffer_bytes: int, rounds: int) -> None:
+    """stress.py overwrites and deletes, which the engine seldom takes for a load."""
+    rng, batches = random.Random(SEED), 0
+    for _ in range(rounds):
+        loader = [sys.executable, "-c", LOADER, str(tmp_path), str(buffer_bytes), str(batches)]
+        left, limit = rng.randrange(1, 15 * rounds), batches + 300 * rounds
+        with subprocess.Popen(loader, stdout=subprocess.PIPE, env=environment()) as child:
+            assert child.stdout is not None
+            for is_load, batch in acknowledgements(iter(child.stdout.readline, b"")):
+                batches = batch + 1
+                left -= is_load
+                if left <= 0 or batches > limit:
+                    child.kill()
+        assert left <= 0, "no load was recognised"
+        with nokv.open(tmp_path, read_only=True) as db:
+            for batch in range(batches):
+                found = db.get_many([b"%02d:%06d" % (row, batch) for row in range(100)])
+                assert set(found) == {random.Random(batch).randbytes(buffer_bytes // 1000)}, f"seed {SEED}"
+    with nokv.open(tmp_path) as db:
+        assert batches * 100 <= len(db) <= (batches + 1) * 100
+        db.check()
 
 
 @pytest.mark.sample(1)

@@ -23,11 +23,15 @@ from tests.support.waiting import until
 
 GROUP = [b"g%02d" % n for n in range(24)]
 COUNTERS = [b"n%d" % n for n in range(3)]
-OPTIONS = {
-    "write_buffer_bytes": 16_384,
-    "wal_segment_bytes": 1 << 16,
-    "l0_files_trigger": 2,
-    "value_file_threshold": 900,
+CONFIGURATIONS = {
+    "default": {},
+    "load": {"write_buffer_bytes": 65_536},  # the threads begin in the middle of a bulk load
+    "small": {
+        "write_buffer_bytes": 16_384,
+        "wal_segment_bytes": 1 << 16,
+        "l0_files_trigger": 2,
+        "value_file_threshold": 900,
+    },
 }
 WRITES = count(60, 2000, 40_000)  # per writer
 
@@ -142,14 +146,26 @@ class Threads:
             self.stop.set()
 
 
+def begin_load(db: nokv.DB) -> int:
+    """Add new keys until a bulk load has filled level 0 beyond its usual bound, and return their number."""
+    for batch in range(1, 2000):
+        db.put_many([(b"z%02d:%04d" % (row, batch), bytes(100)) for row in range(100)])
+        if db._background.compactor.load.running and db.stats()["lsm"]["l0_files"] > 12:
+            return batch * 100
+    pytest.fail("no load was recognised")
+
+
 @pytest.mark.long(ci=True)
 @pytest.mark.counted
-def test_eight_threads_see_what_may_be_seen(tmp_path: Path) -> None:
+@pytest.mark.parametrize("configuration", CONFIGURATIONS)
+def test_eight_threads_see_what_may_be_seen(tmp_path: Path, configuration: str) -> None:
+    options = CONFIGURATIONS[configuration]
     seed = int(os.environ.get("NOKV_TEST_SEED", "11"))
     interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     try:
-        with nokv.open(tmp_path / "db", **OPTIONS) as db:
+        with nokv.open(tmp_path / "db", **options) as db:
+            loaded = begin_load(db) if configuration == "load" else 0
             db.put_many([(key, b"0:0:") for key in GROUP])
             threads = Threads(db, seed, tmp_path)
             writers = [threading.Thread(target=threads.run, args=(threads.write, me)) for me in (1, 2)]
@@ -168,9 +184,10 @@ def test_eight_threads_see_what_may_be_seen(tmp_path: Path) -> None:
                 thread.join()
             assert not threads.failures, f"seed {seed}: {threads.failures[0]!r}"
             assert [int(db.get(key, b"0")) for key in COUNTERS] == threads.added
+            assert db.count(prefix=b"z") == loaded
             last = dict(db.scan())
             assert len({last[key] for key in GROUP}) == 1
-        with nokv.open(tmp_path / "db", **OPTIONS) as db:
+        with nokv.open(tmp_path / "db", **options) as db:
             assert dict(db.scan()) == last
     finally:
         sys.setswitchinterval(interval)

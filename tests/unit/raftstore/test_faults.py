@@ -1,12 +1,13 @@
 """Seeded random faults on three stores. No acknowledged write is lost, replicas agree, and reads are linearizable.
 
 The faults are lost, duplicated and reordered messages, partitions, process crashes (which lose applied data that was
-not flushed), flushes, log truncation (so that catching up needs snapshots), leader transfers, and learners that are
-added and removed. A failing seed is printed. Run it alone with `-k "seed and N"`.
+not flushed), flushes, log truncation (so that catching up needs snapshots), and leader transfers. The simulator in
+tests/sim/cluster adds changes of membership. A failing seed is printed. Run it alone with `-k "seed and N"`.
 """
 
 from __future__ import annotations
 
+import itertools
 import random
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ import pytest
 
 from nokv._ext.cluster import command
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
+from nokv.histories.linearizability import Operation, find_violation, register_step
 from nokv.raftstore.store import StoreOptions
 from tests.counts import sampled
 from tests.unit.raftstore.sim import Sim, SimStore
@@ -24,20 +26,24 @@ KEYS = [b"key-%02d" % i for i in range(12)]
 
 
 class History:
-    """Tracks the values that a read of each key may return: the last acknowledged one, or any indeterminate one."""
+    """The operations on each key. They follow each other, but an indeterminate write may take effect at any time."""
 
     def __init__(self, plain: dict[bytes, bytes]) -> None:
-        self.certain: dict[bytes, bytes | None] = {key: plain.get(key) for key in KEYS}
-        self.possible: dict[bytes, set[bytes | None]] = {key: set() for key in KEYS}
+        self._plain = plain
+        self._times = itertools.count()
+        self._operations: dict[bytes, list[Operation]] = {key: [] for key in KEYS}
 
-    def allowed(self, key: bytes) -> set[bytes | None]:
-        return self.possible[key] | {self.certain[key]}
-
-    def acknowledged(self, key: bytes, value: bytes | None) -> None:
-        self.certain[key] = value  # earlier indeterminate writes may still take effect later
+    def written(self, key: bytes, value: bytes | None, *, acknowledged: bool) -> None:
+        call = next(self._times)
+        self._operations[key].append(Operation(call, ("put", value), next(self._times) if acknowledged else None))
 
     def seen(self, key: bytes, value: bytes | None) -> None:
-        assert value in self.allowed(key), f"{key!r}: read {value!r}, allowed {self.allowed(key)!r}"
+        self._operations[key].append(Operation(next(self._times), ("get",), next(self._times), value))
+
+    def check(self) -> None:
+        for key, operations in self._operations.items():
+            violation = find_violation(operations, register_step, self._plain.get(key))
+            assert violation is None, f"{key!r}: {violation}"
 
 
 def run(directory: Path, seed: int, *, read_lease: bool = False) -> None:
@@ -78,6 +84,7 @@ def run(directory: Path, seed: int, *, read_lease: bool = False) -> None:
     sim.settle()
     for key, value in zip(KEYS, sim.get(KEYS), strict=True):
         history.seen(key, value)
+    history.check()
     sim.check()
     sim.close()
 
@@ -120,10 +127,10 @@ def operation(sim: Sim, rng: random.Random, leader: SimStore, history: History, 
     acknowledged = 0
     follower = next((s for s in sim.stores.values() if s.alive and s.hosts() and s is not leader), None)
     if answer is None:
-        history.acknowledged(key, value)
+        history.written(key, value, acknowledged=True)
         acknowledged = 1
     elif isinstance(answer, Indeterminate):
-        history.possible[key].add(value)
+        history.written(key, value, acknowledged=False)
     if leader.alive and leader.hosts() and leader.host is life:
         look(sim, leader, history)
     if follower is not None and follower.alive and follower.hosts():
@@ -147,6 +154,16 @@ def wait(sim: Sim, answer: list[Any], leader: SimStore, life: object) -> NoKVErr
         return Indeterminate("the process died")
     error: NoKVError | None = answer[0][0]
     return error
+
+
+def test_a_read_that_goes_back_behind_an_indeterminate_write_is_noticed() -> None:
+    history = History({KEYS[0]: b"old"})
+    history.written(KEYS[0], b"new", acknowledged=False)
+    history.seen(KEYS[0], b"new")
+    history.check()
+    history.seen(KEYS[0], b"old")
+    with pytest.raises(AssertionError):
+        history.check()
 
 
 # Seed 12 found that an intermediate compaction mark in the Raft log was treated as a gap. The other seeds install
