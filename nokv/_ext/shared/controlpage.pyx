@@ -17,12 +17,12 @@ from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
 from cpython.pythread cimport PyThread_get_thread_ident
 from libc.errno cimport errno
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
-from libc.string cimport memset
 from posix.fcntl cimport O_CLOEXEC
 from posix.unistd cimport close, getpid
 
 from nokv._ext.base.batch cimport BATCH_HEADER_SIZE
 from nokv._ext.base.codec cimport get_fixed32, get_fixed64
+from nokv._ext.wal.pagewise cimport clear_pagewise
 from nokv._ext.wal.segment cimport RECORD_BATCH, SegmentReader, SegmentWriter
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
 
@@ -384,7 +384,7 @@ cdef class ControlPage:
         cdef const uint8_t* payload = NULL
         cdef uint32_t size = 0
         cdef int kind = 0
-        if writer.base == NULL or end % 16 or end < writer.end or end > pending or pending > writer.capacity:
+        if writer.base == NULL or end == 0 or end % 16 or end < writer.end or end > pending or pending > writer.capacity:
             raise Corruption("the control page names an impossible end of the log", path=self.path, found=end,
                              hint="close the directory in all processes, and open it again")
         if pending > end:
@@ -392,14 +392,15 @@ cdef class ControlPage:
             if reader.next(pending, &kind, &payload, &size) and kind == RECORD_BATCH and size >= BATCH_HEADER_SIZE:
                 store(&self.words.sequence, get_fixed64(payload) + get_fixed32(payload + 8) - 1)
                 store(&self.words.end, pending)
+                end = pending
             else:
-                memset(writer.base + end, 0, pending - end)
+                clear_pagewise(writer.base + end, pending - end)
                 try:
                     writer.file.sync()
                 except OSError:
                     store(&self.words.failed, 1)     # every write raises ReadOnly from now on
                 store(&self.words.pending, end)
-        writer.end = self.words.end
+        writer.end = end                # not the page's word, which reads as zero if the disk has just refused a store
 
     def __getitem__(self, size_t word):
         return load(word_at(self.words, word))

@@ -37,7 +37,7 @@ from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.memtable.skiplist cimport Node
 from nokv._ext.read.scan cimport new_scan
 from nokv._ext.read.view cimport STATE_OPEN
-from nokv._ext.wal.pagewise cimport copy_pagewise, log_record
+from nokv._ext.wal.pagewise cimport clear_pagewise, copy_pagewise, log_record
 from nokv._ext.wal.segment cimport RECORD_ALIGN, RECORD_BATCH, RECORD_HEADER_SIZE, LiveSegmentReader, SegmentWriter
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
 from nokv._ext.threads.gilhandoff cimport gil_give_way, gil_needed
@@ -380,6 +380,9 @@ cdef class SharedCore(Core):
     cdef bint publish(self, uint64_t size, uint32_t count) noexcept:
         """Make the reserved record visible. Return False if the disk refused it, after which the segment counts as full."""
         cdef Words* words = self._page.words
+        if load(&words.epoch) == 0:         # the disk has refused a store to the page, so the record has a wrong sequence
+            clear_pagewise(self._writer.reserve(), size)
+            return False
         if self._writer.commit(RECORD_BATCH, size) < 0:
             store(&words.pending, words.end)
             return False

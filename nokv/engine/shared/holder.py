@@ -87,6 +87,8 @@ class Holder:
                 page[Word.OPEN] = 0
                 page.count(Word.EPOCH)
                 page.count(Word.TERM)
+            if folder.has_lost_page:  # the members have not been stopped
+                folder.check_page()
             # Early, so that members see heartbeats during the recovery.
             reserve = Reserve(setup.files, f"{setup.path}/{WAL_DIRECTORY}")  # even a socket needs room
             self._server = reserve.spend(partial(Server, folder, self._answer, self._heartbeat))

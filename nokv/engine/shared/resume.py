@@ -7,6 +7,7 @@ leave it, and members append until the segment is full.
 
 from __future__ import annotations
 
+import errno
 from types import SimpleNamespace
 from typing import cast
 
@@ -41,6 +42,8 @@ def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool
         with interrupt_safe(page):  # as at a takeover, so members wait for a holder if this process dies
             page[Word.OPEN] = 0
             page.count(Word.EPOCH)
+        if not page[Word.SEGMENT]:  # a full disk has refused those stores, so the members have not been stopped
+            raise OSError(errno.ENOSPC, "the control page cannot be written", setup.path)
     if not setup.files.exists(f"{setup.path}/CURRENT"):
         check_new(setup.files, setup.path, True, False)
     versions = VersionSet(setup.path, setup.files, setup.lsm_options, clock=setup.clock)
