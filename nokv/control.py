@@ -16,6 +16,8 @@ __all__ = [
     "FORMATS",
     "FORMAT_V2",
     "FORMAT_V3",
+    "LOST_TOKEN_PREFIX",
+    "STORE_SILENT_MS",
     "LeaderReport",
     "OperationOutcome",
     "Reach",
@@ -24,8 +26,15 @@ __all__ = [
     "StoreOperation",
     "StoreRecord",
     "StoreReport",
+    "declared_lost",
     "no_rolling_upgrade",
 ]
+
+STORE_SILENT_MS = 5_000
+"""A store counts as running until no coordinator has had a heartbeat from it for this long."""
+LOST_TOKEN_PREFIX = "lost:"
+"""The rooted log records a lost store as a new incarnation that no process owns. Its token is the last one with this
+prefix. Every release can read that record, and none lets the store vote in a recovered region after its next start."""
 
 FORMAT_V2 = "cluster-v2"
 """The name of the formats that release 0.1.0 cannot read. They are enabled in a cluster that has an id."""
@@ -165,3 +174,11 @@ class StoreRecord:
     """False if a coordinator runs a release that does not switch that format on by itself."""
     heartbeat_number: int = 0
     """The highest number that a coordinator has seen in a heartbeat of this incarnation, or 0."""
+
+
+def declared_lost(store_id: int) -> MemberRefused:
+    """Return the error that ends a process whose store was declared lost while it ran."""
+    return MemberRefused(
+        f"store {store_id} was declared lost, and regions have been recovered without it",
+        hint="start it again while a coordinator answers; it then deletes its replicas of those regions",
+    )

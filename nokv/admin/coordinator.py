@@ -108,6 +108,7 @@ class CoordinatorCalls:
         self.safe_point = 0
         self.timestamp_fence = 0
         self.addresses: Mapping[int, str] = {}
+        self.lost_starts: Mapping[int, int] = {}
         self.views: dict[str, str] = {}
         self._membership_epoch, self._holder_view = 0, ""
         self._standbys, self._missed_holder = 0, False
@@ -183,6 +184,7 @@ class CoordinatorCalls:
             self._membership_epoch = newest.membership_epoch
         holder = max(answers, key=lambda answer: answer.timestamp)
         self.timestamp_fence, self._missed_holder = holder.timestamp_fence, not holder.timestamp
+        self.lost_starts = holder.lost_starts
         if holder.timestamp and holder.view != self._holder_view:
             # Ask for the addresses again, because a recovered log may have gone back to an earlier epoch.
             self._membership_epoch, self._holder_view = 0, holder.view
@@ -344,6 +346,19 @@ class CoordinatorCalls:
     async def remove_region(self, region_id: int) -> None:
         request = pb.RemoveRegionRequest(region_id=region_id)
         await self._coordinators.call(lambda stub, limit: stub.RemoveRegion(request, timeout=limit), write=True)
+
+    async def recover_regions(self, regions: Sequence[Region], lost_stores: Sequence[int]) -> dict[int, int]:
+        """Record a recovery. Return, for each lost store, the incarnation below which it is to be refused."""
+        request = pb.RecoverRegionsRequest(regions=map(region_to_pb, regions), lost_store_ids=lost_stores)
+        response: pb.RecoverRegionsResponse = await self._coordinators.call(
+            lambda stub, limit: stub.RecoverRegions(request, timeout=limit), write=True
+        )
+        return dict(response.lost_starts)
+
+    async def request_repair(self, replicas: int, successor: int) -> None:
+        """Give the lease holder the options of a running repair, or withdraw them if `replicas` is 0."""
+        request = pb.RequestRepairRequest(replicas=replicas, successor_store_id=successor)
+        await self._coordinators.call(lambda stub, limit: stub.RequestRepair(request, timeout=limit))
 
     async def stores_message(self) -> pb.ListStoresResponse:
         """Like `list_stores`, but return the undecoded response."""

@@ -20,11 +20,12 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TypedDict
 
-from nokv.control import LeaderReport, Reach, StoreReport
+from nokv.control import LOST_TOKEN_PREFIX, STORE_SILENT_MS, LeaderReport, Reach, StoreReport, declared_lost
 from nokv.coordinator.fitness import CHECK_NS, Fitness
 from nokv.coordinator.holders import Held, Holders
 from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
 from nokv.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
+from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.safepoint import HOLD_MS_MAX, WATCH_RETENTION_S, SafePoint
 from nokv.coordinator.scheduler import Operation, Scheduler
 from nokv.coordinator.tso import TSO_COUNT_MAX, TsoAllocator
@@ -42,11 +43,21 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.metaroot.events import NO_TOKEN, Allocator, AllocatorFenced, EventKind, RegionTombstoned, RootEvent, RootToken
+from nokv.metaroot.events import (
+    NO_TOKEN,
+    Allocator,
+    AllocatorFenced,
+    EventKind,
+    RegionPublished,
+    RegionTombstoned,
+    RootEvent,
+    RootToken,
+    StoreStarted,
+)
 from nokv.metaroot.ports import RootLog
 from nokv.metaroot.state import Incarnation
 from nokv.metaroot.wire import Assessment
-from nokv.region import StoreState
+from nokv.region import Region, StoreState
 from nokv.rpc.cluster import ClusterId, founded_ms
 from nokv.timestamps import compose, logical, physical_ms
 
@@ -69,7 +80,7 @@ RECONNECT_NS = 1_500_000_000
 """Every running store connects to a restarted coordinator within this time. Its head start begins only then."""
 WATCHERS_NS = 6_000_000_000
 """Every watcher renews its hold at a new coordinator within this time. Until then no write lease is granted."""
-STORE_SILENCE_NS = 5_000_000_000
+STORE_SILENCE_NS = STORE_SILENT_MS * 1_000_000
 """A store is logged as silent after this long without a heartbeat."""
 
 LAGGING_REVISIONS = 100
@@ -738,6 +749,31 @@ class CoordinatorNode:
                 )
         return await self.publish([RegionTombstoned(region)])
 
+    async def recover_regions(self, regions: Sequence[Region], lost_stores: Sequence[int]) -> dict[int, int]:
+        """Record the descriptors of recovered regions, and that stores are lost. Return the stores' new incarnations.
+
+        Raises PreconditionFailed if one of these stores sends heartbeats.
+        """
+        if not regions or any(len(region.peers) != 1 for region in regions):
+            raise UsageError("a recovery names at least one region, and each has exactly one peer")
+        await self.ensure(Freshness.STRONG)
+        truth, now_ns = self.view.truth, self._clock.monotonic_ns()
+        fences = []
+        for store_id in sorted(self._started_stores().intersection(lost_stores)):
+            if self._silent_ns(store_id, now_ns) < STORE_SILENCE_NS or self.view.stall_of(store_id, now_ns):
+                raise PreconditionFailed(f"store {store_id} may still run, so it is not lost", hint="run this again")
+            started = truth.incarnations[store_id]
+            token = LOST_TOKEN_PREFIX + started.token.removeprefix(LOST_TOKEN_PREFIX)
+            fences.append(StoreStarted(store_id, started.number + 1, token, truth.stores[store_id].address))
+        await self.publish([*fences, *map(RegionPublished, regions)])
+        return {fence.store_id: fence.incarnation for fence in fences}
+
+    def request_repair(self, request: RepairRequest | None) -> None:
+        """Pass the options of a repair command to the planner, or withdraw them. Raises NotLeaseHolder."""
+        now_ns = self._clock.monotonic_ns()
+        self.scheduler.begin(self._serving_or_raise(now_ns), now_ns)
+        self.scheduler.request_repair(request, now_ns)
+
     # -- heartbeats: views --------------------------------------------------------------------------------------------
     def store_heartbeat(self, report: StoreReport) -> tuple[int, list[Operation]]:
         """Process a store's heartbeat. Return a recent timestamp or 0, and the operations for the store.
@@ -747,9 +783,14 @@ class CoordinatorNode:
         store = report.store
         known = self.view.truth.stores.get(store.store_id)
         if known is not None and known.state is StoreState.TOMBSTONE:
-            raise PreconditionFailed(f"store {store.store_id} has left for good")
+            raise MemberRefused(
+                f"store {store.store_id} has left for good",
+                hint="start a store with an id of its own, on an empty directory",
+            )
         started = self.view.truth.incarnations.get(store.store_id)
         older = started is not None and report.incarnation < started.number
+        if older and report.incarnation and store.store_id in self.view.lost_starts():
+            raise declared_lost(store.store_id)
         # An older incarnation at the owner's address is still the owner. It is either about to renew its start, or runs
         # the previous release.
         if older and known is not None and store.address != known.address:

@@ -22,6 +22,7 @@ from nokv.coordinator.placement import (
     replica_step,
     spreading_step,
 )
+from nokv.coordinator.repairs import RepairRequest, inferred_replicas, repair_step, voters_of
 from nokv.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
 from nokv.region import SMALL_REGION_BYTES, PeerRole, Region, StoreState
 
@@ -33,6 +34,8 @@ SLACK = 0.03
 """Differences below this fraction of the mean load of a store are not balanced."""
 LISTENING_NS = 60_000_000_000
 """After this time a new lease holder stops waiting for the regions that no store has reported."""
+REQUEST_NS = 30_000_000_000
+"""The options of a repair command expire after this time, unless the command sends them again."""
 DORMANT_NS = 600_000_000_000
 """Small neighbours that have had no load for this long are moved to the same stores, which then merge them."""
 
@@ -62,6 +65,8 @@ class ReplicaPlanner:
     `replicas` is the number of voters that each region should have. A store may be silent for `grace_ms` before its
     replicas are replaced. A region that an operator has changed is left alone for `hands_off_ms`. At most `moves_max`
     regions move at the same time, and at most `arriving_max` of them to one store.
+
+    If `replicas` is 0, and while a repair command runs, the only steps are those of `repairs.py`.
     """
 
     def __init__(
@@ -79,6 +84,9 @@ class ReplicaPlanner:
         self.moves_max = moves_max
         self.arriving_max = arriving_max
         self._began_ns = 0
+        self._request: RepairRequest | None = None
+        self._requested_ns = 0
+        self._repair_replicas = 0  # the number of voters with which the running repair began, or 0
         self._odd_since: dict[int, tuple[object, int]] = {}  # region -> (its state, since when it has had that state)
         self._ours: dict[int, int] = {}  # region -> the conf_version that came from one of our steps
         self._sources: dict[int, int] = {}  # region -> the store that its move began from
@@ -91,6 +99,13 @@ class ReplicaPlanner:
         self._ours.clear()
         self._sources.clear()
         self._idle_since.clear()
+        self.request_repair(None, now_ns)
+
+    def request_repair(self, request: RepairRequest | None, now_ns: int) -> None:
+        """Follow the options of a repair command for the next REQUEST_NS, or stop doing so if `request` is None."""
+        self._request = request
+        self._requested_ns = now_ns
+        self._repair_replicas = 0 if request is None else request.replicas
 
     def done(self, region: Region) -> None:
         """Record that the region's current membership is the result of one of this planner's steps."""
@@ -99,6 +114,11 @@ class ReplicaPlanner:
     def plan(self, view: ClusterView, under_way: Mapping[int, ReplicaStep], now_ns: int) -> list[PlannedStep]:
         """Return the new steps to start. `under_way` maps regions to their unfinished steps."""
         candidates = self._candidates(view, now_ns)
+        if now_ns - self._requested_ns >= REQUEST_NS:
+            self._request = None
+        if self._request is not None or not self.replicas:
+            return self._plan_repairs(view, candidates, under_way, now_ns)
+        was_recovered = any(view.truth.stores[one].state is not StoreState.TOMBSTONE for one in view.lost_starts())
         odd, regular, weights = self._classify(view, candidates)
         self._forget_all_but(odd, under_way, view)
         moves = self._project(odd, weights, under_way, candidates, view)
@@ -117,14 +137,10 @@ class ReplicaPlanner:
                 weight=weights[region.region_id],
                 source=self._sources.get(region.region_id, 0),
                 settled=self._is_ours(region) or idle_ns >= self.hands_off_ns,
-                abandoned=self._is_ours(region) or idle_ns >= self.grace_ns,
+                abandoned=was_recovered or self._is_ours(region) or idle_ns >= self.grace_ns,
             )
-            if step is None or (step.kind == ADD_LEARNER and not self._may_start(moves, step.store_id)):
-                continue
-            if step.kind == ADD_LEARNER:
-                moves.add(step.store_id)
-                candidates[step.store_id].receive(weights[region.region_id])
-            planned.append(PlannedStep(region, ready, step))
+            if step is not None and self._admit(step, weights[region.region_id], moves, candidates):
+                planned.append(PlannedStep(region, ready, step))
         runs = self._dormant_runs(view, now_ns)
         if self._knows_all(view, candidates, now_ns):
             movable = {region.region_id for region in regular} - under_way.keys()
@@ -133,6 +149,51 @@ class ReplicaPlanner:
             regular = [region for region in regular if region.region_id not in gathered]
             planned += self._balance(regular, weights, candidates, moves, view, under_way, now_ns)
         return planned
+
+    def _plan_repairs(
+        self, view: ClusterView, candidates: dict[int, Candidate], under_way: Mapping[int, ReplicaStep], now_ns: int
+    ) -> list[PlannedStep]:
+        """Return the steps for the regions that are on leaving stores, or have fewer voters than a command asks for."""
+        members = (one for one in view.truth.stores.values() if one.state is not StoreState.TOMBSTONE)
+        leaving = {one.store_id for one in members if candidates[one.store_id].leaves}
+        if self._request is None and not (leaving or self._ours):
+            self._repair_replicas = 0
+            return []
+        voters_min = 0 if self._request is None else self._request.replicas
+        regions = list(view.truth.ranges.overlapping(b"", b""))
+        needy = [region for region in regions if self._needs_repair(region, leaving, voters_min)]
+        self._forget_all_but(needy, under_way, view)
+        if not needy:
+            self._repair_replicas = voters_min
+            return []
+        self._repair_replicas = self._repair_replicas or inferred_replicas(regions, leaving)
+        request = self._request or RepairRequest(self._repair_replicas)
+        _, _, weights = self._classify(view, candidates)
+        moving = [region for region in needy if len(voters_of(region)) < len(region.peers)]
+        moves = self._project(moving, weights, under_way, candidates, view)
+        planned = []
+        for region in needy:
+            leader_store = self._leader_of(region, view, candidates, now_ns)
+            if not leader_store or region.region_id in under_way:
+                continue
+            step = repair_step(region, leader_store, candidates, request, weights[region.region_id])
+            if step is not None and self._admit(step, weights[region.region_id], moves, candidates):
+                planned.append(PlannedStep(region, leader_store, step))
+        return planned
+
+    def _needs_repair(self, region: Region, leaving: set[int], voters_min: int) -> bool:
+        voters = len(voters_of(region))
+        has_our_learner = voters < len(region.peers) and self._is_ours(region) and not self.replicas
+        return voters < voters_min or has_our_learner or any(peer.store_id in leaving for peer in region.peers)
+
+    def _admit(self, step: ReplicaStep, weight: int, moves: _Moves, candidates: Mapping[int, Candidate]) -> bool:
+        """Return False if the step would begin a move beyond the limits. Otherwise count the move that it begins."""
+        if step.kind == ADD_LEARNER:
+            if not self._may_start(moves, step.store_id):
+                return False
+            moves.add(step.store_id)
+            candidates[step.store_id].receive(weight)
+        return True
 
     # -- the current state --------------------------------------------------------------------------------------------
     def _candidates(self, view: ClusterView, now_ns: int) -> dict[int, Candidate]:

@@ -5,7 +5,7 @@ Pure; times and the view are passed in. Only the lease holder schedules.
 The leaders of busy regions gather on few stores until one of these is saturated (gathering.py). Then they spread: a
 store that has at least two leaders more than another hands one over, until no two stores that could take each other's
 leaders differ by more than one, and loads.py balances their load. A store that is leaving hands over all of its
-leaders. Replicas move only if `replicas` is given, and replicas.py decides which.
+leaders. replicas.py decides which replicas move.
 
 An operation is sent to the store that leads the region, with every answer, until it ends in one of these ways:
 
@@ -28,6 +28,7 @@ from nokv.control import OperationOutcome
 from nokv.coordinator.gathering import Saturation, gather_steps
 from nokv.coordinator.loads import Led, load_steps
 from nokv.coordinator.placement import ADD_LEARNER, REMOVE_PEER, TRANSFER_LEADER, ReplicaStep
+from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.replicas import ReplicaPlanner
 from nokv.coordinator.view import ClusterView
 from nokv.region import PeerRole, Region, Store, StoreState
@@ -77,7 +78,7 @@ class Scheduler:
     """Creates and tracks the operations of one coordinator. It runs on one thread.
 
     One answer has at most `burst` new leader transfers, and one store has at most `pending_max` in progress. `replicas`
-    is passed to ReplicaPlanner. If it is 0, only leaders move. With `spread_leaders` they never gather.
+    is passed to ReplicaPlanner. With `spread_leaders`, leaders never gather.
     """
 
     __slots__ = (
@@ -119,7 +120,7 @@ class Scheduler:
         self.cooldown_ns = cooldown_ms * 1_000_000
         self.issued = 0
         self.ended: dict[str, int] = {}
-        self._planner = ReplicaPlanner(replicas=replicas, grace_ms=grace_ms, moves_max=moves_max) if replicas else None
+        self._planner = ReplicaPlanner(replicas=replicas, grace_ms=grace_ms, moves_max=moves_max)
         self._plan_at_ns = 0
         self._loads_at_ns = 0
         self._saturation = Saturation()
@@ -133,7 +134,7 @@ class Scheduler:
     @property
     def replicas(self) -> int:
         """The number of replicas that each region should have, or 0 if replicas are not moved automatically."""
-        return self._planner.replicas if self._planner is not None else 0
+        return self._planner.replicas
 
     @property
     def pending(self) -> list[Operation]:
@@ -147,8 +148,12 @@ class Scheduler:
             self._by_store.clear()
             self._plan_at_ns = 0
             self._loads_at_ns = now_ns + LOAD_REST_NS
-            if self._planner is not None:
-                self._planner.begin(now_ns)
+            self._planner.begin(now_ns)
+
+    def request_repair(self, request: RepairRequest | None, now_ns: int) -> None:
+        """Pass the options of a repair command to the planner, or withdraw them."""
+        self._planner.request_repair(request, now_ns)
+        self._plan_at_ns = min(self._plan_at_ns, now_ns + PLAN_NS)
 
     # -- reports from stores ------------------------------------------------------------------------------------------
     def leader_reported(self, region_id: int, store_id: int, now_ns: int) -> None:
@@ -195,7 +200,7 @@ class Scheduler:
                 self._end(operation, "overtaken", now_ns)
             elif operation.conf_version and region.epoch.conf_version != operation.conf_version:
                 done = _is_done(operation, region)
-                if done and self._planner is not None:
+                if done:
                     self._planner.done(region)
                 self._end(operation, "done" if done else "overtaken", now_ns)
             elif now_ns >= operation.deadline_ns or (
@@ -211,8 +216,8 @@ class Scheduler:
         store = view.truth.stores.get(store_id)
         if store is None or store.state is StoreState.TOMBSTONE:
             return []
-        if self._planner is not None and now_ns >= self._plan_at_ns:
-            self._plan_replicas(self._planner, view, now_ns, now_ms)
+        if now_ns >= self._plan_at_ns:
+            self._plan_replicas(view, now_ns, now_ms)
         seen = view.stores.get(store_id)
         if seen is not None and seen.report.cpu_percent is not None:
             self._saturation.report(store_id, seen.report.cpu_percent, len(view.busy.get(store_id, ())), now_ns)
@@ -221,9 +226,9 @@ class Scheduler:
             self._balance(store_id, _leaves(store, view), view, now_ns, now_ms)
         return list(mine.values())
 
-    def _plan_replicas(self, planner: ReplicaPlanner, view: ClusterView, now_ns: int, now_ms: int) -> None:
+    def _plan_replicas(self, view: ClusterView, now_ns: int, now_ms: int) -> None:
         under_way = {region_id: one.step for region_id, one in self._pending.items() if one.step is not None}
-        for planned in planner.plan(view, under_way, now_ns):
+        for planned in self._planner.plan(view, under_way, now_ns):
             region, step = planned.region, planned.step
             if region.region_id in self._pending or self._resting.get(region.region_id, 0) > now_ns:
                 continue

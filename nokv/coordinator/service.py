@@ -11,6 +11,7 @@ import grpc
 
 from nokv.control import LeaderReport
 from nokv.coordinator.node import CoordinatorNode, Freshness, NotLeaseHolder
+from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.wire import (
     PROBLEM_CHARS_MAX,
     contact_from_pb,
@@ -169,6 +170,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             stores=[store_to_pb(store) for store in truth.stores.values()] if moved else (),
             membership_epoch=truth.membership_epoch,
             view=self._node.view_id,
+            lost_starts=self._node.view.lost_starts(),
             format_v3=truth.format_v3,
             coordinator_id=self._node.coordinator_id,
             address=self._node.lease.address,
@@ -302,6 +304,15 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         await self._node.remove_region(request.region_id)
         return pb.RemoveRegionResponse()
 
+    async def RecoverRegions(self, request: pb.RecoverRegionsRequest, context: Context) -> pb.RecoverRegionsResponse:
+        regions = [region_from_pb(region) for region in request.regions]
+        return pb.RecoverRegionsResponse(lost_starts=await self._node.recover_regions(regions, request.lost_store_ids))
+
+    async def RequestRepair(self, request: pb.RequestRepairRequest, context: Context) -> pb.RequestRepairResponse:
+        wanted = RepairRequest(request.replicas, request.successor_store_id) if request.replicas else None
+        self._node.request_repair(wanted)
+        return pb.RequestRepairResponse()
+
     async def GetStore(self, request: pb.GetStoreRequest, context: Context) -> pb.GetStoreResponse:
         await self._node.ensure(Freshness.BEST_EFFORT)
         store = self._node.view.truth.stores.get(request.store_id)
@@ -390,4 +401,5 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             reach=None if reach is None else reach_to_pb(reach),
             address=self._node.lease.address,
             replicas_up_to=self._replicas_up_to,
+            plans_repairs=True,
         )

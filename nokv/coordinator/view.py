@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from nokv.control import LeaderReport, StoreReport
+from nokv.control import LOST_TOKEN_PREFIX, LeaderReport, StoreReport
 from nokv.coordinator.disks import Disk
 from nokv.metaroot.changes import Transition, transitions
 from nokv.metaroot.events import (
@@ -159,6 +159,11 @@ class ClusterView:
                         self._forget(record.event.source.region_id)
         self.known = True
 
+    def lost_starts(self) -> dict[int, int]:
+        """Return the incarnation of each store that was declared lost and has not started since."""
+        starts = self.truth.incarnations.items()
+        return {store_id: start.number for store_id, start in starts if start.token.startswith(LOST_TOKEN_PREFIX)}
+
     def heard_of(self, token: RootToken) -> None:
         self._current = max(self._current, token)
 
@@ -183,7 +188,11 @@ class ClusterView:
     def heartbeat_number(self, store_id: int, incarnation: int) -> int:
         """Return the highest heartbeat number that this incarnation of the store has sent here, or 0."""
         seen = self.stores.get(store_id)
-        return seen.number_max if seen is not None and seen.report.incarnation == incarnation else 0
+        if seen is None:
+            return 0
+        # The incarnation of a lost store belongs to the same directory as the one before it.
+        is_same = seen.report.incarnation == incarnation or self.lost_starts().get(store_id) == incarnation
+        return seen.number_max if is_same else 0
 
     def region_heartbeat(self, report: LeaderReport, now_ns: int) -> bool:
         """Record the report of a region's leader. Return False if the report is ignored.

@@ -97,6 +97,7 @@ class Endpoint:
         accepts: Callable[[int, str, int], str],
     ) -> None:
         self.node_id = node_id
+        self.on_refused: Callable[[int], None] = lambda node_id: None
         self.options = options
         self.addresses: dict[int, str] = {}
         """Addresses that override the result of `resolve`."""

@@ -258,6 +258,8 @@ class PeerStream:
         self.last_failure = reason
         self._endpoint.counters["failures"] += 1
         self._endpoint.last_failure = f"node {self.node_id}: {reason}"
+        if reason.startswith(_REFUSED):
+            self._endpoint.on_refused(self.node_id)
         if reason.startswith(_REFUSED) and reason != self.logged_refusal:
             log.warning("node %d at %s refuses to talk to us: %s", self.node_id, self.address, reason[len(_REFUSED) :])
             self.logged_refusal = reason

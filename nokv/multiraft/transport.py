@@ -89,6 +89,10 @@ class RaftTransport:
         self._sink = sink
         self._snapshots.receiver = receiver
 
+    def on_refused(self, callback: Callable[[int], None]) -> None:
+        """Call `callback` with the id of a node whenever that node refuses a stream from this process."""
+        self.endpoint.on_refused = callback
+
     def register(self, server: Any) -> None:
         """Add the service to `server`, which must not be started yet and must accept MESSAGE_BYTES_MAX."""
         servicer = _Servicer(self, self._snapshots)

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
+from nokv.coordinator.repairs import USUAL_REPLICAS, prevailing_replicas
 from nokv.operator.facts import Facts, OperationFacts, RootFacts, StoreFacts, lease_witness
 from nokv.region import Peer, PeerRole, Region
 
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from nokv.operator.reports import Health, OperationRow, RegionRow, RootRow, StoreRow, Verdict
 
 __all__ = [
-    "USUAL_REPLICAS",
     "Finding",
     "Severity",
     "cluster_findings",
@@ -38,7 +38,6 @@ __all__ = [
 
 LAG_ENTRIES = 1_000
 """A replica is reported if it is more than this many entries behind its leader."""
-USUAL_REPLICAS = 3
 ALIKE_MAX = 3
 """Maximum number of problems that differ only in their numbers. More of them are counted in one line."""
 
@@ -382,7 +381,7 @@ def _wanted_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> tuple
     asked = max((c.replicas for c in facts.coordinators), default=0)
     if any(c.replicas_up_to for c in facts.coordinators):
         asked = min(asked, len(facts.stores))
-    most = max(voters)
+    most = prevailing_replicas(voters)
     usable = [store for store in _members(facts) if store.state == "up" and not (store.error or store.drains)]
     empty = [str(store.store_id) for store in usable if not (store.regions or store.replica_count)]
     if most == 1 and asked != 1 and empty:  # A step of the migration was probably forgotten.
@@ -392,8 +391,6 @@ def _wanted_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> tuple
         return asked, f"although the coordinators ask for {asked}"
     if most < USUAL_REPLICAS <= len(usable) and any(store.state == "tombstone" for store in facts.stores.values()):
         return USUAL_REPLICAS, "after a store was removed"
-    if most > USUAL_REPLICAS and most % 2 == 0 and most - 1 in voters:  # A move adds a voter before it removes one.
-        most -= 1
     return most, f"while others have {most}"
 
 

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
-from nokv.errors import Busy, DeadlineExceeded, NoKVError, NotLeader, NotTrusted, PreconditionFailed, Unavailable
+from nokv.errors import Busy, DeadlineExceeded, NotLeader, NotTrusted, PreconditionFailed, Unavailable
 from nokv.rpc.tls import Tls
 
-__all__ = ["NoLeader", "Waiter", "find_leader", "leader_soon", "leader_status", "running_replicas", "with_leader"]
+__all__ = ["NoLeader", "Waiter", "find_leader", "leader_soon", "leader_status", "with_leader"]
 
 LEADER_HOPS_MAX = 5
 
@@ -140,20 +140,3 @@ def with_leader(
 
     Waiter(max(waiter.wait_s, 5.0), waiter.poll_interval_s, waiter.sleep, waiter.monotonic).until(attempt)
     return done[-1]
-
-
-def running_replicas(
-    region_ids: Collection[int], addresses: Iterable[str], tls: Tls | None = None
-) -> dict[int, list[RegionStatus]]:
-    """Return, for each of these regions, the status of its replicas on the stores at `addresses` that answer."""
-    replicas: dict[int, list[RegionStatus]] = {region_id: [] for region_id in region_ids}
-    for address in addresses:
-        try:
-            with AdminClient(address, tls=tls) as store:
-                for region_id in region_ids:
-                    status = store.region_status(region_id)
-                    if status.hosted:
-                        replicas[region_id].append(status)
-        except NoKVError:
-            continue  # The stores of a lost majority do not answer.
-    return replicas

@@ -1,40 +1,51 @@
-"""Gives every region its full number of replicas, for `nokv store replace` and `nokv region replicate`.
+"""`nokv store replace` and `nokv region replicate`, which record an operator's decision and show its progress.
 
-Each round chooses the stores of all regions from their current members, and then moves a few regions at a time. Nothing
-is recorded, so repeating an interrupted repair continues it. Coordinators may move replicas at the same time.
+The rooted log records that a store leaves, and the coordinator that holds the lease plans the moves
+(`nokv/coordinator/repairs.py`). A command first checks that the repair is possible, because the record is permanent.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
 
-from nokv.admin.blocking import AdminClient
-from nokv.coordinator.disks import Disk
-from nokv.coordinator.placement import Candidate, best_target, host_of
-from nokv.errors import DeadlineExceeded, NotFound, PreconditionFailed, Unavailable, UsageError
-from nokv.operator.facts import Facts, gather
-from nokv.operator.health import USUAL_REPLICAS
-from nokv.operator.leader import Waiter
-from nokv.operator.move import ELECTION_S, RegionMove, disk_of
+from nokv.admin.store import StoreCalls
+from nokv.control import STORE_SILENT_MS
+from nokv.coordinator.placement import ADD_LEARNER, PROMOTE, REMOVE_PEER, Candidate, ReplicaStep, host_of
+from nokv.coordinator.repairs import RepairRequest, inferred_replicas, repair_step, repair_target, voters_of
+from nokv.coordinator.view import Route
+from nokv.errors import (
+    DeadlineExceeded,
+    KeyLocked,
+    NoKVError,
+    NotTrusted,
+    PreconditionFailed,
+    RetryError,
+    Unavailable,
+    UsageError,
+)
+from nokv.metaroot.events import StoreLeft
+from nokv.operator.facts import store_facts
+from nokv.operator.move import ELECTION_S
+from nokv.operator.probes import HOLD_MS
 from nokv.operator.reports import Repaired
-from nokv.region import PeerRole, Region
-from nokv.rpc.tls import Tls
+from nokv.operator.witness import CALL_S, ClusterState, Witness
+from nokv.region import Region
 
-__all__ = ["Goal", "Plan", "Repair", "plan_repair"]
+__all__ = ["Goal", "Progress", "Repair", "assess"]
 
+RENEW_S = 10.0
+"""A command repeats its request this often, well before the coordinator forgets it."""
 MOVES_MAX = 3
-"""The number of regions that move at the same time."""
-STALLED_S = 10.0
-"""A round ends if no region has finished for this long, because one may have been split or merged meanwhile."""
+"""The number of regions that a command moves at the same time for a coordinator of release 0.5.0."""
 
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """What the operator has asked for. A field is 0 if it was left open."""
+    """The operator's arguments. A field is 0 if it was left open."""
 
-    lost: int = 0
+    leaving: int = 0
     """The store that is to keep no replica."""
     successor: int = 0
     """The store that gets the new replicas, unless it has the region already."""
@@ -42,208 +53,256 @@ class Goal:
 
 
 @dataclass(slots=True)
-class Plan:
-    replicas: int
-    moves: dict[int, frozenset[int]] = field(default_factory=dict)
-    """The future stores of each region that can be repaired now."""
-    obstacle: PreconditionFailed | None = None
-    """The reason why another region cannot be repaired now."""
+class Progress:
+    """The regions that a repair still has to change."""
+
+    possible: list[Route]
+    obstacles: dict[int, PreconditionFailed]
+    """For each of the others, the reason why it cannot be repaired now."""
+
+    @property
+    def region_ids(self) -> set[int]:
+        return {route.region.region_id for route in self.possible} | self.obstacles.keys()
 
 
-def plan_repair(facts: Facts, disks: Mapping[int, Disk], goal: Goal) -> Plan:
-    """Choose the stores of each region that has too few voters, or a replica on the lost store. Pure."""
-    regions = [_newest(facts, region) for region in facts.regions]
-    sizes = {region.region_id: facts.sizes.get(region.region_id, (0, 0))[0] for region in regions}
-    candidates = _candidates(facts, disks, goal)
-    for region in regions:
-        for peer in region.peers:
-            candidates.setdefault(peer.store_id, Candidate(peer.store_id, live=False)).load += sizes[region.region_id]
-    plan = Plan(_replicas(facts, regions, goal))
-    for region in regions:
-        if region.peer_on(goal.lost) is None and len(_voters(region)) >= plan.replicas:
+def assess(state: ClusterState, leaving: int, request: RepairRequest) -> Progress:
+    """Return the regions that have too few voters, or a replica on the store `leaving`. Pure."""
+    candidates = _candidates(state, leaving)
+    progress = Progress([], {})
+    for route in state.routes:
+        if route.region.peer_on(leaving) is None and len(voters_of(route.region)) >= request.replicas:
             continue
         try:
-            if region.region_id not in facts.leaders:
-                raise PreconditionFailed(
-                    f"region {region.region_id} has no leader, so its replicas cannot be changed",
-                    hint="start a majority of its stores. If that is impossible: nokv region recover --help",
-                )
-            stores = _future_stores(region, sizes[region.region_id], candidates, goal, plan.replicas)
+            _check_possible(route, candidates, request)
         except PreconditionFailed as error:
-            plan.obstacle = plan.obstacle or error
+            progress.obstacles[route.region.region_id] = error
         else:
-            plan.moves[region.region_id] = stores
-    return plan
+            progress.possible.append(route)
+    return progress
 
 
-def _newest(facts: Facts, region: Region) -> Region:
-    leader = facts.leaders.get(region.region_id)
-    return region if leader is None or leader.region is None else leader.region
-
-
-def _voters(region: Region) -> set[int]:
-    return {peer.store_id for peer in region.peers if peer.role is PeerRole.VOTER}
-
-
-def _candidates(facts: Facts, disks: Mapping[int, Disk], goal: Goal) -> dict[int, Candidate]:
-    return {
-        store_id: Candidate(
+def _candidates(state: ClusterState, leaving: int) -> dict[int, Candidate]:
+    candidates = {}
+    for store_id, view in state.stores.items():
+        store = store_facts(view)
+        is_heard = store.heard_ms > 0 and view.silent_ms < STORE_SILENT_MS
+        candidates[store_id] = Candidate(
             store_id,
             store.zone,
-            live=store_id in disks,
-            leaves=store.drains or store_id == goal.lost,
+            live=is_heard and view.liveness in ("up", "offline"),
+            leaves=store.drains or store_id == leaving,
             host=host_of(store.address),
-            disk=disks.get(store_id, Disk()),
+            disk=store.disk,
         )
-        for store_id, store in facts.stores.items()
-    }
+    for route in state.routes:
+        for peer in route.region.peers:
+            candidates[peer.store_id].load += route.size[0]
+    return candidates
 
 
-def _replicas(facts: Facts, regions: list[Region], goal: Goal) -> int:
-    """Return the number of replicas that was asked for, or else the largest that a region has."""
-    asked = goal.replicas or max((coordinator.replicas for coordinator in facts.coordinators), default=0)
-    if asked:
-        return asked
-    most = max((len(_voters(region)) for region in regions), default=1)
-    if most == 1 and goal.lost:
-        return 1
-    # An interrupted move leaves an even number of voters, and one voter fewer tolerates as many failures.
-    odd = most - 1 if most % 2 == 0 else most
-    return max(odd, USUAL_REPLICAS)
+def _has_majority(region: Region, candidates: dict[int, Candidate]) -> bool:
+    voters = voters_of(region)
+    return 2 * sum(candidates[peer.store_id].live for peer in voters) > len(voters)
 
 
-def _future_stores(
-    region: Region, size: int, candidates: Mapping[int, Candidate], goal: Goal, replicas: int
-) -> frozenset[int]:
-    """Keep the region's voters and its running learners, and add stores. Raises PreconditionFailed if none is left."""
-    stores = _voters(region) | {peer.store_id for peer in region.peers if candidates[peer.store_id].live}
-    stores.discard(goal.lost)
-    while len(stores) < replicas:
-        target: Candidate | None
-        if goal.successor and goal.successor not in stores:
-            target = _successor(candidates, goal.successor, region, size)
-        else:
-            target = best_target(stores, candidates, size)
-        if target is None:
-            raise PreconditionFailed(
-                f"region {region.region_id} needs {replicas} replicas, and no other running store has room for one",
-                hint="start another store with an empty directory and a new id, and run this again",
-            )
+def _check_possible(route: Route, candidates: dict[int, Candidate], request: RepairRequest) -> None:
+    """Raise PreconditionFailed unless the region can get its replicas. Their room is reserved in `candidates`."""
+    region, size = route.region, route.size[0]
+    if not _has_majority(region, candidates):
+        raise PreconditionFailed(
+            f"region {region.region_id} has no leader, so its replicas cannot be changed",
+            hint="start a majority of its stores. If that is impossible: nokv region recover --help",
+        )
+    staying = {peer.store_id for peer in voters_of(region) if not candidates[peer.store_id].leaves}
+    staying |= {peer.store_id for peer in region.peers if candidates[peer.store_id].takes}
+    while len(staying) < request.replicas and (target := repair_target(staying, candidates, request, size)):
         target.receive(size)
-        stores.add(target.store_id)
-    return frozenset(stores)
-
-
-def _successor(candidates: Mapping[int, Candidate], store_id: int, region: Region, size: int) -> Candidate:
-    """Return the store that the operator has named. It may fill more of its disk than a store that is chosen."""
-    found = candidates.get(store_id)
-    if found is None or not found.takes:
+        staying.add(target.store_id)
+    if len(staying) >= request.replicas:
+        return
+    if not request.successor or request.successor in staying:
         raise PreconditionFailed(
-            f"store {store_id} does not run in this cluster, or is leaving it",
-            hint=f"start it with an empty directory: nokv serve --store-id {store_id} ...",
+            f"region {region.region_id} needs {request.replicas} replicas, and no other running store has room for one",
+            hint="start another store with an empty directory and a new id, and run this again",
         )
-    if not found.disk.holds(found.arriving + size):
+    named = candidates.get(request.successor)
+    if named is None or not named.takes:
         raise PreconditionFailed(
-            f"store {store_id} has no room for region {region.region_id}: its disk has "
-            f"{found.disk.free_bytes / 1e6:,.0f} MB free",
-            hint="give it a larger disk, or start another store and leave out --with",
+            f"store {request.successor} does not run in this cluster, or is leaving it",
+            hint=f"start it with an empty directory: nokv serve --store-id {request.successor} ...",
         )
-    return found
+    raise PreconditionFailed(
+        f"store {named.store_id} has no room for region {region.region_id}: its disk has "
+        f"{named.disk.free_bytes / 1e6:,.0f} MB free",
+        hint="give it a larger disk, or start another store and leave out --with",
+    )
 
 
 class Repair:
-    """Plans and carries out the repair of one cluster. `say` receives a line for each finished region."""
+    """One repair command. It gives up if no region finishes for `wait_s`. `say` gets a line for each one that does."""
 
-    def __init__(
-        self, coordinators: list[str], goal: Goal, waiter: Waiter, say: Callable[[str], None], tls: Tls | None = None
-    ) -> None:
-        if goal.lost and goal.lost == goal.successor:
+    def __init__(self, witness: Witness, goal: Goal, wait_s: float, say: Callable[[str], None]) -> None:
+        if goal.leaving and goal.leaving == goal.successor:
             raise UsageError(
-                f"store {goal.lost} cannot replace itself",
+                f"store {goal.leaving} cannot replace itself",
                 hint="a store that is started with an empty directory and its old id is rebuilt without a command",
             )
-        self._coordinators = coordinators
+        self._witness = witness
         self._goal = goal
-        self._waiter = waiter
+        self._wait_s = wait_s
         self._say = say
-        self._tls = tls
+        self._request = RepairRequest(goal.replicas, goal.successor)
+        self._sent: tuple[int, RepairRequest] | None = None  # the era of the lease, and the request that it has
+        self._renew_at = 0.0
+        self._pending: set[int] = set()
         self._repaired: list[int] = []
+        self._read: set[int] = set()
 
-    def plan(self) -> tuple[Facts, Plan]:
-        """Return the next round's plan. Raises the obstacle if no region can move, even after ELECTION_S."""
-        waiter, lost = self._waiter, self._goal.lost
-        deadline = waiter.monotonic() + min(waiter.wait_s, ELECTION_S)
+    async def look(self) -> tuple[ClusterState, Progress]:
+        """Return what is left to do. Raises the obstacle if no region can move, even after ELECTION_S."""
+        witness, leaving = self._witness, self._goal.leaving
+        deadline = witness.monotonic() + min(self._wait_s, ELECTION_S)
         while True:
-            facts = gather(self._coordinators, tls=self._tls)
-            if all(coordinator.error for coordinator in facts.coordinators):
-                raise Unavailable(facts.coordinators[0].error, hint="start a coordinator, and run this again")
-            if lost and lost not in facts.stores:
-                raise NotFound(f"no store {lost}", hint="nokv stores")
-            plan = plan_repair(facts, self._disks(facts), self._goal)
-            if plan.moves or plan.obstacle is None:
-                return facts, plan
-            if waiter.monotonic() >= deadline:
-                raise plan.obstacle
-            waiter.sleep(waiter.poll_interval_s)
+            state = await witness.state()
+            if leaving:
+                state.store(leaving)
+            if not self._request.replicas:
+                inferred = inferred_replicas((route.region for route in state.routes), [leaving] if leaving else [])
+                self._request = RepairRequest(state.status.replicas or inferred, self._goal.successor)
+            progress = assess(state, leaving, self._request)
+            if progress.possible or not progress.obstacles:
+                return state, progress
+            if witness.monotonic() >= deadline:
+                raise next(iter(progress.obstacles.values()))
+            await witness.pause()
 
-    def run(self) -> Repaired:
-        """Repair all regions. Return the number of replicas that each has, and the ids of those that were changed.
-
-        Raises DeadlineExceeded if no region finishes within the waiter's time.
-        """
-        waiter = self._waiter
-        deadline = waiter.monotonic() + waiter.wait_s
+    async def run(self) -> Repaired:
+        """Wait until all regions are repaired and have been read. Return the replica count and the changed ids."""
+        witness = self._witness
+        await self.look()
+        deadline = witness.monotonic() + self._wait_s
         while True:
-            facts, plan = self.plan()
-            if not plan.moves:
-                return {"replicas": plan.replicas, "regions": self._repaired}
             repaired_before = len(self._repaired)
-            reason = self._round(facts, plan)
+            try:
+                waits_for = await self._advance()
+            except NotTrusted:
+                raise
+            except (Unavailable, RetryError) as error:
+                waits_for = str(error)
+            if not waits_for:
+                return {"replicas": self._request.replicas, "regions": self._repaired}
             if len(self._repaired) > repaired_before:
-                deadline = waiter.monotonic() + waiter.wait_s
-            elif waiter.monotonic() >= deadline:
+                deadline = witness.monotonic() + self._wait_s
+            elif witness.monotonic() >= deadline:
                 raise DeadlineExceeded(
-                    f"after {waiter.wait_s:g} s: {reason}", hint="run the same command again to resume, or raise --wait"
+                    f"after {self._wait_s:g} s: {waits_for}",
+                    hint="run the same command again to resume, or raise --wait",
                 )
+            await witness.pause()
 
-    def _round(self, facts: Facts, plan: Plan) -> str:
-        """Move the planned regions until all have finished or none progresses. Return what the rest waits for."""
-        waiter, reason = self._waiter, ""
-        waiting = deque(
-            RegionMove(self._coordinators, facts, region_id, stores, self._tls)
-            for region_id, stores in plan.moves.items()
-        )
-        moving: list[RegionMove] = []
-        progressed_at = waiter.monotonic()
-        while waiting or moving:
-            while waiting and len(moving) < MOVES_MAX:
-                moving.append(waiting.popleft())
-            for move in list(moving):
-                if waits_for := move.advance(STALLED_S):
-                    reason = f"region {move.region.region_id}: {waits_for}"
-                    continue
-                moving.remove(move)
-                progressed_at = waiter.monotonic()
-                self._finished(move.region, left=len(waiting) + len(moving))
-            if waiter.monotonic() - progressed_at >= min(STALLED_S, waiter.wait_s):
-                break
-            waiter.sleep(waiter.poll_interval_s)
-        return reason
+    async def _advance(self) -> str:
+        """Renew the request and report the progress. Return what the repair waits for, or "" if it has finished."""
+        state, progress = await self.look()
+        self._report(state, progress.region_ids)
+        if state.status.plans_repairs:
+            await self._send_request(state, self._request if progress.possible else RepairRequest(0))
+        await self._record_departure(state)
+        if not progress.possible:
+            return await self._read_regions(state)
+        if not state.status.plans_repairs:
+            await self._take_steps(state, progress.possible[:MOVES_MAX])
+        under_way = [one.operation for one in state.status.operations if one.operation.region_id in self._pending]
+        if under_way:
+            return f"region {under_way[0].region_id}: {under_way[0].reason}"
+        return f"region {min(self._pending)} waits for its next step"
 
-    def _finished(self, region: Region, *, left: int) -> None:
-        self._repaired.append(region.region_id)
-        stores = ", ".join(map(str, sorted(_voters(region))))
-        self._say(f"region {region.region_id} is on stores {stores}; {left} left")
+    async def _send_request(self, state: ClusterState, request: RepairRequest) -> None:
+        now, era = self._witness.monotonic(), state.status.lease.era
+        if self._sent != (era, request) or now >= self._renew_at:
+            with self._witness.connections.coordinator(state.holder) as coordinator:
+                await coordinator.request_repair(request.replicas, request.successor)
+            self._sent = (era, request)
+            self._renew_at = now + RENEW_S
 
-    def _disks(self, facts: Facts) -> dict[int, Disk]:
-        """Return the disks of the stores that answer."""
-        disks = {}
-        for store in facts.stores.values():
-            if store.error or store.state == "tombstone":
+    async def _record_departure(self, state: ClusterState) -> None:
+        store_id = self._goal.leaving
+        if not store_id or state.store(store_id).liveness in ("offline", "tombstone"):
+            return
+        if any(route.region.peer_on(store_id) for route in state.routes):
+            with self._witness.connections.coordinator(state.holder) as coordinator:
+                await coordinator.publish(StoreLeft(store_id))
+        elif not state.store(store_id).drains and await self._witness.runs(state, store_id):
+            # The event would remove an empty store at once, although it runs.
+            with self._witness.connections.store(state.store(store_id).store.address) as store:
+                await store.drain()
+
+    def _report(self, state: ClusterState, pending: set[int]) -> None:
+        finished = self._pending - pending
+        self._pending = pending
+        for region in (route.region for route in state.routes if route.region.region_id in finished):
+            self._repaired.append(region.region_id)
+            stores = ", ".join(map(str, sorted(peer.store_id for peer in voters_of(region))))
+            self._say(f"region {region.region_id} is on stores {stores}; {len(pending)} left")
+
+    async def _read_regions(self, state: ClusterState) -> str:
+        """Read from each region as a client would. Return the first failure, or "".
+
+        An earlier run may have repaired any region, so only those that are down for another reason are left out.
+        """
+        candidates = _candidates(state, self._goal.leaving)
+        for route in state.routes:
+            region_id = route.region.region_id
+            if region_id in self._read or not (region_id in self._repaired or _has_majority(route.region, candidates)):
                 continue
             try:
-                with AdminClient(store.address, tls=self._tls) as client:
-                    disks[store.store_id] = disk_of(client)
-            except Unavailable:
-                continue  # The store has just stopped, so it gets no replica.
-        return disks
+                await self._read_region(state, route)
+            except NotTrusted:
+                raise
+            except NoKVError as error:
+                return f"region {region_id} has its replicas, but cannot be read from here: {error}"
+            self._read.add(region_id)
+        return ""
+
+    async def _read_region(self, state: ClusterState, route: Route) -> None:
+        if route.leader is None:
+            raise Unavailable("it has no leader")
+        connections = self._witness.connections
+        with connections.coordinator(state.holder) as coordinator:
+            timestamp = await coordinator.tso(hold_ms=HOLD_MS)
+        # Only a working leader reports a lock.
+        with connections.store(state.store(route.leader.store_id).store.address) as leader, suppress(KeyLocked):
+            await leader.read_at(route.region.region_id, route.region.start_key, timestamp)
+
+    async def _take_steps(self, state: ClusterState, routes: list[Route]) -> None:
+        """Send the planner's steps to the regions' leaders, in place of a coordinator of release 0.5.0."""
+        connections, candidates = self._witness.connections, _candidates(state, self._goal.leaving)
+        busy = {one.operation.region_id for one in state.status.operations}
+        for route in routes:
+            if route.leader is None or route.region.region_id in busy:
+                continue
+            step = repair_step(route.region, route.leader.store_id, candidates, self._request, route.size[0])
+            if step is None:
+                continue
+            if step.kind == ADD_LEARNER:
+                candidates[step.store_id].receive(route.size[0])
+                with connections.coordinator(state.holder) as coordinator:
+                    step = replace(step, peer_id=await coordinator.alloc_id())
+            with connections.store(state.store(route.leader.store_id).store.address) as leader:
+                if (await leader.region_status(route.region.region_id)).region != route.region:
+                    continue  # The last step has not reached the rooted log yet.
+                try:
+                    await _take_step(leader, route.region, step, state.store(step.store_id).store.address)
+                except PreconditionFailed as error:  # The coordinator may have taken a step of its own.
+                    raise Unavailable(str(error)) from error
+
+
+async def _take_step(leader: StoreCalls, region: Region, step: ReplicaStep, address: str) -> None:
+    """Make the region's leader take a step. A new peer must have its id already, and `address` is that of its store."""
+    if step.kind == ADD_LEARNER:
+        await leader.add_learner(region.region_id, step.peer_id, step.store_id, address, CALL_S)
+    elif step.kind == PROMOTE:
+        await leader.promote(region.region_id, step.peer_id, CALL_S)
+    elif step.kind == REMOVE_PEER:
+        await leader.remove_peer(region.region_id, step.peer_id, CALL_S)
+    else:
+        await leader.transfer_leader(region.region_id, step.peer_id, CALL_S, reason=step.reason)

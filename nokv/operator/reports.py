@@ -351,6 +351,7 @@ class CoordinatorStatus(_Answer, total=False):
     operations: list[dict[str, object]]
     replicas: int
     replicas_up_to: bool
+    plans_repairs: bool
     reach: dict[str, int]
 
 

@@ -2,79 +2,80 @@
 
 from __future__ import annotations
 
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
-from nokv.errors import NotFound, PreconditionFailed
+from nokv.coordinator.repairs import inferred_replicas
+from nokv.errors import PreconditionFailed
 from nokv.metaroot.events import StoreLeft
-from nokv.operator.facts import Facts, gather
-from nokv.operator.leader import Waiter
 from nokv.operator.reports import Drain
-from nokv.rpc.tls import Tls
+from nokv.operator.witness import ClusterState, Witness
+from nokv.region import Region
 
 __all__ = ["drain_store", "retire_store"]
 
+PUBLISHED_WITHIN_S = 3.0
+"""The removal of a replica normally reaches the rooted log within this time."""
 
-def drain_store(coordinators: list[str], store_id: int, tls: Tls | None = None, *, undo: bool = False) -> Drain:
+
+async def drain_store(witness: Witness, store_id: int, *, undo: bool = False) -> Drain:
     """Ask the store to give its replicas away or, with `undo`, to keep them.
 
     Returns what the store still holds, and any obstacle to draining. The store persists the request and reports it to
-    each coordinator.
+    each coordinator, because a departure that is in the rooted log cannot be undone.
     """
-    facts = gather(coordinators, tls=tls)
-    found = facts.stores.get(store_id)
-    if found is None:
-        raise NotFound(f"no store {store_id}", hint="nokv stores")
-    if found.error:
+    state = await witness.state()
+    view = state.store(store_id)
+    if undo and view.liveness == "offline":
         raise PreconditionFailed(
-            f"store {store_id} does not answer: {found.error}",
+            f"store {store_id} has been replaced, which cannot be undone",
+            hint="start a store with an empty directory and a new id",
+        )
+    if await witness.answer_of(view) is None:
+        raise PreconditionFailed(
+            f"store {store_id} does not answer at {view.store.address}",
             hint=f"if it is lost: nokv store replace {store_id}",
         )
-    with AdminClient(found.address, tls=tls) as store:
-        answer = store.drain(undo=undo)
-    staying = [one for one in facts.stores.values() if one.store_id != store_id and not one.drains and not one.error]
-    replicas = max((one.replicas for one in facts.coordinators), default=0)
-    obstacle = ""
-    if not undo and answer.regions and not replicas:
-        obstacle = "the coordinators move no replicas: start them with --replicas 3"
-    elif not undo and answer.regions and len(staying) < replicas:
-        obstacle = f"{len(staying)} other stores cannot hold {replicas} replicas of each region: add a store"
+    with witness.connections.store(view.store.address) as store:
+        answer = await store.drain(undo=undo)
     return {
         "store_id": store_id,
         "drains": answer.drains,
         "regions": answer.regions,
         "used_bytes": answer.used_bytes,
-        "obstacle": obstacle,
+        "obstacle": _drain_obstacle(state, store_id) if answer.regions and not undo else "",
     }
 
 
-def retire_store(coordinators: list[str], store_id: int, tls: Tls | None = None, *, dry_run: bool = False) -> None:
-    """Remove the store permanently; its id is never reused. Raises PreconditionFailed if it runs or has replicas."""
-
-    def publish(address: str) -> None:
-        with CoordinatorAdmin(address, tls=tls) as admin:
-            admin.publish(StoreLeft(store_id))
-
-    Waiter(10.0).until(lambda: _temporary_obstacle(gather(coordinators, tls=tls), store_id))
-    if not dry_run:
-        first_answer(coordinators, publish)
-
-
-def _temporary_obstacle(facts: Facts, store_id: int) -> str:
-    """Return a temporary reason why the store cannot be retired yet, or "". A lasting reason is raised."""
-    found = facts.stores.get(store_id)
-    if found is None:
-        raise NotFound(f"no store {store_id}", hint="nokv stores")
-    moves = any(coordinator.replicas for coordinator in facts.coordinators)
-    for region in facts.regions:
-        leader = facts.leaders.get(region.region_id)
-        newest = leader.region if leader is not None and leader.region is not None else region
-        peer = newest.peer_on(store_id)
-        if peer is not None:
-            raise PreconditionFailed(
-                f"store {store_id} has peer {peer.peer_id} of region {region.region_id}",
-                hint=f"nokv store {'replace' if found.error or not moves else 'drain'} {store_id}",
-            )
-        if region.peer_on(store_id) is not None:
-            return f"the coordinators still show store {store_id} in region {region.region_id}"
-    if found.state != "tombstone" and not found.error:
-        raise PreconditionFailed(f"store {store_id} runs at {found.address}", hint="stop it, then run this again")
+def _drain_obstacle(state: ClusterState, store_id: int) -> str:
+    if not (state.status.replicas or state.status.plans_repairs):
+        return "the coordinators move no replicas: start them with --replicas 3"
+    replicas = state.status.replicas or inferred_replicas((route.region for route in state.routes), [store_id])
+    others = [view for number, view in state.stores.items() if number != store_id]
+    staying = sum(view.liveness == "up" and not view.drains for view in others)
+    if staying < replicas:
+        return f"{staying} other stores cannot hold {replicas} replicas of each region: add a store"
     return ""
+
+
+async def retire_store(witness: Witness, store_id: int, *, dry_run: bool = False) -> None:
+    """Remove the store permanently; its id is never reused. Raises PreconditionFailed if it runs or has replicas."""
+    deadline = witness.monotonic() + PUBLISHED_WITHIN_S
+    runs = await witness.runs(await witness.state(), store_id)
+    state = await witness.state()
+    while _regions_on(state, store_id) and witness.monotonic() < deadline:
+        await witness.pause()
+        state = await witness.state()
+    for region in _regions_on(state, store_id):
+        peer = next(peer for peer in region.peers if peer.store_id == store_id)
+        raise PreconditionFailed(
+            f"store {store_id} has peer {peer.peer_id} of region {region.region_id}",
+            hint=f"nokv store {'drain' if runs and state.status.replicas else 'replace'} {store_id}",
+        )
+    if runs:
+        address = state.store(store_id).store.address
+        raise PreconditionFailed(f"store {store_id} runs at {address}", hint="stop it, then run this again")
+    if not dry_run:
+        with witness.connections.coordinator(state.holder) as coordinator:
+            await coordinator.publish(StoreLeft(store_id))
+
+
+def _regions_on(state: ClusterState, store_id: int) -> list[Region]:
+    return [route.region for route in state.routes if route.region.peer_on(store_id) is not None]

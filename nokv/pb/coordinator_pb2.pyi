@@ -236,7 +236,14 @@ class Operation(_message.Message):
     def __init__(self, operation_id: _Optional[int] = ..., kind: _Optional[str] = ..., region_id: _Optional[int] = ..., target_peer_id: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., era: _Optional[int] = ..., target_store_id: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class StoreHeartbeatResponse(_message.Message):
-    __slots__ = ("operations", "timestamp", "safe_point", "stores", "membership_epoch", "view", "format_v3", "timestamp_fence", "coordinator_id", "address", "reach")
+    __slots__ = ("operations", "timestamp", "safe_point", "stores", "membership_epoch", "view", "format_v3", "timestamp_fence", "coordinator_id", "address", "reach", "lost_starts")
+    class LostStartsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     OPERATIONS_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     SAFE_POINT_FIELD_NUMBER: _ClassVar[int]
@@ -248,6 +255,7 @@ class StoreHeartbeatResponse(_message.Message):
     COORDINATOR_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     REACH_FIELD_NUMBER: _ClassVar[int]
+    LOST_STARTS_FIELD_NUMBER: _ClassVar[int]
     operations: _containers.RepeatedCompositeFieldContainer[Operation]
     timestamp: int
     safe_point: int
@@ -259,7 +267,8 @@ class StoreHeartbeatResponse(_message.Message):
     coordinator_id: str
     address: str
     reach: Reach
-    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: bool = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ...) -> None: ...
+    lost_starts: _containers.ScalarMap[int, int]
+    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: bool = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., lost_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class OperationOutcome(_message.Message):
     __slots__ = ("operation_id", "outcome", "detail")
@@ -308,6 +317,39 @@ class RemoveRegionRequest(_message.Message):
     def __init__(self, region_id: _Optional[int] = ...) -> None: ...
 
 class RemoveRegionResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class RecoverRegionsRequest(_message.Message):
+    __slots__ = ("regions", "lost_store_ids")
+    REGIONS_FIELD_NUMBER: _ClassVar[int]
+    LOST_STORE_IDS_FIELD_NUMBER: _ClassVar[int]
+    regions: _containers.RepeatedCompositeFieldContainer[_meta_pb2.Region]
+    lost_store_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., lost_store_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class RecoverRegionsResponse(_message.Message):
+    __slots__ = ("lost_starts",)
+    class LostStartsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    LOST_STARTS_FIELD_NUMBER: _ClassVar[int]
+    lost_starts: _containers.ScalarMap[int, int]
+    def __init__(self, lost_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
+
+class RequestRepairRequest(_message.Message):
+    __slots__ = ("replicas", "successor_store_id")
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSOR_STORE_ID_FIELD_NUMBER: _ClassVar[int]
+    replicas: int
+    successor_store_id: int
+    def __init__(self, replicas: _Optional[int] = ..., successor_store_id: _Optional[int] = ...) -> None: ...
+
+class RequestRepairResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
@@ -545,7 +587,7 @@ class CoordinatorStatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class CoordinatorStatusResponse(_message.Message):
-    __slots__ = ("coordinator_id", "lease_holder", "lease", "view", "id_next", "tso_last", "reads_served", "region_count", "store_count", "operations_pending", "operations_issued", "operations_ended", "cluster_id", "meta_roots", "operations", "replicas", "format", "release", "reach", "address", "replicas_up_to")
+    __slots__ = ("coordinator_id", "lease_holder", "lease", "view", "id_next", "tso_last", "reads_served", "region_count", "store_count", "operations_pending", "operations_issued", "operations_ended", "cluster_id", "meta_roots", "operations", "replicas", "format", "release", "reach", "address", "replicas_up_to", "plans_repairs")
     class OperationsEndedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -574,6 +616,7 @@ class CoordinatorStatusResponse(_message.Message):
     REACH_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_UP_TO_FIELD_NUMBER: _ClassVar[int]
+    PLANS_REPAIRS_FIELD_NUMBER: _ClassVar[int]
     coordinator_id: str
     lease_holder: bool
     lease: _root_pb2.RootLease
@@ -595,4 +638,5 @@ class CoordinatorStatusResponse(_message.Message):
     reach: Reach
     address: str
     replicas_up_to: bool
-    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: bool = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., address: _Optional[str] = ..., replicas_up_to: bool = ...) -> None: ...
+    plans_repairs: bool
+    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: bool = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., address: _Optional[str] = ..., replicas_up_to: bool = ..., plans_repairs: bool = ...) -> None: ...

@@ -68,6 +68,16 @@ class CoordinatorStub(object):
                 request_serializer=nokv_dot_pb_dot_coordinator__pb2.RemoveRegionRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_coordinator__pb2.RemoveRegionResponse.FromString,
                 _registered_method=True)
+        self.RecoverRegions = channel.unary_unary(
+                '/nokv.v1.Coordinator/RecoverRegions',
+                request_serializer=nokv_dot_pb_dot_coordinator__pb2.RecoverRegionsRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_coordinator__pb2.RecoverRegionsResponse.FromString,
+                _registered_method=True)
+        self.RequestRepair = channel.unary_unary(
+                '/nokv.v1.Coordinator/RequestRepair',
+                request_serializer=nokv_dot_pb_dot_coordinator__pb2.RequestRepairRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_coordinator__pb2.RequestRepairResponse.FromString,
+                _registered_method=True)
         self.AllocId = channel.unary_unary(
                 '/nokv.v1.Coordinator/AllocId',
                 request_serializer=nokv_dot_pb_dot_coordinator__pb2.AllocIdRequest.SerializeToString,
@@ -181,6 +191,18 @@ class CoordinatorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RemoveRegion(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecoverRegions(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RequestRepair(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -308,6 +330,16 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.RemoveRegion,
                     request_deserializer=nokv_dot_pb_dot_coordinator__pb2.RemoveRegionRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_coordinator__pb2.RemoveRegionResponse.SerializeToString,
+            ),
+            'RecoverRegions': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecoverRegions,
+                    request_deserializer=nokv_dot_pb_dot_coordinator__pb2.RecoverRegionsRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_coordinator__pb2.RecoverRegionsResponse.SerializeToString,
+            ),
+            'RequestRepair': grpc.unary_unary_rpc_method_handler(
+                    servicer.RequestRepair,
+                    request_deserializer=nokv_dot_pb_dot_coordinator__pb2.RequestRepairRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_coordinator__pb2.RequestRepairResponse.SerializeToString,
             ),
             'AllocId': grpc.unary_unary_rpc_method_handler(
                     servicer.AllocId,
@@ -549,6 +581,60 @@ class Coordinator(object):
             '/nokv.v1.Coordinator/RemoveRegion',
             nokv_dot_pb_dot_coordinator__pb2.RemoveRegionRequest.SerializeToString,
             nokv_dot_pb_dot_coordinator__pb2.RemoveRegionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecoverRegions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Coordinator/RecoverRegions',
+            nokv_dot_pb_dot_coordinator__pb2.RecoverRegionsRequest.SerializeToString,
+            nokv_dot_pb_dot_coordinator__pb2.RecoverRegionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RequestRepair(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Coordinator/RequestRepair',
+            nokv_dot_pb_dot_coordinator__pb2.RequestRepairRequest.SerializeToString,
+            nokv_dot_pb_dot_coordinator__pb2.RequestRepairResponse.FromString,
             options,
             channel_credentials,
             insecure,

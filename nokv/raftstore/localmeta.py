@@ -57,6 +57,7 @@ _KIND_REGION, _KIND_APPLIED, _KIND_STORE, _KIND_ADDRESS, _KIND_EVENT = 1, 2, 3, 
 _KIND_IDENTITY, _KIND_LOST, _KIND_STARTED, _KIND_GAP = 6, 7, 8, 9
 _KIND_PROMISE, _KIND_FROZEN, _KIND_MERGED = 10, 11, 12
 _KIND_VERSIONS, _KIND_HEARTBEAT = 17, 25
+_KIND_COORDINATORS = 30
 _RECORD_BYTES_MAX = 1 << 20
 _PEERS_MAX = 1024
 _TEXT_BYTES_MAX = 1024
@@ -64,6 +65,7 @@ _TEXT_BYTES_MAX = 1024
 _STORE_KEY = b"store"
 _IDENTITY_KEY = b"identity"
 _HEARTBEAT_KEY = b"heartbeat"
+_COORDINATORS_KEY = b"coordinators"
 _PROMISE_KEY = b"promise"
 _DRAINS_KEY = b"drains"
 _FORMAT_V3_KEY = b"format-v3"
@@ -333,6 +335,12 @@ class LocalMeta:
             found[_id(key)] = _text(decode_record(_KIND_ADDRESS, value, what), what)
         return found
 
+    def coordinators(self) -> list[str]:
+        """Return the addresses of the coordinators with which the store was last started."""
+        data = self.family.get(_COORDINATORS_KEY)
+        what = "the coordinators' addresses"
+        return [] if data is None else _text(decode_record(_KIND_COORDINATORS, data, what), what).split()
+
     def events(self, region_id: int) -> list[tuple[RegionEpoch, RootEvent]]:
         """Return the region's events that this replica has applied and not seen published, the oldest first.
 
@@ -466,6 +474,9 @@ class LocalMeta:
         with self.durably() as batch:
             for store_id, address in addresses.items():
                 self.put_address(batch, store_id, address)
+
+    def save_coordinators(self, addresses: Sequence[str]) -> None:
+        self._save({_COORDINATORS_KEY: encode_record(_KIND_COORDINATORS, " ".join(addresses).encode())})
 
     def save_identity(self, identity: StoreIdentity) -> None:
         self._save({_IDENTITY_KEY: encode_identity(identity)})

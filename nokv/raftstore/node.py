@@ -17,7 +17,7 @@ import logging
 import random
 import shlex
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -99,6 +99,8 @@ class StoreConfig:
     """The address that is advertised to other processes, if it differs from `address`."""
     store_addresses: dict[int, str] = field(default_factory=dict)
     """The addresses of stores that are known in advance. Others are learned from the coordinator and from AddPeer."""
+    coordinators: Sequence[str] = ()
+    """The coordinators' addresses. The directory records them for `nokv region recover`."""
     tick_interval_s: float = 0.1
     election_ticks: int = 10
     heartbeat_ticks: int = 2
@@ -365,6 +367,8 @@ class StoreNode:
         store.uninitialized.on_unknown_peer = self.stale_peers.on_unknown_peer
         store.other_stores.on_address = lambda number: transport.set_peer(number, None)
         store.other_stores.learn_addresses(config.store_addresses)
+        if config.coordinators and list(config.coordinators) != store.meta.coordinators():
+            store.meta.save_coordinators(config.coordinators)
         self._upkeep = Upkeep(store, self.stale_peers, self._tasks, config.tick_interval_s)
 
     def _connect(self) -> None:
@@ -405,6 +409,7 @@ class StoreNode:
     def _start_loops(self) -> None:
         assert self._upkeep is not None
         self._tasks.loop(self._upkeep.run())
+        self.transport.on_refused(self._refused_by)
         self.link.start(self._tasks, self.transport)
         if self._ports.finish_lock is not None:
             self._tasks.loop(self._reap_locks(self._ports.finish_lock))
@@ -529,6 +534,10 @@ class StoreNode:
     def _accepts(self, store_id: int, cluster_id: str, incarnation: int) -> str:
         """Return the reason to refuse a store that connects, or "" to accept it."""
         return self.cluster.refusal(cluster_id) or self.store.other_stores.meets(store_id, incarnation)
+
+    def _refused_by(self, store_id: int) -> None:
+        if self.ready.is_set():
+            self._tasks.spawn(self.link.registrar.check_refusal(store_id))
 
     def _transfer_leader(self, region_id: int, peer_id: int, reason: str) -> None:
         self.store.topology.transfer_leader(region_id, peer_id, reason)

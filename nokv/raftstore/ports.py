@@ -29,6 +29,8 @@ class ControlPort(OraclePort, Protocol):
     """The fence of the coordinator whose timestamp the last heartbeat returned."""
     addresses: Mapping[int, str]
     """The address of every store, from the latest heartbeat's answer. The object is replaced when it changes."""
+    lost_starts: Mapping[int, int]
+    """For each store that was declared lost, the incarnation below which it is refused."""
 
     @property
     def views(self) -> Mapping[str, str]:

@@ -60,7 +60,11 @@ class StoreDirectory:
         known = self.starts_known.get(store_id, 0)
         if 0 < incarnation < known:
             return f"store {store_id} was started again since (start {known}, this is {incarnation})"
-        if incarnation > known:  # save it before accepting messages, so that an older copy is recognised later
+        self.learn_start(store_id, incarnation)  # before any message, so that an older copy is recognised later
+        return ""
+
+    def learn_start(self, store_id: int, incarnation: int) -> None:
+        """Record durably that earlier incarnations of the store are to be refused."""
+        if incarnation > self.starts_known.get(store_id, 0):
             self._meta.save_start(store_id, incarnation)
             self.starts_known[store_id] = incarnation
-        return ""

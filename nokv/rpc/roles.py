@@ -114,6 +114,8 @@ RULES: Mapping[str, Rule] = {
     "Coordinator/AllocId": _WRITE,
     "Coordinator/PutStore": _ACT,
     "Coordinator/RemoveRegion": _ACT,
+    "Coordinator/RecoverRegions": _ACT,
+    "Coordinator/RequestRepair": _ACT,
     "Coordinator/PublishRootEvent": _ACT,
     "Coordinator/StoreHeartbeat": _PEER,
     "Coordinator/RegionHeartbeat": _PEER,

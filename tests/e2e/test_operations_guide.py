@@ -166,7 +166,7 @@ def test_disks_addresses_and_stores(guide: Guide) -> None:
     guide.serve(start)
 
     def interrupt_after_one_step() -> bool:
-        """Without time to wait, the command takes one step in each region and gives up."""
+        """Without time to wait, the command records the departure and gives up."""
         return "run the same command again" in call(*replace[1:], "--wait", 0).stderr
 
     until(interrupt_after_one_step)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
 from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
 from tests.sim.cluster.mutants import CLUSTER_MUTANTS
+from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
 from tests.sim.cluster.watching import WATCH_MUTANTS, run_watch
 from tests.sim.cluster.world import ClusterReport, ClusterSim
 from tests.sim.control.mutants import CONTROL_MUTANTS, planted
@@ -83,12 +84,18 @@ def _run_liveness(seed: int, mutant: str) -> ClusterReport:
         return LivenessSim(seed).run()
 
 
+def _run_repair(seed: int, mutant: str) -> ClusterReport:
+    with planted(mutant, REPAIR_MUTANTS):
+        return RepairSim(seed).run()
+
+
 SYSTEMS = {
     "raft": System(_run_raft, tuple(MUTANTS), draws_knobs=False),
     "control": System(_run_control, tuple(CONTROL_MUTANTS)),
     "cluster": System(_run_cluster, tuple(CLUSTER_MUTANTS)),
     "ledger": System(_run_ledger, tuple(LEDGER_MUTANTS)),
     "liveness": System(_run_liveness, tuple(LIVENESS_MUTANTS), draws_knobs=False),
+    "repair": System(_run_repair, tuple(REPAIR_MUTANTS), draws_knobs=False),
     "watch": System(run_watch, tuple(WATCH_MUTANTS)),
 }
 

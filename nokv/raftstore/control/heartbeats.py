@@ -135,6 +135,8 @@ class Heartbeats:
         if control.addresses is not self._known_addresses:
             self._known_addresses = control.addresses
             store.other_stores.learn_addresses(dict(control.addresses))
+        for store_id, incarnation in sorted(control.lost_starts.items()):
+            store.other_stores.learn_start(store_id, incarnation)
         self._operations.reported(len(report.outcomes))
         self._operations.run(operations)
         if not self._views.issuperset(control.views.values()):

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from nokv.control import FORMAT_V3, StoreRecord, no_rolling_upgrade
+from nokv.control import FORMAT_V3, LOST_TOKEN_PREFIX, StoreRecord, declared_lost, no_rolling_upgrade
 from nokv.errors import MemberRefused, NotSupported, ReadOnly, Unavailable, WrongCluster
 from nokv.metaroot.events import StoreStarted
 from nokv.raftstore.lifecycle.identity import StartVerdict, in_the_way, judge, owner_may_live
@@ -71,6 +71,9 @@ class StoreIdClaim:
             )
         if not self.allowed and not await self._owner_is_gone(record):
             return
+        is_lost = record.token.startswith(LOST_TOKEN_PREFIX)
+        if self.allowed and is_lost and store.hosted():
+            raise declared_lost(store.store_id)
         if self.allowed and verdict is StartVerdict.FORGOT:
             if judge(self.identity, replace(record, heartbeat_number=0)) is StartVerdict.GO:
                 raise MemberRefused(
@@ -91,6 +94,8 @@ class StoreIdClaim:
         lost: list[LostReplica] = []
         if not self.allowed:
             self.removed = self._removed(known)
+            if is_lost:
+                self.removed += self._superseded(known)
             if verdict is StartVerdict.FORGOT or not store.meta.all_regions():
                 lost = self._forgotten([region for region in known if region.peer_on(store.store_id) is not None])
                 store.children.forget_gaps()
@@ -153,6 +158,16 @@ class StoreIdClaim:
         self.allowed = True
         self.waits_for = ""
 
+    async def check_with(self, other: int) -> None:
+        """Raise MemberRefused if the store `other` knows of a later incarnation of this store."""
+        store = self._store
+        known = await self._peers.start_known(store.address_of(other), store.store_id)
+        if self.allowed and 0 < self.identity.incarnation < known:
+            raise MemberRefused(
+                f"store {other} reports that store {store.store_id} was started again, or was declared lost",
+                hint="unless another process serves this store, start it again while a coordinator answers",
+            )
+
     def count_heartbeat(self) -> None:
         """Advance `heartbeat_number` once the directory has recorded the new number.
 
@@ -203,6 +218,18 @@ class StoreIdClaim:
             if region.peer(own.peer_id) is None:
                 found.append(region)
         return found
+
+    def _superseded(self, known: list[Region]) -> list[Region]:
+        """Return the local regions that the meta-root does not list, and whose keys now belong to other stores."""
+        store = self._store
+        known_ids = {region.region_id for region in known}
+        elsewhere = [region for region in known if region.peer_on(store.store_id) is None]
+        return [
+            mine
+            for mine in store.meta.regions()
+            if mine.region_id not in known_ids
+            and any(one.overlaps(mine) and one.epoch.version > mine.epoch.version for one in elsewhere)
+        ]
 
     def _forgotten(self, known: list[Region]) -> list[LostReplica]:
         """Return the replicas that may have lost votes or entries because the directory is not the store's newest."""

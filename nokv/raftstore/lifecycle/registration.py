@@ -115,3 +115,12 @@ class Registrar:
             self._refused(error)
         except (NoKVError, TimeoutError) as error:
             logger.debug("the next start asks again: %s", error)
+
+    async def check_refusal(self, store_id: int) -> None:
+        """End this process if the store `store_id` has refused its messages because its incarnation is outdated."""
+        try:
+            await self._claim.check_with(store_id)
+        except MemberRefused as error:
+            self._refused(error)
+        except NoKVError as error:
+            logger.debug("the next refusal asks store %d again: %s", store_id, error)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from nokv.admin.coordinator import CoordinatorClient
 from nokv.client.unlocking import Unlocker
 from nokv.engine.db import _open_databases
-from nokv.errors import Busy, NoKVError
+from nokv.errors import Busy, MemberRefused, NoKVError
 from nokv.multiraft.ports import MessageSink, SnapshotOffer, SnapshotReceiver, SnapshotStaging
 from nokv.multiraft.wire import GroupMessage
 from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
@@ -126,6 +126,7 @@ class StorePort(RaftPort):
         super().__init__(network, life)
         self.identity = identity
         self._accepts = accepts
+        self._on_refused: Callable[[int], None] = lambda node_id: None
         self.speakers = speakers
         speakers[life.node_id] = self
 
@@ -144,6 +145,11 @@ class StorePort(RaftPort):
             return
         if not refusal:
             self._sink.receive(from_node, messages)
+        elif (sender := self.speakers[from_node]).identity() == identity:
+            sender._life.call_soon(sender._on_refused, self._life.node_id)
+
+    def on_refused(self, callback: Callable[[int], None]) -> None:
+        self._on_refused = callback
 
     def set_peer(self, node_id: int, address: str | None) -> None:
         """Do nothing, because the simulated network already knows every node."""
@@ -175,6 +181,7 @@ class StoreProcess(Process):
         self.files = FaultFiles(self.disk)
         self.node: StoreNode | None = None
         self.crash_mode: CrashMode = "process"
+        self.may_be_fenced = False
         self.dead_nodes: list[StoreNode] = []
         self.cpu_clock: Callable[[], int] = lambda: 0
 
@@ -229,8 +236,10 @@ class StoreProcess(Process):
         await self.node.stop()
 
     def _on_fatal(self, life: Life, error: BaseException) -> None:
-        """End the process after a fatal error. This is reported as a problem unless its disk has failed."""
-        if not (self.disk.crashed or self.files.struck):
+        """End the process after a fatal error. This is reported as a problem unless a fault explains it."""
+        if self.may_be_fenced and isinstance(error, MemberRefused):  # The store has just logged this as an error.
+            self.loop.problems[:] = [problem for problem in self.loop.problems if not problem.startswith(str(error))]
+        elif not (self.disk.crashed or self.files.struck):
             self.loop.problems.append(f"{life.name} stops itself: {type(error).__name__}: {error}")
         self.loop.world_later(0.0, lambda: self.kill() if self.life is life else None)
         life.kill()

@@ -19,25 +19,29 @@ from nokv.pb import admin_pb2_grpc, coordinator_pb2_grpc, root_pb2_grpc
 from nokv.rpc.callers import Endpoint
 from tests.sim.cluster.streams import StoreChannel
 from tests.sim.cluster.world import ClusterSim
+from tests.sim.control.host import Life
 
-__all__ = ["status"]
+__all__ = ["SimConnections", "status"]
 
 
 async def status(sim: ClusterSim, coordinators: list[str]) -> Health | None:
     """Return the status as it is seen from the clients' network, or None if no process answers."""
     now_ms = sim.coordinators[0].clock.time_ms()
     try:
-        return judge(await collect(_Connections(sim), now_ms, coordinators, probe=True))
+        return judge(await collect(SimConnections(sim, sim.judge), now_ms, coordinators, probe=True))
     except Unavailable:
         return None
 
 
-class _Connections:
-    def __init__(self, sim: ClusterSim) -> None:
+class SimConnections:
+    """The connections of a command that runs in the process `life`."""
+
+    def __init__(self, sim: ClusterSim, life: Life) -> None:
+        self._life = life
         self._sim = sim
 
     def _endpoint(self, address: str, make_stub: Any, timeout_s: float = TIMEOUT_S) -> Endpoint:
-        return Endpoint(address, make_stub(StoreChannel(self._sim.rpc, self._sim.judge, address)), timeout_s)
+        return Endpoint(address, make_stub(StoreChannel(self._sim.rpc, self._life, address)), timeout_s)
 
     def root(self, address: str) -> AbstractContextManager[RootCalls]:
         return nullcontext(RootCalls(self._endpoint(address, root_pb2_grpc.RootStub)))

@@ -97,6 +97,7 @@ class ClusterSim:
     """One schedule. `run()` returns a report, or raises Violation."""
 
     client_type = SimClient
+    store_count = STORES
 
     def __init__(self, seed: int, *, seconds: float = FIRE_S) -> None:
         self.seed = seed
@@ -114,7 +115,7 @@ class ClusterSim:
         self.roots = [self._root(1)]
         self.coordinators = [self._coordinator(11 + n) for n in range(self.coordinator_count)]
         self.coordinator_addresses = [each.config.address for each in self.coordinators]
-        self.stores = [self._store(FIRST_STORE + n) for n in range(STORES)]
+        self.stores = [self._store(FIRST_STORE + n) for n in range(self.store_count)]
         self.processes: dict[int, Process] = {
             each.node_id: each for each in (*self.roots, *self.coordinators, *self.stores)
         }

@@ -1,32 +1,62 @@
 """The stores that `nokv store replace` and `nokv region replicate` choose for each region."""
 
-from types import SimpleNamespace
+from dataclasses import replace
 
 import pytest
 
 from nokv.coordinator.disks import Disk
-from nokv.operator.facts import CoordinatorFacts, Facts, StoreFacts
-from nokv.operator.repair import Goal, plan_repair
-from nokv.region import Region
+from nokv.coordinator.placement import ADD_LEARNER, PROMOTE, TRANSFER_LEADER, Candidate
+from nokv.coordinator.repairs import RepairRequest, inferred_replicas, repair_step
+from nokv.coordinator.view import Route
+from nokv.operator.repair import Goal, assess
+from nokv.operator.witness import ClusterState
+from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
+from nokv.region import Peer, PeerRole, Region
 from tests.unit.coordinator.test_replicas import region_of
 
 MB = 1_000_000
+SIZE = 100 * MB
 ROOMY = Disk(9_000 * MB, 10_000 * MB)
 
 
-def plan(members, goal, running, *, disks=None, coordinators_want=0, leaderless=()):
-    """Plan for regions of 100 MB with these members, in a cluster of the stores 1 to 6."""
+def plan(members, goal, running, *, disks=None):
+    """Repair regions with these members among the stores 1 to 6. Return the changed ones, and the first obstacle."""
     regions = [Region(number, peers=region_of(text).peers) for number, text in enumerate(members, 1)]
-    facts = Facts(
-        0,
-        coordinators=[CoordinatorFacts("c:1", replicas=coordinators_want)],
-        stores={number: StoreFacts(number, f"host-{number}:1") for number in range(1, 7)},
-        regions=regions,
-        leaders={one.region_id: SimpleNamespace(region=one) for one in regions if one.region_id not in leaderless},
-        sizes={one.region_id: (100 * MB, 1) for one in regions},
-    )
-    found = plan_repair(facts, dict.fromkeys(running, ROOMY) | (disks or {}), goal)
-    return {region_id: sorted(stores) for region_id, stores in found.moves.items()}, str(found.obstacle or "")
+    state = ClusterState("c:1", CoordinatorStatusResponse(), {}, [Route(one, None, (), (SIZE, 1)) for one in regions])
+    candidates = {}
+    for number in range(1, 7):
+        disk = (disks or {}).get(number, ROOMY)
+        candidates[number] = Candidate(number, live=number in running, leaves=number == goal.leaving, disk=disk)
+        state.stores[number] = StoreView(
+            store={"store_id": number, "address": f"host-{number}:1"},
+            liveness="up" if number in running else "down",
+            last_heartbeat_ms=1,
+            stats={"disk_free_bytes": disk.free_bytes, "disk_size_bytes": disk.size_bytes},
+        )
+    request = RepairRequest(goal.replicas or inferred_replicas(regions, {goal.leaving} - {0}), goal.successor)
+    progress = assess(state, goal.leaving, request)
+    moves = {one.region.region_id: stores_after(one.region, candidates, request) for one in progress.possible}
+    return moves, str(next(iter(progress.obstacles.values()), ""))
+
+
+def stores_after(region, candidates, request):
+    leader_store = region.peers[0].store_id
+    for _ in range(20):
+        step = repair_step(region, leader_store, candidates, request, SIZE)
+        if step is None:
+            return sorted(peer.store_id for peer in region.peers)
+        if step.kind == TRANSFER_LEADER:
+            leader_store = step.store_id
+            continue
+        assert step.store_id != leader_store
+        peers = [peer for peer in region.peers if peer.store_id != step.store_id]
+        if step.kind == ADD_LEARNER:
+            candidates[step.store_id].receive(SIZE)
+            peers.append(Peer(900 + step.store_id, step.store_id, PeerRole.LEARNER))
+        elif step.kind == PROMOTE:
+            peers.append(Peer(step.peer_id, step.store_id))
+        region = replace(region, peers=tuple(peers))
+    raise AssertionError(f"the steps of {region} do not end")
 
 
 @pytest.mark.parametrize(
@@ -41,6 +71,7 @@ def plan(members, goal, running, *, disks=None, coordinators_want=0, leaderless=
         (["1 2 3 4l"], Goal(3, 5), [1, 2, 5], {1: [1, 2, 5]}),  # The first successor was lost too.
         (["1 2"], Goal(3, 4), [1, 2, 4], {1: [1, 2, 4]}),  # The peer was removed by hand.
         (["1 2 3 4 5"], Goal(3, 6), [1, 2, 4, 6], {1: [1, 2, 4, 5, 6]}),  # Store 5 may come back.
+        (["3"], Goal(3, 4), [3, 4], {1: [4]}),  # The leaving store still runs, and leads.
         (["1", "1 2"], Goal(), [1, 2, 3], {1: [1, 2, 3], 2: [1, 2, 3]}),
         (["1 2 3"], Goal(replicas=5), [1, 2, 3, 4, 5], {1: [1, 2, 3, 4, 5]}),
     ],
@@ -49,14 +80,15 @@ def test_each_region_gets_its_full_number_of_replicas(members, goal, running, mo
     assert plan(members, goal, running) == (moves, "")
 
 
-def test_the_coordinators_number_of_replicas_counts():
-    assert plan(["1 2 3"], Goal(3), [1, 2, 4, 5, 6], coordinators_want=5) == ({1: [1, 2, 4, 5, 6]}, "")
+def test_a_region_without_a_majority_does_not_stop_the_others():
+    moves, found = plan(["1 2 3", "1 3 5"], Goal(3, 4), [1, 2, 4])
+    assert moves == {1: [1, 2, 4]}
+    assert "region 2 has no leader" in found
 
 
 @pytest.mark.parametrize(
     ("goal", "options", "obstacle"),
     [
-        (Goal(3, 4), {"leaderless": [2]}, "region 2 has no leader"),
         (Goal(3, 4), {"disks": {4: Disk(420 * MB, 10_000 * MB)}}, "store 4 has no room for region 2"),
         (Goal(3), {"disks": {4: Disk(800 * MB, 10_000 * MB)}}, "no other running store has room"),
     ],

@@ -62,6 +62,7 @@ class MemoryControl:
         self.down = False
         self.timestamp = 1_000_000 << 18
         self.safe_point = self.timestamp_fence = 0
+        self.lost_starts = {}
         self.views = {"": "1"}
         self.addresses: dict[int, str] = {}
         self.heartbeat_numbers: dict[tuple[int, int], int] = {}  # by (store, incarnation)

@@ -16,17 +16,17 @@ from nokv.cli.target import (
     POSITIVE,
     Target,
     cluster_options,
+    coordinators_of,
     current_tls,
     db_option,
     tls_option,
 )
 from nokv.errors import NotFound, PreconditionFailed, UsageError
-from nokv.region import PeerRole
+from nokv.region import Region
 
 if TYPE_CHECKING:
-    from nokv.admin.store import RegionStatus
     from nokv.operator.reports import Check, Merge, RegionRow, Split
-    from nokv.raftstore.membership.recover import RegionLeft
+    from nokv.raftstore.lifecycle.recover import RegionLeft
 
 __all__ = ["check", "merge", "move", "recover", "region", "replicate", "show", "split"]
 
@@ -188,10 +188,11 @@ def replicate(coordinators: list[str], replicas: int | None, wait_s: float, outp
 
     Without --replicas, each region gets at least three. After an interrupt, the same command resumes.
     """
-    from nokv.operator.leader import Waiter
     from nokv.operator.repair import Goal, Repair
+    from nokv.operator.witness import with_witness
 
-    repaired = Repair(coordinators, Goal(replicas=replicas or 0), Waiter(wait_s), note, current_tls()).run()
+    goal = Goal(replicas=replicas or 0)
+    repaired = with_witness(coordinators, current_tls(), lambda witness: Repair(witness, goal, wait_s, note).run())
     text = f"every region has at least {counted(repaired['replicas'], 'replica')}"
     emit("region-replicate", repaired, output, lambda _: text)
 
@@ -273,6 +274,13 @@ def _show_text(one: RegionRow) -> str:
 )
 @click.option("--all", "every_region", is_flag=True, help="Recover every region of the store that has no majority.")
 @click.option(
+    "--coordinator-addr",
+    "addresses",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="A coordinator (repeatable).  [default: those with which the store last ran]",
+)
+@click.option(
     "--confirm",
     default="",
     metavar="WORDS",
@@ -282,21 +290,27 @@ def _show_text(one: RegionRow) -> str:
 @tls_option
 @output_option
 def recover(
-    workdir: str, region_ids: tuple[int, ...], every_region: bool, confirm: str, dry_run: bool, output: str
+    workdir: str,
+    region_ids: tuple[int, ...],
+    every_region: bool,
+    addresses: tuple[str, ...],
+    confirm: str,
+    dry_run: bool,
+    output: str,
 ) -> None:
     """Make a stopped store's replica the only member of its region. Writes that only the others had are lost.
 
     Use this only if a majority of the region's voters can never return. Choose the store with the longest log, which
     --dry-run prints for each. When you restart the store, the region serves again. `nokv region replicate` then gives
-    it new replicas.
+    it new replicas. A coordinator must answer, because its heartbeats show which stores still run.
     """
     import nokv
     from nokv.engine.directory.contents import require_directory
     from nokv.engine.directory.mode import read_mode
     from nokv.env.files import OsFiles
-    from nokv.operator.leader import running_replicas
+    from nokv.operator.recovery import Recovery
+    from nokv.operator.witness import with_witness
     from nokv.raftstore.localmeta import LocalMeta
-    from nokv.raftstore.membership.recover import recover_region, regions_left
 
     if every_region and region_ids:
         raise UsageError("--all and --region cannot be used together")
@@ -306,77 +320,62 @@ def recover(
     if record.mode != "cluster" or record.role != "store":
         raise PreconditionFailed(f"{workdir} is not the directory of a store in a cluster ({record.mode})")
     with nokv.open(workdir, mode=record.mode, create=False, wal_retainers=("raft",)) as db:
-        left = {one.region.region_id: one for one in regions_left(db, record.store_id)}
-        meta = LocalMeta.find(db)
-        addresses = meta.addresses() if meta is not None else {}
-        running = running_replicas(left, addresses.values(), current_tls())
-        if every_region:
-            chosen = _without_majority(left, running, workdir)
-            words = "recover all"
-        else:
-            chosen = _choose(left, region_ids, running, workdir)
-            words = "recover " + ",".join(str(one.region.region_id) for one in chosen)
-        plan = [_plan(one, record.store_id) for one in chosen]
+        recovery = Recovery(db, record.store_id)
+        region_ids = _named_regions(recovery.replicas, region_ids, workdir, every_region=every_region)
+        words = "recover " + (",".join(map(str, region_ids)) or "all")
+        recorded = [] if addresses else LocalMeta(db).coordinators()
+        coordinators = recorded or coordinators_of(addresses)
+        if not coordinators:
+            raise UsageError(
+                f"{workdir} does not record its coordinators, which know what has been lost",
+                hint="add --coordinator-addr HOST:PORT",
+            )
+        chosen = with_witness(coordinators, current_tls(), lambda witness: recovery.plan(witness, region_ids))
+        plan = [_plan(one, recovery.sources(one), record.store_id) for one in chosen.regions]
+        for reason in chosen.skipped:
+            note(f"left out, because {reason}: {reason.hint}")
         if output == "table" or not (dry_run or confirm):
             click.echo("\n".join(line for item in plan for line in _text(item)), err=output != "table")
         if not dry_run:
             ask_name(words, confirm, "" if confirm else "Continue only if no majority can come back.")
-            for one in chosen:
-                recover_region(db, record.store_id, one.region.region_id)
+            if not confirm:  # The prompt may have been open for a long time.
+                shown = chosen.regions
+                chosen = with_witness(coordinators, current_tls(), lambda witness: recovery.plan(witness, region_ids))
+                if chosen.regions != shown:
+                    raise PreconditionFailed("the cluster has changed since this plan was made", hint="run this again")
+            with_witness(coordinators, current_tls(), lambda witness: recovery.carry_out(witness, chosen))
     done = (
         None if dry_run else f"start the store again: nokv serve --workdir {workdir} --store-id {record.store_id} ..."
     )
     emit("region-recover", {"plan": plan, "next": done}, output, lambda p: f"next: {p['next']}" if p["next"] else "")
 
 
-def _without_majority(
-    left: dict[int, RegionLeft], running: dict[int, list[RegionStatus]], workdir: str
-) -> list[RegionLeft]:
-    """Return the replicas whose regions have no leader, and would have no majority with this store either."""
-    chosen = []
-    for region_id, one in left.items():
-        voters = {peer.peer_id for peer in one.region.peers if peer.role is PeerRole.VOTER}
-        present = {status.local_peer_id for status in running[region_id]}
-        if not one.forgot:
-            present.add(one.peer.peer_id)
-        if not _leader_among(running[region_id]) and 2 * len(voters & present) <= len(voters):
-            chosen.append(one)
-    if not chosen:
+def _named_regions(
+    replicas: list[RegionLeft], region_ids: tuple[int, ...], workdir: str, *, every_region: bool
+) -> tuple[int, ...]:
+    """Return the ids of the regions that the options mean. The result is empty for --all."""
+    if not replicas and every_region:
         raise PreconditionFailed(f"{workdir} has no region that needs a recovery", hint="start this store")
-    return chosen
-
-
-def _choose(
-    left: dict[int, RegionLeft], wanted: tuple[int, ...], running: dict[int, list[RegionStatus]], workdir: str
-) -> list[RegionLeft]:
-    missing = [region_id for region_id in wanted if region_id not in left]
-    if missing or not left:
-        raise UsageError(f"{workdir} has no replica of region {missing[0] if missing else 'any'}")
-    if not wanted and len(left) > 1:
+    if not replicas:
+        raise UsageError(f"{workdir} has no replica of any region")
+    if every_region or region_ids:
+        return tuple(dict.fromkeys(region_ids))
+    if len(replicas) > 1:
         raise UsageError(
-            f"{workdir} has replicas of {len(left)} regions",
+            f"{workdir} has replicas of {len(replicas)} regions",
             hint="name those without a majority: --region N, or --all",
         )
-    for region_id in wanted or left:
-        # A recovery beside a leader would create two diverging copies.
-        if leader := _leader_among(running[region_id]):
-            raise PreconditionFailed(
-                f"region {region_id} has a leader, peer {leader}: nothing to recover",
-                hint="start this store: it catches up, or is rebuilt, by itself",
-            )
-    return [left[region_id] for region_id in dict.fromkeys(wanted or left)]
+    return (replicas[0].region.region_id,)
 
 
-def _leader_among(replicas: list[RegionStatus]) -> int:
-    """Return the peer id of a leader that one of these replicas knows, or 0."""
-    return max((status.leader_peer_id for status in replicas), default=0)
-
-
-def _plan(one: RegionLeft, store_id: int) -> dict[str, Any]:
-    others = ", ".join(f"peer {peer.peer_id} on store {peer.store_id}" for peer in one.others)
+def _plan(lost: Region, sources: list[RegionLeft], store_id: int) -> dict[str, Any]:
+    one = max(sources, key=lambda source: source.region.region_id == lost.region_id)
+    peers = [peer for peer in lost.peers if peer.store_id != store_id]
+    others = ", ".join(f"peer {peer.peer_id} on store {peer.store_id}" for peer in peers)
     return {
-        "region_id": one.region.region_id,
+        "region_id": lost.region_id,
         "keeps": f"the replica of store {store_id}, up to entry {one.last_index} of term {one.last_term}"
+        + (f" of region {one.region.region_id}" if one.region.region_id != lost.region_id else "")
         + (f" (careful: {one.forgot})" if one.forgot else ""),
         "loses": [
             f"every write after that entry which only others had: {others or 'none'}",

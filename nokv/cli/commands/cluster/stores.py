@@ -88,8 +88,9 @@ def drain(store_id: int, coordinators: list[str], undo: bool, output: str) -> No
     The store keeps serving in the meantime. Repeat the command to see the progress.
     """
     from nokv.operator.retire import drain_store
+    from nokv.operator.witness import with_witness
 
-    payload = drain_store(coordinators, store_id, current_tls(), undo=undo)
+    payload = with_witness(coordinators, current_tls(), lambda witness: drain_store(witness, store_id, undo=undo))
     emit("store-drain", payload, output, _drain_text)
 
 
@@ -147,19 +148,19 @@ def replace(
     """Rebuild all replicas of a lost store on other stores, and then remove it permanently.
 
     Clients keep working meanwhile. Regions that lack a replica for another reason get one too. After an interrupt, the
-    same command resumes. A store that still runs gives its replicas away, but is not removed.
+    same command resumes. A store that still runs gives its replicas away permanently, but is not removed.
     """
-    from nokv.operator.leader import Waiter
     from nokv.operator.repair import Goal, Repair
-    from nokv.operator.retire import retire_store
+    from nokv.operator.witness import with_witness
 
-    goal = Goal(lost=store_id, successor=successor or 0, replicas=replicas or 0)
-    repair = Repair(coordinators, goal, Waiter(wait_s), note, current_tls())
-    facts, plan = repair.plan()
-    found = facts.stores[store_id]
-    runs = found.state != "tombstone" and not found.error
-    effect = f"rebuild the replicas of {counted(len(plan.moves), 'region')} on other stores"
-    if not runs:
+    goal = Goal(leaving=store_id, successor=successor or 0, replicas=replicas or 0)
+    tls = current_tls()
+    state, progress = with_witness(coordinators, tls, lambda witness: Repair(witness, goal, wait_s, note).look())
+    runs = with_witness(coordinators, tls, lambda witness: witness.runs(state, store_id))
+    effect = f"rebuild the replicas of {counted(len(progress.possible), 'region')} on other stores"
+    if runs:
+        effect += f"; store {store_id} never gets a replica again"
+    else:
         effect += f", and retire store {store_id} permanently; its directory can never join again"
     if dry_run:
         payload = {"store_id": store_id, "dry_run": True, "effect": effect}
@@ -167,11 +168,11 @@ def replace(
         return
     if wants_name(confirm):
         ask_name(f"store-{store_id}", confirm, effect)
-    repaired = repair.run()
+    repaired = with_witness(coordinators, tls, lambda witness: Repair(witness, goal, wait_s, note).run())
     if runs:
         text = f"store {store_id} is empty. Stop it, then: nokv store remove {store_id}"
     else:
-        retire_store(coordinators, store_id, current_tls())
+        _retire(coordinators, store_id)
         text = f"store {store_id} has left the cluster, and every region has {counted(repaired['replicas'], 'replica')}"
     emit("store-replace", {"store_id": store_id, "removed": not runs, **repaired}, output, lambda _: text)
 
@@ -184,15 +185,20 @@ def replace(
 @dry_run_option
 def remove(store_id: int, confirm: str, dry_run: bool, coordinators: list[str], output: str) -> None:
     """Permanently remove a store that is stopped and has no replicas. Its id is never used again."""
-    from nokv.operator.retire import retire_store
-
     if dry_run or wants_name(confirm):
-        retire_store(coordinators, store_id, current_tls(), dry_run=True)
+        _retire(coordinators, store_id, dry_run=True)
         effect = f"retire store {store_id} permanently; its directory can never join again"
         if dry_run:
             payload = {"store_id": store_id, "dry_run": True, "effect": effect}
             emit("store-remove", payload, output, lambda _: f"would do: {effect}")
             return
         ask_name(f"store-{store_id}", confirm, effect)
-    retire_store(coordinators, store_id, current_tls())
+    _retire(coordinators, store_id)
     emit("store-remove", {"store_id": store_id}, output, lambda p: f"store {p['store_id']} has left the cluster")
+
+
+def _retire(coordinators: list[str], store_id: int, *, dry_run: bool = False) -> None:
+    from nokv.operator.retire import retire_store
+    from nokv.operator.witness import with_witness
+
+    with_witness(coordinators, current_tls(), lambda witness: retire_store(witness, store_id, dry_run=dry_run))

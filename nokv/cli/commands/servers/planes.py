@@ -590,7 +590,13 @@ async def _serve(
     text = os.environ.get("NOKV_STORE_OPTIONS", "")
     options |= store_options(text, splits, **options)
     config = StoreConfig(
-        workdir=str(workdir), store_id=store_id, address=addr, store_addresses=peers, tls=daemon.tls, **options
+        workdir=str(workdir),
+        store_id=store_id,
+        address=addr,
+        store_addresses=peers,
+        coordinators=coordinators,
+        tls=daemon.tls,
+        **options,
     )
     cluster = ClusterId()
     dial = with_cluster(dial_with(daemon.tls), cluster)
