@@ -21,7 +21,6 @@ from nokv.migrate.checkpoint import Rollout
 from nokv.migrate.parts import PART_BYTES, Parts, progress, targets_in
 from nokv.migrate.reports import Member, TargetOutcome
 from nokv.migrate.rollout import RolloutLog, Target, checked_status, disagree, format_target
-from nokv.migrate.seed import remove_seed
 from nokv.operator.leader import Waiter, leader_soon, leader_status, with_leader
 from nokv.operator.move import check_room
 from nokv.region import PeerRole, Region
@@ -104,8 +103,6 @@ def expand(
         if parts is None:
             outcome = _begin(address, region_id, together, waiter, say, tls)()
         else:
-            if log.workdir is not None:
-                remove_seed(log.workdir, log.files)  # it would keep every table that a compaction replaces
             _replicate_parts(parts, together, result, waiter, say, tls)
             outcome = "already" if not result.parts else "hosted" if waiter.wait_s else "started"
         result.targets += [{"store_id": one.store_id, "peer_id": one.peer_id, "outcome": outcome} for one in together]

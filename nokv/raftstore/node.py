@@ -136,6 +136,8 @@ class StorePorts:
     send_step: SendStep | None = None
     client: ClusterPort | None = None
     """Without it, the store does not offer the service `TxnKv`."""
+    remove_seed: Callable[[str, Files], None] | None = None
+    """Removes the seed snapshot of a promotion from the store's directory, if it has one."""
 
 
 class StoreNode:
@@ -264,6 +266,7 @@ class StoreNode:
         self._start_loops()
         self._become_cluster(record)
         self.store.topology.publish_bootstrap()
+        await self._remove_seed()
         self.ready.set()
         logger.info("store %d serves %d regions on %s", self.config.store_id, len(self.regions()), self.address)
 
@@ -452,6 +455,15 @@ class StoreNode:
             cluster = ModeRecord(CLUSTER, record.store_id, record.region_id, record.peer_id)
             write_mode(self.config.workdir, cluster, self.files)
         self.mode = CLUSTER
+
+    async def _remove_seed(self) -> None:
+        """Remove the seed snapshot. Only `migrate init` reads it, and that refuses a directory in cluster mode."""
+        if (remove := self._ports.remove_seed) is None:
+            return
+        try:
+            await self.in_thread(lambda: remove(self.config.workdir, self.files))
+        except OSError as error:
+            logger.warning("the seed snapshot keeps its disk space until the next start: %s", error)
 
     # -- stop ---------------------------------------------------------------------------------------------------------
     async def stop(self) -> None:

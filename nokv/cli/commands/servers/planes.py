@@ -579,6 +579,7 @@ async def _serve(
 ) -> None:
     from nokv.admin.coordinator import CoordinatorClient
     from nokv.client.unlocking import Unlocker
+    from nokv.migrate.seed import remove_seed
     from nokv.raftstore.control.stalls import report_stall, reporter_command
     from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
     from nokv.rpc.callers import dial_with
@@ -607,6 +608,7 @@ async def _serve(
         finish_lock=unlocker.finish,
         send_step=unlocker.send,
         client=unlocker,
+        remove_seed=remove_seed,
     )
     node = StoreNode(config, client, cluster=cluster, ports=ports)
 
