@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from nokv.errors import UsageError
 from nokv.rpc.tls import split_address
 
-__all__ = ["advertised_address", "check_listen", "is_loopback", "is_loopback_host", "is_wildcard"]
+__all__ = ["advertised_address", "check_listen", "is_loopback", "is_loopback_host", "is_own_interface", "is_wildcard"]
 
 logger = logging.getLogger("nokv.server")
 
@@ -33,6 +33,17 @@ def is_wildcard(address: str, option: str = "--addr") -> bool:
     with contextlib.suppress(ValueError):
         return ipaddress.ip_address(host).is_unspecified
     return host == "0"
+
+
+def is_own_interface(host: str) -> bool:
+    """Return True if `host` is the IP address of one of this machine's interfaces, other than loopback."""
+    try:
+        address = ipaddress.ip_address(host)
+        with socket.socket(socket.AF_INET6 if address.version == 6 else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+    except (ValueError, OSError):
+        return False
+    return not (address.is_loopback or address.is_unspecified)
 
 
 def check_listen(address: str, insecure: bool, option: str = "--addr") -> None:

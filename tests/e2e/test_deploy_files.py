@@ -139,6 +139,12 @@ def test_the_pods_of_the_manifests_become_ready_and_serve(tmp_path: Path) -> Non
         until(lambda: net.run(container("expand", 0, manifests("cluster")[-1]["spec"]["template"]["spec"], "")))
         assert "NOAUTH" in net.ask("redis-cli -h nokv-redis-1.nokv set k v")
         assert net.ask("redis-cli -h nokv-redis-1.nokv --no-auth-warning -a secret set k v") == "OK"
+        forwarded = Container("nokv-redis-1.nokv", ["redis-cli", "-h", "127.0.0.1", "ping"], {}, {})
+        assert "NOAUTH" in net.run(forwarded)  # `kubectl port-forward` connects from inside the pod.
+        own = "import sys; from nokv.server.addresses import is_own_interface as own; print(*map(own, sys.argv[1:]))"
+        hosts = [net.addresses["nokv-redis-1.nokv"], net.addresses["nokv-redis-2.nokv"], "127.0.0.1", "a-name"]
+        found = net.run(Container("nokv-redis-1.nokv", [sys.executable, "-c", own, *hosts], {}, {}))
+        assert found.split() == ["True", "False", "False", "False"]
         net.stop("nokv-store-1.nokv")
         until(lambda: net.ask("redis-cli -h nokv-redis-2.nokv --no-auth-warning -a secret get k") == "v")
 

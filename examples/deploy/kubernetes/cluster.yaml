@@ -225,7 +225,8 @@ spec:
           imagePullPolicy: IfNotPresent
           args:
             - redis
-            - --addr=$(POD_IP):6379
+            - --addr=0.0.0.0:6379  # `kubectl port-forward` connects to the pod's loopback address.
+            - --announce-addr=$(POD_IP):6379
             - --db=nokv-coordinator-1.nokv:2379,nokv-coordinator-2.nokv:2379
             - --metrics-addr=0.0.0.0:9160
             - --insecure-listen

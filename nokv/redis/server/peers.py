@@ -25,6 +25,7 @@ from nokv.redis.server.cluster import PREFETCHED_KEY_BYTES_MAX, ClusterDatabase
 from nokv.redis.server.sweeper import repeat
 from nokv.redis.server.waiting import Waiting
 from nokv.redis.storage.layout import ID_BYTES
+from nokv.server.addresses import is_own_interface
 
 logger = logging.getLogger("nokv.redis")
 _T = TypeVar("_T")
@@ -100,7 +101,9 @@ class Peers:
             await listen(local_addr=(host, port))
         except OSError:  # the UDP port of this number is taken
             await listen(local_addr=(host, 0))
-        host = socket.gethostname() if ipaddress.ip_address(host).is_unspecified else host
+        if ipaddress.ip_address(host).is_unspecified:
+            announced = self._state.settings.announced_address
+            host = announced[0] if announced and is_own_interface(announced[0]) else socket.gethostname()
         self._address = host, self._listener.transport.get_extra_info("sockname")[1]
         self.client_address = self._state.settings.announced_address or (host, port)
         await self._register()
