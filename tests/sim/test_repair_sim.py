@@ -11,7 +11,7 @@ from tests.sim.values import Violation
 SEEDS = 1_000
 CI_SEEDS = 10
 FOUND_AS = {
-    "unreachable_means_lost": "has left for good",
+    "unreachable_means_lost": "which has a majority",
     "departure_not_recorded": "has replicas again",
     "lost_stores_serve_on": "still runs",
 }

@@ -305,11 +305,14 @@ def _links(node_id: int, others: list[int]) -> set[tuple[int, int]]:
 
 
 # -- planted bugs -----------------------------------------------------------------------------------------------------
-def _heartbeats_ignored(beating: Any) -> Any:
-    async def none_beats(*_: Any) -> set[int]:
-        return set()
+def _heartbeats_ignored(collect: Any) -> Any:
+    """Let a recovery take every store that it cannot reach for dead."""
 
-    return none_beats
+    async def only_answers(recovery: Recovery, witness: Witness) -> Any:
+        evidence = await collect(recovery, witness)
+        return replace(evidence, running=set(evidence.hosted))
+
+    return only_answers
 
 
 def _moved_by_the_command(advance: Any) -> Any:
@@ -331,7 +334,7 @@ def _nobody_fenced(heartbeat: Any) -> Any:
 
 
 REPAIR_MUTANTS: dict[str, tuple[Patch, ...]] = {
-    "unreachable_means_lost": ((Witness, "beating", _heartbeats_ignored),),
+    "unreachable_means_lost": ((Recovery, "_evidence", _heartbeats_ignored),),
     "departure_not_recorded": ((Repair, "_advance", _moved_by_the_command),),
     "lost_stores_serve_on": ((CoordinatorNode, "store_heartbeat", _nobody_fenced),),
 }
