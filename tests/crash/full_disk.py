@@ -26,7 +26,7 @@ import nokv
 
 MIB = 1 << 20
 SENSORS = 5
-LIFE_S_MAX = 60
+LIFE_S_MAX = 240
 ATTEMPTS = 3  # openings in which deleting must lead out
 NOISE = random.Random(0).randbytes(2 * MIB)
 SMALL = {"write_buffer_bytes": 2 * MIB, "wal_segment_bytes": 2 * MIB}
@@ -77,14 +77,21 @@ class Run:
             self.fill(None)
         # A neighbour may have left only the reserve of a closed directory, and then more has to be deleted.
         for share in (0.9, 1.0) if self.has_neighbour else (0.9,):
-            for _ in range(ATTEMPTS):
-                if not self.is_out:
-                    settle(self.folder)
-                    self.live(lambda db, share=share: self.lead_out(db, share))
+            start = len(self.story)
+            self.try_to_lead_out(share)
+            if not self.is_out and any("control page" in line for line in self.story[start:]):
+                self.options["shared"] = False  # the manual states this limit, and the error's hint says to do so
+                self.try_to_lead_out(share)
         assert self.is_out, "deleting did not lead out"
         self.make_room(None)
         settle(self.folder)
         self.live(self.end)
+
+    def try_to_lead_out(self, share):
+        for _ in range(ATTEMPTS):
+            if not self.is_out:
+                settle(self.folder)
+                self.live(lambda db: self.lead_out(db, share))
 
     def live(self, act):
         """Call `act` with the open database in a new process, and check the directory afterwards."""

@@ -231,7 +231,8 @@ class Folder:
             # The file is intact, so a full disk has refused a store, and this process has lost the page.
             cause = os.strerror(errno.ENOSPC)
             message = f"{self.path}: the control page cannot be written: {cause}"
-            raise ReadOnly(message, cause=cause, hint="close it in all processes and reopen")
+            hint = "close it in all processes; free some space, or open it without shared=True and delete data"
+            raise ReadOnly(message, cause=cause, hint=hint)
         if self.page[Word.RETIRED]:
             raise ReadOnly(f"{self.path} has been replaced", hint="close it, and open it again")
 
